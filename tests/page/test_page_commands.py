@@ -10,12 +10,13 @@ import pytest
 import lucos.web
 from support.command_lines import accepted, resolve_command
 
-TOOLS = Path(lucos.web.__file__).parent / "static/tools"
+STATIC = Path(lucos.web.__file__).parent / "static"
 CALL = re.compile(r'\bluc\(((?:\s*"[a-z]+",?)+)((?:[^()]|\((?:[^()]|\([^()]*\))*\))*)\)')
 
 
 def test_commands_and_options_in_the_sources_exist() -> None:
-    calls = [call for file in TOOLS.rglob("*.js") for call in CALL.findall(file.read_text())]
+    files = [*STATIC.glob("tools/**/*.js"), *STATIC.glob("views/s*/*.js")]
+    calls = [call for file in files for call in CALL.findall(file.read_text())]
     assert len(calls) > 30
     for words, rest in calls:
         command, _ = resolve_command(re.findall("[a-z]+", words))

@@ -70,15 +70,15 @@ def test_single_sign_on_comes_back_to_the_view(simulated: WebLuc, visit: Visitor
 
 def test_what_was_typed_outlives_a_login(simulated: WebLuc, visit: Visitor) -> None:
     simulated.root.call(requests.AddUser("anna", Role.GOVERN))
-    page = visit(simulated, "#/ves", token="")
+    page = visit(simulated, "#/storage?tab=disks", token="")
     type_token(page, simulated.token("first", user="anna"))
-    button(page, "Undo a deletion").click()
+    button(page, "New disk").click()
     page.keyboard.type("sh")
     simulated.root.call(requests.RemoveToken("first"))
     type_token(page, simulated.token("second", user="anna"))
     expect(page.get_by_text("Your login has ended")).to_be_hidden()
     page.keyboard.type("op")
-    expect(page.get_by_label("Environment", exact=True)).to_have_value("shop")
+    expect(page.get_by_label("Name", exact=True)).to_have_value("shop")
 
 
 def test_without_libraries_the_page_names_the_command(

@@ -81,7 +81,9 @@ def test_power_refusal_deletion_and_undo(simulated: WebLuc, visit: Visitor) -> N
     button(page, "Cancel").click()
     assert done(more(page), "Delete", confirm="wiki") == "luc rm wiki"
     expect(page.get_by_text("No environment yet")).to_be_visible()
-    done(page, "Undo a deletion", fields={"Environment": "wiki"})
+    page.get_by_role("link", name="Restore a deleted one").click()
+    done(page.get_by_role("table", name="Deleted VMs"), "Restore")
+    go(page, "#/ves")
     expect(page.get_by_role("link", name="wiki")).to_be_visible()
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from page_lab import PageLab
-from playwright.sync_api import Page, expect
-from visitor import Visitor, button, check, done, go, more
+from playwright.sync_api import expect
+from visitor import Visitor, button, check, done, follow, go, more
 
 from lucos.api import requests
 from lucos.lab.loads import wait_booted
@@ -35,10 +35,6 @@ def shop(lab: PageLab) -> Iterator[None]:
     with lab.running(SHOP):
         wait_booted(lab.name, ["shop.web1", "shop.web2"])
         yield
-
-
-def follow(page: Page, link: str) -> None:
-    page.get_by_role("main").get_by_role("link", name=link, exact=True).first.click()
 
 
 def test_a_host_is_drained_and_the_overview_says_why_a_vm_moved(lab: PageLab, visit: Visitor) -> None:

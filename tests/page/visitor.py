@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import shlex
 import shutil
 from pathlib import Path
@@ -110,18 +111,39 @@ def button(within: Page | Locator, label: str) -> Locator:
     return within.get_by_role("button", name=label, exact=True)
 
 
-def act(within: Page | Locator, label: str, confirm: str = "", fields: dict[str, str] | None = None) -> str:
+def follow(page: Page, link: str) -> None:
+    page.get_by_role("main").get_by_role("link", name=link, exact=True).first.click()
+
+
+def fill(field: Locator, value: str | bool) -> None:
+    if isinstance(value, bool):
+        field.set_checked(value)
+    elif field.evaluate("(field) => field.tagName") == "SELECT":
+        field.select_option(value)
+    else:
+        field.fill(value)
+
+
+def act(within: Page | Locator, label: str, confirm: str = "", fields: dict[str, Any] | None = None) -> str:
     """Clicks an action through, until the cluster has taken it. Returns the command that it showed."""
     button(within, label).click()
     dialog = (within if isinstance(within, Page) else within.page).get_by_role("dialog")
     for name, value in (fields or {}).items():
-        dialog.get_by_label(name, exact=True).fill(value)
+        fill(dialog.get_by_label(name, exact=True), value)
     if confirm:
         dialog.get_by_label(f"Type {confirm} to confirm").fill(confirm)
     command = dialog.locator(".command code").inner_text()
     accepted(command.replace(" &&\n", "\n"))
-    button(dialog, label).click()
-    expect(button(dialog, label).or_(dialog.get_by_role("alert")).first).to_be_hidden()
+    submit, alert = dialog.locator("[type=submit]"), dialog.get_by_role("alert")
+    if submit.inner_text() == "Plan":
+        if dialog.locator(".fields").count():
+            submit.click()
+        expect(button(dialog, "Apply").or_(alert)).to_be_visible()
+        assert not alert.all_inner_texts()
+    _photograph_dialog(dialog, "dialog")
+    submit.click()
+    expect(dialog.locator("form:not(:has([role=alert]))")).to_be_hidden()
+    assert not alert.all_inner_texts()
     return command
 
 
@@ -133,6 +155,16 @@ def done(within: Page | Locator, label: str, **answers: Any) -> str:
     expect(page.locator(".task .busy")).to_have_count(0)
     assert not page.locator(".task [role=alert]").all_inner_texts()
     return command
+
+
+def outcome(page: Page) -> list[str]:
+    """Closes the dialog that follows an action. Returns its commands and notes."""
+    dialog = page.get_by_role("dialog")
+    expect(button(dialog, "Close")).to_be_visible()
+    _photograph_dialog(dialog, "outcome")
+    lines = dialog.locator(".command code, li").all_inner_texts()
+    button(dialog, "Close").click()
+    return lines
 
 
 def more(page: Page) -> Page:
@@ -157,6 +189,11 @@ def check(page: Page, name: str) -> None:
     page.set_viewport_size(DESKTOP)
 
 
-def _photograph(page: Page, name: str) -> None:
+def _photograph_dialog(dialog: Locator, kind: str) -> None:
+    if os.environ.get("SHOTS"):
+        _photograph(dialog, re.sub(r"\W+", "-", f"{kind} {dialog.get_attribute('aria-label')}".lower()))
+
+
+def _photograph(page: Page | Locator, name: str) -> None:
     if folder := os.environ.get("SHOTS"):
         page.screenshot(path=Path(folder, f"{name}.png"))

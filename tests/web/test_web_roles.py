@@ -50,6 +50,8 @@ OF_OPERATE = """
     tagversion undo upload ves waitoperation whoami workload offerimage pullimage
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
 """.split()  # noqa: SIM905
+OF_LOOK += ["capacity", "deletions"]
+OF_OPERATE += ["deletions"]
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905
 OF_HOSTS += ["passwordsalt", "sitejoin", "sitelogin", "sitelogout", "followsite", "resetsiteadmin"]
 OF_HOSTS += ["sitestoupgrade", "showpackage", "stagepackage", "passpackage"]

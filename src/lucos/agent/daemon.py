@@ -55,7 +55,7 @@ from lucos.agent.guests.port_forward import CALL, answer_call
 from lucos.agent.guests.streams import pump
 from lucos.agent.guests.uplinks import UplinkSync
 from lucos.agent.operations.journal import JOURNAL, Journal
-from lucos.agent.queries.description import AGENT, Describe, Description
+from lucos.agent.queries.description import AGENT, AskDrives, Describe, Description, Drives
 from lucos.agent.queries.trackers import LOOKUP_S, member_of
 from lucos.agent.storage.standby_images import StandbyImages
 from lucos.backups.control.messages import BACKUPS
@@ -117,7 +117,7 @@ from lucos.registry.client import TIMEOUT_S
 from lucos.resources.host.actor import Host
 from lucos.resources.host.boots import at_once_for
 from lucos.resources.host.settings import HostSettings
-from lucos.resources.host.symptoms import Probed
+from lucos.resources.host.symptoms import Probed, Space
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.storage.jobfiles import JobFiles
@@ -147,6 +147,7 @@ class Agent:
 
     def __init__(self, config: AgentConfig) -> None:
         self.config = config
+        self._drives: tuple[Space, ...] = ()
         self.node = config.agent.node
         self.stopped = asyncio.Event()
         self.failure: BaseException | None = None
@@ -334,6 +335,7 @@ class Agent:
             self._registry.receive(message, sender)
 
     def _probed(self, probed: Probed) -> None:
+        self._drives = probed.drives
         self.runtime.deliver(HOST, probed, AGENT)
         if not probed.unwritable:
             self.runtime.store.catch_up()
@@ -550,6 +552,8 @@ class Agent:
             }
             facts |= {"lans": list(self._lans.ready)} if self._lans.ready else {}
             self.runtime.deliver(sender, Description(message.call_id, facts), AGENT)
+        elif isinstance(message, AskDrives):
+            self.runtime.deliver(sender, Drives(message.call_id, self._drives), AGENT)
         elif isinstance(message, AskRisk):
             judging = asyncio.ensure_future(risk_of(self.hypervisor, message))
             judging.add_done_callback(lambda judged: self.runtime.deliver(sender, judged.result(), AGENT))

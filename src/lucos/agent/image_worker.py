@@ -1,4 +1,4 @@
-"""A child process of the agent that carries out one request on images.
+"""A child process of the agent that carries out one request on images or on the files of a backup.
 
 That work takes CPU time and memory in proportion to the store, and the agent must answer its peers meanwhile.
 The worker reads a `Task` from standard input, and prints a `Report` a line. For a request that carries disks
@@ -24,6 +24,7 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.disks import UNIT_VARIABLE, member_names, open_images, temporary_store
 from lucos.api import requests
 from lucos.api.diskstream import DiskStream, IncomingDisk
+from lucos.backups.control.file_session import FileSession, run_session
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.common.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.common.plain import amount
@@ -45,6 +46,7 @@ STOP_S = 10.0
 CLIENT_SILENCE_S = 86_400.0
 PROGRESS_S = 1.0
 _COPY_JOB, _DOWNLOAD = "copy job", "download"
+_FILE_SESSION = "backup files"
 
 T = TypeVar("T")
 CopyProgress = Callable[[int, int], Awaitable[None]]
@@ -94,6 +96,11 @@ async def run_fetch(
 ) -> requests.FetchedImage:
     task = Task(config, "", _DOWNLOAD, msgspec.json.encode(source))
     return await _run(task, requests.FetchedImage, emit, None)
+
+
+async def run_file_session(config: AgentConfig, session: FileSession, connection: int) -> None:
+    task = Task(config, "", _FILE_SESSION, msgspec.json.encode(session), connection)
+    await _run(task, type(None), None, None)
 
 
 async def _run(
@@ -205,6 +212,10 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Task)
     try:
+        if task.op == _FILE_SESSION:
+            run_session(msgspec.json.decode(task.args, type=FileSession), task.connection)
+            _report(Report())
+            return
         if UNIT_VARIABLE in os.environ and (store := temporary_store(task.config)):
             raise Refused(
                 f"the agent has temporary folders of its own, so it does not see the store {store}",

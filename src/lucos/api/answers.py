@@ -242,6 +242,18 @@ class DiskRow(msgspec.Struct, frozen=True):
     fetched: str = ""
 
 
+class DeletionRow(msgspec.Struct, frozen=True):
+    """Deleted `vms` of a VE, which `undo` restores for `expires_s` more seconds.
+
+    `newer`: how many later deletions and restores of the VE `undo` takes back first.
+    """
+
+    ve: str
+    vms: tuple[str, ...]
+    expires_s: float
+    newer: int = 0
+
+
 @ready
 class Info(msgspec.Struct, frozen=True):
     """The details of one object.

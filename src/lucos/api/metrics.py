@@ -1,4 +1,4 @@
-"""Types for Prometheus service discovery."""
+"""Types for Prometheus service discovery, and for storage capacity."""
 
 from __future__ import annotations
 
@@ -19,3 +19,30 @@ class ScrapeTarget(msgspec.Struct, frozen=True):
 
     targets: tuple[str, ...]
     labels: dict[str, str]
+
+
+class DriveRow(msgspec.Struct, frozen=True):
+    """The drive of a host that has `folder`.
+
+    `guests`: it holds the disks of VMs.
+    `error`: why the host's drives are unknown.
+    """
+
+    node: str
+    folder: str = ""
+    size_bytes: int = 0
+    free_bytes: int = 0
+    guests: bool = False
+    error: str = ""
+
+
+class StorageCapacity(msgspec.Struct, frozen=True):
+    """The free space of the cluster.
+
+    `store_free_bytes`: how much more data the image store can take; null if unlimited or unknown.
+    `store_error`: why that is unknown.
+    """
+
+    drives: list[DriveRow]
+    store_free_bytes: int | None = None
+    store_error: str = ""

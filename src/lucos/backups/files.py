@@ -149,6 +149,15 @@ class DiskFiles:
             check_new(to)
             made.rename(to)
 
+    def read(self, path: str, receive: Callable[[IO[bytes]], None]) -> None:
+        """Stream a file, or a folder as a tar archive. The stream is complete only if this returns."""
+        with self.failures(f"{path} cannot be read"):
+            real = self._find(path)
+            mode = self._vm.lstatns(real)["st_mode"]
+            if not (stat.S_ISDIR(mode) or stat.S_ISREG(mode)):
+                raise InputError(f"{path} is neither a file nor a folder")
+            _piped(partial(self._vm.tar_out if stat.S_ISDIR(mode) else self._vm.download, real), receive)
+
     @contextmanager
     def failures(self, what: str, hint: str = "") -> Iterator[None]:
         """Report the real cause: libguestfs sees damage or an unreachable target only as an I/O error."""

@@ -49,6 +49,7 @@ EARLIER = {"disk"}
 OF_UNITS = {"evacuate"}
 # For clients of HTTPS, which cannot follow `events`.
 OF_PROGRAMS = {"readevents", "overview", "vmwindow", "hostwindow", "loadhistory"}
+OF_PROGRAMS |= {"browsebackup", "capacity", "deletions"}
 
 
 @cache

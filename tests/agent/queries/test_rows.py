@@ -19,6 +19,7 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
+from lucos.model.ve.network import Publish
 from lucos.overlay import Member
 from lucos.resources.messages import Snapshot, VmView
 
@@ -91,4 +92,16 @@ def test_a_vm_on_a_lan_is_known_by_its_address_there() -> None:
     rows = vm_rows(survey(snapshot("h1", fixed, given), ves=(shop,)))
     assert [row.address for row in rows] == ["192.0.2.50", "192.0.2.60", ""]
     alone = msgspec.structs.replace(fixed, interface=None, cloud_init=CloudInit())
-    assert ways_to(msgspec.structs.replace(SHOP, vms=(alone,)), "h1") == {"log in": "ssh 192.0.2.50"}
+    assert ways_to(msgspec.structs.replace(SHOP, vms=(alone,)), "h1") == {"log in": "ssh USER@192.0.2.50"}
+
+
+def test_the_ssh_commands_name_the_account() -> None:
+    link = Interface(7, "02:00:00:07:00:02", ("10.1.0.2/24",))
+    for user, account in (("", "debian"), ("anna", "anna")):
+        vm = msgspec.structs.replace(
+            SPECS[0], image="debian-13", interface=link, cloud_init=CloudInit(user=user)
+        )
+        ports = Publish(2222, (vm.id,), 22), Publish(80, (vm.id,), 80)
+        facts = ways_to(msgspec.structs.replace(SHOP, vms=(vm,), publish=ports), "192.0.2.1")
+        assert facts["log in"] == f"luc ssh {account}@{vm.id}"
+        assert facts["or log in"] == [f"ssh -p 2222 {account}@192.0.2.1"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -21,7 +22,7 @@ from lucos.agent.operations.trackers import managed, placed, with_progress
 from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of, survey_of
 from lucos.agent.storage.image_checks import update_images
 from lucos.api import requests
-from lucos.api.answers import DiskRow, Outcome
+from lucos.api.answers import DeletionRow, DiskRow, Outcome
 from lucos.common.errors import InputError, LucError
 from lucos.compat.disk_operations import unrecorded_rows
 from lucos.environments.durability import volumes_of
@@ -36,7 +37,7 @@ from lucos.model.names import spelled
 from lucos.model.tags import has_tags
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.monitoring.data_at_risk import ClusterRedundancy
-from lucos.volumes.lineage import Lineage, Volume
+from lucos.volumes.lineage import Lineage, Volume, Why
 from lucos.volumes.safety import UNTRACKED, safety, trash_reason
 
 
@@ -172,6 +173,18 @@ async def recover(context: Context, request: requests.Recover) -> Outcome:
 async def discard(context: Context, request: requests.Discard) -> list[Outcome]:
     question = partial(ManageAside, verb="rm" if request.id else "purge", id=request.id.lower())
     return await managed(context, question, {request.id})
+
+
+@operation(requests.Deletions, needs=Permission.LOOK, owners=rule())
+async def deletions(context: Context, _: requests.Deletions) -> list[DeletionRow]:
+    rows, newer = [], Counter[str]()
+    for each in reversed(await documents_of(context.agent, UNDO)):
+        if each.command is Why.RM:
+            vms = tuple(name for name in each.volumes if not name.endswith(OF_DISK))
+            left_s = max(context.agent.config.volumes.undo_s - each.kept_s, 0.0)
+            rows.append(DeletionRow(each.ve.name, vms, left_s, newer[each.ve.name]))
+        newer[each.ve.name] += 1
+    return sorted(rows, key=lambda row: row.ve)
 
 
 @operation(requests.Undo, needs=Permission.OPERATE, owners=rule(work=growth.undo, ve=Scope.ve_of_vm))

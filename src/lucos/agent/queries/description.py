@@ -1,9 +1,10 @@
-"""Messages that ask an agent for its hypervisor, versions and memory use."""
+"""Messages that ask an agent for its hypervisor, versions, memory use and drives."""
 
 from __future__ import annotations
 
 from lucos.actors import Message
 from lucos.model import Detail
+from lucos.resources.host.symptoms import Space
 
 AGENT = "agent"
 
@@ -15,3 +16,12 @@ class Describe(Message, frozen=True):
 class Description(Message, frozen=True):
     call_id: int
     facts: dict[str, Detail]
+
+
+class AskDrives(Message, frozen=True):
+    call_id: int
+
+
+class Drives(Message, frozen=True):
+    call_id: int
+    drives: tuple[Space, ...]

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from lucos.agent.queries.ssh_commands import ssh_commands
 from lucos.api.answers import NodeRow, VeRow, VmRow
 from lucos.environments.machine_state import pending_in
 from lucos.environments.messages import Surveyed
@@ -141,17 +142,13 @@ def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail
         + ("" if entry.address else ", the same at every host")
         for entry in mine
     ]
-    with_cloud_init = [
-        spec.id for spec in ve.vms if spec.cloud_init and spec.interface and vm in ("", spec.id)
-    ]
     facts: dict[str, Detail] = {}
     if ports:
         facts["published"] = ports
-    on_lan = [spec for spec in ve.vms if spec.cloud_init and address_of(spec) and vm in ("", spec.id)]
-    if with_cloud_init:
-        facts["log in"] = f"luc ssh {with_cloud_init[0]}"
-    elif on_lan:
-        facts["log in"] = f"ssh {address_of(on_lan[0])}"
+    logins = (ssh_commands(ve, spec, host) for spec in ve.vms if vm in ("", spec.id))
+    if commands := next(filter(None, logins), None):
+        facts["log in"] = commands[0]
+        facts |= {"or log in": commands[1:]} if commands[1:] else {}
     allow = ve.network.allowed(vm) if ve.network and vm else None
     if allow is not None:
         facts["allowed"] = [*allow, "the cluster's hosts"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import msgspec
 from msgspec import Meta
@@ -88,6 +88,21 @@ class RestoreBackup(Request[list[Outcome]], frozen=True):
     @property
     def subject(self) -> str:
         return self.name or self.ve or self.backup
+
+
+class BrowseBackup(Request[None], frozen=True):
+    """Open the files of a backup's `disk`. The first answer lists the file systems that need `volume`.
+
+    Each line `{"path": PATH}` then gets the `entries` of a folder. With `"download": true` it gets the
+    file, or a tar archive of the folder: answers in base64, and null after the last one.
+    """
+
+    carries_bytes: ClassVar[bool] = True
+
+    backup: str
+    disk: str
+    target: str = ""
+    volume: str = ""
 
 
 class VerifyBackups(Request[BackupVerification], frozen=True):

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from lucos.api.metrics import ScrapeTarget
+from lucos.api.metrics import ScrapeTarget, StorageCapacity
 from lucos.api.overview import WINDOW_MAX, HostRows, LoadSeries, LucOverview, VmRows
 from lucos.api.requests.base import Request
 from lucos.api.web import WEB_PORT
@@ -31,6 +31,10 @@ class ScrapeTargets(Request[list[ScrapeTarget]], frozen=True):
     """All hosts that joined and were not removed, also those that are down."""
 
     port: Annotated[int, Meta(ge=1, le=65535)] = WEB_PORT
+
+
+class Capacity(Request[StorageCapacity], frozen=True):
+    """The free space on the hosts' drives and in the image store."""
 
 
 class Overview(Request[LucOverview], frozen=True):

@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from lucos.api.answers import (
+    DeletionRow,
     DiskRow,
     Outcome,
 )
@@ -134,6 +135,10 @@ class Discard(Request[list[Outcome]], frozen=True):
     """Permanently delete the volume `id` from the trash. The id "" empties the trash."""
 
     id: VolumeId
+
+
+class Deletions(Request[list[DeletionRow]], frozen=True):
+    """List the deleted VMs that `undo` can restore."""
 
 
 class Undo(Request[list[Outcome]], frozen=True):

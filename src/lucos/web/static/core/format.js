@@ -2,7 +2,7 @@
 
 import { otherSite } from "./site.js";
 
-const FOR_ALL_SITES = ["login", "user", "token", "quota"];
+const FOR_ALL_SITES = ["join", "login", "user", "token", "quota"];
 
 /** @param {number} value */
 export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });

@@ -5,6 +5,7 @@ import { refresh } from "./queries.js";
 import { Store } from "./store.js";
 
 const DONE_SHOWN_MS = 6000;
+const NOTES_SHOWN_MS = 20_000;
 const ENDED_MAX = 20;
 
 /**
@@ -23,6 +24,15 @@ export const tasks = new Store(/** @type {Task[]} */ ([]));
 
 /** @param {Task} task */
 export const dismiss = (task) => tasks.set(tasks.value.filter((each) => each !== task));
+
+/** A task stays while its user is in another tab, or points at the tray. @param {Task} task */
+function dismissLater(task) {
+  const stays = () => document.hidden || document.querySelector(".task:hover");
+  setTimeout(
+    () => (stays() ? dismissLater : dismiss)(task),
+    task.notes.length ? NOTES_SHOWN_MS : DONE_SHOWN_MS,
+  );
+}
 
 /**
  * Runs the work, and shows it in the tray. An outcome that is not `ok` is thrown as an error.
@@ -52,7 +62,7 @@ export async function perform(title, command, work, showsError = () => false) {
       onWarnings: (notes) => update({ notes }),
     });
     update({ state: "done", notes: [...task.notes, ...notesOf(result)] });
-    if (!task.notes.length) setTimeout(() => dismiss(task), DONE_SHOWN_MS);
+    dismissLater(task);
     return result;
   } catch (error) {
     if (showsError()) dismiss(task);

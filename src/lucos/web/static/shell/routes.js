@@ -27,6 +27,14 @@ export const ROUTES = {
   editor: { file: "tools/editor", group: "Run", label: "VE file", allowed: operates },
   images: { file: "tools/images/images", group: "Run", label: "Images", key: "i" },
   jobs: { file: "tools/jobs", group: "Run", label: "Jobs", key: "j" },
+  storage: { file: "views/storage/storage", group: "Run", label: "Storage" },
+  backups: {
+    file: "views/storage/backups",
+    named: "views/storage/backup-files",
+    group: "Run",
+    label: "Backups",
+    allowed: seesAll,
+  },
   hosts: {
     file: "views/hosts",
     named: "views/host",

@@ -20,7 +20,10 @@ export class Channel {
     this.#socket.onopen = () => this.sendLine({ v: 1, op: otherSite ? `${otherSite}/${op}` : op, args });
     this.#socket.onclose = close;
     this.#socket.onmessage = ({ data }) => {
-      this.#unread = Uint8Array.from([...this.#unread, ...new Uint8Array(data)]);
+      const joined = new Uint8Array(this.#unread.length + data.byteLength);
+      joined.set(this.#unread);
+      joined.set(new Uint8Array(data), this.#unread.length);
+      this.#unread = joined;
       this.#wake();
     };
     signal.addEventListener("abort", close);

@@ -1,4 +1,16 @@
-import { count, html, overview, Page, State, useStore } from "../kit.js";
+import {
+  Action,
+  Command,
+  count,
+  duration,
+  html,
+  luc,
+  overview,
+  Page,
+  post,
+  State,
+  useStore,
+} from "../kit.js";
 import { cpuMeter, hostState, link, memoryMeter, witnessLabel } from "./parts/cells.js";
 import { Filter, Search, useWindow, WindowTable } from "./parts/window-table.js";
 
@@ -20,12 +32,24 @@ const COLUMNS = [
   { title: "Trouble", wide: true, width: "28%", cell: (host) => host.violation || host.conditions[0]?.text },
 ];
 
+/** @type {Tools.Action} */
+const INVITE = {
+  needs: "govern",
+  label: "Invite a host",
+  text: "You get a command to type on new hosts. Whoever has that command can join the cluster.",
+  command: () => luc("cluster", "invite"),
+  run: (_, options) => post("invite", {}, options),
+  outcome: ({ address, token, valid_s }) =>
+    html`<p>Install LUC OS on each new host. Within ${duration(valid_s)}, type there as root:</p>
+      <${Command} line=${luc("join", address, token)} />`,
+};
+
 /** @param {import("../kit.js").ViewProps} props */
 export default function Hosts({ query }) {
   const { search, state, site } = query;
   const view = useWindow("hostwindow", { search, state, site }, query);
   const sites = useStore(overview).data?.sites ?? [];
-  return html`<${Page} title="Hosts">
+  return html`<${Page} title="Hosts" actions=${html`<${Action} primary ...${INVITE} />`}>
     <div class="row">
       <${Search} label="Search hosts" query=${query} />
       <${Filter} name="state" all="All states" options=${STATES.map((each) => [each])} query=${query} />

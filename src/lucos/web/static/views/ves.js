@@ -1,6 +1,5 @@
 import { html, Loaded, may, Page, State, Table, Tags, useQuery } from "../kit.js";
 import { link } from "./parts/cells.js";
-import { Undo } from "./parts/checkpoints.js";
 import { Search } from "./parts/window-table.js";
 
 /** @type {import("../kit.js").Column<Luc.VeRow>[]} */
@@ -26,7 +25,7 @@ export default function Ves({ query }) {
   return html`<${Page}
     title="Environments"
     subtitle="A virtual environment (VE) is a group of VMs with their network, disks and rules."
-    actions=${may("operate") && html`<${Undo} /><a class="button" href="#/editor">New from a file</a>`}
+    actions=${may("operate") && html`<a class="button" href="#/storage?tab=trash">Restore a deleted one</a><a class="button" href="#/editor">New from a file</a>`}
   >
     <div class="row"><${Search} label="Search environments" query=${query} /></div>
     <${Loaded} query=${ves}

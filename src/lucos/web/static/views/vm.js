@@ -16,9 +16,13 @@ import {
   Page,
   post,
   route,
+  seesAll,
   Tags,
   useQuery,
 } from "../kit.js";
+import { Backups } from "./parts/backups.js";
+import { Checkpoints } from "./parts/checkpoints.js";
+import { Addresses } from "./parts/addresses.js";
 import { factRows, link, vmPlace, vmState, vmTroubles } from "./parts/cells.js";
 import { Disks } from "./parts/disks.js";
 import { EventTable } from "./parts/event-table.js";
@@ -40,8 +44,16 @@ export default function Vm({ name, query }) {
         <${Card}><${Facts} rows=${[...(vm ? ownRows(vm) : []), ...factRows(data)]} /><//>
         <${Moves} about=${(move) => move.vm === data.name} />
       </div>
+      ${data.spec && html`<${Addresses} spec=${data.spec} />`}
       <${LoadPlots} of=${{ vm: data.name }} span=${query.span} />`,
     Disks: html`<${Disks} vms=${[data.name]} />`,
+    Snapshots:
+      vm &&
+      html`<p class="muted">
+          A checkpoint is a snapshot of all VMs of the environment ${vm.ve}. They are restored together.
+        </p>
+        <${Checkpoints} ve=${vm.ve} />`,
+    Backups: vm && seesAll() && html`<${Backups} ve=${vm.ve} target=${query.target} />`,
     Rules: html`<${Rules} rules=${data.constraints} />`,
     Events: html`<${EventTable} query=${query} about=${(event) => event.subject === data.name} />`,
   });

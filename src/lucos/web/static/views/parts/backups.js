@@ -1,39 +1,68 @@
 import {
   Action,
+  Badge,
   bytes,
   Card,
   Choice,
-  Command,
+  href,
+  may,
   dateTime,
   html,
   Loaded,
   luc,
   post,
+  route,
   setQuery,
   State,
   Table,
   useQuery,
 } from "../../kit.js";
+import { Search } from "./window-table.js";
 
-/** @param {{ve: string, target?: string}} props */
-export function Backups({ ve, target }) {
+export const OF_CLUSTER = "+luc";
+
+/** Without `ve`, the backups of all VEs. @param {{ve?: string, target?: string}} props */
+export function Backups({ ve = "", target }) {
   const targets = useQuery("targets");
   /** @param {Luc.TargetRow[]} all */
   const content = (all) =>
     all.length
-      ? html`<${OfTarget} ve=${ve} target=${target ?? all[0].name} names=${all.map((each) => each.name)} />`
+      ? html`<${OfTarget}
+          ve=${ve}
+          target=${(all.find((each) => each.name === target) ?? all[0]).name}
+          names=${all.map((each) => each.name)}
+        />`
       : html`<${Card} title="The cluster has no backup target yet">
-          <p>Add a folder or an S3 bucket, and keep the key that this prints.</p>
-          <${Command} line="luc backup target add NAME ADDRESS" />
+          <p>
+            ${may("govern") ? html`<a href="#/backups?tab=targets">Add a folder or an S3 bucket.</a>` : "Ask an admin to add one."}
+          </p>
         <//>`;
   return html`<${Loaded} query=${targets}>${content}<//>`;
 }
 
 /** @param {{ve: string, target: string, names: string[]}} props */
 function OfTarget({ ve, target, names }) {
-  const backups = useQuery("backups", { ve, target }, { everyMs: 60_000 });
+  const found = useQuery("backups", { ve, target }, { everyMs: 60_000 });
+  const backups = found.error?.status === 404 ? { data: [], warnings: [] } : found;
+  const ves = useQuery("ves", ve ? null : { page_size: 10_000 }, { everyMs: 60_000 });
+  const present = new Set(ves.data?.map((each) => each.name));
+  const isDeleted = (row) => Boolean(ves.data) && !row.foreign && !present.has(row.name);
+  const search = (!ve && route.value.query.search?.trim().toLowerCase()) || "";
+  /** @param {Luc.BackupRow[]} rows */
+  const listed = (rows) =>
+    rows
+      .filter((row) => row.name !== OF_CLUSTER && row.name.toLowerCase().includes(search))
+      .sort((a, b) => (ve ? b.number - a.number : b.time_s - a.time_s));
   /** @type {import("../../kit.js").Column<Luc.BackupRow>[]} */
   const columns = [
+    ...(ve
+      ? []
+      : [
+          {
+            title: "Environment",
+            cell: (row) => row.name && html`${row.name} ${isDeleted(row) && html`<${Badge}>deleted<//>`}`,
+          },
+        ]),
     {
       title: "Time",
       cell: (row) =>
@@ -48,41 +77,53 @@ function OfTarget({ ve, target, names }) {
           .filter(Boolean)
           .join("; "),
     },
-    { title: "", cell: (row) => rowActions(ve, target, row.id) },
+    { title: "", cell: (row) => row.name && rowActions(row.name, target, row.id, isDeleted(row)) },
   ];
   return html`<div class="row">
-      <${Action}
-        label="Back up now"
-        title="Back up ${ve} to ${target}"
-        text="Only what the target lacks is sent."
-        fields=${[{ name: "note", label: "Note" }]}
-        command=${({ note }) => luc("backup", "create", ve, "--target", target, note && "--note", note)}
-        run=${({ note }, options) => post("runbackup", { ve, target, note }, options)}
-      />
+      ${!ve && html`<${Search} label="Search backups" query=${route.value.query} />`}
+      ${
+        ve &&
+        html`<${Action}
+          label="Back up now"
+          title="Back up ${ve} to ${target}"
+          text="Only what the target lacks is sent."
+          fields=${[{ name: "note", label: "Note" }]}
+          command=${({ note }) => luc("backup", "create", ve, "--target", target, note && "--note", note)}
+          run=${({ note }, options) => post("runbackup", { ve, target, note }, options)}
+        />`
+      }
       ${names.length > 1 && html`<${Choice} label="Target" options=${names.map((name) => [name, name])} value=${target} onValue=${(target) => setQuery({ target })} />`}
     </div>
     <${Loaded} query=${backups}
-      >${(rows) => html`<${Table} label="Backups" rows=${rows.toSorted((a, b) => b.number - a.number)} rowKey=${(row) => row.id} columns=${columns} empty="${target} has no backup of ${ve}." />`}<//
+      >${(rows) => html`<${Table} label="Backups" rows=${listed(rows)} rowKey=${(row) => row.id} columns=${columns} empty="${target} has no backup of ${ve || search || "a VE"}." />`}<//
     >`;
 }
 
-/** @type {(ve: string, target: string, backup: string) => unknown} */
-function rowActions(ve, target, backup) {
+/** @type {(ve: string, target: string, backup: string, deleted: boolean) => unknown} */
+function rowActions(ve, target, backup, deleted) {
   const which = [ve, "--backup", backup, "--target", target];
   async function verify(_, options) {
     const { damaged } = await post("verifybackups", { ve, target, backup }, options);
     return Object.entries(damaged).map(([vm, error]) => ({ vm, ok: false, error }));
   }
   const fields = [
-    { name: "name", label: "Name of the copy", value: `${ve}-copy`, required: true },
+    {
+      name: "name",
+      label: "Restore as",
+      value: deleted ? ve : `${ve}-copy`,
+      required: true,
+      hint: `With another name than ${ve} it is a copy, without published ports, LANs and tags.`,
+    },
     {
       name: "network",
       label: "Connect it to the network",
       type: "checkbox",
-      hint: "The copy may then act as the original does, and send its mail.",
+      value: deleted,
+      hint: "It may then act as the original does, and send its mail.",
     },
   ];
   return html`<div class="row">
+    ${may("govern") && html`<a class="button small" href=${href("backups", backup, { ve, target })}>Files</a>`}
     <${Action}
       small
       label="Verify"
@@ -94,11 +135,11 @@ function rowActions(ve, target, backup) {
     <${Action}
       small
       label="Restore"
-      title="Restore a copy of ${ve}"
+      title="Restore a backup of ${ve}"
       text="This makes a new environment, and overwrites nothing."
       fields=${fields}
-      command=${({ name, network }) => luc("backup", "restore", ...which, "--as", name, !network && "--no-network")}
-      run=${(values, options) => post("restorebackup", { ve, target, backup, ...values }, options)}
+      command=${({ name, network }) => luc("backup", "restore", ...which, ...(name === ve ? [] : ["--as", name]), !network && "--no-network")}
+      run=${({ name, network }, options) => post("restorebackup", { ve, target, backup, name: name === ve ? "" : name, network }, options)}
     />
   </div>`;
 }

@@ -1,6 +1,6 @@
 /** How VMs and hosts look wherever they are listed. */
 
-import { Badge, href, html, Meter, mib, seesAll, State, Tags } from "../../kit.js";
+import { Badge, Command, href, html, Meter, mib, seesAll, State, Tags } from "../../kit.js";
 
 /** @type {(view: string, name: string) => unknown} */
 export const link = (view, name) => name && html`<a href=${href(view, name)} title=${name}>${name}</a>`;
@@ -56,13 +56,20 @@ const FACT_LABELS = {
   other_vms: "Other VMs",
 };
 
+/** @param {string[]} lines */
+const logins = (lines) =>
+  html`${lines.map((line) => html`<${Command} line=${line} />`)}
+    <small
+      >${[lines[0].startsWith("luc ") && "Away from the hosts, run luc login first.", lines[0].includes(" USER@") && "USER is the image's default account."].filter(Boolean).join(" ")}</small
+    >`;
+
 /** The `facts` of `info`, as rows for `Facts`. @param {Luc.Info} info */
 export function factRows(info) {
   const shown = (value) =>
     Array.isArray(value) ? value.join("\n") : typeof value === "boolean" ? (value ? "yes" : "no") : value;
   return Object.entries(info.facts).map(([name, value]) => [
     FACT_LABELS[name.replaceAll(" ", "_")] ?? name[0].toUpperCase() + name.slice(1).replaceAll("_", " "),
-    shown(value),
+    name.endsWith("log in") ? logins([value].flat().map(String)) : shown(value),
   ]);
 }
 

@@ -39,7 +39,7 @@ function rowActions({ ve, number: checkpoint, time_s }) {
       label="Restore"
       title="Restore ${ve} to checkpoint ${checkpoint}"
       confirm=${ve}
-      text="Its VMs stop, and start as they were at ${dateTime(time_s)}. Undo takes that back for a day, unless space runs low."
+      text="All VMs of ${ve} stop, and start as they were at ${dateTime(time_s)}. Undo takes that back for a day, unless space runs low."
       command=${() => luc("checkpoint", "restore", ve, "--checkpoint", checkpoint)}
       run=${(_, options) => post("restore", { ve, checkpoint }, options)}
     />
@@ -56,15 +56,14 @@ function rowActions({ ve, number: checkpoint, time_s }) {
   </div>`;
 }
 
-/** Without `ve` it asks for the name, as a deleted VE is in no list. @param {{ve?: string}} props */
-export function Undo({ ve }) {
+/** @param {{ve: string}} props */
+function Undo({ ve }) {
   return html`<${Action}
-    label=${ve ? "Undo" : "Undo a deletion"}
+    label="Undo"
     title="Undo the last deletion or restore"
     confirm=${ve}
     text="This works for a day, unless space runs low. VMs that ran then boot again. After a restore, what they wrote since goes to the trash."
-    fields=${ve ? [] : [{ name: "name", label: "Environment", required: true }]}
-    command=${({ name = ve }) => luc("trash", "restore", "ve", name || "VE")}
-    run=${({ name = ve }, options) => post("undo", { ve: name }, options)}
+    command=${() => luc("trash", "restore", "ve", ve)}
+    run=${(_, options) => post("undo", { ve }, options)}
   />`;
 }

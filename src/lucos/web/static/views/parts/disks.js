@@ -5,7 +5,7 @@ import { link } from "./cells.js";
 
 const SIZE = { name: "size", label: "Size in GiB", type: "number", min: 1, required: true };
 
-/** @param {{vms: string[]}} props */
+/** Without `vms`, the disks of all VMs. @param {{vms?: string[]}} props */
 export function Disks({ vms }) {
   const disks = useQuery("disks", { volumes: true }, { everyMs: 10_000 });
   /** @type {import("../../kit.js").Column<Luc.DiskRow>[]} */
@@ -43,7 +43,7 @@ export function Disks({ vms }) {
   const content = (all) =>
     html`${table(
         "Disks",
-        all.filter((disk) => vms.includes(disk.vm || disk.name)),
+        all.filter((disk) => vms?.includes(disk.vm || disk.name) ?? (disk.vm || disk.kind === "vm")),
       )}
       <${Card} title="Unattached data disks" actions=${create}
         >${table(
@@ -84,14 +84,14 @@ function attachedActions({ name: disk, size_gib }) {
     />`;
 }
 
-/** @type {(disk: string, vms: string[]) => unknown} */
+/** @type {(disk: string, vms?: string[]) => unknown} */
 function freeActions(disk, vms) {
   return html`<${Action}
       small
       label="Attach"
       title="Attach ${disk}"
-      fields=${[{ name: "vm", label: "To VM", options: vms }]}
-      command=${({ vm }) => luc("disk", "attach", disk, vm)}
+      fields=${[{ name: "vm", label: "To VM", options: vms, required: true }]}
+      command=${({ vm }) => luc("disk", "attach", disk, vm || "VM")}
       run=${({ vm }, options) => post("attachdisk", { disk, vm }, options)}
     />
     <${Action}
@@ -100,7 +100,7 @@ function freeActions(disk, vms) {
       label="Delete"
       title="Delete the disk ${disk}"
       confirm=${disk}
-      text="It is deleted with its snapshots. It stays in the trash for a day, for luc trash restore disk."
+      text="It is deleted with its snapshots. It stays in the trash for a day."
       command=${() => luc("disk", "rm", disk)}
       run=${(_, options) => post("deletedisk", { disk }, options)}
     />`;

@@ -51,7 +51,7 @@ const VERBS = [
     op: "delete",
     word: "rm",
     danger: true,
-    text: "VMs stop, and their disks and checkpoints are deleted. Data disks stay. For a day, unless space runs low, luc trash restore ve takes back the last luc rm in each VE, and no earlier one.",
+    text: "VMs stop, and their disks and checkpoints are deleted. Data disks stay. For a day, unless space runs low, you can restore them from the trash, under Storage.",
   },
 ];
 

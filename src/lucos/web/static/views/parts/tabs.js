@@ -5,7 +5,7 @@ export function Tabs({ tabs }) {
   const { view, name, query } = route.value;
   const labels = Object.keys(tabs).filter((label) => tabs[label]);
   const shown = labels.find((label) => label.toLowerCase() === query.tab) ?? labels[0];
-  return html`<nav class="tabs" aria-label="Parts of ${name}">
+  return html`<nav class="tabs" aria-label="Parts of ${name || view}">
       ${labels.map((label) => html`<a href=${href(view, name, { tab: label.toLowerCase() })} aria-current=${label === shown}>${label}</a>`)}
     </nav>
     <div class="stack" key=${shown}>${tabs[shown]}</div>`;

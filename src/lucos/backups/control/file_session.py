@@ -1,0 +1,80 @@
+"""Serves a client of `browsebackup`. It runs in a worker process, as libguestfs blocks."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from typing import IO, TYPE_CHECKING
+
+import msgspec
+
+from lucos.api.backups import TargetAccess
+from lucos.common.errors import InputError, LucError
+from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
+
+if TYPE_CHECKING:
+    from lucos.backups.files import DiskFiles
+
+IDLE_S = 600.0
+ENTRIES_MAX = 10_000
+PIECE_BYTES = 192 * 1024
+_QUESTION_BYTES_MAX = 32 * 1024
+
+
+class FileSession(msgspec.Struct, frozen=True):
+    access: TargetAccess
+    backup: str
+    disk: str
+    volume: str
+
+
+class _Question(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    path: str
+    download: bool = False
+
+
+def run_session(session: FileSession, descriptor: int) -> None:
+    # Imported here, so that other workers start faster.
+    from lucos.backups.files import open_files
+    from lucos.backups.repository import Repository
+    from lucos.backups.rows import target_of
+
+    with socket.socket(fileno=descriptor) as client, Repository.open(target_of(session.access)) as repository:
+        client.set_inheritable(False)
+        client.settimeout(IDLE_S)
+        disk = repository.backup(session.backup).disks[session.disk]
+        with open_files(repository.pages, disk, session.volume) as files:
+            serve_files(files, client)
+
+
+def serve_files(files: DiskFiles, client: socket.socket) -> None:
+    """Answer questions until the client leaves or idles."""
+
+    def answer(result: object) -> None:
+        client.sendall(encode_line({"ok": True, "result": result}))
+
+    def send(stream: IO[bytes]) -> None:
+        while piece := stream.read(PIECE_BYTES):
+            answer(piece)
+
+    lines = LineReader(client, _QUESTION_BYTES_MAX)
+    with suppress(EOFError, OSError, LineTooLong):
+        answer([str(each) for each in files.volumes if each.name not in files.mounted.values()])
+        while True:
+            line = lines.read()
+            try:
+                if (question := _decoded(line)).download:
+                    files.read(question.path, send)
+                    answer(None)
+                else:
+                    entries = files.entries(question.path)
+                    answer({"entries": entries[:ENTRIES_MAX], "total": len(entries)})
+            except LucError as error:
+                client.sendall(encode_line({"ok": False, "error": Failure.of(error)}))
+
+
+def _decoded(line: bytes) -> _Question:
+    try:
+        return msgspec.json.decode(line, type=_Question)
+    except (msgspec.MsgspecError, UnicodeError) as error:
+        raise InputError(f"not a question about a file: {error}", hint='send {"path": "/etc"}') from None

@@ -1,0 +1,35 @@
+"""Lists and downloads single files of a backup."""
+
+from __future__ import annotations
+
+from lucos.agent.guests.streams import SocketStream
+from lucos.agent.image_worker import run_file_session
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.images import worker_slot
+from lucos.agent.operations.table import operation
+from lucos.api import requests
+from lucos.backups.control import registry
+from lucos.backups.control.file_session import FileSession
+from lucos.backups.control.targets import probe
+from lucos.backups.environments.retention import choose
+from lucos.backups.operations.relay import rows_at
+from lucos.common.errors import InputError, LucError, OperationFailed
+from lucos.common.plain import listed
+
+
+# Not for owners: the VM of libguestfs is less confined than a guest, and an owner controls the disk's bytes.
+@operation(requests.BrowseBackup, needs=Permission.GOVERN, recorded=False)
+async def browse_backup(context: Context, request: requests.BrowseBackup) -> None:
+    target = (await registry.find_target(context.agent, request.target)).record
+    try:
+        await probe(target.access)
+    except LucError as error:
+        hint = f"use a host that reaches {target.access.address}"
+        raise OperationFailed(f"{context.agent.node}: {error.message}", hint=hint) from None
+    row = choose(await rows_at(context, target), "", request.backup)
+    if request.disk not in row.disks:
+        raise InputError(f"that backup has no disk {request.disk}", hint=f"it has {listed(row.disks, 20)}")
+    assert isinstance(context.stream, SocketStream)
+    session = FileSession(target.access, row.id, request.disk, request.volume)
+    async with worker_slot(context, carries_bytes=True):
+        await run_file_session(context.agent.config, session, context.stream.lend())

@@ -1,0 +1,44 @@
+"""The operation `capacity`: free space on the hosts' drives and in the image store."""
+
+from __future__ import annotations
+
+import asyncio
+
+from lucos.actors import address
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.queries.description import AGENT, AskDrives, Drives
+from lucos.agent.queries.trackers import all_hosts
+from lucos.api import requests
+from lucos.api.metrics import DriveRow, StorageCapacity
+from lucos.backups.control.service import ask_service
+from lucos.common.errors import LucError
+from lucos.storage import protocol
+
+ANSWER_S = 5.0
+
+
+@operation(requests.Capacity, needs=Permission.LOOK)
+async def capacity(context: Context, _: requests.Capacity) -> StorageCapacity:
+    agent = context.agent
+
+    async def drives(node: str) -> list[DriveRow]:
+        try:
+            answer = await agent.runtime.ask(address(node, AGENT), AskDrives, ANSWER_S)
+        except LucError:
+            return [DriveRow(node, error="the host does not answer, or runs an earlier release")]
+        assert isinstance(answer, Drives)
+        rows = [DriveRow(node, it.folder, it.size_bytes, it.free_bytes, it.guests) for it in answer.drives]
+        return rows or [DriveRow(node, error="the host has not measured its drives")]
+
+    hosts, unknown = await all_hosts(agent)
+    for each in unknown:
+        await context.warn("", f"not listed: {each}")
+    rows = [row for found in await asyncio.gather(*map(drives, hosts)) for row in found]
+    absent = {member.node for member in agent.members()} - {*hosts}
+    rows += [DriveRow(node, error="the host is unreachable") for node in absent]
+    rows.sort(key=lambda row: row.node)
+    try:
+        return StorageCapacity(rows, await ask_service(agent, protocol.RestoreRoom(), ANSWER_S))
+    except LucError as error:
+        return StorageCapacity(rows, store_error=error.message)
