@@ -27,6 +27,10 @@ def test_a_request_names_the_field_and_its_values(op, args, text):
         read_request(json.dumps({"op": op, "args": args}).encode())
 
 
+def test_a_message_has_no_errno():
+    assert InputError(f"cannot read: {OSError(2, 'No such file')}").message == "cannot read: No such file"
+
+
 def test_every_pattern_has_a_description():
     seen = set()
 

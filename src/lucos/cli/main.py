@@ -246,6 +246,10 @@ def main(arguments: list[str] | None = None) -> None:
         code = 1
     except LucError as error:
         code = _complain(error.message, error.hint, error.exit_code)
+    except OSError as error:
+        if not (error.filename and error.strerror):
+            raise
+        code = _complain(f"cannot use {error.filename}: {error.strerror}", "check the path and its rights", 1)
     except Exception as error:
         # Typer's usage errors: their class lives in click or in typer, by the version.
         format_message = getattr(error, "format_message", None)

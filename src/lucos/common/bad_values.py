@@ -112,10 +112,11 @@ def allowed(info: Any) -> str:
             return "a text" + _length(info, "character") + " in the documented format" * bool(info.pattern)
         case inspect.CollectionType():
             return "a list" + _length(info, "item")
-    return _PLAIN.get(type(info), "of another type")
+        case _:
+            return _PLAIN.get(type(info), "of another type")
 
 
-_PLAIN = {
+_PLAIN: dict[type, str] = {
     inspect.BoolType: "true or false",
     inspect.BytesType: "base64 data within its size limit",
     inspect.TupleType: "a list with one item for each part",

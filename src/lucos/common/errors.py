@@ -16,6 +16,7 @@ A message says what is at fault and what to do; `hint` is printed on a line of i
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
 
 from lucos.common.plain import one_line
@@ -58,6 +59,7 @@ class LucError(Exception):
     cause = ErrorKind.NONE
 
     def __init__(self, message: str, *, hint: str = "") -> None:
+        message = re.sub(r"\[Errno -?\d+\] ", "", message)  # the text of an OSError says the same
         super().__init__(message)
         self.message = message
         self.hint = hint

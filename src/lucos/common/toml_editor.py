@@ -55,7 +55,7 @@ class TomlEditor:
             elif isinstance(had, list) and isinstance(value, list) and value:
                 self._update_array(table[key], had, value)
             else:
-                table[key] = value
+                table[key] = _readable(value)
 
     def _update_array(self, array: Any, old: list[Any], new: list[Any]) -> None:
         def is_same(had: Any, item: Any) -> bool:
@@ -74,6 +74,18 @@ class TomlEditor:
             del left[: skipped + 1]
         for _ in left:
             del array[len(new)]
+
+
+def _readable(value: Any) -> Any:
+    """Write the lines of a script as lines."""
+    from tomlkit.items import String, StringType, Trivia
+
+    if isinstance(value, dict):
+        return {key: _readable(each) for key, each in value.items()}
+    lines = value.split("\n") if isinstance(value, str) and "'''" not in value else []
+    if lines[1:] and all(line.isprintable() and not _HEADER.fullmatch(line) for line in lines):
+        return String(StringType.MLL, value, f"\n{value}", Trivia())
+    return value
 
 
 def _lift_comments(text: str) -> tuple[str, list[list[str]]]:

@@ -124,7 +124,7 @@ def test_after_random_edits_the_file_says_what_the_record_has(text, seed):
         "allow": [None, ("tcp/1-9000",)],
         "restart": [*Restart],
         "backup": [None, Schedule(), Schedule(every="6 h")],
-        "notes": ["", 'a "b"\n\n[ve]\n# c \\'],
+        "notes": ["", "a\n\n# b'", 'a "b"\n\n[ve]\n# c \\'],
     }
     for field in random.choices([*choices], k=40 if seed else 6):
         vm = random.choice(["", "db", "web1", "web2"])
@@ -149,6 +149,7 @@ def test_the_file_follows_a_record_that_has_drifted():
     assert again.tags == ("prod",)
     assert [len(again.publish[0].vms), again.constraints[0].vms] == [4, ("shop.web1", "shop.web3")]
     assert "# measured" in again.source
+    assert "\nspread({web1, web3});\n" in again.source
 
 
 @pytest.mark.parametrize("source", ["", "made by a program"])

@@ -411,7 +411,7 @@ def _trouble(result: object) -> LucError | None:
     if isinstance(result, DrainReport):
         failed = result.stuck
     else:
-        each = result if isinstance(result, list) else [result]
+        each = result if isinstance(result, list) else getattr(result, "outcomes", [result])
         failed = {one.vm: one.error for one in each if isinstance(one, Outcome) and not one.ok}
     for vm, why in failed.items():
         more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""

@@ -54,7 +54,7 @@ async def wait(context: Context, request: requests.WaitOperation) -> OperationRo
         ) from None
     if error := _seen(context, row).error:
         raise error.error()
-    return row
+    return _seen(context, row)
 
 
 @operation(requests.CancelOperation, needs=Permission.OPERATE, recorded=False, owners=rule("id"))
@@ -104,6 +104,8 @@ async def _ended(context: Context, name: str) -> OperationRow:
 
 def _seen(context: Context, row: OperationRow) -> OperationRow:
     """Hide input errors from viewers: the text may quote a secret from a VE file."""
+    if row.op == "edit" and not context.may(Permission.OPERATE):  # its plan has digests of such secrets
+        row = replace(row, result=None, has_result=False)
     if context.may(Permission.OPERATE) or not row.error or row.error.kind is not ErrorKind.INPUT_ERROR:
         return row
     return replace(row, error=Failure(row.error.kind, "its request had an error"))

@@ -15,6 +15,7 @@ from lucos.api.requests.base import Request
 from lucos.model.tags import Tags
 from lucos.model.vm.data_disk import DiskName
 
+_SizeGib = Annotated[int, msgspec.Meta(ge=0, le=16 * 1024)]
 VolumeId = Annotated[
     str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z", description="an id that luc trash ls shows")
 ]
@@ -35,7 +36,7 @@ class CreateDisk(Request[Outcome], frozen=True):
     """`size_gib`: the minimum size; 0 for the size of the source `image`."""
 
     disk: DiskName
-    size_gib: int = 0
+    size_gib: _SizeGib = 0
     image: str = ""
     tags: Tags = ()
 
@@ -63,7 +64,7 @@ class DetachDisk(Request[Outcome], frozen=True):
 
 class ResizeDisk(Request[Outcome], frozen=True):
     disk: DiskName
-    size_gib: int
+    size_gib: _SizeGib
 
     def for_older_agent(self) -> Disk:
         return Disk("resize", **self.args)

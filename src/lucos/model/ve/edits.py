@@ -110,9 +110,8 @@ class VeSettings(msgspec.Struct, frozen=True):
 
 
 class Edited(msgspec.Struct, frozen=True):
-    """`revision`: the revision before the edit. `file`: the VE file after it."""
+    """`revision`: the revision before the edit."""
 
     proposal: Proposal
     revision: str
-    file: str
     outcomes: tuple[Outcome, ...] = ()

@@ -81,7 +81,7 @@ async def edit(context: Context, request: requests.Edit) -> Edited:
         await _unchanged(context, request.target, subject.revision)
         if context.caller.confined_to:
             growth.check_plan(proposal.plan, ve.name)
-        result = Edited(proposal, subject.revision, ve.source)
+        result = Edited(proposal, subject.revision)
         if request.dry_run or not proposal.changes:
             return result
         order = requests.Apply(timeout_s=request.timeout_s, revision=proposal.revision, keep_stopped=True)

@@ -150,6 +150,8 @@ def _finish(client: Client, result: Edited, settings: VeSettings, reboot: bool, 
     for vm in vms if reboot else ():
         if all(outcome.ok for outcome in outcomes):
             outcomes += act(requests.Reboot(vm), f"rebooting {vm}", False, client.path)
+            if note := outcomes[-1].note:
+                say(f"{vm}: {note}")
     if output is Format.TABLE and all(outcome.ok for outcome in outcomes) and (proposal.changes or vms):
         name = settings.vms[0].vm if len(settings.vms) == 1 else settings.ve
         rest = " and rebooted" if reboot else f"; luc reboot {name} applies the pending changes"
