@@ -25,6 +25,18 @@ def used(luc: OwnedLuc) -> tuple[int, int, float]:
     return row.used_cpus, row.used_memory_mib, row.used_disk_gib
 
 
+@pytest.mark.slow
+def test_a_pending_shrink_frees_no_quota(luc: OwnedLuc) -> None:
+    luc.anna(r.Run(file=ve_file("shop", "cpu = 2\nmemory_mib = 256")))
+    smaller = ve_file("shop", "memory_mib = 128")
+    luc.anna(r.Apply(file=smaller, plan=luc.anna(r.Plan(file=smaller)).plan))
+    assert "stay pending" in luc.anna(r.Reboot("shop", hard=True))[0].note
+    assert [each.field for each in luc.anna(r.Ps())[0].pending] == ["cpu", "memory_mib"]
+    assert used(luc)[:2] == (2, 256)
+    assert luc.anna(r.Reboot("shop"))[0].ok
+    assert used(luc)[:2] == (1, 128)
+
+
 def test_each_way_to_grow_ends_at_the_quota(luc: OwnedLuc) -> None:
     luc.root(r.SetQuota("anna", 3, 512, 5))
     luc.anna(r.Run(file=ve_file("shop", "cpu = 2\nmemory_mib = 256")))

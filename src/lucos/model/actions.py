@@ -31,7 +31,10 @@ class Boot(Action, frozen=True, tag="boot"):
 
 
 class Shutdown(Action, frozen=True, tag="shutdown"):
+    """With `keeps_power`, the action fails at its timeout, and the guest runs on."""
+
     node: str
+    keeps_power: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Kill(Action, frozen=True, tag="kill"):

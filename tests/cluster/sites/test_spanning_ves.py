@@ -17,6 +17,7 @@ from lucos.api.diskstream import import_image
 from lucos.api.web import Role
 from lucos.backups.operations.restore import restore
 from lucos.cli.main import main
+from lucos.cluster.sites.handover.admission import offer_for
 from lucos.cluster.sites.spans import coordinator, files
 from lucos.cluster.sites.spans.lost_parts import SERVICE
 from lucos.cluster.sites.spans.records import LOSSES
@@ -132,6 +133,21 @@ def test_one_ve_runs_changes_stops_and_ends_in_two_sites(story):
     assert {*story.vms().values()} == {"running"}
     story.luc("rm shop --yes")
     assert (story.vms(), story.span(), story.span("lyon")) == ({}, None, None)
+
+
+@pytest.mark.slow
+def test_each_part_keeps_its_vms_stopped_or_their_changes_pending(story):
+    story.luc(f"run {(file := story.file())}")
+    story.luc("stop shop.db")
+    file.write_text(file.read_text().replace("64", "128"))
+    assert "until luc reboot shop.web" in story.luc(f"apply {file} --yes --keep-stopped")
+    assert story.vms() == {"paris/web": "running", "lyon/db": "stopped"}
+    assert story.vms("memory_mib") == {"paris/web": 64, "lyon/db": 128}
+    assert "nothing to do" in story.luc(f"plan {file} --keep-stopped")
+    with pytest.raises(Refused, match="pending change"):
+        story.run(offer_for(story.net["paris"], Mock(vm="shop.web"), "lyon"))
+    story.luc("reboot shop.web")
+    assert story.vms("memory_mib")["paris/web"] == 128
 
 
 @pytest.mark.slow

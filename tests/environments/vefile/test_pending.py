@@ -8,6 +8,7 @@ import pytest
 from ve_stories import Story
 
 from lucos.agent.queries.listings import vm_rows
+from lucos.environments.exposure import exposure_of
 from lucos.environments.messages import (
     ENVIRONMENTS,
     ApplyVe,
@@ -92,6 +93,7 @@ def test_a_change_is_pending_until_the_reboot(story):
 def test_a_failover_applies_the_change(story):
     grow(story, RESTARTS)
     story.pass_time(10.0)
+    assert "512" in str(exposure_of(story.survey(), {}, ()))
     story.luc.crash_host(lost := story.where(VM))
     story.until(lambda: story.where(VM) not in ("", lost))
     assert spec(story).memory_mib == 512
@@ -111,6 +113,7 @@ def test_a_vm_without_capacity_runs_on_or_reboots_on_another_host(story):
 
 
 def begin_reboot(story, at):
+    story.luc.fleet.long.shutdowns_s[VM] = 40.0
     call = tell(story, RebootVms, "shop", (VM,), at=at)
     domain = story.luc.fleet.host(story.where(VM)).domains[VM]
     story.until(lambda: domain.busy == "shutdown")
@@ -138,6 +141,14 @@ def test_an_interrupted_reboot_is_finished(story, more):
     story.mend()
     story.until(lambda: story.where(VM) and spec(story).memory_mib == 512, 200.0)
     story.until(lambda: not story.records["ve/shop"].rebooting)
+
+
+@slow
+def test_a_reboot_cuts_no_power(story):
+    grow(story, "shutdown_timeout_s = 5")
+    assert "has not shut down" in story.wait(begin_reboot(story, "h1")).outcomes[0].error
+    story.until(lambda: not story.records["ve/shop"].rebooting)
+    assert pending(story) == GROWTH
 
 
 @slow

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from lucos.common.errors import UnknownObject, Unreachable
+from lucos.common.errors import OperationFailed, UnknownObject, Unreachable
 from lucos.hypervisors.common.power import PowerControl
 from lucos.model import Shutdown, VmSpec
 from support.virtual_time import in_virtual_time
@@ -54,6 +54,13 @@ def test_a_guest_that_restarts_for_an_update_is_not_called_stopped() -> None:
 
 def test_a_guest_that_only_seems_stuck_keeps_its_power() -> None:
     assert in_virtual_time(Guest(trouble="no root file system").stop())[0] == ("", True, False)
+
+
+def test_a_shutdown_for_a_reboot_cuts_no_power() -> None:
+    guest = Guest(deaf_s=900.0)
+    with pytest.raises(OperationFailed, match="has not shut down"):
+        in_virtual_time(guest.endings.run(Shutdown(VM, "h1", keeps_power=True), 60.0))
+    assert not guest.domains.kill.called
 
 
 def test_an_end_that_libvirtd_did_not_report_is_noticed() -> None:

@@ -11,7 +11,7 @@ import msgspec
 from lucos.access.owners import growth
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
-from lucos.actors.ports import Reboot
+from lucos.actors.ports import CutPower, Reboot
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name, vjobs_of
@@ -42,6 +42,7 @@ from lucos.environments.messages import (
     SwitchVe,
 )
 from lucos.environments.name_lookup import (
+    doing,
     find_ve,
     instances_of,
     locations,
@@ -202,6 +203,11 @@ async def _reboot(context: Context, request: requests.Reboot, target: str) -> li
     # A cold start would delete a fresh disk.
     cold = [vm for vm in on if vm in pending and not (request.hard or here[vm].spec.fresh)]
     outcomes = await placed(context, partial(RebootVms, ve=ve, vms=(*cold,)), {*cold}) if cold else []
+    if request.hard and (
+        record := find_ve(survey, ve)
+    ):  # end the wait of such a reboot, which then boots them
+        cold = [vm for vm in doing(survey, ve, "shutdown") if vm in on and vm in (record.rebooting or ())]
+        outcomes = await ask_hosts(context, cold, where, CutPower, SILENCE_S) if cold else []
     order = partial(Reboot, hard=request.hard, by=context.caller.name)
     for each in await ask_hosts(context, [vm for vm in on if vm not in cold], where, order, SILENCE_S):
         how = "luc reboot" if request.hard else "luc stop, which deletes its fresh disk"

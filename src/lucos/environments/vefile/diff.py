@@ -24,7 +24,7 @@ from lucos.environments.vefile.pending import (
 from lucos.environments.vefile.spec_diff import Settings, allowed, changes_between, digest_of, spec_changes
 from lucos.model import Constraint, DataDisk, Instance, Platform, VirtualEnvironment, VmSpec, VmState
 from lucos.model.rules.script import WITH_NAMES, uses_names
-from lucos.model.ve.changes import Change, When
+from lucos.model.ve.changes import UNTIL_STOP, Change, When
 from lucos.model.ve.network import port_name
 from lucos.model.vm.fields import VM_FIELDS, Changes
 
@@ -226,10 +226,12 @@ def _of_running(
         note, when = "", change.when
         if key in later:
             note, when = why_not_live(field, running, wanted, platform), When.REBOOT
+            if field == "cdroms" and any(running.spec.cdroms):
+                note = "the CDs are ejected now"
         elif key in earlier and key not in now:
             note = "cancels the pending change"
-        elif field in ("hardware", "cpu_model", "cdroms") and not change.new:
-            note, when = "the VM keeps this hardware until luc stop and luc start", When.REBOOT
+        elif field in ("hardware", "cpu_model") and not change.new:
+            note, when = UNTIL_STOP, When.REBOOT
         runs_with = f"the VM runs with {now[key].old or 'none'}" if key in earlier and key in now else ""
         yield replace(change, when=when, note="; ".join(filter(None, (change.note, runs_with, note))))
     for key in (key for key in now if key not in edits and key not in later):

@@ -7,8 +7,9 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from lucos.environments.vefile.spec_diff import spec_changes
-from lucos.model import HOST_CPU, Instance, Platform, VmSpec, VmState
+from lucos.model import HOST_CPU, Hardware, Instance, Platform, VmSpec, VmState
 from lucos.model.ve.changes import Change, When
+from lucos.model.vm.features import unusual
 from lucos.model.vm.fields import VM_FIELDS, Changes
 from lucos.model.vm.limits import MEMORY_STEP_MIB
 
@@ -22,17 +23,22 @@ def pending_changes(running: VmSpec, wanted: VmSpec) -> tuple[Change, ...]:
     if running.adopted or all(getattr(running, name) == getattr(wanted, name) for name in MAY_BE_PENDING):
         return ()
     if running.hardware != wanted.hardware:
+        wanted = replace(wanted, hardware=_next_hardware(running.hardware, wanted.hardware))
         running = replace(running, hardware=running.hardware.settled())
     found = spec_changes(running, _with_choices_of(running, wanted), MAY_BE_PENDING)
     return tuple(replace(change, when=When.REBOOT) for _, change in found.values())
 
 
+def _next_hardware(running: Hardware, wanted: Hardware) -> Hardware:
+    """The settled `running` hardware, with the values that the file is known to have set or dropped."""
+    # If the image adds a value, the host fills in all fields. Images never set network boot.
+    all_from_file = None in (running.firmware, running.tpm, running.machine, running.clock)
+    from_file = (key for key in unusual(running.chosen()) if all_from_file or key == "network_boot")
+    return replace(running.settled(), **dict.fromkeys(from_file) | wanted.chosen())
+
+
 def _with_choices_of(running: VmSpec, wanted: VmSpec) -> VmSpec:
     """Fill in what the file leaves to the image and the host. Disk sizes are minimums."""
-    hardware = replace(running.hardware, **wanted.hardware.chosen())
-    # Images never set network boot. A guest that kept it could be reinstalled when it reboots.
-    if hardware.boots_from_network and not wanted.hardware.network_boot:
-        hardware = replace(hardware, network_boot="never")
     named_model = "" if "cpu_model" in wanted.unset else wanted.cpu_model
     sizes_gib = {disk.name: disk.size_gib for disk in running.disks}
     return replace(
@@ -40,8 +46,7 @@ def _with_choices_of(running: VmSpec, wanted: VmSpec) -> VmSpec:
         image=(wanted.fresh and wanted.image) or running.image,
         cpu_model=named_model or ("" if running.cpu_model == HOST_CPU else running.cpu_model),
         uuid=running.uuid and (wanted.uuid or running.uuid),
-        hardware=hardware,
-        cdroms=running.cdroms or wanted.cdroms,
+        cdroms=wanted.cdroms and (running.cdroms or wanted.cdroms),
         disk_gib=wanted.disk_gib if wanted.fresh else max(running.disk_gib, wanted.disk_gib),
         disks=tuple(replace(d, size_gib=max(d.size_gib, sizes_gib.get(d.name, 0))) for d in wanted.disks),
     )

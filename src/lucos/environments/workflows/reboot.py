@@ -48,7 +48,8 @@ async def reboot(ctx: TrackerContext, request: RebootVms) -> tuple[Outcome, ...]
         await _check_capacity(ctx, survey, replace(ve, vms=tuple(map(cold, wanted.values()))), vms)
         # From here on, the reconciler starts the VMs if this host fails.
         await amend(ctx.calls, name, partial(replace, settled=False, rebooting=vms), f"{name}: ")
-        ended = {o.vm: o for o in await end_vms(ctx, survey, name, vms, Shutdown, "asked to reboot")}
+        shutdown = partial(Shutdown, keeps_power=True)
+        ended = {o.vm: o for o in await end_vms(ctx, survey, name, vms, shutdown, "asked to reboot")}
         outcomes = await _boot(ctx, name, [vm for vm in vms if has_ended(ended[vm])], {})
         failed = {vm: here[vm].spec for vm, outcome in outcomes.items() if not outcome.ok}
         for vm in outcomes.keys() - failed.keys():

@@ -103,7 +103,9 @@ class PowerControl:
         spec = await self._call(vm, lambda d: d.spec_of(vm))
         disk = "" if spec.adopted else await self._call(vm, lambda d: d.uuid(vm))
         if isinstance(action, Shutdown):
-            note = await self._shut_down(spec, timeout_s)
+            note = await self._shut_down(
+                spec, timeout_s, keeps_power=bool(action.keeps_power or spec.adopted)
+            )
         else:
             await self._call(vm, lambda d: d.kill(vm))
         await self.in_thread(lambda: self._disks.follow(disk, "stopped", spec))
@@ -125,19 +127,19 @@ class PowerControl:
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def _shut_down(self, spec: VmSpec, timeout_s: float) -> str:
+    async def _shut_down(self, spec: VmSpec, timeout_s: float, *, keeps_power: bool) -> str:
         """Ask the guest to shut down, and cut its power after `timeout_s`. Returns a note in that case.
 
         Only a user cuts the power of an adopted VM, as its disks have no other copy.
         """
         vm = spec.id
-        wait = _Wait(_now_s() + timeout_s, "giving up" if spec.adopted else "its power is cut")
+        wait = _Wait(_now_s() + timeout_s, "giving up" if keeps_power else "its power is cut")
         with suppress(UnknownObject):  # it ended at the last moment
             if await self._press(vm, lambda d: d.press_power_button(vm), wait, poweroff=True):
                 if not wait.cut:
                     return ""
                 note = power_cut(None)
-            elif spec.adopted:
+            elif keeps_power:
                 hint = f"luc kill {vm} cuts its power"
                 raise OperationFailed(f"{vm} has not shut down within {timeout_s:g} s", hint=hint)
             else:

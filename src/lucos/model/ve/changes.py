@@ -15,6 +15,8 @@ class When(StrEnum):
     FIRST_BOOT = "first-boot"
 
 
+UNTIL_STOP = "the VM keeps this hardware until luc stop and luc start"
+"""The note of a change that is not seen as pending: the host or the image chooses the new value."""
 _MARKS = {When.NOW: "", When.REBOOT: "needs a reboot", When.FIRST_BOOT: "only at a VM's first boot"}
 
 

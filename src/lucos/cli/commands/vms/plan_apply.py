@@ -20,7 +20,7 @@ from lucos.cli.output.render import Column, colours_on, rows_for_people, say, sh
 from lucos.cli.ve_files import Packed, client_for, packed
 from lucos.common.errors import OperationFailed, Refused
 from lucos.common.plain import counted, listed, one_line
-from lucos.model.ve.changes import Change, When
+from lucos.model.ve.changes import UNTIL_STOP, Change, When
 from lucos.placement.display import gantt
 from lucos.placement.verification.timeline import kind_of
 
@@ -135,12 +135,17 @@ STEP_COLUMNS = (
 
 def reboot_advice(proposal: Proposal) -> str:
     """What to do about the changes that are pending after the apply; "" if there are none."""
-    vms = sorted({each.subject for each in (*proposal.diff, *proposal.pending) if each.when is When.REBOOT})
+    later = [each for each in (*proposal.diff, *proposal.pending) if each.when is When.REBOOT]
+    vms = sorted({each.subject for each in later})
     if not vms:
         return ""
-    return one_line(
-        f"changes of {listed(vms, 3)} are pending: luc reboot {'VM' if vms[1:] else vms[0]} applies them"
+    vm = "VM" if vms[1:] else vms[0]
+    how = (
+        f"luc stop {vm} and luc start {vm}"
+        if any(UNTIL_STOP in it.note for it in later)
+        else f"luc reboot {vm}"
     )
+    return one_line(f"changes of {listed(vms, 3)} are pending until {how}")
 
 
 def _change_lines(changes: Iterable[Change], sign: str = "") -> list[str]:
