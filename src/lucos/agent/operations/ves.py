@@ -266,7 +266,8 @@ async def checked(
     if follows(ve) and re.search(r"\b(first|protected|notes) *=", ve.source):  # any host may parse this file
         refuse_older_hosts(await context.whole_agent.roster.hosts(), "the keys first, notes and protected")
     if not new_images:  # a VM with a disk no longer needs its image
-        await _warn_of_cpus(context, ve)
+        if warn:
+            await _warn_of_cpus(context, ve)
         return ve
     await check_standby(context, ve)
     if ve.after:

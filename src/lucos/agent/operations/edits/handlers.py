@@ -76,7 +76,7 @@ async def edit(context: Context, request: requests.Edit) -> Edited:
         if subject.ve.is_part and not context.one_site:
             subject = await _in_all_sites(context, subject)
         draft = await drafted(context, subject.ve, subject.vms, request.edits)
-        ve = await ves.checked(context, draft.ve, new_images=False)
+        ve = await ves.checked(context, draft.ve, warn=bool(request.edits.cpu), new_images=False)
         proposal = await ves.plan_checked(context, ve, keep_stopped=True)
         await _unchanged(context, request.target, subject.revision)
         if context.caller.confined_to:
