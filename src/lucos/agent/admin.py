@@ -149,6 +149,27 @@ def leave(directory: Path, say: Echo, *, force: bool, images: bool) -> None:
     leaving.leave(directory, say, force=force, images=images)
 
 
+def readdress(
+    config: Path, words: Sequence[str], migration: str | None, storage: str | None, confirm: Echo
+) -> None:
+    import signal
+
+    from lucos.cluster.hosts import readdress as steps
+    from lucos.cluster.join.host_detection import check_root
+
+    check_root("luc host readdress")
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the ssh connection may use the old address
+    steps.readdress(config, words, migration, storage, confirm=confirm)
+
+
+def cancel_readdress(config: Path) -> str:
+    from lucos.cluster.hosts import readdress as steps
+    from lucos.cluster.join.host_detection import check_root
+
+    check_root("luc host readdress")
+    return steps.cancel(config)
+
+
 def stored_secrets() -> tuple[Secret, ...]:
     """The credentials in the registry's tables. The tables need Linux, so other clients assume all kinds."""
     if sys.platform != "linux":

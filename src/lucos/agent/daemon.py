@@ -63,6 +63,8 @@ from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.etcd.connection import open_registry
 from lucos.cluster.etcd.releases import ETCD_TAG, installed_release
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
+from lucos.cluster.hosts import calls
+from lucos.cluster.hosts.address_change import AddressWatcher, await_addresses
 from lucos.cluster.join.protocol import JOINING_OFFSET
 from lucos.cluster.join.revocation import Exclusion
 from lucos.cluster.join.roster import Roster
@@ -183,7 +185,7 @@ class Agent:
             objection=self.exclusion.objection,
             on_objection=self.exclusion.told,
             find=self._find,
-            on_exchange=lambda node, offer: self._encryption.answer(node, offer),
+            on_exchange=self._exchange,
         )
         self._datagrams = SealedDatagrams(
             self.node,
@@ -264,6 +266,7 @@ class Agent:
         # First of all, as the host's own address may move to a bridge.
         await self._lans.start()
         await self._encryption.reach_relay()
+        await await_addresses(self.config, self.stopped)
         await asyncio.to_thread(self.disk_service.start)
         await self.hypervisor.start()
         check_platform(self.config.hypervisor.driver, self.hypervisor.platform)
@@ -320,6 +323,7 @@ class Agent:
         if self._encryption.enabled:
             yield self._site_networks
         yield self._recorder
+        yield AddressWatcher(config)
         if config.registry.managed:
             yield self.splitter
         yield HealthProbes(config, lambda: self._datagrams.heard.ahead_s(now_s()), self.members, self._probed)
@@ -533,6 +537,11 @@ class Agent:
         log.critical("actor %s failed permanently: %r", actor, error)
         self.failure = error
         self.stopped.set()
+
+    async def _exchange(self, node: str, question: bytes) -> bytes:
+        if question.startswith(calls.PREFIX):
+            return await calls.answer(self, node, question)
+        return await self._encryption.answer(node, question)
 
     async def _tunnel(self, kind: str, argument: str, tunnel: Tunnel) -> None:
         if kind == CALL:

@@ -144,6 +144,26 @@ def renew_certificate(
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
+def readdress_certificate(authority: Authority, old: x509.Certificate, addresses: Iterable[str]) -> bytes:
+    """As `renew_certificate`, for the same key at other IP addresses."""
+    node, public = name_of(old), old.public_key()
+    if not isinstance(public, ec.EllipticCurvePublicKey):
+        raise InputError(f"the certificate of {node} has no EC key", hint="issue the new certificate by hand")
+    certificate = _certify(
+        authority, _alternatives(node, addresses), node, public, _prolonged(old, HOST_DAYS)
+    )
+    return certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def proxy_certificate(
+    authority: Authority, public: ec.EllipticCurvePublicKey, addresses: Iterable[str]
+) -> bytes:
+    """A server-only certificate for one day, as PEM text."""
+    name, uses = "proxy.invalid", [ExtendedKeyUsageOID.SERVER_AUTH]
+    certificate = _certify(authority, _alternatives(name, addresses), name, public, _validity(1), uses)
+    return certificate.public_bytes(serialization.Encoding.PEM)
+
+
 def web_certificate(authority: Authority, host: x509.Certificate, public: ec.EllipticCurvePublicKey) -> bytes:
     """A server-only certificate with the names of a host certificate, as PEM text."""
     uses = [ExtendedKeyUsageOID.SERVER_AUTH]

@@ -8,6 +8,8 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec import UNSET
+
 from lucos.actors.ports import Record
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
@@ -34,7 +36,9 @@ async def older_hosts(agent: AgentContext) -> list[str]:
     members = {member.node: member for member in agent.members()}
     upgraded = {name for name, member in members.items() if VOLUMES_TAG in member.tags}
     older = {name for name, member in members.items() if member.present} - upgraded
-    if unseen := (await agent.roster.addresses()).keys() - upgraded - older:
+    # A host that has just joined is not in gossip yet. Releases after 0.3.0 record their role at the join.
+    unsure = {name for name, host in (await agent.roster.hosts()).items() if host.witness is UNSET}
+    if unseen := unsure - upgraded - older:
         older |= unseen - (await _records(agent)).keys()
     return sorted(older)
 

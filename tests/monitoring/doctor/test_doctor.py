@@ -83,7 +83,8 @@ def test_a_host_where_nothing_runs_is_told_what_to_start(config: AgentConfig, tm
 def test_a_host_that_got_another_address_or_name_is_told_so(config: AgentConfig, tmp_path: Path) -> None:
     moved = msgspec.structs.replace(config.agent, node="h2", listen="192.0.2.7")
     found = _examined(msgspec.structs.replace(config, agent=moved), tmp_path)
-    assert "192.0.2.7 (agent.listen) is not an address of this host" in found["configuration"].text
+    assert "does not have its address 192.0.2.7" in found["configuration"].text
+    assert "luc host readdress ADDRESS" in found["configuration"].fix
     assert "is for h1, 127.0.0.1, not for h2" in found["certificates"].text
 
 

@@ -12,6 +12,7 @@ from lucos.agent.event_log import FOLLOW_LEASE_S
 from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import all_hosts
 from lucos.agent.storage.replica_handover import stay_if_undrained
+from lucos.cluster.hosts.address_book import save_addresses
 from lucos.common.clock import now_s
 from lucos.common.errors import Unreachable
 from lucos.hostnet.links import LinuxLinks
@@ -32,6 +33,8 @@ class MemberSync(Controller):
         self._agent, self._links = agent, links
         self._met_s = self._changed_s = -inf
         self._present: list[str] = []
+        self._copied: object = None
+        self._copying: asyncio.Task[None] | None = None
 
     async def step(self) -> None:
         agent = self._agent
@@ -52,3 +55,15 @@ class MemberSync(Controller):
         if (voided := agent.exclusion.voided()) is not None:
             await asyncio.to_thread(agent.disk_service.void, voided)
             await agent.keeper.revoke(agent.exclusion.serials())
+        if self._copying is None or self._copying.done():
+            self._copying = self.spawn(self._copy_addresses())
+
+    async def _copy_addresses(self) -> None:
+        agent = self._agent
+        present = {member.node: member.address for member in agent.members() if member.present}
+        state = present if agent.whole else self._met_s, agent.exclusion.voided()
+        if state != self._copied:
+            with suppress(Unreachable, OSError):  # the next step tries again
+                addresses = await agent.roster.addresses() | present
+                await asyncio.to_thread(save_addresses, agent.config, addresses)
+                self._copied = state

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 import lucos
 from lucos.access.owners.rules import Owners, own_events, rule
 from lucos.actors.ports import HYPERVISOR, AbortMigration
-from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
@@ -44,7 +43,8 @@ from lucos.api.answers import (
 from lucos.backups.control.registry import targets
 from lucos.backups.control.targets import hosts_without
 from lucos.cluster.etcd.state_file import known_voters
-from lucos.cluster.join.server import VALID_S
+from lucos.cluster.hosts import calls
+from lucos.cluster.hosts.address_book import read_addresses
 from lucos.cluster.sites.split.record import SPLIT, Phase
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
@@ -63,10 +63,10 @@ from lucos.model import Event, VmState
 from lucos.model.actions import BY
 from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind
-from lucos.model.host_port import at_port
 from lucos.model.migration_cost import move_cost
 from lucos.networks.encryption import RELAY_TAG
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
+from lucos.overlay import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView
 from lucos.volumes.messages import TendVolumes
@@ -103,9 +103,18 @@ async def exposure(context: Context, request: requests.Exposure) -> Exposure:
 
 @operation(requests.Nodes, needs=Permission.LOOK)
 async def nodes(context: Context, request: requests.Nodes) -> list[NodeRow]:
-    return node_rows(
-        await best_effort_survey(context.agent, context.emit, quick=request.quick), context.agent.members()
-    )
+    agent = context.agent
+    survey, recorded = await best_effort_survey(agent, context.emit, quick=request.quick), None
+    if not survey.error:
+        with suppress(Unreachable):
+            recorded = await agent.roster.addresses()
+    if recorded is None:
+        recorded = await asyncio.to_thread(read_addresses, agent.config)
+    met = {member.node for member in (*survey.members, *agent.members())}
+    # Gossip drops a dead host after an hour, or at a restart. In a gap of the survey, hosts may be alive.
+    status = Status.DEAD if met.issuperset(survey.silent) else Status.SUSPECT
+    unmet = [Member(node, recorded[node], 0, 0, status=status) for node in recorded.keys() - met]
+    return node_rows(survey, [*agent.members(), *unmet])
 
 
 @operation(requests.Events, needs=Permission.LOOK, owners=rule("since_s limit follow near", own_events))
@@ -115,12 +124,7 @@ async def events(context: Context, request: requests.Events) -> None:
 
 @operation(requests.Invite, needs=Permission.GOVERN, recorded=False)
 async def invite(context: Context, _: requests.Invite) -> Invitation:
-    token = await context.agent.join_server.invite()
-    me = context.agent.config.agent
-    place = me.listen
-    if me.transport_port != TRANSPORT_PORT:
-        place = at_port(place, me.transport_port)
-    return Invitation(me.node, place, token, VALID_S)
+    return await calls.invite(context.agent)
 
 
 @operation(requests.Keys, needs=Permission.LOOK)

@@ -172,7 +172,8 @@ async def install_package(context: Context, request: requests.InstallPackage) ->
 
 @operation(requests.RebootHost, needs=Permission.GOVERN, local=True, forwarded=True)
 async def reboot_host(context: Context, request: requests.RebootHost) -> None:
-    await _order(context, request.node, partial(PlanReboot, now=request.now, ignore=request.ignore))
+    order = partial(PlanReboot, now=request.now, ignore=request.ignore, downtime=request.downtime)
+    await _order(context, request.node, order)
 
 
 async def _order(

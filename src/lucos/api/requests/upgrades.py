@@ -73,8 +73,23 @@ class RebootHost(Request[None], frozen=True):
     """Without `now`, the host only records whether it is drained. With `now`, the host reboots.
 
     Once it passes all checks except those to `ignore`, it undrains itself, unless it was recorded as drained.
+    With `downtime`, it reboots even if other hosts need it.
     """
 
     node: str
     now: bool = False
     ignore: tuple[str, ...] = ()
+    downtime: bool = False
+
+
+class RestartHost(Request[str], frozen=True):
+    """Drain a host, reboot it, and wait until it is healthy. Answers with text for the user.
+
+    The asked host answers just before its own reboot. `ignore` lists doctor checks that may fail.
+    `downtime`: reboot even if VMs or the registry must wait for the host. `dry_run`: only check.
+    """
+
+    node: str
+    ignore: tuple[str, ...] = ()
+    downtime: bool = False
+    dry_run: bool = False

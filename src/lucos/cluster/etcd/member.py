@@ -104,6 +104,31 @@ def become(config: AgentConfig, member: int, peers: Mapping[str, str], key: byte
     service(config).start()
 
 
+def relocate(config: AgentConfig, proxy: str = "") -> None:
+    """Restart the local member, if any, at the configured address; blocks. It dials peers through `proxy`."""
+    if not keeps(config):
+        return
+    here, me = service(config), config.agent
+    variables = dict(line.split("=", 1) for line in here.environment.read_text().splitlines())
+    client, peer = client_url(me.listen), peer_url(me.listen)
+    peers = variables["ETCD_INITIAL_CLUSTER"].replace(variables["ETCD_LISTEN_PEER_URLS"], peer)
+    variables |= as_environment(
+        dict.fromkeys(("listen-client-urls", "advertise-client-urls"), client)
+        | dict.fromkeys(("listen-peer-urls", "initial-advertise-peer-urls"), peer)
+        | {"initial-cluster": peers}
+    )
+    # etcd's JSON gateway dials the member itself.
+    variables |= {"HTTPS_PROXY": proxy, "NO_PROXY": proxy and me.listen}
+    write_durably(here.environment, _lines({name: it for name, it in variables.items() if it}).encode())
+    here.restart()
+
+
+def is_relocated(config: AgentConfig) -> bool:
+    """Whether the local member listens at the configured address."""
+    line = f"ETCD_LISTEN_PEER_URLS={peer_url(config.agent.listen)}"
+    return line in service(config).environment.read_text().splitlines()
+
+
 def revoke(config: AgentConfig, serials: Collection[str]) -> None:
     """Make this host's member, if it has one, refuse these certificates, by serial number; blocks.
 

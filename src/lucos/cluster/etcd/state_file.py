@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import inf
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -62,6 +63,12 @@ def use(config: AgentConfig, registry: KnownRegistry) -> None:
 def known_voters(config: AgentConfig) -> tuple[str, ...]:
     """The voters in the order of the file; empty unless the cluster manages its registry."""
     return tuple(known(config).members) if config.registry.managed else ()
+
+
+def voter_addresses(config: AgentConfig) -> dict[str, str]:
+    """As `known_voters`, with their IP addresses."""
+    members = known(config).members if config.registry.managed else {}
+    return {node: urlsplit(url).hostname or "" for node, url in members.items()}
 
 
 def remember(config: AgentConfig, registry: KnownRegistry) -> None:

@@ -60,6 +60,7 @@ TRIES_MAX = 5
 ASK_TIMEOUT_S = 5.0
 REMOVE_TIMEOUT_S = 60.0
 SETTLE_S = 10.0
+EXPECT_S = 120.0
 
 log = logging.getLogger("lucos.registry")
 
@@ -91,6 +92,7 @@ class RegistrySupervisor(Controller):
         self._rounds = 0
         self._outside_view: dict[str, Member] = {}
         self._looked_up_s = -inf
+        self._expected: dict[str, tuple[str, float]] = {}
         self.changing = asyncio.Lock()
         self.endpoints = endpoints_of(self._config)
         if self._managed:
@@ -236,8 +238,7 @@ class RegistrySupervisor(Controller):
             async with self.changing:
                 members = await asyncio.to_thread(self._cluster.members)
                 if keeps and not any(member.peer_url(self._address) in one.peer_urls for one in members):
-                    log.info("this host is no longer a registry member")
-                    await asyncio.to_thread(member.resign, self._config)
+                    await asyncio.to_thread(self._move_or_resign, members)
         except EtcdFailed:
             await self._discover_members()
             raise
@@ -247,7 +248,7 @@ class RegistrySupervisor(Controller):
         # Equally near members keep their order. The file has that order for the next start.
         urls = {name: urls[name] for name in (*now.members, *sorted(urls)) if name in urls}
         urls = by_distance(self._node, urls, self._outside_view | {m.node: m for m in self._agent.members()})
-        self.endpoints[:] = nearest_first(self._config, urls)
+        self._use(urls)
         self._id = now.id  # luc cluster recover may have changed it
         if [*urls.items()] != [*now.members.items()]:
             remember(self._config, KnownRegistry(self._id, urls))
@@ -259,6 +260,24 @@ class RegistrySupervisor(Controller):
                 host.node: msgspec.structs.replace(host, rtt_s=0.0) for host in found if host
             }
 
+    def _move_or_resign(self, members: Collection[EtcdMember]) -> None:
+        """A voter with a new address keeps its data and its vote. A learner is added anew."""
+        voter = next((one for one in members if one.name == self._node and not one.learns), None)
+        if voter and member.is_relocated(self._config):
+            self._cluster.move(voter, member.peer_url(self._address))
+        else:
+            log.info("this host is no longer a registry member")
+            member.resign(self._config)
+
+    def expect(self, voter: str, at: str) -> None:
+        """Also try a voter at the address to which it is about to move."""
+        self._expected[voter] = member.client_url(at), now_s() + EXPECT_S
+        self._use(known(self._config).members)
+
+    def _use(self, urls: dict[str, str]) -> None:
+        expected = (url for url, until_s in self._expected.values() if now_s() < until_s)
+        self.endpoints[:] = dict.fromkeys((*nearest_first(self._config, urls), *expected))
+
     async def _discover_members(self) -> None:
         """Ask other hosts for etcd's members, which may all have changed while this host was offline."""
         urls = dict(known(self._config).members)
@@ -268,7 +287,7 @@ class RegistrySupervisor(Controller):
                 return
             if answer.id == self._id:
                 urls |= answer.members
-        self.endpoints[:] = nearest_first(self._config, urls)
+        self._use(urls)
 
     async def _switch_registry(self, to: ThisRegistry) -> None:
         """Switch to the registry that was recovered from this host's, and delete the old one's data."""
@@ -278,7 +297,7 @@ class RegistrySupervisor(Controller):
             await asyncio.to_thread(member.resign, self._config)
             remember(self._config, KnownRegistry(to.id, to.members))
             self._id = to.id
-            self.endpoints[:] = nearest_first(self._config, to.members)
+            self._use(to.members)
 
     async def _maintain(self) -> bool:
         """Make the next change of members, unless another agent has the lock. Returns whether it did."""

@@ -9,7 +9,7 @@ from importlib.resources import files
 from pathlib import Path
 
 from lucos.api import requests
-from lucos.api.client import Client
+from lucos.api.client import CONFIGURATION, Client
 from lucos.api.errors import read_ending
 from lucos.common.child_processes import run_program
 from lucos.common.errors import OperationFailed, Unreachable
@@ -17,6 +17,7 @@ from lucos.common.retries import Attempts
 from lucos.hypervisors.libvirt.apparmor import install_guest_rules
 
 AGENT = "luc-agent.service"
+DISKS = "luc-disks.service"
 _DROP_IN = "luc-guests.conf"
 START_S = 60.0
 _BOOTED = Path("/run/systemd/system")
@@ -28,6 +29,11 @@ _LUC, _PYTHON = "/opt/luc/bin/luc", "/opt/luc/bin/python"
 
 def systemd_runs() -> bool:
     return _BOOTED.is_dir()
+
+
+def manages(config: Path) -> bool:
+    """Whether the units run the services of this configuration."""
+    return systemd_runs() and config.resolve() == CONFIGURATION.resolve()
 
 
 def _units() -> dict[str, str]:
@@ -76,6 +82,20 @@ def stop() -> None:
 
 def stop_agent() -> None:
     _systemctl("stop", AGENT)
+
+
+def start_agent_soon() -> None:
+    _systemctl("reset-failed", AGENT, check=False)
+    _systemctl("start", "--no-block", AGENT)
+
+
+def reload_disks(*, wait: bool) -> None:
+    """A reload stalls guests less than a restart. Only a restart is retried until the registry answers."""
+    if wait:
+        with suppress(OperationFailed):
+            _systemctl("reload", DISKS)
+            return
+    _systemctl("restart", "--no-block", DISKS)
 
 
 def _failed() -> bool:

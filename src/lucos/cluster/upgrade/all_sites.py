@@ -16,7 +16,8 @@ from lucos.api.client import Client
 from lucos.api.errors import UnknownOperation
 from lucos.api.releases import HeldPackage, HostRelease
 from lucos.cluster.upgrade.lead import leading
-from lucos.cluster.upgrade.rollout import ANSWER_S, PIECE_BYTES, Rollout
+from lucos.cluster.upgrade.maintenance import ANSWER_S
+from lucos.cluster.upgrade.rollout import PIECE_BYTES, Rollout
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Unreachable
 from lucos.common.jsonlines import Failure, LineReader
 from lucos.common.plain import amount, listed, one_line

@@ -222,7 +222,7 @@ class Installer(Controller):
         self._write_reboot(planned)
         if not order.now:
             return
-        if why := await asyncio.to_thread(self._needed):
+        if not order.downtime and (why := await asyncio.to_thread(self._needed)):
             raise Refused(f"{node} does not reboot: {why}", hint="luc doctor says why")
         self._write_reboot(replace(planned, boot=boot_id(), ignore=order.ignore))
         if (asked := await asyncio.to_thread(package.run, "systemctl", "reboot", "--no-block")).returncode:

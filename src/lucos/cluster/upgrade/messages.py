@@ -48,6 +48,7 @@ class PlanReboot(Message, frozen=True):
     call_id: int
     now: bool = False
     ignore: tuple[str, ...] = ()
+    downtime: bool = False
 
 
 class InstallerState(Message, frozen=True):

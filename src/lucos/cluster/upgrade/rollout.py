@@ -5,49 +5,37 @@ It is stateless, since hosts report their own progress. So the same command resu
 
 from __future__ import annotations
 
-import re
 import shlex
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
 
 from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
 from lucos.api.releases import HostRelease
+from lucos.cluster.upgrade.maintenance import (
+    AGAIN,
+    INSTALL_S,
+    REBOOT_S,
+    START_S,
+    Maintenance,
+    Trouble,
+    silent,
+)
 from lucos.cluster.upgrade.package import FOLDER, LOG, Package, incompatibility
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.common.plain import amount, listed
 from lucos.compat.ssh_upgrade import install_by_ssh
-from lucos.model import Event
-from lucos.model.events import EventKind
-from lucos.model.vm.redundancy import is_temporary
-
-T = TypeVar("T")
 
 PIECE_BYTES = 256 * 1024
 """Upload chunk size. Small, because commands and lease renewals share the connection, also on slow links."""
-POLL_S = 2.0
-ANSWER_S = 120.0
-START_S, INSTALL_S, REBOOT_S = 60.0, 300.0, 1800.0
-"""How long hosts may be unhealthy: before the first step, after an installation, and after a reboot."""
-REPLICAS, BACKUPS = "replicas", "backups"
-_AGAIN = "the same command continues afterwards"
-
-
-class Trouble(NamedTuple):
-    """Why the upgrade cannot continue yet. With `under_way`, the wait has no timeout."""
-
-    text: str
-    hint: str = ""
-    under_way: bool = False
 
 
 @dataclass
-class Rollout:
-    """One rolling upgrade. `ignore` lists doctor checks that may fail. `timeout_s` overrides all waits."""
+class Rollout(Maintenance):
+    """One rolling upgrade."""
 
     client: Client
     package: Package
@@ -95,11 +83,6 @@ class Rollout:
     def _hosts(self) -> list[HostRelease]:
         return sorted(self._call(requests.Releases()), key=lambda host: host.node)
 
-    @property
-    def _ignored(self) -> tuple[str, ...]:
-        """The ignored checks. Includes backups: they say nothing about a host, and may take hours to fix."""
-        return (*self.ignore, BACKUPS)
-
     def _check(self, hosts: Iterable[HostRelease]) -> None:
         for host in hosts:
             if why := incompatibility(
@@ -133,7 +116,7 @@ class Rollout:
         if self._has_package(host):  # upgraded meanwhile
             return
         if not host.version:
-            raise Unreachable(f"the upgrade stops before {node}, which does not answer", hint=_AGAIN)
+            raise Unreachable(f"the upgrade stops before {node}, which does not answer", hint=AGAIN)
         self.say(f"{node}: upgrading from luc {host.version}")
         if host.installs:
             self._send(node)
@@ -151,25 +134,6 @@ class Rollout:
             while data := file.read(PIECE_BYTES):
                 self._call(requests.SendPackage(node, file.tell() - len(data), data))
 
-    def _reboot(self, node: str) -> None:
-        self._wait(partial(self._indispensable, node), START_S, f"the upgrade stops before {node} reboots")
-        self._call(requests.RebootHost(node))
-        self.say(f"{node}: draining")
-        report = self.client.call(requests.Drain(node), on_event=self._tell, answer_timeout_s=None)
-        if report.stuck:
-            stuck = listed((f"{vm} ({why})" for vm, why in report.stuck.items()), 3)
-            raise OperationFailed(
-                f"the upgrade stops before {node} reboots: these cannot leave it: {stuck}",
-                hint=f"free up capacity or stop them; {_AGAIN}. Else type luc host undrain {node}",
-            )
-        self._wait(partial(self._working, node), START_S, f"the upgrade stops before {node} reboots")
-        self.say(f"{node}: rebooting")
-        self._call(requests.RebootHost(node, True, self._ignored))
-
-    def _tell(self, event: Event) -> None:
-        if event.kind in (EventKind.WARNING, EventKind.MIGRATION_END, EventKind.MIGRATION_FAILED):
-            self.say(f"  {event.subject}: {event.text}")
-
     # --- What is waited for -------------------------------------------------------------------------------
 
     def _unready(self) -> Trouble | None:
@@ -178,30 +142,7 @@ class Rollout:
 
     def _absent(self, names: list[str]) -> Trouble | None:
         alive = {row.name for row in self._call(requests.Nodes()) if row.status == "alive"}
-        return next((_silent(node) for node in names if node not in alive), None)
-
-    def _working(self, node: str) -> Trouble | None:
-        """A running backup or migration, which a disk service restart would abort, possibly after hours."""
-        host = self._release(node)
-        if host.arrivals:
-            return Trouble(f"{host.arrivals[0]} migrates to {node}", under_way=True)
-        if BACKUPS not in self.ignore and host.backup_jobs:
-            text = f"{node} works on backups (--ignore {BACKUPS} does not wait for that)"
-            return Trouble(text, under_way=True)
-        for row in self._call(requests.Ps()):
-            if row.migrating_to and node in (row.node, row.migrating_to):
-                return Trouble(f"{row.id} migrates to {row.migrating_to}", under_way=True)
-        return None
-
-    def _busy(self, host: HostRelease) -> Trouble | None:
-        if not host.version:
-            return _silent(host.node)
-        if host.doing == "install":
-            return Trouble(f"{host.node} installs the package", under_way=True)
-        if host.doing and host.failure.partition(":")[0] not in self.ignore:
-            why = f"fails a check after its reboot: {host.failure}" if host.failure else "reboots"
-            return Trouble(f"{host.node} {why}", f"luc doctor on {host.node} says more")
-        return None
+        return next((silent(node) for node in names if node not in alive), None)
 
     def _unhealthy(self, node: str, running: set[str]) -> Trouble | None:
         host = self._release(node)
@@ -211,7 +152,7 @@ class Rollout:
             return Trouble(f"{node} still runs luc {host.version}", under_way=True)
         if not self._has_package(host):
             if host.failure:
-                hint = f"{FOLDER / LOG} there says more; {_AGAIN}"
+                hint = f"{FOLDER / LOG} there says more; {AGAIN}"
                 raise OperationFailed(f"the upgrade stops at {node}: {host.failure}", hint=hint)
             return Trouble(f"{node} runs luc {host.version}", f"journalctl -u luc-agent on {node} says why")
         # Check the VMs of all hosts: they may have images and replicas on this one.
@@ -222,19 +163,6 @@ class Rollout:
             return Trouble(f"{row.id} is {row.state}: {row.trouble}", "luc events says more")
         return self._errors(self._call(requests.ExamineHost(node)))
 
-    def _indispensable(self, node: str) -> Trouble | None:
-        if needed := self._release(node).needed:
-            return Trouble(needed, "luc doctor says why")
-        at_risk = [
-            row
-            for row in self._call(requests.Ps())
-            if is_temporary(row.at_risk) and REPLICAS not in self.ignore
-        ]
-        for row in at_risk:
-            text = f"{row.id} is degraded: {row.at_risk} (--ignore {REPLICAS} does not wait for that)"
-            return Trouble(text, under_way=True)
-        return None
-
     def _errors(self, findings: Iterable[Finding]) -> Trouble | None:
         for found in findings:
             if found.status is Status.ERROR and found.check not in self._ignored:
@@ -242,34 +170,3 @@ class Rollout:
                 hint = f"{repair}--ignore {found.check} continues in spite of it"
                 return Trouble(f"{found.node} fails the check {found.check}: {found.text}", hint)
         return None
-
-    def _wait(self, look: Callable[[], Trouble | None], limit_s: float, otherwise: str) -> None:
-        limit_s = self.timeout_s or limit_s
-        since_s, reported = self.now_s(), set()
-        while True:
-            try:
-                trouble = look()
-            except Unreachable as error:  # the local agent is restarting
-                trouble = Trouble(error.message, error.hint)
-            if trouble is None:
-                return
-            if trouble.under_way:
-                since_s = self.now_s()
-            elif self.now_s() >= since_s + limit_s:
-                hint = "; ".join(filter(None, (trouble.hint, _AGAIN)))
-                raise OperationFailed(f"{otherwise}: {trouble.text}", hint=hint)
-            if (words := re.sub(r"\b[\d.]+", "", trouble.text)) not in reported:
-                reported.add(words)
-                self.say(f"  waiting: {trouble.text}")
-            self.sleep(POLL_S)
-
-    def _release(self, node: str) -> HostRelease:
-        return self._call(requests.Releases(node))[0]
-
-    def _call(self, request: requests.Request[T]) -> T:
-        return self.client.call(request, answer_timeout_s=ANSWER_S)
-
-
-def _silent(node: str) -> Trouble:
-    hint = f"journalctl -u luc-agent on {node} says why; luc host rm {node} if it is permanently lost"
-    return Trouble(f"{node} does not answer", hint)

@@ -29,7 +29,6 @@ from lucos.monitoring.ganglia import check_ganglia
 
 # AppArmor compiles a profile for the trial VM, which takes seconds on a busy host.
 TIMEOUT_S = 30.0
-FILE = Path("/etc/luc/agent.toml")
 NOTHING: Mapping[str, Check] = {}
 
 
@@ -46,20 +45,18 @@ def examine_host(file: Path) -> list[Finding]:
             fix = "luc cluster create creates a cluster; luc cluster join takes this host into one"
             found = warning(f"there is no {file}: this host is in no cluster", fix)
     else:
-        return examine_with(config, file, {"agent": partial(services.check_agent, config, file)})
+        return examine_with(config, {"agent": partial(services.check_agent, config, file)})
     usual = AgentConfig(Identity("", ""), hypervisor=HypervisorConfig())
     checks = {"configuration": lambda: [found], **_machine_checks(usual)}
     checks.pop("start", None)
     return run_checks(platform.node(), checks, TIMEOUT_S)
 
 
-def examine_with(
-    config: AgentConfig, file: Path = FILE, more: Mapping[str, Check] = NOTHING
-) -> list[Finding]:
+def examine_with(config: AgentConfig, more: Mapping[str, Check] = NOTHING) -> list[Finding]:
     """Check a host with a known configuration. `more` adds checks, such as that of the agent itself."""
     me = config.agent
     checks: dict[str, Check] = {
-        "configuration": partial(certificates.check_configuration, me, file),
+        "configuration": partial(certificates.check_configuration, config),
         "certificates": partial(certificates.check_certificates, me, config.security),
         **more,
         "disk service": partial(services.check_disk_service, config),

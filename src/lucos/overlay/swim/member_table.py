@@ -83,7 +83,12 @@ class MemberTable:
         self.members[record.node] = record
         self._sort(record, now_s)
         change = Change(record.node, known.status if known else "", record.status)
-        if known is None or known.status != record.status or known.tags != record.tags:
+        if (
+            known is None
+            or known.status != record.status
+            or known.tags != record.tags
+            or known.address != record.address
+        ):
             self.changes.append(change)
         return change
 

@@ -117,6 +117,11 @@ class EtcdCluster:
     def remove(self, member: int) -> None:
         self._ask("/v3/cluster/member/remove", {"ID": str(member)}, _Done)
 
+    def move(self, voter: EtcdMember, peer_url: str) -> None:
+        """Record a voter's new peer URL. Not for a learner: some etcd releases would list it as a voter."""
+        if peer_url not in voter.peer_urls:
+            self._ask("/v3/cluster/member/update", {"ID": str(voter.id), "peerURLs": [peer_url]}, _Done)
+
     def move_leader(self, endpoint: str, member: int) -> None:
         """Make the leader, which is at `endpoint`, hand its leadership to a voter."""
         self._ask("/v3/maintenance/transfer-leadership", {"targetID": str(member)}, _Done, endpoint)

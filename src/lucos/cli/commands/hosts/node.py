@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.answers import DrainReport
 from lucos.api.client import Client
@@ -15,6 +18,7 @@ from lucos.cli.commands.hosts.rules import DryRun, change_rules
 from lucos.cli.commands.vms.lifecycle import act, rm, run
 from lucos.cli.commands.vms.status import find_info, show_info
 from lucos.cli.options import (
+    CONFIG,
     AddedTags,
     Format,
     Local,
@@ -32,13 +36,13 @@ from lucos.cli.options import (
 )
 from lucos.cli.output.columns import NODE_COLUMNS, VE_COLUMNS, disks_copied
 from lucos.cli.output.other_sites import LAST_SEEN, rows_of_other_sites
-from lucos.cli.output.render import say, show, show_rows, warn
-from lucos.common.errors import LucError, OperationFailed
+from lucos.cli.output.render import say, show, show_rows, warn, working
+from lucos.common.errors import InputError, LucError, OperationFailed
 from lucos.common.plain import one_line
 from lucos.model.rules.script import RulesChange
 
 app = typer.Typer()
-node = group("Hosts: list, drain, remove.", "luc host ls")
+node = group("Hosts: list, drain, reboot, remove.", "luc host ls")
 ve = group("Virtual environments.", "luc ve ls")
 app.add_typer(node, name="host")
 app.add_typer(ve, name="ve")
@@ -157,6 +161,61 @@ def undrain(name: Node, socket: Socket = "") -> None:
     """Let a drained host take VMs again."""
     Client(socket).call(requests.Undrain(name))
     print(f"{name} takes VMs again")
+
+
+@node.command(epilog=examples("luc host reboot h2", "luc host reboot h1 --downtime --yes"))
+def reboot(
+    name: Node,
+    downtime: Annotated[
+        bool, typer.Option("--downtime", help="Reboot even if VMs or the registry must wait for the host.")
+    ] = False,
+    ignore: Annotated[
+        list[str] | None, typer.Option(metavar="CHECK", help="A check of luc doctor that may fail.")
+    ] = None,
+    yes: Yes = False,
+    socket: Socket = "",
+) -> None:
+    """Drain a host, reboot it, and let it take VMs again once it is healthy."""
+    client, request = Client(socket), partial(requests.RestartHost, name, tuple(ignore or ()), downtime)
+    say(one_line(client.call(request(dry_run=True), answer_timeout_s=None)))
+    confirm(f"reboot {name}?", yes)
+    with working(f"rebooting {name}", watch=True, goes_on=True) as tell:
+        summary = client.call(request(), on_event=tell, answer_timeout_s=None)
+    print(one_line(summary))
+
+
+@node.command(
+    epilog=examples(
+        "luc host readdress 192.0.2.7", "luc host readdress h1=192.0.2.7 h2=192.0.2.8 h3=192.0.2.9"
+    )
+)
+def readdress(
+    addresses: Annotated[
+        list[str] | None,
+        typer.Argument(help="This host's new IP address, or HOST=ADDRESS for each renumbered host."),
+    ] = None,
+    migration_address: Annotated[
+        str | None, typer.Option(help='The new address for incoming migrations; "" for the main address.')
+    ] = None,
+    storage_address: Annotated[
+        str | None, typer.Option(help='The new address for disks and images; "" for the main address.')
+    ] = None,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Withdraw a change that still waits.")] = False,
+    yes: Yes = False,
+    config: Annotated[Path, typer.Option(help="The configuration of this host.")] = CONFIG,
+) -> None:
+    """Change this host's IP address in the cluster, before or after its network settings have changed.
+
+    If the host does not have the address yet, the change waits for it. Repeat an interrupted command.
+    """
+    if not cancel:
+        admin.readdress(
+            config, addresses or (), migration_address, storage_address, partial(confirm, yes=yes)
+        )
+    elif addresses or migration_address is not None or storage_address is not None:
+        raise InputError("--cancel takes no address", hint="luc host readdress --cancel")
+    else:
+        print(admin.cancel_readdress(config))
 
 
 @node.command("stop-agent", epilog=examples("luc host stop-agent --yes --socket /run/luc/agent.sock"))

@@ -15,23 +15,26 @@ from lucos.agent.config import AgentConfig, Security
 from lucos.agent.disks import UNIT_VARIABLE, disks_dir, reload, service_settings
 from lucos.cluster.etcd import member
 from lucos.cluster.etcd.from_sqlite import fill
-from lucos.cluster.etcd.state_file import endpoints_of, known
+from lucos.cluster.etcd.state_file import endpoints_of, known, voter_addresses
 from lucos.cluster.sites.split.record import SPLIT
 from lucos.cluster.sites.split.records import Blocking
 from lucos.common.child_processes import run_program
 from lucos.common.errors import Busy
 from lucos.disks.service import control
 from lucos.images.stores.base import ChunkStore
+from lucos.model.host_port import at_port
 
 SEEDS = "seeds"
 """A file in the state folder. After a split, the configured seeds may all be in the other cell."""
 
 
 def seeds_of(config: AgentConfig) -> tuple[str, ...]:
-    """The configured seeds. In the file, `+SEED` adds a seed and `-SEED` drops one."""
+    """The configured seeds and the voters. In the file, `+SEED` adds a seed and `-SEED` drops one."""
     path = Path(config.agent.state_dir) / SEEDS
     lines = path.read_text().split() if path.exists() else []
     seeds = (*config.agent.seeds, *(line[1:] for line in lines if line.startswith("+")))
+    if seeds:  # their hosts may all have left, or have new addresses
+        seeds += tuple(at_port(at, config.agent.membership_port) for at in voter_addresses(config).values())
     return tuple(seed for seed in dict.fromkeys(seeds) if f"-{seed}" not in lines)
 
 

@@ -3,37 +3,30 @@
 from __future__ import annotations
 
 import datetime
-import socket
 from collections.abc import Sequence
+from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
 from cryptography import x509
 
-from lucos.agent.config import Identity, Security
+from lucos.agent.config import AgentConfig, Identity, Security
 from lucos.api.answers import Finding
 from lucos.cluster.authorities import Authorities, read_authorities
+from lucos.cluster.hosts.address_change import check_addresses, read_change
 from lucos.cluster.pki import LOW_DAYS, read_keyring
+from lucos.model.host_port import is_address
 from lucos.monitoring.doctor.findings import error, ok, warning
 
 
-def check_configuration(me: Identity, file: Path) -> list[Finding]:
-    """Check that `agent.listen` is a local address. The file has been parsed already."""
-    if not _is_own(me.listen):
-        fix = f"ip address lists this host's addresses; set agent.listen in {file} to one"
-        return [error(f"{me.listen} (agent.listen) is not an address of this host", fix)]
+def check_configuration(config: AgentConfig) -> list[Finding]:
+    """Check that this host has its configured addresses. The file has been parsed already."""
+    check_addresses(config)
+    me = config.agent
+    if change := read_change(config):
+        fix = "give this host its new addresses; journalctl -u luc-readdress; or luc host readdress --cancel"
+        return [warning(f"{me.node} at {me.listen} waits to switch to {change.listen}", fix)]
     return [ok(f"{me.node} at {me.listen}")]
-
-
-def _is_own(address: str) -> bool:
-    """Whether a socket can bind to the address, on any free port."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as trial:
-        try:
-            trial.bind((address, 0))
-        except OSError:
-            return False
-    return True
 
 
 class CertificateInfo(NamedTuple):
@@ -98,6 +91,9 @@ def judge_certificates(me: Identity, papers: CertificateInfo, now: datetime.date
     if me.node not in papers.names:
         names = ", ".join(papers.names) or "nobody"
         return [error(f"the certificate is for {names}, not for {me.node}", renew)]
+    certified = [ip_address(name) for name in papers.names if is_address(name)]
+    if certified and is_address(me.listen) and ip_address(me.listen) not in certified:
+        return [error(f"the certificate is not valid for {me.listen}", f"luc host readdress {me.listen}")]
     if days < LOW_DAYS:
         return [warning(f"expires in {days} days", renew)]
     return [ok(f"valid until {papers.ends:%Y-%m-%d}, for {', '.join(papers.names)}")]

@@ -1,0 +1,1 @@
+"""Changes to a host that stays in its cluster: a new address, or a reboot."""

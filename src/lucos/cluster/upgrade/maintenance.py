@@ -1,0 +1,146 @@
+"""The steps that an upgrade and `luc host reboot` share."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple, Protocol, TypeVar
+
+from lucos.api import requests
+from lucos.api.releases import HostRelease
+from lucos.common.errors import OperationFailed, Unreachable
+from lucos.common.plain import listed
+from lucos.model import Event
+from lucos.model.events import EventKind
+from lucos.model.vm.redundancy import is_temporary
+
+T = TypeVar("T")
+
+POLL_S = 2.0
+ANSWER_S = 120.0
+START_S, INSTALL_S, REBOOT_S = 60.0, 300.0, 1800.0
+"""How long hosts may be unhealthy: before the first step, after an installation, and after a reboot."""
+REPLICAS, BACKUPS = "replicas", "backups"
+AGAIN = "the same command continues afterwards"
+
+
+class Trouble(NamedTuple):
+    """Why the upgrade cannot continue yet. With `under_way`, the wait has no timeout."""
+
+    text: str
+    hint: str = ""
+    under_way: bool = False
+
+
+class Caller(Protocol):
+    def call(
+        self,
+        request: requests.Request[T],
+        *,
+        on_event: Callable[[Event], None] | None = None,
+        answer_timeout_s: float | None = None,
+    ) -> T: ...
+
+
+class Maintenance:
+    """Blocking steps. `ignore` lists doctor checks that may fail. `timeout_s` overrides all waits."""
+
+    client: Caller
+    say: Callable[[str], None]
+    ignore: tuple[str, ...]
+    timeout_s: float | None
+    now_s: Callable[[], float]
+    sleep: Callable[[float], None]
+    name = "the upgrade"
+
+    @property
+    def _ignored(self) -> tuple[str, ...]:
+        """The ignored checks. Includes backups: they say nothing about a host, and may take hours to fix."""
+        return (*self.ignore, BACKUPS)
+
+    def _reboot(self, node: str) -> None:
+        self._wait(partial(self._indispensable, node), START_S, f"{self.name} stops before {node} reboots")
+        self._call(requests.RebootHost(node))
+        self.say(f"{node}: draining")
+        report = self.client.call(requests.Drain(node), on_event=self._tell, answer_timeout_s=None)
+        if report.stuck:
+            stuck = listed((f"{vm} ({why})" for vm, why in report.stuck.items()), 3)
+            raise OperationFailed(
+                f"{self.name} stops before {node} reboots: these cannot leave it: {stuck}",
+                hint=f"free up capacity or stop them; {AGAIN}. Else type luc host undrain {node}",
+            )
+        self._wait(partial(self._working, node), START_S, f"{self.name} stops before {node} reboots")
+        self.say(f"{node}: rebooting")
+        self._call(requests.RebootHost(node, True, self._ignored))
+
+    def _tell(self, event: Event) -> None:
+        if event.kind in (EventKind.WARNING, EventKind.MIGRATION_END, EventKind.MIGRATION_FAILED):
+            self.say(f"  {event.subject}: {event.text}")
+
+    def _working(self, node: str) -> Trouble | None:
+        """A running backup or migration, which a disk service restart would abort, possibly after hours."""
+        host = self._release(node)
+        if host.arrivals:
+            return Trouble(f"{host.arrivals[0]} migrates to {node}", under_way=True)
+        if BACKUPS not in self.ignore and host.backup_jobs:
+            text = f"{node} works on backups (--ignore {BACKUPS} does not wait for that)"
+            return Trouble(text, under_way=True)
+        for row in self._call(requests.Ps()):
+            if row.migrating_to and node in (row.node, row.migrating_to):
+                return Trouble(f"{row.id} migrates to {row.migrating_to}", under_way=True)
+        return None
+
+    def _busy(self, host: HostRelease) -> Trouble | None:
+        if not host.version:
+            return silent(host.node)
+        if host.doing == "install":
+            return Trouble(f"{host.node} installs the package", under_way=True)
+        if host.doing and host.failure.partition(":")[0] not in self.ignore:
+            why = f"fails a check after its reboot: {host.failure}" if host.failure else "reboots"
+            return Trouble(f"{host.node} {why}", f"luc doctor on {host.node} says more")
+        return None
+
+    def _indispensable(self, node: str) -> Trouble | None:
+        if needed := self._release(node).needed:
+            return Trouble(needed, "luc doctor says why")
+        at_risk = [
+            row
+            for row in self._call(requests.Ps())
+            if is_temporary(row.at_risk) and REPLICAS not in self.ignore
+        ]
+        for row in at_risk:
+            text = f"{row.id} is degraded: {row.at_risk} (--ignore {REPLICAS} does not wait for that)"
+            return Trouble(text, under_way=True)
+        return None
+
+    def _wait(self, look: Callable[[], Trouble | None], limit_s: float, otherwise: str) -> None:
+        limit_s = self.timeout_s or limit_s
+        since_s, reported = self.now_s(), set()
+        while True:
+            try:
+                trouble = look()
+            except Unreachable as error:  # the local agent is restarting
+                trouble = Trouble(error.message, error.hint)
+            if trouble is None:
+                return
+            if trouble.under_way:
+                since_s = self.now_s()
+            elif self.now_s() >= since_s + limit_s:
+                hint = "; ".join(filter(None, (trouble.hint, AGAIN)))
+                raise OperationFailed(f"{otherwise}: {trouble.text}", hint=hint)
+            if (words := re.sub(r"\b[\d.]+", "", trouble.text)) not in reported:
+                reported.add(words)
+                self.say(f"  waiting: {trouble.text}")
+            self.sleep(POLL_S)
+
+    def _release(self, node: str) -> HostRelease:
+        return self._call(requests.Releases(node))[0]
+
+    def _call(self, request: requests.Request[T]) -> T:
+        return self.client.call(request, answer_timeout_s=ANSWER_S)
+
+
+def silent(node: str) -> Trouble:
+    hint = f"journalctl -u luc-agent on {node} says why; luc host rm {node} if it is permanently lost"
+    return Trouble(f"{node} does not answer", hint)
