@@ -53,12 +53,31 @@ def test_init_twice_changes_nothing(tmp_path: Path, server: list[str]) -> None:
     before = {path.name: path.read_bytes() for path in (tmp_path / "luc").iterdir()}
     assert set(before) == set(config_files.OURS)
     assert server == ["install", "begin", "start"]
-    init_and_join.begin(tmp_path / "luc", options(tmp_path, node="other"), said.append)
+    init_and_join.begin(tmp_path / "luc", options(tmp_path), said.append)
     assert {path.name: path.read_bytes() for path in (tmp_path / "luc").iterdir()} == before
     assert said == [
         "h1 is the first host of a new cluster, at 192.0.2.1",
         "this host is a member already: h1 at 192.0.2.1",
     ]
+
+
+def test_a_member_refuses_every_option_that_it_would_ignore(tmp_path: Path, server: list[str]) -> None:
+    init_and_join.begin(tmp_path / "luc", options(tmp_path), print)
+    other = {
+        "node": ("h9", "luc cluster leave"),
+        "site": ("lyon", "luc cluster leave"),
+        "nat": (True, "luc cluster leave"),
+        "program": ("/bin/true", "luc cluster leave"),
+        "listen": ("192.0.2.9", "luc host readdress 192.0.2.9"),
+        "migration_address": ("192.0.2.9", "readdress --migration-address 192.0.2.9"),
+        "storage_address": ("192.0.2.9", "readdress --storage-address 192.0.2.9"),
+        "lans": (("office=lo",), "luc lan add office --interface lo"),
+    }
+    assert {*SetupOptions.__struct_fields__} - other.keys() == {"state_dir", "driver", "witness"}
+    for field, (value, hint) in other.items():
+        with pytest.raises(Refused) as refused:
+            init_and_join.begin(tmp_path / "luc", options(tmp_path, **{field: value}), print)
+        assert hint in refused.value.hint
 
 
 def test_a_host_names_its_lans(tmp_path: Path, server: list[str]) -> None:

@@ -127,6 +127,15 @@ def join(
     )
 
 
+def await_peers(config: Path, say: Echo) -> None:
+    """Wait until the cluster has taken a new host in, so that checks report only real faults."""
+    from lucos.agent.config import load_config
+    from lucos.cluster.join import init_and_join
+
+    if agent_socket(config):
+        init_and_join.await_peers(load_config(config), say)
+
+
 def init_site(directory: Path, options: HostOptions, address: str, token: str, say: Echo) -> str:
     """Start the first host of an autonomous site. Returns its agent's socket."""
     from lucos.cluster.join import init_and_join, setup

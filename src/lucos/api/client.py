@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -13,11 +14,18 @@ from typing import Any, ClassVar, TypeVar, cast, overload
 import msgspec
 
 from lucos.api.errors import UnknownArgument, UnknownOperation, read_ending
-from lucos.api.login import SCHEME, read_login
+from lucos.api.login import SCHEME, SavedLogin, read_login, update_login
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX, op_at
-from lucos.api.requests import Connect, Console, Request, Screen
+from lucos.api.requests import Connect, Console, Request, Screen, WebHosts
 from lucos.common.child_processes import run_program
-from lucos.common.errors import EnvironmentMissing, ErrorKind, InputError, OperationFailed, Unreachable
+from lucos.common.errors import (
+    EnvironmentMissing,
+    ErrorKind,
+    InputError,
+    LucError,
+    OperationFailed,
+    Unreachable,
+)
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.common.retries import Attempts
 from lucos.compat.error_causes import cause_of
@@ -32,6 +40,7 @@ ANSWER_TIMEOUT_S = 10.0
 # The VM's host may first have to join the VM's network.
 CONNECT_TIMEOUT_S = 30.0
 START_S = 10.0
+SPARES_MAX, SPARES_AGE_S = 8, 3600.0
 _OLDER_AGENT = "the agent is of an earlier release: upgrade this host, or systemctl restart luc-agent"
 
 T = TypeVar("T")
@@ -153,10 +162,12 @@ class Client:
 
 
 class _Connection:
-    def __init__(self, path: str, timeout_s: float | None, site: str = "") -> None:
+    def __init__(
+        self, path: str, timeout_s: float | None, site: str = "", opened: socket.socket | None = None
+    ) -> None:
         self._path, self._site = path, site
         self.operation_id = ""
-        self.socket = _connect(path)
+        self.socket = opened or _connect(path)
         self.socket.settimeout(timeout_s)
         self.lines = LineReader(self.socket)
 
@@ -243,6 +254,8 @@ def _connect(path: str) -> socket.socket:
 
         if (login := read_login()) is None or login.url != url_of(path):
             raise Unreachable(f"you are not logged in to {path}", hint=f"luc login {path}")
+        if abs(time.time() - login.listed_s) > SPARES_AGE_S:
+            login = _with_spares(login)
         return open_remote(login)
     connection = socket.socket(socket.AF_UNIX)
     try:
@@ -259,6 +272,18 @@ def _connect(path: str) -> socket.socket:
         }.get(type(error), "start it again: luc agent --config /etc/luc/agent.toml")
         raise Unreachable(f"no agent answers at {path}: {reason}", hint=hint) from None
     return connection
+
+
+def _with_spares(login: SavedLogin) -> SavedLogin:
+    """Refresh the hosts to which the login fails over. Without the registry, the known ones stay."""
+    from lucos.api.remote import open_remote, url_of
+
+    with closing(_Connection(login.url, ANSWER_TIMEOUT_S, opened=open_remote(login))) as connection:
+        spares = login.spares
+        with suppress(LucError):
+            spares = tuple(url_of(host.url) for host in connection.ask(WebHosts())[:SPARES_MAX])
+    update_login(login, spares=spares, listed_s=time.time())
+    return saved if (saved := read_login()) and saved.url == login.url else login
 
 
 def find_login() -> str:

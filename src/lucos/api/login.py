@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from lucos.common.atomic_files import write_atomically
-from lucos.common.errors import EnvironmentMissing, InputError
+from lucos.common.errors import EnvironmentMissing, InputError, LucError
 from lucos.model.ready import ready
 
 SCHEME = "https://"
@@ -16,13 +17,19 @@ SCHEME = "https://"
 
 @ready
 class SavedLogin(msgspec.Struct, frozen=True):
-    """`authority`: the CA as PEM text; empty for the system's CAs. `of_luc`: it is the cluster CA."""
+    """`authority`: the CA as PEM text; empty for the system's CAs. `of_luc`: it is the cluster CA.
+
+    `spares`: the URLs of the cluster's hosts at the Unix time `listed_s`. `active`: the last that answered.
+    """
 
     url: str
     token: str
     authority: str = ""
     of_luc: bool = False
     is_session: bool = False
+    spares: tuple[str, ...] = ()
+    listed_s: float = 0.0
+    active: str = ""
 
 
 def login_file() -> Path:
@@ -38,6 +45,13 @@ def read_login() -> SavedLogin | None:
         return msgspec.json.decode(path.read_bytes(), type=SavedLogin)
     except (OSError, ValueError) as error:
         raise InputError(f"cannot read {path}: {error}", hint="luc login writes it anew") from None
+
+
+def update_login(login: SavedLogin, **changes: object) -> None:
+    """Change the saved login, unless it is read-only or was replaced meanwhile."""
+    with suppress(LucError):
+        if (saved := read_login()) and (saved.url, saved.token) == (login.url, login.token):
+            save_login(msgspec.structs.replace(saved, **changes))
 
 
 def save_login(login: SavedLogin) -> None:

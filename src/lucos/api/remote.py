@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import logging
 import re
 import socket
 import ssl
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from threading import Thread
+from typing import TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -18,18 +20,22 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 
 from lucos.api.auth.sessions import Form, PasswordLogin, Session
-from lucos.api.login import SCHEME, SavedLogin
+from lucos.api.login import SCHEME, SavedLogin, update_login
 from lucos.api.web import END, TOKEN_PREFIX, WEB_PORT, authority_mark
 from lucos.common.errors import ErrorKind, InputError, LucError, Unreachable
 from lucos.common.jsonlines import Failure
 from lucos.model.host_port import at_port
 
 OPEN_S = 20.0
+FAILOVER_S = 8.0
+"""Replaces `OPEN_S` while another host is left to try."""
 LOGIN_S = 60.0
 READ_BYTES = 256 * 1024
 PEM_BYTES_MAX = 64 * 1024
 _TOKEN = re.compile(rf"{TOKEN_PREFIX}([0-9a-f]{{32}})_[0-9a-f]{{40}}")
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+
+T = TypeVar("T")
 
 
 class Untrusted(Unreachable):
@@ -93,8 +99,8 @@ def end_session(login: SavedLogin) -> None:
 
 def check_server(login: SavedLogin) -> None:
     """Raises `Unreachable` unless the server has a trusted certificate."""
-    with _server(login) as server:
-        server.connect()
+    with _server(login):
+        pass
 
 
 def _post(login: SavedLogin, path: str, form: Form, **headers: str) -> _LoginAnswer:
@@ -106,10 +112,43 @@ def _post(login: SavedLogin, path: str, form: Form, **headers: str) -> _LoginAns
 
 @contextmanager
 def _server(login: SavedLogin) -> Iterator[http.client.HTTPSConnection]:
+    with closing(_at_any_host(login, _open_https)) as server, _explained(login):
+        server.sock.settimeout(LOGIN_S)
+        yield server
+
+
+def _open_https(login: SavedLogin, timeout_s: float) -> http.client.HTTPSConnection:
     place, context = login.url.removeprefix(SCHEME), _context(login)
+    with _explained(login):
+        server = http.client.HTTPSConnection(place, timeout=timeout_s, context=context)
+        server.connect()
+        return server
+
+
+def _at_any_host(login: SavedLogin, open_at: Callable[[SavedLogin, float], T]) -> T:
+    """Connect to the first host that answers. No request has been sent yet, so none is ever repeated."""
+    urls, failures = [*dict.fromkeys((login.active or login.url, login.url, *login.spares))], []
+    for url in urls:
+        try:
+            opened = open_at(
+                msgspec.structs.replace(login, url=url), OPEN_S if url == urls[-1] else FAILOVER_S
+            )
+        except Unreachable as error:
+            failures.append(error)
+            continue
+        if failures:
+            logging.getLogger("lucos.login").warning("%s; using %s", failures[0].message, url)
+            update_login(login, active=url)
+        return opened
+    failure = next((each for each in failures if isinstance(each, Untrusted)), failures[0])
+    failure.message += "; the cluster's other hosts failed too" * (len(urls) > 1)
+    raise failure
+
+
+@contextmanager
+def _explained(login: SavedLogin) -> Iterator[None]:
     try:
-        with closing(http.client.HTTPSConnection(place, timeout=LOGIN_S, context=context)) as server:
-            yield server
+        yield
     except ssl.SSLCertVerificationError as error:
         raise _untrusted(login.url, error) from None
     except (OSError, ValueError, http.client.HTTPException) as error:
@@ -118,15 +157,19 @@ def _server(login: SavedLogin) -> Iterator[http.client.HTTPSConnection]:
 
 def open_remote(login: SavedLogin) -> socket.socket:
     """A connection that works like one to the agent's socket. Raises `LucError`."""
+    return _at_any_host(login, _open_socket)
+
+
+def _open_socket(login: SavedLogin, timeout_s: float) -> socket.socket:
     opened: Future[socket.socket] = Future()
-    Thread(target=lambda: asyncio.run(_serve(login, opened)), daemon=True).start()
+    Thread(target=lambda: asyncio.run(_serve(login, opened, timeout_s)), daemon=True).start()
     return opened.result()
 
 
-async def _serve(login: SavedLogin, opened: Future[socket.socket]) -> None:
+async def _serve(login: SavedLogin, opened: Future[socket.socket], timeout_s: float) -> None:
     """Relay a WebSocket with asyncio. The threaded client can deadlock: a blocked send stops receives."""
     try:
-        remote = await _connect(login)
+        remote = await _connect(login, timeout_s)
     except Exception as error:
         opened.set_exception(error)
         return
@@ -154,7 +197,7 @@ async def _serve(login: SavedLogin, opened: Future[socket.socket]) -> None:
     await remote.wait_closed()
 
 
-async def _connect(login: SavedLogin) -> ClientConnection:
+async def _connect(login: SavedLogin, timeout_s: float) -> ClientConnection:
     try:
         remote = await connect(
             f"wss://{login.url.removeprefix(SCHEME)}/v1/socket",
@@ -162,7 +205,7 @@ async def _connect(login: SavedLogin) -> ClientConnection:
             additional_headers={"Authorization": f"Bearer {login.token}"},
             compression=None,
             proxy=None,
-            open_timeout=OPEN_S,
+            open_timeout=timeout_s,
             ping_interval=None,  # pongs would queue behind disk data
         )
     except ssl.SSLCertVerificationError as error:

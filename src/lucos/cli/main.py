@@ -14,6 +14,7 @@ from typing import Any
 import typer
 from typer.main import get_command, get_group
 
+from lucos.cli.idle_options import add_option_warnings
 from lucos.cli.options import HelpfulGroup
 from lucos.cli.site_choice import add_site_choice
 from lucos.common.errors import InputError, LucError
@@ -182,6 +183,7 @@ class LazyGroup(HelpfulGroup):
         if isinstance(command, HelpfulGroup):
             command.commands.update({name: make() for name, make in _declared(cmd_name).items()})
         add_old_options(command, cmd_name)
+        add_option_warnings(command, cmd_name)
         add_site_choice(command, cmd_name)
         return command
 

@@ -5,22 +5,32 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import hypervisor_settings
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.api.errors import read_ending
 from lucos.cluster import etcd
 from lucos.cluster.authorities import read_authorities
+from lucos.cluster.etcd.health import health, missing_members, possible_voters
 from lucos.cluster.join import host_detection, setup, systemd
 from lucos.cluster.join.client import meet, read_place
 from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.join.token import read_token
+from lucos.cluster.member_plan import seats_wanted
 from lucos.cluster.sites import admission
 from lucos.cluster.sites.directory import check_name
-from lucos.common.errors import Refused
+from lucos.common.errors import LucError, Refused
+from lucos.common.retries import Attempts
+from lucos.model import Event
+from lucos.overlay.members import WITNESS_TAG, Member
+
+SETTLE_S = 60.0
 
 Echo = Callable[[str], None]
 
@@ -34,7 +44,7 @@ def begin(directory: Path, options: SetupOptions, say: Echo) -> AgentConfig:
         config = setup.found(directory, setup.complete(options, say))
         say(f"{config.agent.node} is the first host of a new cluster, at {config.agent.listen}")
     else:
-        setup.refuse_other_driver(config, options)
+        setup.refuse_other_options(config, options)
         say(f"this host is a member already: {config.agent.node} at {config.agent.listen}")
         share(directory, say)
     _start(config)
@@ -76,7 +86,7 @@ def join(directory: Path, options: SetupOptions, address: str, token: str, say: 
     else:
         _refuse_removed(config)
         setup.refuse_other(config, read)
-        setup.refuse_other_driver(config, options)
+        setup.refuse_other_options(config, options)
         say(f"this host is a member already: {config.agent.node} at {config.agent.listen}")
         if setup.needs_certificate(config):
             setup.enter_again(config, place, read)
@@ -109,6 +119,34 @@ def begin_site(directory: Path, options: SetupOptions, address: str, token: str,
     say(f"{config.agent.node} is the first host of {options.site}, at {config.agent.listen}")
     _start(config)
     return config
+
+
+def await_peers(config: AgentConfig, say: Echo) -> None:
+    """Wait, for at most `SETTLE_S`, until hosts know each other and the registry has all its members."""
+    for attempt in Attempts(0.5, SETTLE_S):
+        with suppress(LucError):
+            if _has_settled(config):
+                return
+        if not attempt:
+            say("waiting for the other hosts")
+
+
+def _has_settled(config: AgentConfig) -> bool:
+    warnings: list[Event] = []
+    rows = Client(config.agent.socket).call(requests.Nodes(), on_event=warnings.append)
+    alive = [row for row in rows if row.status == "alive"]
+    if len(rows) > 1 and (warnings or len(alive) < 2 or any(row.status == "suspect" for row in rows)):
+        return False
+    if len(rows) < 2 or not config.registry.managed:
+        return True
+    hosts = [
+        Member(row.name, row.address, 0, 0, row.site, tags={WITNESS_TAG: "1"} if row.witness else {})
+        for row in alive
+        if ip_address(row.address) not in setup.TUNNEL_RANGE
+    ]
+    state = health(config)
+    has_voters = len(state.members) >= seats_wanted(possible_voters(hosts))
+    return has_voters and not (state.problems or missing_members(config, hosts))
 
 
 def _refuse_removed(config: AgentConfig) -> None:

@@ -116,6 +116,8 @@ def read_lans(texts: tuple[str, ...]) -> NetworkConfig:
         if "=" not in text:
             raise InputError(f"--lan {text}: the LAN's name is missing", hint=f"--lan office={text}")
     lans = dict(text.split("=", 1) for text in texts)
+    if len(lans) < len({*texts}):
+        raise InputError("--lan gives one LAN two interfaces", hint="name each LAN once")
     try:
         return msgspec.convert({"lans": lans}, NetworkConfig)
     except msgspec.ValidationError:
@@ -327,8 +329,25 @@ def refuse_other(config: AgentConfig, token: Token) -> None:
         )
 
 
-def refuse_other_driver(config: AgentConfig, options: SetupOptions) -> None:
-    """Raise `Refused` if the options would change a member's hypervisor driver."""
+def refuse_other_options(config: AgentConfig, options: SetupOptions) -> None:
+    """Raise `Refused` for an option that differs from a member's configuration, and so would be ignored."""
+    me, anew = config.agent, "luc host drain and luc cluster leave take it out; then it can join again"
+    migration, storage = config.hypervisor.migration_address or me.listen, config.images.address or me.listen
+    for option, given, current, hint in (
+        ("--host", options.node.lower(), me.node, anew),
+        ("--site", options.site.lower(), me.site.lower(), anew),
+        ("--nat", options.nat, bool(config.network.relay), anew),
+        ("--listen", options.listen, me.listen, "luc host readdress {1}"),
+        ("--migration-address", options.migration_address, migration, "luc host readdress {0} {1}"),
+        ("--storage-address", options.storage_address, storage, "luc host readdress {0} {1}"),
+        *(
+            ("--lan", device, config.network.lans.get(name), f"luc lan add {name} --interface {{1}}")
+            for name, device in read_lans(options.lans).lans.items()
+        ),
+    ):
+        if given and given != current:
+            why = f"{me.node} is a member already, and {option} cannot change it"
+            raise Refused(why, hint=hint.format(option, given))
     has, wanted = config.hypervisor, options.hypervisor
     if (options.driver or options.program) and (has.driver, has.program) != (wanted.driver, wanted.program):
         raise Refused(

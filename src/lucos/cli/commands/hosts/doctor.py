@@ -30,9 +30,14 @@ ANSWER_S = 60.0
 _STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
 
 
-@app.command(epilog=examples("luc doctor", "luc doctor --all", "luc doctor --format json"))
+@app.command(
+    epilog=examples("luc doctor", "luc doctor --all", "luc doctor --format json", "luc doctor --all --bundle")
+)
 def doctor(
     everyone: Annotated[bool, typer.Option("--all", help="Let every host check itself too.")] = False,
+    bundle: Annotated[
+        bool, typer.Option("--bundle", help="Also write a support archive, without secrets, to this folder.")
+    ] = False,
     config: Annotated[Path, typer.Option(help="The configuration of this host's agent.")] = CONFIG,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -44,12 +49,20 @@ def doctor(
     asked = Client(socket).path if Client.default_site else socket or find_login()
     findings = examine(config, asked, everyone=everyone)
     show(findings, output, lambda: [*lines(findings), "", summary(findings)])
+    if bundle:
+        from lucos.cli.support_bundle import write_bundle
+
+        own = admin.agent_socket(config)
+        is_local = asked in ("", own) and not Client.default_site
+        path = write_bundle(findings, asked or own, config if is_local else None)
+        say(f"wrote {path}: it has names and addresses, but no keys, passwords or VE files")
     if any(finding.status is Status.ERROR for finding in findings):
         raise typer.Exit(OperationFailed.exit_code)
 
 
 def check_after_setup(config: Path) -> None:
     """Print failed checks and a summary, at the end of `luc cluster create` and `luc cluster join`."""
+    admin.await_peers(config, say)
     findings = examine(config)
     for line in lines([finding for finding in findings if finding.status is not Status.OK]):
         say(line)
@@ -66,6 +79,8 @@ def examine(config: Path, socket: str = "", *, everyone: bool = False) -> list[F
     except LucError:
         if Client.default_site or socket not in ("", own):
             raise
+        if everyone:
+            say("warning: --all needs this host's agent, so only this host is checked")
         return admin.examine(config)
     agent = admin.judge_version(str(running["version"]), __version__)
     return [

@@ -44,7 +44,10 @@ def login(
         ),
     ] = "",
 ) -> None:
-    """Log in to a remote cluster. Prompts for a token, or reads it from stdin."""
+    """Log in to a remote cluster. Prompts for a token, or reads it from stdin.
+
+    Later commands use another host of the cluster if this one does not answer.
+    """
     from lucos.api.remote import check_server, log_in, open_session, url_of, with_fingerprint
 
     if ca and fingerprint:
