@@ -21,6 +21,7 @@ from lucos.agent.queries.trackers import member_of
 from lucos.api import requests
 from lucos.api.answers import Finding
 from lucos.api.releases import HeldPackage, HostRelease
+from lucos.cluster.hosts.reboot import drain_and_reboot
 from lucos.cluster.sites.health import outages_of
 from lucos.cluster.tables import UPGRADE_LEADER
 from lucos.cluster.upgrade.messages import (
@@ -174,6 +175,11 @@ async def install_package(context: Context, request: requests.InstallPackage) ->
 async def reboot_host(context: Context, request: requests.RebootHost) -> None:
     order = partial(PlanReboot, now=request.now, ignore=request.ignore, downtime=request.downtime)
     await _order(context, request.node, order)
+
+
+@operation(requests.RestartHost, needs=Permission.GOVERN)
+async def restart_host(context: Context, request: requests.RestartHost) -> str:
+    return await drain_and_reboot(context, request)
 
 
 async def _order(

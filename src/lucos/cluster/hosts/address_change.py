@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
-import socket
 import sys
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
+from lucos.actors.real.addresses import is_own_address
 from lucos.agent.config import AgentConfig
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.disks import UNIT_VARIABLE
@@ -80,16 +79,7 @@ def addresses_of(config: AgentConfig) -> dict[str, str]:
 
 def missing_addresses(config: AgentConfig) -> list[str]:
     """The configured addresses that no interface has. Behind NAT, the agent assigns its address itself."""
-    return [] if config.network.relay else [each for each in addresses_of(config) if not _is_own(each)]
-
-
-def _is_own(address: str) -> bool:
-    try:
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as trial:
-            trial.bind((address, 0))
-    except OSError as error:
-        return error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-    return True
+    return [] if config.network.relay else [each for each in addresses_of(config) if not is_own_address(each)]
 
 
 def check_addresses(config: AgentConfig) -> None:

@@ -13,9 +13,9 @@ from threading import Event as Flag
 from typing import Any, TypeVar
 
 import lucos
-from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.context import Context
 from lucos.agent.operations.journal import Cancellation
-from lucos.agent.operations.table import TABLE, operation
+from lucos.agent.operations.table import TABLE
 from lucos.agent.operations.trackers import until_abort
 from lucos.api import requests
 from lucos.api.releases import HostRelease
@@ -112,8 +112,7 @@ class _Reboot(Maintenance):
         return future.result()
 
 
-@operation(requests.RestartHost, needs=Permission.GOVERN)
-async def restart_host(context: Context, request: requests.RestartHost) -> str:
+async def drain_and_reboot(context: Context, request: requests.RestartHost) -> str:
     agent, node = context.agent, request.node
     check_reboot(request, await _ask(context, requests.Releases()))
     if request.dry_run:

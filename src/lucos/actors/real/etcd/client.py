@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from lucos.actors.real.addresses import is_own_address
 from lucos.model.ready import ready
 
 ROUND_PAUSE_S = 0.1
@@ -204,6 +205,8 @@ def _left_s(until_s: float) -> float:
 def _is_closed(connection: HTTPConnection) -> bool:
     """Whether the member closed an idle connection. Found before sending, that makes a retry safe."""
     if connection.sock is None:
+        return True
+    if not is_own_address(connection.sock.getsockname()[0]):  # this host has been renumbered
         return True
     poll = select.poll()
     poll.register(connection.sock, select.POLLIN)

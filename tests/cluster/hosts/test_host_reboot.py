@@ -1,0 +1,80 @@
+"""`luc host reboot` in a simulated cluster. The installers are played, so no machine reboots."""
+
+from __future__ import annotations
+
+import dataclasses
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+import lucos
+from lucos.agent.catalog import TABLE
+from lucos.api import Client, requests
+from lucos.api.releases import HostRelease
+from lucos.cluster.upgrade import maintenance
+from lucos.common.errors import LucError, Refused
+from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.resources.schedulers.strategies import SchedulerSettings
+from support.simulated_agent import SimulatedAgent
+
+
+class Cluster:
+    def __init__(self, socket):
+        self.socket, self.rebooted = socket, []
+        self.hosts = {it: HostRelease(it, version=lucos.__version__, installs=True) for it in ("h1", "h2")}
+
+    def call(self, request):
+        return Client(self.socket).call(request, answer_timeout_s=PATIENCE_S)
+
+    def set(self, node, **changes):
+        self.hosts[node] = replace(self.hosts[node], **changes)
+
+    def drained(self):
+        return [row.name for row in self.call(requests.Nodes()) if row.draining]
+
+    async def releases(self, _context, request):
+        return [host for host in self.hosts.values() if request.node in ("", host.node)]
+
+    async def reboot(self, _context, request):
+        self.rebooted += [request.node] * request.now
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    made = Cluster(tmp_path / "agent.sock")
+    monkeypatch.setattr(maintenance, "POLL_S", 0.01)
+    for kind, handler in ((requests.Releases, made.releases), (requests.RebootHost, made.reboot)):
+        monkeypatch.setitem(TABLE, kind, dataclasses.replace(TABLE[kind], handler=handler))
+    with closing(SimulatedAgent(made.socket, SchedulerSettings())):
+        yield made
+
+
+@pytest.mark.parametrize(("node", "fault"), [("h1", {"needed": "the only voter"}), ("h2", {"version": ""})])
+def test_downtime_must_be_accepted(cluster, node, fault):
+    cluster.set(node, **fault)
+    with pytest.raises(Refused, match="without downtime"):
+        cluster.call(requests.RestartHost("h1"))
+    cluster.call(requests.RestartHost("h1", downtime=True, dry_run=True))
+    assert cluster.rebooted == cluster.drained() == []
+    assert "h1 reboots now" in cluster.call(requests.RestartHost("h1", downtime=True))
+    assert cluster.rebooted == ["h1"]
+
+
+@pytest.mark.slow
+def test_a_waiting_reboot_excludes_others_and_can_be_cancelled(cluster):
+    cluster.set("h2", backup_jobs=1)
+    client = Client(cluster.socket)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(client.call, requests.RestartHost("h2"), answer_timeout_s=PATIENCE_S)
+        wait_until(lambda: cluster.drained() == ["h2"], PATIENCE_S, "the drain")
+        for other in (requests.RestartHost("h1"), requests.LeadUpgrade(60)):
+            with pytest.raises(Refused, match="reboot"):
+                cluster.call(other)
+        cluster.call(requests.CancelOperation(client.operation_id))
+        with pytest.raises(LucError, match="h2 does not reboot"):
+            waiting.result()
+    assert cluster.rebooted == cluster.drained() == []
+    assert "h2 has rebooted" in cluster.call(requests.RestartHost("h2", ("backups",)))
+    assert cluster.rebooted == ["h2"]
