@@ -166,8 +166,8 @@ def _locked(file: Path) -> Iterator[AgentConfig]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            hint = "wait for it; journalctl -u luc-readdress shows a change that started by itself"
-            raise Refused("luc host readdress runs on this host already", hint=hint) from None
+            print("waiting for another luc host readdress", file=sys.stderr)
+            fcntl.flock(lock, fcntl.LOCK_EX)
         yield load_config(file)
 
 
