@@ -108,7 +108,7 @@ def test_an_interrupted_init_goes_on(
         with pytest.raises(KeyboardInterrupt):
             init_and_join.begin(directory, options(tmp_path), print)
     assert not (directory / "agent.toml").exists()
-    config = init_and_join.begin(directory, options(tmp_path, node="other"), print)
+    config = init_and_join.begin(directory, options(tmp_path, node=""), print)
     assert config.agent.node == "h1"
     assert {path.name for path in directory.iterdir()} == set(config_files.OURS)
 

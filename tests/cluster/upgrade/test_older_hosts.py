@@ -114,5 +114,9 @@ def test_an_agent_that_is_no_service_of_the_package_installs_and_reboots_nothing
 
 def test_a_host_that_has_just_joined_is_not_too_old(luc: SimulatedCluster, tmp_path: Path) -> None:
     agent = agent_of(luc, "h1", tmp_path)
-    asyncio.run(agent.roster.claim("h4", Named("key", "192.0.2.4", witness=False)))
-    assert asyncio.run(older_hosts(agent)) == []
+
+    async def story() -> None:
+        await agent.roster.claim("h4", Named("key", "192.0.2.4", witness=False))
+        assert await older_hosts(agent) == []
+
+    agent.run(story())

@@ -31,6 +31,7 @@ from lucos.disks.guest.folders import (
     POLICY,
     REPLICATED,
     SOURCE,
+    SOURCE_HOST,
     WITHDRAWN,
     DiskFolder,
     Label,
@@ -753,6 +754,8 @@ class GuestDisks:
         replica = replica if replica and secondaries.has(replica) else ""
         frozen = there.freeze(replica)
         folder.write(SOURCE, address)
+        folder.write(SOURCE_HOST, frozen.node)
+        self._follow(there, frozen.node, address)
         inherited, keep_as = self.replication.inherit(frozen, address, _policy(folder))
         there.keep_as = keep_as if folder.read(REPLICATED) else ""
         here = replica if frozen.in_step else ""
@@ -891,7 +894,11 @@ class GuestDisks:
             # A mirror releases its source. That host may have had the disk again, and be needed by the next.
             if state.elsewhere or not folder.left:
                 there = RemoteDisk(self.reach(source), folder.name, state.chunk_bytes)
+                self._follow(there, folder.read(SOURCE_HOST), source)
         return Mirror.open(folder.path, self._blobs, self._settings, there, self._peers)
+
+    def _follow(self, there: RemoteDisk, node: str, address: str) -> None:
+        there.locate = lambda: self.reach(self.replication.address_of(node, address))
 
     def _opened(self, disk: str) -> Mirror:
         """The mirror of a disk, which is served from here on if it was closed."""

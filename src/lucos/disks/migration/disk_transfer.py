@@ -115,7 +115,9 @@ class RemoteDisk:
     """A disk on another host; also the `Source` of a mirror that takes it over."""
 
     def __init__(self, dialler: Dialler, disk: str, chunk_bytes: int = 0) -> None:
-        self._dialler = dialler
+        self._dialler = self._recorded = dialler
+        self.locate: Callable[[], Dialler] = lambda: dialler
+        """Finds the host at its current address. Failures alternate between that and the recorded address."""
         self._disk = disk
         self._chunk_bytes = chunk_bytes
         self.keep_as = ""
@@ -171,7 +173,7 @@ class RemoteDisk:
         window = max(
             1, min(WINDOW_BYTES // self._chunk_bytes, 64)
         )  # the requests must fit the socket's buffer
-        with _answering():
+        with self._dialling():
             connection = self._dialler.connect()
         with closing(connection):
             while True:
@@ -194,8 +196,18 @@ class RemoteDisk:
     def release(self) -> None:
         self._ask(Op.DISK_RELEASE, 0, number_of(self.keep_as))
 
+    @contextmanager
+    def _dialling(self) -> Iterator[None]:
+        tried = self._dialler
+        with _answering():
+            try:
+                yield
+            except OSError:
+                self._dialler = self.locate() if tried is self._recorded else self._recorded
+                raise
+
     def _ask(self, op: Op, offset: int = 0, size_bytes: int = 0, payload: bytes = b"") -> bytearray:
-        with _answering(), self._dialler.connection() as connection:
+        with self._dialling(), self._dialler.connection() as connection:
             connection.send(op, self._disk, offset, size_bytes, payload)
             return connection.answer()
 
