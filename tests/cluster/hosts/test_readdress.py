@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,7 +21,8 @@ from lucos.cluster.hosts import calls, readdress
 from lucos.cluster.hosts.address_change import check_addresses
 from lucos.cluster.join.roster import named
 from lucos.cluster.renewal.key_files import KeyFiles
-from lucos.common.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused, Unreachable
+from support import registry_hosts
 from support.etcd_members import address
 from support.registry_hosts import Hosts, until
 
@@ -123,3 +127,45 @@ def test_a_voter_certifies_only_a_members_own_key_at_a_free_address(tmp_path):
         assert f"{new.serial_number:x}" in (await h1.roster.hosts())["h2"].serials
 
     tell(tmp_path, story, 1)
+
+
+@pytest.mark.slow
+def test_all_voters_are_renumbered_while_they_are_off(tmp_path):
+    """In a network namespace, because etcd uses no proxy for loopback addresses."""
+    if subprocess.run(["unshare", "-rn", "true"], check=False).returncode:
+        pytest.skip("needs network namespaces")
+    script = 'ip link set lo up && ip address add 192.0.2.1/24 dev lo && exec "$@"'
+    command = ["unshare", "-rn", "sh", "-c", script, "sh", sys.executable, __file__, tmp_path]
+    subprocess.run(command, check=True, env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)})
+
+
+async def renumber_all(cluster, h1, h2, h3):
+    async def renumber(host):
+        file, me = cluster.folder / f"{host.name}.toml", host.config.agent
+        file.write_text(dump_config(replace(host.config, agent=replace(me, socket=f"{file}.sock"))))
+        try:
+            await asyncio.to_thread(readdress.readdress, file, [f"h{n}=192.0.2.1{n}" for n in (1, 2, 3)])
+        finally:
+            host.config = load_config(file)
+            host.start_agent()
+
+    await h1.put("ve/web", b"1")
+    await h2.cut_power()
+    await h1.get("ve/web")
+    await h1.put("ve/web", b"h2 lacks this", 1)
+    for host in (h1, h3):
+        await host.cut_power()
+    with pytest.raises(Unreachable, match="waits for a quorum"):
+        await renumber(h1)
+    for host in (h2, h3):
+        await renumber(host)
+    await until(lambda: "ve/web" in h3.copy(), "the third voter")
+    await h1.cut_power()
+    assert await h2.get("ve/web") == b"h2 lacks this"
+    assert "PROXY" not in member.service(h2.config).environment.read_text()
+    assert not [text for host in (h1, h2, h3) for text in host.news if "no longer" in text]
+
+
+if __name__ == "__main__":
+    registry_hosts.address = lambda number: f"192.0.2.{number + 1}"
+    tell(Path(sys.argv[1]), renumber_all, 3)

@@ -109,7 +109,7 @@ async def nodes(context: Context, request: requests.Nodes) -> list[NodeRow]:
         with suppress(Unreachable):
             recorded = await agent.roster.addresses()
     if recorded is None:
-        recorded = await asyncio.to_thread(read_addresses, agent.config)
+        recorded = read_addresses(agent.config)
     met = {member.node for member in (*survey.members, *agent.members())}
     # Gossip drops a dead host after an hour, or at a restart. In a gap of the survey, hosts may be alive.
     status = Status.DEAD if met.issuperset(survey.silent) else Status.SUSPECT

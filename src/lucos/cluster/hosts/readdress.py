@@ -61,7 +61,7 @@ from lucos.environments.name_lookup import unknown
 from lucos.model.host_port import at_port, is_address
 
 ANSWER_S = 3.0
-QUORUM_S = 30.0
+LISTEN_S, QUORUM_S = 10.0, 30.0
 ANNOUNCED_S = 60.0
 FORMER = "former-addresses.json"
 """Maps the voters' former addresses to their names, until etcd has a quorum again."""
@@ -193,6 +193,7 @@ class _Move:
         when = f"as soon as it has {missing}" if missing else "now"
         confirm(f"restart the services of {self._node} at {self._change.listen} {when}?")
         if missing:
+            asyncio.run(self._certificate())  # refuse now, while the old address still works
             save_change(self._old, self._change)
             self._say(f"{self._node} switches {when}: change its network settings now")
             self._say("luc doctor shows the result, and luc host readdress --cancel withdraws the change")
@@ -323,9 +324,11 @@ class _Move:
         """Record the voters' new addresses in etcd. Returns False without a quorum."""
         if self._node not in self._voters:
             return True
-        others = {node: address for node, address in self._voters.items() if node != self._node}
-        found = await listening(self._new, others) | {self._node: self._change.listen}
-        if len(found) < majority(len(self._voters)):
+        async for _ in Attempts(0.2, LISTEN_S):  # other voters may restart at the same time
+            found = await listening(self._new, self._voters)
+            if self._node in found and len(found) >= majority(len(self._voters)):
+                break
+        else:
             return False
         renumbered = any(found.get(node, at) != at for at, node in owners.items() if node != self._node)
         if self._roster or not renumbered or not self._files.signers():
