@@ -119,6 +119,7 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
             r.Forget(name, 1),
             r.Edit(name),
             r.GetSettings(name),
+            r.Rename(name, "new", restart=True),
             r.AddSite(name, "lyon"),
             r.DropSite(name, "lyon"),
             r.DetachPart(name, ""),

@@ -393,3 +393,33 @@ def test_a_restored_cluster_keeps_each_name_for_its_owner(host, monkeypatch):
         host.do(requests.RestoreBackup(name))
     assert {row.name for row in ask("anna", requests.Ves())} == {"wiki", "unsaved"}
     assert [row.name for row in ask("anna", requests.Disks())] == ["data"]
+
+
+def test_backups_follow_a_rename_and_ignore_a_new_ve_with_the_old_name(host):
+    def file(name, keep):
+        vm = '[[vm]]\nname = "db"\nuuid = "6f1c1b52-0000-4000-8000-000000000001"\n'
+        return VeFile(f'[ve]\nname = "{name}"\nimage = "mini"\n[backup]\nkeep_last = {keep}\n{vm}')
+
+    def back_up(name, count):
+        return [host.do(requests.RunBackup(name))[0].image for _ in range(count)]
+
+    def listed(name):
+        return [row.id for row in host.do(requests.Backups(name))]
+
+    deleted = back_up("shop", 3)
+    host.do(requests.Delete("shop"))
+    host.do(requests.Run(file=file("test", 2)))
+    own = back_up("test", 2)
+    host.do(requests.Rename("test", "shop", restart=True))
+    host.do(requests.Rename("shop.db", "pg", restart=True))
+    assert not host.trouble()
+    host.do(requests.Run(file=file("test", 1)))  # even with the same UUID
+    others = back_up("test", 2)
+    host.prune()
+    assert (listed("shop"), listed("test")) == (deleted + own, others[1:])
+    host.do(requests.Delete("shop"))
+    (restored,) = host.do(requests.RestoreBackup("shop"))
+    assert (restored.vm, own[-1] in restored.note) == ("shop.pg", True)
+    own += back_up("shop", 1)
+    host.prune()
+    assert listed("shop") == deleted + own[1:]

@@ -12,6 +12,11 @@ def test_invariants_hold_through_a_history(history_seed: int) -> None:
     print(*lived(history_seed).lines, sep="\n")
 
 
+@pytest.mark.sample(2)
+def test_invariants_hold_through_a_history_with_renames(history_seed: int) -> None:
+    print(*lived(history_seed, rename_weight=15).lines, sep="\n")
+
+
 def test_a_seed_gives_the_same_history_again() -> None:
     first = lived(3)
     assert first.counts["writes"]

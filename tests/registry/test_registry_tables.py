@@ -19,13 +19,13 @@ from lucos.registry.renewal import renewing
 from lucos.registry.table import Table
 
 RESTORED = """rules/luc removed/ network/last network/settings reserved-name/ web/access owner/ usage/
-alert/receivers backup/schedule/ backup/target/"""
+alert/receivers backup/schedule/ backup/renamed/ backup/target/"""
 NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ claimed/
 disk/ host/ images/ invitation/
 member/ move/ network/host/ network/hosts network/sites network/spanning/
 operation/ owner-holds platform/ platforms published
 queue-history/ queue/head
-queue/vjob/ registry renewal shared/copy shared/lease
+queue/vjob/ registry rename/ renewal shared/copy shared/lease
 sites/cell/
 sites/confirmed/ sites/directory sites/exchanger sites/lost-part/
 sites/offer/ sites/outage/

@@ -24,6 +24,7 @@ from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.undo_log import UNDO, Undo
 from lucos.environments.records.ves import VES
+from lucos.environments.rename.intent import RENAMES, Phase
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.vefile.recorded import current_text, staying
 from lucos.environments.workflows.disks import expiry
@@ -31,6 +32,7 @@ from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Event, Outcome, Resources, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.lifecycle import VolumeState
 from lucos.model.ve.edits import DiskEdit, Edits
+from lucos.model.ve.rename import NameChange
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.registry.encoding import value_of
 from lucos.resources.host.settings import HostSettings
@@ -276,6 +278,8 @@ class Hosts:
 class History(Hosts):
     """`live` types commands, and `end` deletes everything. Both raise `InvariantViolated`."""
 
+    rename_weight = 0
+
     def __init__(
         self, seed: int, count: int = 0, volumes: VolumeSettings | None = None, *, calm: bool = False
     ) -> None:
@@ -290,12 +294,20 @@ class History(Hosts):
         self._values: dict[str, bytes] = {}
         self._journal: list[tuple[str, bytes | None]] = []  # each write of the registry, with what was before
         self._allowances: list[tuple[int, Collection[str]]] = []
+        self._renames: set[int] = set()
+        self._renamed_at = 0  # in the journal
         self.luc.registry.on_write.append(self._written)
 
     def _written(self, key: str) -> None:
         self._journal.append((key, self._values.pop(key, None)))
         if record := self.luc.registry.records.get(key):
             self._values[key] = record.value
+        if RENAMES.owns(key):
+            self._renamed_at = len(self._journal) + 3  # the rest of its transaction
+            intent = record and RENAMES.value(record)
+            if intent and intent.phase is Phase.MOVING and intent.id not in self._renames:
+                self._renames.add(intent.id)
+                self._follow(intent.names)
         if self._purging and key.startswith(VOLUMES.prefix):
             self.laws.delete(volume.id for _, volume in self.aside())
 
@@ -331,6 +343,7 @@ class History(Hosts):
             self.restore: 5 * kept,
             self.suspend: 1.5 * runs,
             self.resume: 15 * asleep,
+            self.rename: self.rename_weight * bool(ves),
             self.migrate: 6 * runs,
             self.create_disk: 0.5 if disks else 2,
             self.attach: 5 * (free and bool(ves)),
@@ -369,7 +382,7 @@ class History(Hosts):
         return [(n, v) for n, each in lineages for v in each.aside if v.state is not VolumeState.DELETED]
 
     def _some_ve(self, fits: Callable[[VirtualEnvironment], object] = bool) -> VirtualEnvironment:
-        ves = [*self.ves().values()] or [described("a", "x", 0, "")]
+        ves = [ve for ve in self.ves().values() if ve.vms] or [described("a", "x", 0, "")]
         return self.random.choice([ve for ve in ves if fits(ve)] or ves)
 
     def _target(self, ve: VirtualEnvironment) -> tuple[str, list[str]]:
@@ -620,6 +633,35 @@ class History(Hosts):
             self._expect({n: writes for n, writes in kept.writes.items() if n in chosen.disks}, "restore")
         self._regret(answer)
 
+    def rename(self) -> None:
+        """Names are few, so a new name often has trash, and an old name soon has a new VM."""
+        ve = self._some_ve(lambda ve: len(ve.vms) == 1)
+        target, _ = self._target(ve)
+        name = {"a": "b", "b": "a", "x": "y", "y": "x"}.get(target[-1], "a")
+        if self.random.random() < 2 * self._fault_share:
+            self.at_write(self.random.randint(1, 16), self.fault)
+        self.type(f"rename {target} {name}", requests.Rename(target, name, restart=True))
+
+    def at_write(self, number: int, then: Callable[[], None]) -> None:
+        """Call `then` after that many writes to the registry in a rename."""
+        seen: list[str] = []
+
+        def count(key: str) -> None:
+            if len(seen) < number and (seen or RENAMES.owns(key)):
+                seen.append(key)
+                if len(seen) == number:
+                    self.simulation.schedule(0.0, then)
+
+        self.luc.registry.on_write.append(count)
+
+    def _follow(self, names: NameChange) -> None:
+        self.laws.rename(names.vm)
+        self._undone.clear()
+        for each in (each for each in self.checkpoints() if each.ve.name == names.old_ve):
+            if kept := self._kept.pop((names.old_ve, each.time_s), None):
+                writes = {names.vm(name): writes for name, writes in kept.writes.items()}
+                self._kept[names.new_ve, each.time_s] = Kept(frozenset(map(names.vm, kept.vms)), writes)
+
     def suspend(self) -> None:
         name = self._some_ve(lambda ve: ve.on).name
         self.type(f"suspend {name}", requests.Suspend(name))
@@ -756,7 +798,10 @@ class History(Hosts):
             if not self.simulation.nodes[host].up:
                 self._start_agent(host)
                 self.pass_time(3.0)
-        values, mark = dict(self._values), max(len(self._journal) - self.random.randint(1, 6), 0)
+        values, mark = (
+            dict(self._values),
+            max(len(self._journal) - self.random.randint(1, 6), self._renamed_at),
+        )
         for key, before in reversed(self._journal[mark:]):
             values = {k: v for k, v in (values | {key: before}).items() if v is not None}
         self.note(
@@ -828,7 +873,7 @@ class History(Hosts):
         left += [
             f"{k} = {r.value.decode()}"
             for k, r in records
-            if k.startswith((VOLUMES.prefix, "undo", VES.prefix, DISKS.prefix))
+            if k.startswith((VOLUMES.prefix, "undo", RENAMES.prefix, VES.prefix, DISKS.prefix))
         ]
         if not self.laws.records_lost:  # else nothing names some images
             left += [f"the image {name}" for name in store.images if name not in store.published]
@@ -889,11 +934,12 @@ class AgingHistory(History):
         self.purge()
 
 
-def lived(seed: int) -> History:
+def lived(seed: int, rename_weight: int = 0) -> History:
     ages = seed % 3 == 1
     hour_s = HOUR_S if ages else settings.HOUR_S
     with patch.object(settings, "HOUR_S", hour_s), patch.object(expiry, "STEP_S", hour_s):
         history = AgingHistory(seed) if ages else History(seed)
+        history.rename_weight = rename_weight
         history.live()
         history.end()
     return history

@@ -48,6 +48,7 @@ OF_OPERATE = """
     operations pause ping plan ps purge queue readevents reboot recover resizedisk restore resume revertdisk
     revertimage run screen showoperation snapshotdisk start stop store submit suspend tagdisk tagimage tagve
     tagversion undo upload ves waitoperation whoami workload offerimage pullimage
+    rename
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
 """.split()  # noqa: SIM905
 OF_LOOK += ["capacity", "deletions"]

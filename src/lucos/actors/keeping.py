@@ -134,6 +134,14 @@ class CloseDisk(Message, frozen=True):
     disk: str
 
 
+class RelabelDisk(Message, frozen=True):
+    """Record the new name of a disk's `volume`, and abort its `StoreDisk`; answered by `Performed`."""
+
+    call_id: int
+    disk: str
+    volume: str
+
+
 class DropDisk(Message, frozen=True):
     """Delete a disk that is `ended`, `left` or `arriving`; answered by `Performed`. Idempotent.
 
@@ -186,6 +194,8 @@ class Verb(StrEnum):
     missing, or `source` has the same data as `unless`. A readable replica of `NAME` is committed first.
     `rename`: rename the image `source` to `image`, with its versions and saved memory. A replica is committed
     first, as for `copy`. Earlier disks are fenced: they can commit to neither name.
+    `move`: give the volume `source` the name `image`, with its image, writer and replica. No data is copied.
+    `source` is fenced. `unless` is its writer: after another volume has got that name, the task does nothing.
     `revert`: make `source` the latest version of `image`, which is created if needed. Earlier disks are
     fenced.
     `remove`: delete the image of a volume in the trash, with its saved memory.
@@ -206,6 +216,7 @@ class Verb(StrEnum):
 
     COPY = "copy"
     RENAME = "rename"
+    MOVE = "move"
     REVERT = "revert"
     REMOVE = "remove"
     FORGET = "forget"

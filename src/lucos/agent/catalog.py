@@ -17,6 +17,7 @@ from lucos.agent.operations import ves as ves
 from lucos.agent.operations import vms as vms
 from lucos.agent.operations import volumes as volumes
 from lucos.agent.operations.edits import handlers as handlers
+from lucos.agent.operations.edits import rename as rename
 from lucos.agent.operations.table import TABLE as TABLE
 from lucos.agent.operations.table import answer as answer
 from lucos.agent.storage import image_sources as image_sources

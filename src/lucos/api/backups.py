@@ -6,6 +6,7 @@ import msgspec
 
 from lucos.model import Outcome
 from lucos.model.ve.backup import Schedule
+from lucos.model.ve.rename import NameChange
 
 OF_CLUSTER = "+luc"
 """The reserved name of cluster backups. It is not a valid VE name."""
@@ -23,6 +24,8 @@ class BackupRow(msgspec.Struct, frozen=True):
     `kept`: in the plan of a prune, the reasons to retain it; empty if it is to be deleted.
     `number`: higher than that of each earlier backup of its name, whatever the clocks said.
     `boards`: fingerprints of its VMs' SMBIOS UUIDs. They differ for a new VE that reuses a name.
+    `renames`: the renames of its VE since. `name` and `disks` have the new names.
+    `last_rename`: the number of the cluster's last rename before the backup.
     `earlier`: a later VE of its name has backups, too.
     `host`: the host that made it. Empty for backups of earlier releases.
     """
@@ -42,6 +45,19 @@ class BackupRow(msgspec.Struct, frozen=True):
     boards: tuple[str, ...] = ()
     earlier: bool = False
     host: str = ""
+    last_rename: int = 0
+    renames: tuple[NameChange, ...] = ()
+
+    @property
+    def made_as(self) -> str:
+        """The VE's name in the manifest."""
+        return self.renames[0].old_ve if self.renames else self.name
+
+    def stored_as(self, disk: str) -> str:
+        """The name of one of `disks` in the manifest."""
+        for names in reversed(self.renames):
+            disk = names.reversed().vm(disk)
+        return disk
 
 
 class TargetRow(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ from lucos.backups.repository import Backup, Pruned, Repository, Target, Verifie
 
 LUC, NOTE, NUMBER, BOARDS, HOST = "luc", "note", "number", "boards", "host"
 """Labels of a backup."""
+LAST_RENAME = "last_rename"
 
 
 def target_of(access: TargetAccess) -> Target:
@@ -34,6 +35,7 @@ def rows_of(repository: Repository, luc: str = "", known: dict[str, Backup] | No
             sent_bytes=backup.sent_bytes,
             damaged=backup.id in damaged,
             number=int(number) if (number := backup.labels.get(NUMBER, "")).isdecimal() else 0,
+            last_rename=int(last) if (last := backup.labels.get(LAST_RENAME, "")).isdecimal() else 0,
             boards=tuple(backup.labels.get(BOARDS, "").split()),
             host=backup.labels.get(HOST, ""),
         )

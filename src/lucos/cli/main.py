@@ -41,6 +41,7 @@ SECTIONS: dict[str, dict[str, str]] = {
     "VMs and VEs": {
         "plan": "vms.plan_apply",
         "apply": "vms.plan_apply",
+        "rename": "vms.rename",
         "deploy": "vms.deploy",
         "migrate": "vms.lifecycle",
         "near": "vms.near",

@@ -9,6 +9,7 @@ from lucos.access.quotas.accounts import ACCOUNTS, RESERVATIONS
 from lucos.access.quotas.hours import METER, USAGE
 from lucos.access.records import ACCESS, SESSIONS, SETTINGS
 from lucos.agent.operations.journal import OPERATION_RECORDS
+from lucos.backups.environments.former_names import FORMER_NAMES
 from lucos.backups.environments.records import LUC_ID, SCHEDULES, STATES, TARGETS, TESTS
 from lucos.cluster.etcd.identity import IDENTITY
 from lucos.cluster.join.roster import INVITATIONS, NAMES, REMOVED
@@ -30,6 +31,7 @@ from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
+from lucos.environments.rename.intent import RENAMES
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.monitoring.alerts.receivers import RECEIVERS
 from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, OTHER_SITES
@@ -81,6 +83,8 @@ TABLES: tuple[Table[Any], ...] = (
     VES,
     SPANS,
     MOVES,
+    RENAMES,
+    FORMER_NAMES,
     IMAGE_RECORDS,
     IMAGE_SOURCES,
     HOST_NETWORKS,

@@ -120,9 +120,9 @@ class TrackerContext:
             return {*self.gone, *survey.silent, *survey.lost} - survey.snapshots.keys()
         return _Others(survey.snapshots)
 
-    def lock(self, ve: str, *, new: VirtualEnvironment | None = None) -> Lock:
+    def lock(self, ve: str, *, new: VirtualEnvironment | None = None, renaming: bool = False) -> Lock:
         """The VE's lock, for `async with`. Entering raises `Refused` if it stays taken for too long."""
-        return Lock(self.locks, self.calls, ve, new)
+        return Lock(self.locks, self.calls, ve, new, renaming=renaming)
 
     async def poll(
         self,

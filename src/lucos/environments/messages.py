@@ -11,6 +11,7 @@ from lucos.common.errors import ErrorKind
 from lucos.model import DataDisk, Outcome, Plan, VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.proposal import Proposal
+from lucos.model.ve.rename import NameChange
 from lucos.overlay.members import Member
 from lucos.resources.messages import ENVIRONMENTS as ENVIRONMENTS
 from lucos.resources.messages import Snapshot
@@ -233,6 +234,23 @@ class ManageAside(Message, frozen=True):
     id: str = ""
     disk: str = ""
     restart: bool = False
+
+
+class RenameVe(Reminder, frozen=True):
+    """Rename a VE or a VM; answered by `Managed`. Running VMs need `restart`. `time_s` is Unix time."""
+
+    call_id: int
+    names: NameChange
+    restart: bool
+    time_s: float
+    dry_run: bool = False
+
+
+class FinishRename(Reminder, frozen=True):
+    """Continue the interrupted rename of the VE with this old name; answered by `Managed`."""
+
+    call_id: int
+    ve: str
 
 
 class UndoVe(Message, frozen=True):

@@ -18,6 +18,7 @@ from lucos.common.errors import (
     Unreachable,
 )
 from lucos.environments.messages import Surveyed
+from lucos.environments.records.ves import check_not_renaming
 from lucos.model import Instance, Platform, VirtualEnvironment, VmSpec, VmState
 from lucos.model.names import spelled
 from lucos.model.rules.script import uses_names
@@ -103,6 +104,8 @@ def resolve_target(survey: Surveyed, name: str, tags: Sequence[str] = ()) -> lis
     if tags and not (ve and has_tags(ve.tags or (), tags)):
         raise UnknownObject(f"{name} has {'lost its tag' if ve else 'been deleted'} since it was selected")
     if ve is not None:
+        if not ve.vms:
+            check_not_renaming(ve)
         return [vm.id for vm in ve.vms]
     try:
         return [resolve_vm(survey, name)]

@@ -39,6 +39,7 @@ from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
     CheckpointVe,
+    FinishRename,
     Managed,
     ManageVms,
     RestoreVe,
@@ -339,6 +340,11 @@ class Reconciler(Actor):
 
     def _reconcile(self, ve: VirtualEnvironment, known: Mapping[str, Claim], holders: set[str]) -> None:
         """Request what an unlocked VE still needs to reach its goal."""
+        if ve.renaming:
+            self._poll_in(POLL_S)
+            if ve.renaming == ve.name:
+                self._request(ve, partial(FinishRename, ve=ve.name))
+            return
         if ve.state is VeState.TERMINATED:
             # An adopted VM's disks are the originals, so never delete them.
             verb = "shutdown" if any(vm.adopted for vm in ve.vms) else "remove"

@@ -43,6 +43,7 @@ from lucos.environments.messages import (
     DeployFleet,
     EmptyHost,
     Evacuate,
+    FinishRename,
     ForgetHost,
     ForUser,
     InterruptFleet,
@@ -57,6 +58,7 @@ from lucos.environments.messages import (
     RebootVms,
     ReleaseVm,
     RemoveCheckpoint,
+    RenameVe,
     RestoreVe,
     RunVe,
     StoreImages,
@@ -70,6 +72,7 @@ from lucos.environments.messages import (
 )
 from lucos.environments.ownership import change_owner, tag_disk, tag_ve
 from lucos.environments.records.locks import LocksBeat
+from lucos.environments.rename.workflow import finish_rename, rename
 from lucos.environments.workflows.adopt import adopt, release
 from lucos.environments.workflows.change import apply, plan
 from lucos.environments.workflows.checkpoint import make_checkpoint, remove_checkpoint
@@ -117,6 +120,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     DeployFleet: deploy,
     EmptyHost: empty_host,
     Evacuate: evacuate,
+    FinishRename: finish_rename,
     FollowRules: follow,
     ForgetHost: forget_host,
     ChangeOwner: change_owner,
@@ -133,6 +137,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     RecordSpan: record_span,
     ReleaseVm: release,
     RemoveCheckpoint: remove_checkpoint,
+    RenameVe: rename,
     RestoreVe: restore,
     RunVe: run,
     StoreImages: update_images,

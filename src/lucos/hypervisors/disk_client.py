@@ -182,6 +182,9 @@ class Disks:
     def shut(self, disk: str) -> None:
         self._ask(protocol.Shut(disk))
 
+    def relabel(self, disk: str, volume: str) -> None:
+        self._ask(protocol.Relabel(disk, volume))
+
     def drop(self, disk: str, *, left: bool = False) -> None:
         self._ask(protocol.Drop(disk=disk, left=left))
 

@@ -191,6 +191,13 @@ class VmSpec(msgspec.Struct, frozen=True):
         cards = tuple(link.with_grants_of(wanted.links) for link in self.cards)
         return msgspec.structs.replace(self, lan=lan, cards=cards)
 
+    def named_as(self, other: VmSpec) -> VmSpec:
+        """The spec in saved memory, with the names that the VE's record has by now."""
+        replace, cloud_init = msgspec.structs.replace, self.cloud_init
+        if cloud_init and self.id != other.id:
+            cloud_init = replace(cloud_init, identity=self.instance_id)
+        return replace(self, id=other.id, ve=other.ve, constraints=other.constraints, cloud_init=cloud_init)
+
     def address_on(self, link: LanLink) -> str:
         """The NIC's IP address, without prefix length; "" until DHCP has assigned one."""
         return link.address.partition("/")[0] or dict(self.leases).get(link.mac, "")
@@ -330,12 +337,13 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `sleep`: the number of a suspension from which some VMs may not have resumed yet; 0 for none.
     `off`: VMs that stay stopped until a user starts them.
     `stopping`, `deleting`, `leaving`: VMs that `luc stop`, `luc rm` and `luc apply` have yet to stop.
-    `rebooting`: VMs that `luc reboot` shuts down, and that must start again.
+    `rebooting`: VMs that `luc reboot` or `luc rename` shuts down, and that must start again.
     `owner`: the user who first started the VE; "" if an earlier release wrote the record.
     `tags`: None if the VE file has no tags. Applying such a file leaves the VE's tags unchanged.
     `publish`, `publish_udp`: TCP and UDP ports. They are separate, as 0.2.0 would treat all ports as TCP.
     `after`: the VEs that start before this VE after a power cut.
     `sites`: the autonomous sites that the VE file names, each with the VMs that first start there.
+    `renaming`: the VE's old name, while `luc rename` is changing the VE or one of its VMs.
     `span`: set if the record is, or was, one site's part of a VE that spans autonomous sites.
     """
 
@@ -362,6 +370,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     sites: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
     span: SpanRef | msgspec.UnsetType = msgspec.UNSET
     rebooting: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    renaming: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_part(self) -> bool:

@@ -23,6 +23,7 @@ class EventKind(StrEnum):
     VE_STOPPED = "ve.stopped"
     VE_TERMINATED = "ve.terminated"
     VE_CHECKPOINT = "ve.checkpoint"
+    VE_RENAMED = "ve.renamed"
     VE_TAGGED = "ve.tagged"
     VE_UNDONE = "ve.undone"
     VE_REFUSED = "ve.refused"

@@ -11,7 +11,15 @@ from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from lucos.actors import Calls, Message, Reply
-from lucos.actors.ports import KEYS_AT_ONCE, REGISTRY, Record, RegistryGet, RegistryReply
+from lucos.actors.ports import (
+    KEYS_AT_ONCE,
+    REGISTRY,
+    Record,
+    RecordChange,
+    RegistryGet,
+    RegistryPut,
+    RegistryReply,
+)
 from lucos.common.errors import LucError, Refused, RegistryFailed, Unreachable
 from lucos.registry.encoding import failure, record_of, value_of, write
 
@@ -65,6 +73,17 @@ async def find_record(caller: Caller, key: str) -> Record | None:
 async def put(caller: Caller, key: str, value: object, version: int = 0) -> bool:
     """Write a record if it is at `version` (0: absent). Returns False if it has changed."""
     return (await ask(caller, write(key, value, version))).ok
+
+
+async def transact(caller: Caller, changes: Sequence[RecordChange], expected_value: bytes = b"") -> bool:
+    """Make all changes or none. Returns False on a conflict.
+
+    At least one change must write a value. The record of the first such change must have `expected_value`.
+    """
+    first, *also = sorted(changes, key=lambda change: change.value is None)
+    assert first.value is not None
+    fields = first.key, first.value, first.expected_version, expected_value, tuple(also)
+    return (await ask(caller, lambda call_id: RegistryPut(call_id, *fields))).ok
 
 
 async def retry_conflicts(attempt: Callable[[], Awaitable[bool]], tries: float = TRIES_MAX) -> bool:

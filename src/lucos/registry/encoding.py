@@ -62,13 +62,18 @@ def record_of(reply: RegistryReply | None, key: str) -> Record | None:
     return next((r for r in reply.records if r.key == key), None) if reply else None
 
 
+def encoded(value: Any) -> bytes:
+    if isinstance(value, bytes):
+        return value
+    return to_json(value) if is_document(type(value)) else msgspec.json.encode(value)
+
+
 def write(key: str, value: Any, version: int) -> Callable[[int], Message]:
     """The request to put (None: to delete) a record of this version."""
 
     def request(call_id: int) -> Message:
         if value is None:
             return RegistryDelete(call_id, key, version)
-        encode = to_json if is_document(type(value)) else msgspec.json.encode
-        return RegistryPut(call_id, key, value if isinstance(value, bytes) else encode(value), version)
+        return RegistryPut(call_id, key, encoded(value), version)
 
     return request

@@ -206,6 +206,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operation(protocol.Shut)(disks.shut),
             operation(protocol.Drop)(disks.drop),
             operation(protocol.Names)(disks.names),
+            operation(protocol.Relabel)(inventory.relabel),
             operation(protocol.ListDisks)(inventory.list),
             operation(protocol.Health)(server.health),
             operation(protocol.Transfers)(disks.transfers),

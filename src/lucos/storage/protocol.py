@@ -91,6 +91,14 @@ class Shut(Request[None]):
     disk: str
 
 
+@request("relabel")
+class Relabel(Request[None]):
+    """Record the new name of a disk's volume."""
+
+    disk: str
+    volume: str
+
+
 @request("drop")
 class Drop(Request[None]):
     """Delete a stopped, handed-over or incoming disk; with `left`, only a handed-over disk."""

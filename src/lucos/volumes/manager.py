@@ -23,6 +23,7 @@ from lucos.actors.keeping import (
     DropDisk,
     ListDisks,
     LocalDisk,
+    RelabelDisk,
     StoreDisk,
 )
 from lucos.actors.ports import HYPERVISOR, Checkpoint, DomainChanged, Performed, Subscribe
@@ -30,6 +31,7 @@ from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.redundancy import is_temporary
+from lucos.model.vm.volume import token_of
 from lucos.resources.leases import end_here
 from lucos.resources.messages import (
     ENVIRONMENTS,
@@ -46,8 +48,9 @@ from lucos.resources.messages import (
 from lucos.volumes.acquisition import Acquisition, sources_of
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
-from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up
-from lucos.volumes.reports import Duty, duty, is_doubtful, needs_store, reported
+from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up, read_lineages
+from lucos.volumes.renaming import name_of
+from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
 
 # Intervals between disk scans: while work is in progress, and when idle.
 SOON_S, QUIET_S = 5.0, 60.0
@@ -93,6 +96,7 @@ class VolumeManager(Actor):
         self._givers: dict[str, dict[str, str]] = {}  # VM -> volume -> the host whose disk it takes over
         self._at_work: dict[_StillAtWork, Timer] = {}
         self._seen: dict[str, tuple[object, float]] = {}  # volume -> its disks, when to read it again
+        self._listed: dict[str, LocalDisk] = {}
         self._due: set[str] = set()
         self._doubts: dict[str, tuple[object, float]] = {}  # disk -> how it was, since when
         self._storing: dict[str, str] = {}  # disk -> image
@@ -257,7 +261,7 @@ class VolumeManager(Actor):
         now_s, by_name = self.world.now_s(), dict[str, list[LocalDisk]]()
         for disk in disks:
             by_name.setdefault(disk.volume, []).append(disk)
-        here = {disk.disk: disk for mine in by_name.values() for disk in mine}
+        here = self._listed = {disk.disk: disk for mine in by_name.values() for disk in mine}
         doubts = {name: _state(disk) for name, disk in here.items() if is_doubtful(disk)}
         known = {name: doubt for name, doubt in self._doubts.items() if doubts.get(name) == doubt[0]}
         self._doubts = {name: known.get(name, (state, now_s)) for name, state in doubts.items()}
@@ -310,15 +314,20 @@ class VolumeManager(Actor):
         """Write the disks into their record."""
         node, image = self.world.node, None
         seen: list[Lineage] = []
+        unknown: set[LocalDisk] = set()
 
         def step(lineage: Lineage) -> Lineage:
             self._check_untouched(name)
+            self._check_labels(lineage)
+            if image and not unknown_disks(lineage, node, disks) <= unknown:
+                raise _Outdated(name)
             seen.append(lineage)
             return reported(lineage, node, disks, lasting, image)
 
         lineage = await change(self._calls, name, step)
         before = seen[-1]
-        if needs_store(lineage, node, disks):
+        if unknown := unknown_disks(lineage, node, disks):
+            await self._relabel([disk for disk in disks if disk in unknown])
             image = (await look_up(self._calls, [name])).images[name]
             lineage = await change(self._calls, name, step)
         mine = [volume for volume in lineage.aside if node in volume.hosts]
@@ -335,6 +344,27 @@ class VolumeManager(Actor):
         self._undoable.discard(name)
         self._undoable.update(name for volume in mine if volume.undoable)
         return lineage
+
+    async def _relabel(self, unknown: list[LocalDisk]) -> None:
+        """Give the disks of renamed volumes their new labels. Raises `_Outdated` if there were any."""
+        if all(disk.vm and not token_of(disk.disk) for disk in unknown):
+            return  # after an upgrade from 0.2.0, each VM would read all records
+        lineages = (await read_lineages(self._calls)).values()
+        new = {it: name for it in unknown if (name := name_of(it, self.world.node, lineages)) != it.volume}
+        for disk, name in new.items():
+            if disk.disk in self._storing:
+                self._aborted.add(disk.disk)
+            await self._order(partial(RelabelDisk, disk=disk.disk, volume=name))
+        if new:
+            raise _Outdated("")
+
+    def _check_labels(self, lineage: Lineage) -> None:
+        """A disk that still has its label from before a rename must not be reported as missing."""
+        own = (name for it in lineage.volumes if self.world.node in it.hosts for name in (it.disk, it.former))
+        for disk in filter(None, map(self._listed.get, own)):
+            if disk.volume != lineage.name and not (disk.fresh or disk.arriving):
+                self._due.add(disk.volume)
+                raise OperationFailed(why) if (why := self._failed.get(disk.volume)) else _Outdated("")
 
     def _check_untouched(self, name: str) -> None:
         if name in self._touched:

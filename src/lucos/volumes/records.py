@@ -55,7 +55,7 @@ async def change(
 
     def changed(stored: Lineage | None) -> Lineage | NoWrite | None:
         nonlocal after
-        before = Lineage(name, _seed(name, calls.number())) if stored is None else stored
+        before = Lineage(name, new_seed(calls, name)) if stored is None else stored
         after = step(before).tidy()
         if after == before:
             return NO_WRITE
@@ -85,8 +85,8 @@ async def clear_tombstones(calls: Calls, ve: str) -> None:
             await change(calls, name, partial(replace, handover=None))
 
 
-def _seed(name: str, number: int) -> str:
-    return blake2b(f"{name} {number}".encode(), digest_size=6).hexdigest()
+def new_seed(calls: Calls, name: str) -> str:
+    return blake2b(f"{name} {calls.number()}".encode(), digest_size=6).hexdigest()
 
 
 async def finish_tasks(calls: Calls, lineage: Lineage) -> Lineage:

@@ -31,12 +31,13 @@ def is_doubtful(disk: LocalDisk) -> bool:
     return disk.left or disk.untold or not (disk.ended or disk.vm)
 
 
-def needs_store(lineage: Lineage, node: str, disks: Sequence[LocalDisk]) -> bool:
-    """Whether a store lookup is needed to tell if one of these disks belongs to the current volume."""
-    return any(
-        not (disk.fresh or disk.arriving or lineage.of_disk(disk.disk, node) or _epoch(lineage, disk))
+def unknown_disks(lineage: Lineage, node: str, disks: Sequence[LocalDisk]) -> set[LocalDisk]:
+    """The disks that this record neither lists nor has created. Other records or the store may know them."""
+    return {
+        disk
         for disk in disks
-    )
+        if not (disk.fresh or disk.arriving or lineage.of_disk(disk.disk, node) or _epoch(lineage, disk))
+    }
 
 
 def reported(
@@ -48,7 +49,7 @@ def reported(
 ) -> Lineage:
     """The record after `node` has reported all its `disks` of that name.
 
-    The `lasting` disks had the same ambiguous state in an earlier report. `image` is given if `needs_store`.
+    The `lasting` disks had the same ambiguous state in an earlier report. `unknown_disks` need the `image`.
     """
     names = {disk.disk for disk in disks}
     if lineage.current and lineage.current.heir in names:  # the promotion is not recorded yet

@@ -65,6 +65,7 @@ class StorageHistory:
 
     def __init__(self, seed: int, folder: Path) -> None:
         self.random, self._numbers, self._host_numbers = Random(f"{seed}/storage"), count(1), count(1)
+        self._renames = Random(f"{seed}/renames")
         self.steps: list[str] = []
         self.counts: Counter[str] = Counter()
         self.cluster = Cluster(folder)
@@ -90,6 +91,8 @@ class StorageHistory:
             weights = {step: weight for step, weight in self._weights().items() if step not in left_out}
             self.random.choices([*weights], [*weights.values()])[0]()
             self._check()
+            if self._renames.random() < 0.1:
+                self.rename()
         self._recover()
 
     def _weights(self) -> dict[Callable[[], None], float]:
@@ -342,6 +345,36 @@ class StorageHistory:
         volume = self.random.choice([name for name in self.volumes if name not in self.guests])
         with self._refusable("start", volume):
             self._attach(volume, self._some_host())
+
+    def rename(self) -> None:
+        """The task runs twice. What was safe stays safe while the VM is off, without an upload."""
+        able = [name for name in self.volumes if name not in self.guests or self.guests[name].replicated]
+        if not able or any(host.drive.filled for host in self.hosts):
+            return
+        new = f"{(old := self._renames.choice(able))}r"
+        self._note("rename", old, "to", new)
+        if guest := self.guests.get(old):
+            guest.host.ask(protocol.End(guest.disk, old, old))
+        writer = self.hosts[0].ask(protocol.LookUp([old]))[0][old].writer
+        task = protocol.Change(ImageTask(Verb.MOVE, new, old, self._token(), writer))
+        requests = [(self._renames.choice(self.hosts), task) for _ in range(2)]
+        if guest:
+            requests.insert(self._renames.randrange(3), (guest.host, protocol.Relabel(guest.disk, new)))
+        for host, request in requests:
+            host.ask(request)
+
+        def renamed(name: str) -> str:
+            return new + name.removeprefix(old) if name.partition("@")[0] == old else name
+
+        self.data = {renamed(name): data for name, data in self.data.items()}
+        self.guests = {renamed(name): each for name, each in self.guests.items()}
+        if guest:
+            assert self._listed(new).volume == new
+            if old in self.safe and self.rotten <= {guest.host}:
+                lost = self.cluster.in_copy(lambda: self._unreadable([new], guest.host))
+                assert not lost, f"a rename has lost the replica: {lost}"
+            self._attach(new, guest.host, former=guest.disk)
+        self._check()
 
     def collect(self) -> None:
         with self._background(), self._refusable("collect garbage"):

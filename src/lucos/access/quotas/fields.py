@@ -69,6 +69,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         **_closed("state settled leaving life restored sleep off stopping deleting owner sites span"),
         **_closed("rebooting"),
         "after": _own,
+        **_closed("renaming"),
     },
     VmSpec: {
         **_free("id ve cpu memory_mib workload constraints leased heartbeat_s cloud_init cpu_model fresh"),

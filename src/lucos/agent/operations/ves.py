@@ -56,9 +56,10 @@ from lucos.environments.messages import (
 from lucos.environments.ownership import select
 from lucos.environments.placement import SOLVE_TIMEOUT_S
 from lucos.environments.records.ves import VES
+from lucos.environments.rename.specs import likely_renames
 from lucos.environments.workflows.boot_order import checked_after
 from lucos.hypervisors.ssh_host_keys import with_host_seed
-from lucos.model import Plan, VirtualEnvironment
+from lucos.model import Boot, Plan, VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.proposal import Proposal
@@ -194,6 +195,9 @@ async def apply_checked(
             context, ve, plan, request.revision, request.timeout_s, keep_stopped=request.keep_stopped
         )
     about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
+    if any(isinstance(step.action, Boot) for step in plan.actions):
+        for likely in likely_renames(await VES.get(context.agent, ve.name), ve):
+            await context.warn(ve.name, f"{likely}; luc trash restore ve {ve.name} brings {likely.old} back")
     older = hosts_up_to_0_3(await context.agent.roster.hosts())
     outcomes = await placed(
         context,

@@ -18,6 +18,7 @@ from lucos.model.tags import Tags
 from lucos.model.ve.edits import Edited, Edits, VeSettings
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
+from lucos.model.ve.rename import Renamed
 from lucos.model.ve.span import PartState, SpanChange
 from lucos.model.vefile import VeFile as VeFile
 
@@ -107,6 +108,18 @@ class Edit(Request[Edited], frozen=True):
     dry_run: bool = False
     revision: str = ""
     timeout_s: float | None = None
+
+
+class Rename(Request[Renamed], frozen=True):
+    """Give a VE or a VM a new `name`. `restart` allows running VMs to shut down and start again.
+
+    A VE and its only VM that share a name both get the new name, unless `name` is a full id (`VE.NAME`).
+    """
+
+    target: str
+    name: str
+    restart: bool = False
+    dry_run: bool = False
 
 
 class Suspend(Request[list[Outcome]], frozen=True):

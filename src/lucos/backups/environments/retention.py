@@ -42,7 +42,7 @@ def in_order(rows: Iterable[BackupRow]) -> list[BackupRow]:
     """Sort backups by time, and within one name by number. Sets `earlier` for a former VE of that name."""
     rows, earlier = sorted(rows, key=lambda row: (row.time_s, row.id)), set[str]()
     newest: dict[tuple[str, str], BackupRow] = {}
-    for series in sorted(_series(rows), key=lambda each: _age(each[0])):
+    for series in sorted(series_of(rows), key=lambda each: _age(each[0])):
         if newest.setdefault((series[0].luc, series[0].name), series[0]) is not series[0]:
             earlier.update(row.id for row in series)
     of_names: dict[str, deque[BackupRow]] = {}
@@ -55,7 +55,7 @@ def _age(row: BackupRow) -> tuple[int, float]:
     return -row.number, -row.time_s
 
 
-def _series(rows: Iterable[BackupRow]) -> list[list[BackupRow]]:
+def series_of(rows: Iterable[BackupRow]) -> list[list[BackupRow]]:
     """Group the backups by cluster and VE, the newest first."""
     found: list[list[BackupRow]] = []
     by_board: dict[tuple[str, str, str], list[BackupRow]] = {}
@@ -141,7 +141,7 @@ def plan_prune(rows: Sequence[BackupRow], rules: Callable[[BackupRow], Sequence[
 
     `rules` returns the policies for a VE, given its newest backup. Without a policy, all backups are kept.
     """
-    kept = {backup: why for each in _series(rows) for backup, why in _kept(each, rules(each[0])).items()}
+    kept = {backup: why for each in series_of(rows) for backup, why in _kept(each, rules(each[0])).items()}
     return [replace(row, kept=tuple(dict.fromkeys(kept[row.id]))) for row in rows]
 
 

@@ -30,6 +30,6 @@ async def browse_backup(context: Context, request: requests.BrowseBackup) -> Non
     if request.disk not in row.disks:
         raise InputError(f"that backup has no disk {request.disk}", hint=f"it has {listed(row.disks, 20)}")
     assert isinstance(context.stream, SocketStream)
-    session = FileSession(target.access, row.id, request.disk, request.volume)
+    session = FileSession(target.access, row.id, row.stored_as(request.disk), request.volume)
     async with worker_slot(context, carries_bytes=True):
         await run_file_session(context.agent.config, session, context.stream.lend())

@@ -21,6 +21,7 @@ from lucos.api.backups import BackupRow
 from lucos.backups.control import registry
 from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold
 from lucos.backups.control.targets import hosts_without, in_repository, probe
+from lucos.backups.environments.former_names import FORMER_NAMES, with_new_names
 from lucos.backups.environments.records import TARGETS_MAX, TargetRecord
 from lucos.backups.repository import Backup
 from lucos.backups.rows import rows_of
@@ -103,7 +104,10 @@ async def _relay(context: Context, request: requests.Request[T], node: str) -> T
 
 async def rows_at(context: Context, target: TargetRecord) -> list[BackupRow]:
     luc = await registry.luc_id(context.agent)
-    return await in_repository(target.access, lambda it: rows_of(it, luc, _manifests(it.id)))
+    log = await FORMER_NAMES.values(context.agent)
+    return await in_repository(
+        target.access, lambda it: with_new_names(rows_of(it, luc, _manifests(it.id)), log)
+    )
 
 
 @lru_cache(maxsize=TARGETS_MAX)

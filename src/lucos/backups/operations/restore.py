@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from contextlib import suppress
-from functools import partial
+from functools import partial, reduce
 from hashlib import blake2b
 
 from msgspec.structs import replace
@@ -39,6 +39,7 @@ from lucos.compat.older_hosts import older_hosts
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
+from lucos.environments.rename.specs import renamed
 from lucos.model import Outcome, VirtualEnvironment, from_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
@@ -108,7 +109,7 @@ async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
     document = await in_repository(
         target.access, lambda it: it.document(it.backup(row.id), contents.DOCUMENT)
     )
-    return contents.as_new(from_json(document, VirtualEnvironment))
+    return contents.as_new(reduce(renamed, row.renames, from_json(document, VirtualEnvironment)))
 
 
 async def restore(
@@ -140,7 +141,7 @@ async def restore(
     async def fetch(disk: str, image: str, of: str) -> int:
         def request(job_id: str) -> protocol.RestoreDisk:
             return protocol.RestoreDisk(
-                job_id, target_of(target.access), row.id, disk, image, of, not lacking, name
+                job_id, target_of(target.access), row.id, row.stored_as(disk), image, of, not lacking, name
             )
 
         for _ in range(TRIES - 1 if lacking else 0):  # a failure would delete all that has arrived

@@ -16,11 +16,12 @@ from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import cluster_backup, registry
 from lucos.backups.control.targets import in_repository, job, note
 from lucos.backups.environments.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
+from lucos.backups.environments.former_names import FORMER_NAMES, last_rename
 from lucos.backups.environments.records import TargetRecord
 from lucos.backups.environments.retention import boards_of, said
 from lucos.backups.operations.relay import at_target, quiet, rows_at
 from lucos.backups.repository import Backup
-from lucos.backups.rows import BOARDS, HOST, LUC, NOTE, NUMBER, target_of
+from lucos.backups.rows import BOARDS, HOST, LAST_RENAME, LUC, NOTE, NUMBER, target_of
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import amount
@@ -59,7 +60,9 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
         agent, target.name, name, f"a backup of {said(name)} to {target.name}"
     ) as own:
         try:
-            numbers = [row.number for row in await rows_at(context, target) if row.name == name]
+            numbers = [
+                row.number for row in await rows_at(context, target) if name in (row.name, row.made_as)
+            ]
             labels[NUMBER] = str(max(numbers, default=0) + 1)
             backup = await (
                 _of_ve(context, target, ve, labels, own) if ve else _of_cluster(context, target, labels)
@@ -97,6 +100,7 @@ async def _of_ve(
         hint = "luc import makes a VM of it whose disks the cluster manages"
         raise Refused(f"{vm.id} was adopted from libvirt, which looks after its disks", hint=hint)
     checkpoint = await _checkpoint(context, ve, checkpoints.FOR_BACKUP + target.name)
+    labels = labels | {LAST_RENAME: str(last_rename(await FORMER_NAMES.values(context.agent)))}
     disks = await volume_versions(context, checkpoint)
     for image in needed_images(checkpoint.ve, disks):
         try:

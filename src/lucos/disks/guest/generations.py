@@ -9,6 +9,7 @@ disk, or a journal, and `verdicts/NAME` ends that; see `replicas.records`. A dat
 from __future__ import annotations
 
 from collections.abc import Iterable
+from hashlib import sha256
 from typing import NamedTuple
 
 from lucos.actors.keeping import BEHIND
@@ -104,6 +105,29 @@ class Generations:
         """Fence earlier writers by making the placeholder `name` the writer. Journals stay."""
         if self.check(vm, name) != name:
             self.begin(vm, name, same=True)
+
+    def move(self, old: str, new: str, fence: str) -> None:
+        """Give the writer and the replicas of a stopped volume to its new name, and fence the old name."""
+        if (record := self._record(old)) not in ("", fence):
+            if (stale := self.check(new, fence)) and stale != record.removesuffix(FRESH):
+                self._records.delete([_ENDED + stale])
+            self._records.put(_LIVES + new, record.encode())
+            self._records.put(_LIVES + old, fence.encode())
+        self.end(old, fence, vacant=True)
+        # Read the records again after the verdicts: a withdrawn record is dropped before its verdict.
+        verdicts = {journal: self.verdict(journal.name) for journal in self.journals(old)}
+        for journal in (each for each in self.journals(old) if each in verdicts):
+            self.check(new, fence)
+            if verdicts[journal]:  # another name, as dropping the old record drops its verdict
+                name = Journal.name_for(
+                    journal.replica, sha256(f"{journal.name}{fence}".encode()).hexdigest()[:16]
+                )
+                self.judge(name, verdicts[journal])
+                self.note(journal._replace(vm=new, name=name))
+                self.drop([journal])
+            else:
+                self.note(journal._replace(vm=new))
+                self._records.delete([journal.key])
 
     def claim(self, vm: str, disk: str, *, untold: bool, fresh: bool) -> None:
         """Make sure that `disk` is the volume's writer. Raises `Superseded` if it may not commit."""

@@ -10,6 +10,8 @@ import time
 from contextlib import suppress
 from math import inf
 
+from msgspec.structs import replace
+
 from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.disks.guest.generations import Generations, Superseded, said
@@ -21,7 +23,7 @@ from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
 from lucos.images.blobs.pins import release_removed
 from lucos.images.blobs.tree import place
 from lucos.images.stores import NoObject, StoreFailed
-from lucos.model.vm.volume import TRASH_SUFFIX, is_later, published_names
+from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_move, published_names
 
 FULL_BYTES = 2 << 30
 """A store with less free space is nearly full. Stores do not report their total size."""
@@ -69,6 +71,8 @@ class ImageTasks:
                     self._copy(task.source, task.image, task.unless, held=task.held)
                 case Verb.RENAME:
                     self._rename(task.source, task.image, task.fence, held=task.held)
+                case Verb.MOVE:
+                    self._move_volume(task.source, task.image, task.fence, task.unless)
                 case Verb.REVERT:
                     self._revert(task.source, task.image, task.fence)
                 case Verb.REMOVE:
@@ -133,6 +137,18 @@ class ImageTasks:
             old = self._named(source)
         if old:
             self._move(old, image, fence, volumes)
+
+    def _move_volume(self, source: str, image: str, fence: str, expected: str) -> None:
+        self._generations.check(image, fence)
+        if not may_move(self._generations.writer(source), fence, expected):
+            return
+        self._generations.move(source, image, fence)
+        if (old := self._named(source)) is None:
+            return
+        if (new := self._named(image)) and new.blob != old.blob:
+            raise AlreadyExists(f"there is an image {image} already", hint=f"luc image rm {image}")
+        # Even a user's image moves, because checkpoints need its versions.
+        self._move(replace(old, about=about_for(image, old.about)), image, fence, [image])
 
     def _make_way(self, image: Named, fence: str, volumes: list[str]) -> bool:
         """Free the target name of a rename. An orphaned image with that name becomes an ordinary image.

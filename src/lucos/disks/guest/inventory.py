@@ -95,6 +95,21 @@ class Inventory:
         drive = measure_drive(self._root, fetched.reclaimable_bytes(self._root) if fetched else 0)
         return self._with_store_risks(found), drive.nearly_full, drive.room_bytes
 
+    def relabel(self, disk: str, volume: str) -> None:
+        """Record the new name of a disk's volume."""
+        folder = self._disks.folder(disk)
+        with self._disks.locks.held(disk):
+            if not folder.exists:
+                return
+            if folder.ended:  # its replication knows only the old name
+                self._disks.shut(disk)
+            try:
+                self._disks.label(disk, replace(folder.label or Label(volume), volume=volume))
+            except OSError as error:
+                raise OperationFailed(f"the disk {disk} cannot be renamed: {error.strerror}") from error
+        with self._lock:
+            self._labels.pop(disk, None)
+
     def _with_store_risks(self, found: Sequence[tuple[LocalDisk, Version | None]]) -> tuple[LocalDisk, ...]:
         """A replica lacks the blocks of the base version, so these need two copies in the store."""
         bases = {it.disk: base for it, base in found if it.replicated and not (it.left or it.arriving)}

@@ -6,8 +6,9 @@ A VM's number in its network determines its IPv4, IPv6 and MAC address. The gate
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
+from hashlib import sha256
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
 from itertools import product
 
@@ -21,7 +22,7 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of
 from lucos.environments.records.ves import VES
-from lucos.model import Interface, Network, Row, VirtualEnvironment, VmSpec, mac_of
+from lucos.model import Interface, LanLink, Network, Row, VirtualEnvironment, VmSpec, lan_mac, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
 from lucos.networks.allotments import cell_of, next_number, numbers_of
@@ -98,6 +99,46 @@ def with_addresses(ve: VirtualEnvironment, held: Mapping[str, Interface]) -> Vir
 
     vms = tuple(replace(vm, interface=interface(vm.id)) for vm in ve.vms)
     return replace(ve, vms=vms)
+
+
+def with_vms_back(
+    ve: VirtualEnvironment, earlier: VirtualEnvironment, vms: Sequence[VmSpec]
+) -> VirtualEnvironment:
+    """Add VMs of the VE's `earlier` record, with their firewall rules and without placement rules.
+
+    The VMs keep the addresses that no other VM of the VE has taken.
+    """
+    held = {vm.id: vm.interface for vm in ve.vms if vm.interface}
+    taken = {each for vm in ve.vms for link in vm.links for each in (link.mac, link.address)} - {""}
+    taken |= {mac for nic in held.values() for mac in (nic.mac, nic.card_mac)}
+
+    def free(link: LanLink) -> LanLink:
+        """A guest may have a static address, so a NIC with a conflict is disconnected."""
+        if taken.isdisjoint((link.mac, link.address)):
+            return link
+        return LanLink("", mac=lan_mac(int.from_bytes(sha256(f"{ve.life} {link.mac}".encode()).digest()[:5])))
+
+    back = (
+        replace(
+            vm, constraints=(), interface=None, lan=vm.lan and free(vm.lan), cards=(*map(free, vm.cards),)
+        )
+        for vm in vms
+    )
+    ve = replace(ve, vms=(*ve.vms, *back))
+    if (network := ve.network) is None:
+        return ve
+    had = earlier.network or Network()
+    own = {vm.id: nic for vm in vms if (nic := vm.interface) and taken.isdisjoint((nic.mac, nic.card_mac))}
+    own = own if had.number == network.number else {}
+    rules = {vm.id: had.allowed(vm.id) if earlier.network else vm.lan_allow for vm in vms}
+    network = replace(
+        network,
+        fixed=network.fixed | {vm: had.fixed[vm] for vm in own if vm in had.fixed},
+        macs=network.macs | {vm: had.macs[vm] for vm in own if vm in had.macs},
+        allow=network.allow
+        | {vm: it for vm, it in rules.items() if it is not None and it != network.allowed(vm)},
+    )
+    return with_addresses(replace(ve, network=network), held | own)
 
 
 def _rows(addresses: Mapping[str, IPv4Address]) -> tuple[Row, ...]:

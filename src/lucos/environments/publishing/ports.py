@@ -146,7 +146,7 @@ async def publish(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
         raise
     # Number all hosts in one write. If each took its own number, their writes would conflict.
     await NUMBERS.update(calls, "", partial(_all_numbered, nodes))
-    _tell(ctx)
+    notify_hosts(ctx)
 
 
 async def _claim_from_lost(calls: Calls, ve: str, wanted: Published) -> None:
@@ -167,10 +167,10 @@ def _all_numbered(nodes: list[str], before: Numbers | None) -> Numbers:
 
 async def unpublish(ctx: TrackerContext, ve: str) -> None:
     await _claim(ctx.calls, ve, Published())
-    _tell(ctx)
+    notify_hosts(ctx)
 
 
-def _tell(ctx: TrackerContext) -> None:
+def notify_hosts(ctx: TrackerContext) -> None:
     """Notify the hosts in the view. Other hosts see the change at their next periodic read."""
     for member in ctx.members:
         ctx.world.send(address(member.node, PORTS), LookAgain())

@@ -171,6 +171,6 @@ async def _exists(ctx: TrackerContext, vm: str) -> bool:
     if record is None:
         return False
     ve = VES.value(record)
-    if record.holder or any(each.id == vm for each in ve.vms):
+    if record.holder or ve.renaming or any(each.id == vm for each in ve.vms):
         return True
     return ve.is_part and await MOVES.record(ctx.calls, vm) is not None

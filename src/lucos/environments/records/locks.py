@@ -12,8 +12,8 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from lucos.actors import Calls, Reminder, Reply, World, perform
-from lucos.common.errors import Refused, RegistryFailed
-from lucos.environments.records.ves import VES, create, name_taken
+from lucos.common.errors import LucError, Refused, RegistryFailed
+from lucos.environments.records.ves import VES, check_not_renaming, create, name_taken
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry.encoding import failure
 from lucos.registry.lease import HeldLeases, Lease
@@ -44,13 +44,14 @@ class Locks:
         self._waiting: list[Callable[[None], None]] = []
         self._beating = False
 
-    async def take(self, ve: str, patience_s: float = PATIENCE_S) -> None:
+    async def take(self, ve: str, patience_s: float = PATIENCE_S, *, renaming: bool = False) -> None:
         """Wait for the lock. Raises `Refused` when another holder keeps it for too long.
 
-        A VE that is not on record has no lock, so any host gets through.
+        A VE that is not on record has no lock, so any host gets through. During a rename, only the
+        `renaming` workflow gets the lock.
         """
         until_s = self._world.now_s() + patience_s
-        while (holder := await self._holder(ve)) is not None:
+        while (holder := await self._holder(ve, renaming)) is not None:
             if self._world.now_s() >= until_s:
                 hint = "try again when that has ended; luc kill ends VMs that take long to shut down"
                 raise Refused(f"{ve} is being changed by {holder}", hint=hint)
@@ -80,13 +81,19 @@ class Locks:
         if self._held or self._waiting:
             self._schedule_beat()
 
-    async def _holder(self, ve: str) -> str | None:
+    async def _holder(self, ve: str, renaming: bool) -> str | None:
         """Try to take the lock: None on success, else its holder."""
         if (lease := self._lease(ve)) in self._held:
             return self._world.node
         self._schedule_beat()
         reply = await Reply(partial(self._held.acquire, lease))
         if reply is not None and (reply.ok or not (reply.error or reply.records)):
+            for record in (each for each in reply.records if not renaming and b'"renaming"' in each.value):
+                try:
+                    check_not_renaming(VES.value(record))
+                except LucError:
+                    self.release(ve)
+                    raise
             return None
         self._held.forget(lease)
         if why := failure(reply):
@@ -109,16 +116,29 @@ class Locks:
 class Lock:
     """Holds a VE's lock for the duration of an `async with` block."""
 
-    def __init__(self, locks: Locks, calls: Calls, ve: str, new: VirtualEnvironment | None = None) -> None:
+    def __init__(
+        self,
+        locks: Locks,
+        calls: Calls,
+        ve: str,
+        new: VirtualEnvironment | None = None,
+        *,
+        renaming: bool = False,
+    ) -> None:
         """Entering creates the record `new`, if one is given."""
         self._new = new
+        self._renaming = renaming
         self._locks = locks
         self._calls = calls
         self._ve = ve
         self._held = False
 
     async def __aenter__(self) -> Self:
-        await (self._locks.create(self._new) if self._new else self._locks.take(self._ve))
+        await (
+            self._locks.create(self._new)
+            if self._new
+            else self._locks.take(self._ve, renaming=self._renaming)
+        )
         self._held = True
         return self
 

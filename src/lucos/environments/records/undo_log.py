@@ -20,13 +20,19 @@ PARKED = Table("undo-checkpoint/", VeCheckpoint, secrets=(Secret.GUESTS,))
 class Undo(msgspec.Struct, frozen=True):
     """Undo record: the `ve` before a command that removed these `volumes`. `kept_s` is the record's age.
 
-    The volumes that the command moved to the trash refer to this record's key.
+    The volumes that the command moved to the trash refer to this record's key. `by_apply`: a VE file
+    dropped the VMs.
     """
 
     command: Why
     ve: VirtualEnvironment
     volumes: tuple[str, ...]
     kept_s: float = 0.0
+    by_apply: bool = False
+
+    @property
+    def ended_ve(self) -> bool:
+        return self.command is Why.RM and len(self.volumes) == len(self.ve.vms) and not self.by_apply
 
 
 UNDO = Table("undo/", Undo, secrets=(Secret.GUESTS,))
@@ -37,10 +43,14 @@ async def read_undos(calls: Calls, ve: str = "") -> dict[str, Undo]:
     return {r.key: UNDO.value(r) for r in await records(calls, UNDO.key(f"{ve}/") if ve else UNDO.prefix)}
 
 
+def number_in(key: str) -> int:
+    return int(key.rpartition("/")[2].partition("-")[0])
+
+
 async def note_undo(calls: Calls, undo: Undo) -> str:
     """Write the record before the command changes anything. Returns its key."""
     last = max(await read_undos(calls, undo.ve.name), default="/0-")
-    number = int(last.rpartition("/")[2].partition("-")[0]) + 1
+    number = number_in(last) + 1
     key = UNDO.key(f"{undo.ve.name}/{number:08d}-{calls.number():x}")
     await put(calls, key, undo)
     return key

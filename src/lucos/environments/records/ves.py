@@ -8,7 +8,7 @@ from hashlib import sha256
 
 from lucos.actors import Calls
 from lucos.actors.ports import REGISTRY, RegistryPut, RegistryReply
-from lucos.common.errors import AlreadyExists, RegistryFailed, Stale, UnknownObject
+from lucos.common.errors import AlreadyExists, Refused, RegistryFailed, Stale, UnknownObject
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry import encoding
 from lucos.registry.client import TIMEOUT_S, ask, in_batches
@@ -52,6 +52,19 @@ async def create(calls: Calls, ve: VirtualEnvironment) -> None:
     """Create the VE's record. Raises `AlreadyExists` if its name is taken."""
     if not await VES.put(calls, ve.name, ve):
         raise name_taken(ve.name)
+
+
+def check_not_renaming(ve: VirtualEnvironment) -> None:
+    if ve.renaming:
+        hint = "try again when that has finished; luc events says what it waits for"
+        raise Refused(f"luc rename is changing {ve.name}", hint=hint)
+
+
+async def check_same_vms(calls: Calls, known: VirtualEnvironment) -> None:
+    """Raise `Stale` if VMs were added or renamed while the caller waited for the VE's lock."""
+    now = await read(calls, known.name)
+    if now is None or not {vm.id for vm in now.vms} <= {vm.id for vm in known.vms}:
+        raise Stale(f"another command has changed the VMs of {known.name}", hint="repeat the command")
 
 
 def name_taken(name: str) -> AlreadyExists:

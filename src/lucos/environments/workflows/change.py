@@ -41,7 +41,9 @@ from lucos.environments.placement import (
 )
 from lucos.environments.protection import check_same_protection
 from lucos.environments.records.disk_claims import has_disks, let_go, read_disks
-from lucos.environments.records.ves import amend, create, overwrite, read, revision_of
+from lucos.environments.records.undo_log import Undo, note_undo
+from lucos.environments.records.ves import amend, check_same_vms, create, overwrite, read, revision_of
+from lucos.environments.rename.specs import likely_renames
 from lucos.environments.vefile.diff import Difference, difference
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.power import end_moves, moves_of
@@ -74,6 +76,7 @@ from lucos.placement.verification.checker import check
 from lucos.resources.messages import Executed
 from lucos.resources.plan_execution import beyond_hosts, nodes_of
 from lucos.resources.repair_problem import drain_problem, evacuees, repair_problem, why_not
+from lucos.volumes.lineage import Why
 from lucos.volumes.records import read_named
 
 ORDER_TIMEOUT_S = 35.0
@@ -149,6 +152,7 @@ async def _propose(
         settings=_in_words(change) if find_ve(survey, proposal.ve) else (),
         diff=change.changes,
         pending=change.pending,
+        renames=likely_renames(find_ve(survey, proposal.ve), ve) if ve else (),
         revision=revision_of(find_ve(survey, proposal.ve)),
     )
 
@@ -237,6 +241,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
             _check_revision(request, await read(ctx.calls, ve.name))
         elif known:
             check_same_protection(known, await read(ctx.calls, ve.name))
+            await check_same_vms(ctx.calls, known)
         try:
             await reserve(ctx, ve, known)
         except LucError as error:
@@ -245,6 +250,9 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
             raise
         if known is not None:
             ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
+            dropped = tuple(vm.id for vm in known.vms if vm.id in leaving and vm.id not in known.leaving)
+            if dropped and not ve.is_part:
+                await note_undo(ctx.calls, Undo(Why.RM, known, dropped, by_apply=True))
             await overwrite(ctx.calls, goal)
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
         if known or change.before:

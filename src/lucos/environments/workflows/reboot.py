@@ -45,7 +45,7 @@ async def reboot(ctx: TrackerContext, request: RebootVms) -> tuple[Outcome, ...]
         check_no_checkpoint(survey, name)
         if ve.is_part and (span := await SPANS.get(ctx.calls, name)):
             check_not_moving(span.moving)
-        await _check_capacity(ctx, survey, replace(ve, vms=tuple(map(cold, wanted.values()))), vms)
+        await check_capacity(ctx, survey, replace(ve, vms=tuple(map(cold, wanted.values()))), vms)
         # From here on, the reconciler starts the VMs if this host fails.
         await amend(ctx.calls, name, partial(replace, settled=False, rebooting=vms), f"{name}: ")
         shutdown = partial(Shutdown, keeps_power=True)
@@ -68,8 +68,8 @@ def _running(survey: Surveyed, ve: str) -> dict[str, Instance]:
     return {vm: each for vm, each in instances_of(survey, ve).items() if each.state is VmState.RUNNING}
 
 
-async def _check_capacity(
-    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str]
+async def check_capacity(
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], why: str = ""
 ) -> None:
     ve = on_any_driver(ve, vms)
     pose = partial(wake_problem, ve=ve, asleep=(), overload=True)
@@ -77,7 +77,7 @@ async def _check_capacity(
     if survey.partial and why_not(posed.answer):
         posed = await ask_solver(ctx.calls, without(await ctx.survey(), vms), pose, ve, 0.0)
     try:
-        solution_of(*posed, f"{ve.name} was not rebooted, as its pending changes cannot be placed")
+        solution_of(*posed, why or f"{ve.name} was not rebooted, as its pending changes cannot be placed")
     except Refused as error:
         error.hint = "free capacity with luc migrate or luc stop, or edit the changes back"
         raise

@@ -129,7 +129,7 @@ async def remove_vms(
                 Outcome(o.vm, False, WAITING, error=wait.message) if o.vm in kept else o for o in outcomes
             )
         images = await make_images(ctx, ve, [vm for vm in kept if vm not in orphans])
-    keys = await undo_key_of(ctx.calls, name, ended) if ended and not keep else {}
+    keys = await undo_key_of(ctx.calls, name, ended) if ended else {}
     for key in sorted({keys.get(vm, "") for vm in ended}):
         await retire(ctx, [vm for vm in ended if keys.get(vm, "") == key and vm not in orphans], Why.RM, key)
     await retire(ctx, orphans, Why.ORPHAN)

@@ -226,7 +226,8 @@ class Restarter:
     def _own(self, vm: VmSpec) -> str:
         """The marker for booting from the VM's own disk (`LEFT` or `LAST`); "" for its image."""
         begins = self._ve.state is VeState.WAITING
-        if vm.fresh or (begins and not self._volume(vm.id)) or (self._from_image and not begins):
+        failed = not begins and vm.id not in (self._ve.rebooting or ())
+        if vm.fresh or (begins and not self._volume(vm.id)) or (self._from_image and failed):
             return ""
         return LAST if vm.id in self.behind else LEFT
 

@@ -29,7 +29,7 @@ from lucos.environments.placement import solution_of, with_rules
 from lucos.environments.protection import check_same_protection
 from lucos.environments.publishing.ports import publish, unpublish
 from lucos.environments.records.disk_claims import claim, has_disks, let_go
-from lucos.environments.records.ves import amend, overwrite, read
+from lucos.environments.records.ves import amend, check_not_renaming, check_same_vms, overwrite, read
 from lucos.environments.vefile.diff import check_disks
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.remove import only, retire
@@ -77,6 +77,7 @@ async def run(ctx: TrackerContext, request: RunVe) -> tuple[Outcome, ...]:
 
 def check_not_ending(ve: VirtualEnvironment) -> None:
     """Raise `Refused` while VMs of the VE wait to be deleted, or the whole VE to stop."""
+    check_not_renaming(ve)
     if ve.state is VeState.TERMINATED or ve.deleting or (ve.state is VeState.STOPPED and not ve.settled):
         what = "stopped" if ve.state is VeState.STOPPED and not ve.deleting else "deleted"
         hint = "luc doctor names that host: wait for it, or remove it if it is off permanently"
@@ -140,6 +141,7 @@ async def _start_again(
     await check_range(ctx, survey, ve)
     async with ctx.lock(ve.name):
         check_same_protection(known, await read(ctx.calls, ve.name))
+        await check_same_vms(ctx.calls, known)
         await reserve(ctx, ve, known)
         await overwrite(ctx.calls, replace(ve, state=known.state, off=known.off, life=known.life))
         if has_disks(known):

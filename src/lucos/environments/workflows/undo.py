@@ -1,4 +1,4 @@
-"""`luc trash restore ve`: takes back the last `luc rm` or `luc checkpoint restore` of a VE.
+"""`luc trash restore ve`: takes back the last removal of VMs, or `luc checkpoint restore`, of a VE.
 
 The volumes come back first, then the VE's record, with all of its VMs off. So an interrupted command starts
 no VM with the wrong disk, and can be repeated.
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.common.plain import listed
-from lucos.environments.addresses.ve_networks import check_range
+from lucos.environments.addresses.ve_networks import check_range, with_vms_back
 from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import TrackerContext
 from lucos.environments.machine_state import cold
@@ -84,7 +84,7 @@ async def _last(
     ctx: TrackerContext, name: str, now: VirtualEnvironment | None
 ) -> tuple[str, Undo, dict[str, Volume]]:
     """The undo record of the last effective command, with the volumes that it moved to the trash."""
-    if now and (now.state in (VeState.TERMINATED, VeState.RESTORING) or now.deleting):
+    if now and (now.state in (VeState.TERMINATED, VeState.RESTORING) or now.deleting or now.leaving):
         raise Refused(
             f"the last command on {name} has not ended yet", hint="luc events says what it waits for"
         )
@@ -122,6 +122,8 @@ def _as_it_was(
         fitted(vm) for vm in was.vms if (vm.id in undo.volumes or whole) and vm.id not in was.leaving
     )
     ids = [vm.id for vm in back]
+    if now and undo.by_apply:
+        return with_vms_back(replace(now, off=(*now.off, *ids)), was, back), ids
     if now and not whole:
         return replace(now, vms=(*now.vms, *back), off=(*now.off, *ids)), ids
     ve = replace(was, vms=back, state=VeState.STOPPED, settled=True, off=tuple(ids), sleep=0)
@@ -145,9 +147,10 @@ async def _check(
     if undo.command is Why.RM and (now.span != undo.ve.span if now else undo.ve.is_part):
         raise Refused(f"{name} was changed since luc rm, and other sites may have its VMs", hint=_BY_HAND)
     if undo.command is Why.RM and now:
-        ended = len(undo.volumes) == len(undo.ve.vms) and not now.is_part
+        ended = undo.ended_ve and not now.is_part
         again = {vm.id for vm in now.vms} & {*undo.volumes} or ended
-        if again or now.source != undo.ve.source or now.state not in (VeState.RUNNING, VeState.STOPPED):
+        edited = now.source != undo.ve.source and not undo.by_apply
+        if again or edited or now.state not in (VeState.RUNNING, VeState.STOPPED):
             raise Refused(f"{name} was changed or started again since luc rm", hint=_BY_HAND)
     if undo.command is Why.RESTORE:
         check_unprotected(now, None, "be rolled back")

@@ -63,7 +63,8 @@ def renew(path: Path, disk: str, spec: VmSpec) -> None:
     if generations.keys() != {data.name for data in was.spec.disks}:
         raise Refused(f"{spec.id} had other data disks when its memory was saved", hint=f"luc stop {spec.ve}")
     spec = replace(
-        was.spec, disks=tuple(replace(data, life=generations[data.name]) for data in was.spec.disks)
+        was.spec.named_as(spec),
+        disks=tuple(replace(data, life=generations[data.name]) for data in was.spec.disks),
     )
     record = replace(was, disk=disk, spec=spec, board=replace(was.board, disks=disks_of(spec, disk)))
     with path.open("r+b") as file:

@@ -28,6 +28,7 @@ from lucos.actors.keeping import (
     Forget,
     ListDisks,
     LookUpImages,
+    RelabelDisk,
     Revert,
     StoreDisk,
 )
@@ -351,7 +352,15 @@ class Adapter(ABC, Generic[M]):
                 self._answer(call_id, sender, images[0], "forget", lambda: self._checkpoint(message))
             case Revert(call_id=call_id, image=image):
                 self._answer(call_id, sender, image, "revert", lambda: self._revert(image))
-            case ListDisks() | StoreDisk() | CloseDisk() | DropDisk() | LookUpImages() | ChangeImage():
+            case (
+                ListDisks()
+                | StoreDisk()
+                | CloseDisk()
+                | DropDisk()
+                | RelabelDisk()
+                | LookUpImages()
+                | ChangeImage()
+            ):
                 self._storage.receive(message, sender)
             case _:
                 pass

@@ -27,6 +27,7 @@ from lucos.actors.keeping import (
     ListDisks,
     LocalDisk,
     LookUpImages,
+    RelabelDisk,
     StoreDisk,
 )
 from lucos.actors.ports import Performed
@@ -42,7 +43,7 @@ _CALLS_MAX = 8
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Request = ListDisks | StoreDisk | CloseDisk | DropDisk | LookUpImages | ChangeImage
+Request = ListDisks | StoreDisk | CloseDisk | DropDisk | RelabelDisk | LookUpImages | ChangeImage
 
 
 class Storage:
@@ -106,6 +107,8 @@ class Storage:
                 for key in [key for key in self._queued if key[0] == disk]:
                     self._uploads[key].cancel()
                 await self._ask(CloseDisk, partial(disks.shut, disk))
+            case RelabelDisk():
+                await self._ask(RelabelDisk, partial(disks.relabel, request.disk, request.volume))
             case DropDisk():
                 await self._ask(DropDisk, partial(disks.drop, request.disk, left=request.left))
             case LookUpImages():

@@ -21,6 +21,7 @@ from lucos.actors.keeping import (
     ImageTask,
     ListDisks,
     LookUpImages,
+    RelabelDisk,
     Revert,
     StoreDisk,
     Verb,
@@ -209,6 +210,8 @@ class SimulatedHypervisor(Actor):
                 self._store_disk(message, sender)
             case CloseDisk(call_id=call_id, disk=disk):
                 self._attempt(call_id, sender, lambda: disks.close(host, disk))
+            case RelabelDisk(call_id=call_id, disk=disk, volume=volume):
+                self._attempt(call_id, sender, lambda: disks.relabel(host, disk, volume))
             case DropDisk(call_id=call_id, disk=disk, left=left):
                 self._attempt(call_id, sender, lambda: disks.drop(host, disk, left=left))
             case LookUpImages(call_id=call_id, names=names) if store.answers(host):

@@ -285,7 +285,7 @@ class Disks:
         if disk := plan.former:
             del self.on[disk.host][disk.name]
             disk.name, disk.ended, disk.served, disk.progress = plan.name, False, True, ""
-            disk.turn += 1
+            disk.volume, disk.turn = volume, disk.turn + 1
             if disk.host is not host:
                 self.on[disk.host][disk.name] = disk
                 disk = self._hand_over(disk, host, whole=False)
@@ -388,6 +388,10 @@ class Disks:
         disk.turn += 1
         disk.served, disk.progress = disk.left or disk.source is not None, ""
         self._end(disk)
+
+    def relabel(self, host: Host, name: str, volume: str) -> None:
+        if disk := self.on.get(host, {}).get(name):
+            disk.volume, disk.turn = volume, disk.turn + 1
 
     def drop(self, host: Host, name: str, *, left: bool) -> None:
         if disk := self.on.get(host, {}).get(name):

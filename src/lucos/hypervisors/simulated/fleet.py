@@ -410,8 +410,8 @@ class SimulatedFleet:
             attach_s = storage.disks.begin(domain, request.spec, request.image, request.volumes)
         elif isinstance(action, Resume) and request.image:
             domain = storage.checkpoints.wake(request.image, host)
-            if request.clones and request.spec:
-                domain.spec = request.spec
+            if request.spec:
+                domain.spec = request.spec if request.clones else domain.spec.named_as(request.spec)
             attach_s = storage.disks.begin(
                 domain, request.spec or domain.spec, request.image, request.volumes
             )

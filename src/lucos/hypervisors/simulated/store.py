@@ -12,7 +12,7 @@ from lucos.actors.simulated import Simulation
 from lucos.actors.simulated.registry import SimulatedRegistryStore
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated.host import Disk, Domain, Host
-from lucos.model.vm.volume import TRASH_SUFFIX, is_later, published_names
+from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_move, published_names
 
 
 class Instant(msgspec.Struct, frozen=True):
@@ -197,6 +197,8 @@ class Store:
                 raise Refused(f"{task.image} is not the image of a volume that is in the trash")
             case Verb.REMOVE:
                 self.remove(task.image)
+            case Verb.MOVE:
+                self._move(task)
             case Verb.SNAPSHOT:
                 self._check_closed(task.image)
                 now_s = self._simulation.now_s
@@ -232,6 +234,16 @@ class Store:
             raise Refused(f"{name} has no replica in sync that answers")
         self.replicas.pop(name, None)
         self.writers[name] = Writer(task.fence, open=False)
+
+    def _move(self, task: ImageTask) -> None:
+        old, new, writer = task.source, task.image, self.writer(task.source)
+        if is_later(self.writer(new), task.fence) or not may_move(writer, task.fence, task.unless):
+            return
+        self._rename(old, new)
+        if writer not in ("", task.fence):
+            self.writers[new], self.writers[old] = self.writers[old], Writer(task.fence, open=False)
+        if old in self.replicas:
+            self.replicas[new] = self.replicas.pop(old)
 
     def _promote(self, host: Host, task: ImageTask) -> tuple[str, ...]:
         name, writer = task.image, self.writers[task.image]

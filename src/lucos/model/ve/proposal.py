@@ -8,6 +8,7 @@ from lucos.model.actions import Plan
 from lucos.model.entities import Constraint
 from lucos.model.overload import Overload
 from lucos.model.ve.changes import Change
+from lucos.model.ve.rename import LikelyRename
 
 
 class Proposal(msgspec.Struct, frozen=True):
@@ -28,6 +29,7 @@ class Proposal(msgspec.Struct, frozen=True):
     `revision`: the revision of the VE's record on which the plan is based; `none` for a new VE.
     `diff`: every change, with its old and new value.
     `pending`: earlier changes that still wait for a reboot.
+    `renames`: dropped and added VMs that may be one VM. To keep its disk, send `rename` and plan again.
     """
 
     ve: str
@@ -48,6 +50,7 @@ class Proposal(msgspec.Struct, frozen=True):
     revision: str = ""
     diff: tuple[Change, ...] = ()
     pending: tuple[Change, ...] = ()
+    renames: tuple[LikelyRename, ...] = ()
 
     @property
     def changes(self) -> bool:

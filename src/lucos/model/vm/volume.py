@@ -57,6 +57,11 @@ def may_commit(disk: str, writer: str, *, untold: bool) -> bool:
     return untold and not is_later(writer, disk) and (bool(token_of(disk)) or not token_of(writer))
 
 
+def may_move(writer: str, fence: str, expected: str) -> bool:
+    """Whether a name with this `writer` still has the volume that a rename has seen with `expected`."""
+    return writer in (expected, fence) or is_later(fence, writer)
+
+
 def published_names(volume: str) -> Iterator[str]:
     """Candidate names for an image made from the volume. The first unused name is taken."""
     stem = volume.replace(".", "-").replace("+", "-")

@@ -7,8 +7,9 @@ Volume records are read only to learn what is registered, never to locate data.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from math import inf
+from typing import Any
 
 from lucos.actors.keeping import Verb
 from lucos.hypervisors.simulated.disks import HostDisk
@@ -108,6 +109,23 @@ class VolumeInvariants:
     def promise(self, name: str, writes: Writes) -> None:
         """The volume's next writer must begin with exactly these writes."""
         self._promised[name] = writes
+
+    def rename(self, new_name: Callable[[str], str]) -> None:
+        """A rename is committed: these volumes must continue under their new names."""
+        tables: tuple[dict[str, Any], ...] = (
+            self.latest,
+            self.began,
+            self._began_s,
+            self._allowed,
+            self._promised,
+        )
+        names = {name: new_name(name) for table in tables for name in table if new_name(name) != name}
+        for table in tables:
+            moved = {new: table.pop(old) for old, new in names.items() if old in table}
+            for new in names.values():
+                table.pop(new, None)
+            table.update(moved)
+        self._twice = {*map(new_name, self._twice)}
 
     def delete(self, volume_ids: Iterable[str]) -> None:
         """The owner deletes these volumes by name."""

@@ -104,12 +104,15 @@ def _chosen(rows: Sequence[BackupRow], ve: str, backup_id: str) -> BackupRow:
 
 
 def _with_disk(
-    repository: Repository, disk: str, backup_id: str, *, salvage: bool = False
+    repository: Repository, target: str, socket: str, disk: str, backup_id: str, *, salvage: bool = False
 ) -> tuple[BackupRow, str]:
     """The backup `backup_id`, or else the newest that has the disk, and the disk's name in that backup."""
     from lucos.backups.environments.retention import check_one_origin, choose, describe, doubts
 
-    rows = [_chosen(_rows(repository), "", backup_id)] if backup_id else _rows(repository)
+    # Only the cluster knows the new names of renamed VEs.
+    request = requests.Backups(target=target)
+    rows = _rows(repository) if is_address(target) else act(request, "listing backups", False, socket)
+    rows = [_chosen(rows, "", backup_id)] if backup_id else rows
     known = sorted({name for row in rows for name in row.disks})
     if not (name := next((each for each in (disk, disk + OF_DISK) if each in known), "")):
         names = [each.removesuffix(OF_DISK) for each in known]
@@ -121,7 +124,7 @@ def _with_disk(
     for doubt in () if backup_id else doubts(rows, row):
         say(one_line(f"warning: {doubt}"))
     say(one_line(f"reading the backup {describe(row)}"))
-    return row, name
+    return row, row.stored_as(name)
 
 
 def _name(target: str) -> str:
@@ -215,7 +218,7 @@ def export(
 ) -> None:
     """Export a disk from a backup to a file; by default from the newest backup that has the disk."""
     with _opened(target, key_file, socket) as repository:
-        row, name = _with_disk(repository, disk, backup_id, salvage=salvage)
+        row, name = _with_disk(repository, target, socket, disk, backup_id, salvage=salvage)
         with byte_bar(disk) as progress:
             unreadable = repository.export(
                 repository.backup(row.id), name, file, progress, format=format, force=force, salvage=salvage
@@ -250,7 +253,7 @@ def files(
     if to:
         check_new(to)
     with _opened(target, key_file, socket) as repository:
-        row, name = _with_disk(repository, disk, backup_id)
+        row, name = _with_disk(repository, target, socket, disk, backup_id)
         say(one_line(f"opening {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
         with open_files(repository.pages, repository.backup(row.id).disks[name], volume) as found:
             if others := [str(each) for each in found.volumes if each.name not in found.mounted.values()]:

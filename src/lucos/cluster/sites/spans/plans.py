@@ -30,6 +30,7 @@ def merged(name: str, proposals: Mapping[str, Proposal], changes: Sequence[Chang
         settings=(*map(str, changes), *joined("settings")),
         diff=(*changes, *joined("diff")),
         pending=joined("pending"),
+        renames=joined("renames"),
         overloads=tuple(
             replace(it, node=f"{site}/{it.node}") for site, each in proposals.items() for it in each.overloads
         ),

@@ -15,6 +15,7 @@ from lucos.access.quotas.hours import METER, USAGE
 from lucos.access.records import ACCESS, SESSIONS, SETTINGS
 from lucos.actors.ports import Record
 from lucos.agent.operations.journal import OPERATION_RECORDS
+from lucos.backups.environments.former_names import FORMER_NAMES
 from lucos.backups.environments.records import LUC_ID, SCHEDULES, STATES, TARGETS, TESTS
 from lucos.cluster.etcd.identity import IDENTITY
 from lucos.cluster.join.roster import INVITATIONS, NAMES, REMOVED, Removal
@@ -39,6 +40,7 @@ from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
+from lucos.environments.rename.intent import RENAMES
 from lucos.images.blobs.catalogue import unpack_name
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.model import VirtualEnvironment
@@ -220,6 +222,8 @@ FATES: dict[Table[Any], Fate] = {
     # Agreements with other cells name the old cell. The plan keeps their VEs out of the site.
     **dict.fromkeys((SPANS, MOVES, OFFERS, PULLS, PROTECTED, SENDER, STANDBYS, RECOVERIES), stays),
     LOSSES: stays,
+    RENAMES: stays,  # the plan waits for them
+    FORMER_NAMES: both,
     OTHER_SITES: stays,
     NAMES: _member,
     IMAGE_RECORDS: _image_record,

@@ -104,6 +104,8 @@ class Plan:
         if unknown := [key for key in records if fate_of(key) is None]:
             text = f"this release cannot divide the records {listed(unknown, 3)}"
             yield Obstacle(text, "luc cluster upgrade FILE.deb gives all hosts one release")
+        for name in sorted({ve.renaming for ve in self._ves.values() if ve.renaming}):
+            yield Obstacle(f"{name} is being renamed", "luc events says what the rename waits for")
         for group in self._groups:
             places = self._places(group)
             inside, outside = (

@@ -9,7 +9,7 @@ from xml.sax.saxutils import quoteattr
 
 from lucos.common.errors import Refused
 from lucos.hypervisors.libvirt.xml.board import board_of, with_board
-from lucos.hypervisors.libvirt.xml.domain import spec_of_domain, uuid_of_domain
+from lucos.hypervisors.libvirt.xml.domain import METADATA_URI, metadata_xml, spec_of_domain, uuid_of_domain
 from lucos.model import VmSpec
 
 # Magic, version, length of the texts that follow the header, and other numbers (`virQEMUSaveHeader`).
@@ -55,6 +55,22 @@ def renew(path: Path, uuid: str, spec: VmSpec) -> None:
         raise Refused(f"{spec.id} had other data disks when its memory was saved", hint=f"luc stop {spec.ve}")
     names = {uuid_of_domain(xml): uuid} | {disk.life: generations[disk.name] for disk in was.disks}
     board = board_of(xml)
+    if (was.id, was.constraints) != (spec.id, spec.constraints):
+        xml = _renamed(xml, was.named_as(spec))
     for old, new in names.items():
         xml = xml.replace(old, new)
     redescribe(path, with_board(xml, board))
+
+
+def _renamed(xml: str, spec: VmSpec) -> str:
+    domain = ElementTree.fromstring(xml)
+    texts = {
+        "name": spec.id,
+        f"metadata/{{{METADATA_URI}}}vm": ElementTree.fromstring(metadata_xml(spec)).text,
+    }
+    for path, text in texts.items():
+        for element in domain.iterfind(path):
+            element.text = text
+    for log in domain.iterfind("devices/*/log"):
+        log.set("file", str(Path(log.attrib["file"]).with_name(f"{spec.id}.log")))
+    return ElementTree.tostring(domain, encoding="unicode")

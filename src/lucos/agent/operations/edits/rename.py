@@ -1,0 +1,67 @@
+"""The operation that renames a VE or a VM."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.access.owners.admission import admitted
+from lucos.access.owners.ledger import accounts_of, take_names
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed
+from lucos.agent.queries.trackers import survey_of
+from lucos.api import requests
+from lucos.cluster.sites.copies.records import PROTECTED, RECOVERIES
+from lucos.cluster.sites.split.record import refuse_during_split
+from lucos.common.clock import unix_s
+from lucos.common.errors import Refused
+from lucos.compat.host_records import refuse_older_hosts
+from lucos.environments.messages import RenameVe
+from lucos.environments.name_lookup import resolve_ve
+from lucos.environments.rename.checks import name_change, new_ids
+from lucos.environments.rename.specs import with_references
+from lucos.model.ve.rename import Renamed
+
+
+@operation(
+    requests.Rename, needs=Permission.OPERATE, owners=rule("name restart dry_run", target=Scope.target)
+)
+async def rename(context: Context, request: requests.Rename) -> Renamed:
+    agent, survey = context.whole_agent, await survey_of(context.agent)
+    names = name_change(survey, request.target, request.name)
+    ve = resolve_ve(survey, names.old_ve)
+    ids, about = new_ids(ve, names), {each + vms for each in (ve.name, names.new_ve) for vms in ("", ".*")}
+    references = (it.name for it in survey.ves if it is not ve and with_references(it, names) != it)
+    result = Renamed(names.old, names.new, ids, tuple(vm for vm in ids if vm not in ve.off), (*references,))
+    refuse_older_hosts(await agent.roster.hosts(), "a rename")
+    await refuse_during_split(agent)
+    await check_name(context, names.new_ve)
+    order = partial(RenameVe, names=names, restart=request.restart or request.dry_run, time_s=unix_s())
+    await managed(context, partial(order, dry_run=True), about)
+    await _check_standby(context, {names.old_ve, names.new_ve})
+    account = (await accounts_of(agent, ve.owner)).get(ve.owner)
+    async with AsyncExitStack() as stack:
+        # An admin's rename is admitted too: the owner must not get the trash of another owner.
+        if names.of_ve and account and ve.name in account.names:
+            admission = admitted(agent, ve.owner, [names.new_ve], {}, dry_run=request.dry_run)
+            await stack.enter_async_context(admission)
+        elif names.of_ve and not request.dry_run:
+            await take_names(agent, {names.new_ve})
+        return (
+            result if request.dry_run else replace(result, outcomes=(*await managed(context, order, about),))
+        )
+
+
+async def _check_standby(context: Context, names: set[str]) -> None:
+    """Other sites know standby copies by name."""
+    used = {each.ve for each in await PROTECTED.values(context.whole_agent)}
+    used |= {each.name for each in await RECOVERIES.values(context.whole_agent) if not each.finished}
+    for name in sorted(names & used):
+        why = f"a standby copy of {name} is still being released or recovered"
+        raise Refused(why, hint="try again when that has finished; luc doctor shows what it waits for")

@@ -1,0 +1,90 @@
+"""The command that renames a VM or a VE, and the question whether a VE file means a rename."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.answers import Proposal
+from lucos.api.client import Client
+from lucos.cli.commands.vms.lifecycle import act, report
+from lucos.cli.options import Format, Output, Socket, Watch, Yes, confirm, examples
+from lucos.cli.output.render import say, show
+from lucos.common.errors import InputError, OperationFailed, Refused
+from lucos.common.plain import listed, one_line
+from lucos.model.ve.rename import Renamed
+
+app = typer.Typer()
+
+Renames = Annotated[
+    list[str] | None,
+    typer.Option("--rename", metavar="OLD=NEW", help="First rename this VM, which keeps its disk."),
+]
+NoRename = Annotated[
+    bool,
+    typer.Option("--no-rename", envvar="LUC_NO_RENAME", help="A VM that replaces a similar VM starts blank."),
+]
+
+
+@app.command(epilog=examples("luc rename wiki-test staging", "luc rename shop.db postgres --yes"))
+def rename(
+    target: Annotated[str, typer.Argument(help="A VM or a VE.")],
+    name: Annotated[str, typer.Argument(help="Its new name.")],
+    yes: Yes = False,
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Rename a VM or a VE with its disks, checkpoints and backups. Running VMs restart."""
+    done = _rename(target, name, socket, yes=yes, watch=watch)
+    if output is Format.TABLE:
+        say("use the new name in your own copy of the VE file, too")
+        report([*done.outcomes], output)
+    else:
+        show(done, output, list)
+        _check_started(done)
+
+
+def _rename(target: str, name: str, socket: str, *, yes: bool, watch: bool = False) -> Renamed:
+    plan = act(requests.Rename(target, name, dry_run=True), "checking", False, socket)
+    if plan.restarts:
+        confirm(one_line(f"shut down {listed(plan.restarts, 3)}, rename, and start again?"), yes)
+    done = act(requests.Rename(target, name, bool(plan.restarts)), f"renaming {plan.old}", watch, socket)
+    also = f", also in the files of {listed(done.references)}" if done.references else ""
+    say(one_line(f"{done.old} is now {done.new}{also}"))
+    return done
+
+
+def _check_started(done: Renamed) -> None:
+    for outcome in (each for each in done.outcomes if not each.ok):
+        raise OperationFailed(f"{outcome.vm}: {outcome.error}", hint=f"luc info {outcome.vm} says more")
+
+
+def rename_first(client: Client, proposal: Proposal, given: Sequence[str], *, ask: bool, yes: bool) -> bool:
+    """Make the renames that a VE file means. Returns whether there were any, which outdates the plan."""
+    pairs = {}
+    for text in given:
+        old, _, new = text.partition("=")
+        old, new = (f"{proposal.ve}.{name.removeprefix(f'{proposal.ve}.')}" for name in (old, new))
+        created = {change.subject: bool(change.new) for change in proposal.diff if change.field == "vm"}
+        if (created.get(old), created.get(new)) == (False, True):
+            pairs[old] = new
+        elif old in created or new in created or new not in (*proposal.kept, *proposal.added):
+            hint = "write OLD=NEW: a VM that the file drops, and a VM that the file adds"
+            raise InputError(f"--rename {text} does not fit the file", hint=hint)
+    for likely in proposal.renames if ask else ():
+        if likely.old in pairs or likely.new in pairs.values():
+            continue
+        if yes or not sys.stdin.isatty():
+            hint = f"--rename {likely.old}={likely.new} keeps its disk"
+            raise Refused(str(likely), hint=f"{hint}; --no-rename or LUC_NO_RENAME=1 accepts a blank disk")
+        question = f"is {likely.new} the new name of {likely.old}? If not, it gets a blank disk"
+        if typer.confirm(one_line(question), default=None, err=True):
+            pairs[likely.old] = likely.new
+    for old, new in pairs.items():
+        _check_started(_rename(old, new, client.path, yes=yes))
+    return bool(pairs)

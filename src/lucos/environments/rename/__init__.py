@@ -1,0 +1,1 @@
+"""Renames VEs and VMs with all that bears their names."""
