@@ -6,9 +6,12 @@ import pytest
 
 from lucos.access.quotas.accounts import Account, Quota
 from lucos.access.quotas.fields import Reach, check_earlier, check_ve
+from lucos.api import requests as r
 from lucos.common.errors import Forbidden, InputError
 from lucos.environments.vefile.reader import parse_ve
-from support.web.owners import ve_file
+from lucos.model.ve.edits import Edits, NicEdit
+from lucos.resources.messages import HOST, LansChanged
+from support.web.owners import owned_luc, ve_file
 
 GRANTS = ["filter = false", 'vlans = [10, "20-29"]', 'extra_addresses = ["192.0.2.9", "2001:DB8::/48"]']
 LAN, CARD = 'lan = "office"\n', '\n[[vm.card]]\nlan = "office"\n'
@@ -51,3 +54,28 @@ def test_a_bad_grant_names_the_allowed_values(text, said):
     with pytest.raises(InputError) as refused:
         ve(text)
     assert said in refused.value.message + refused.value.hint
+
+
+@pytest.mark.slow
+def test_no_command_of_an_owner_lifts_the_filter(tmp_path):
+    def filtering(on):
+        return r.Edit("net.db", Edits(nics=(NicEdit(1, filter=on),)))
+
+    def refused(request):
+        with pytest.raises(Forbidden, match="filter = false"):
+            luc.anna(request)
+
+    with owned_luc(tmp_path) as luc:
+        for agent in luc.agents.values():
+            agent.deliver(HOST, LansChanged(("office",)), "test")
+        luc.root(r.SetQuota("anna", lans=("office",)))
+        refused(r.Run(file=ve_file("net", LAN + "filter = false")))
+        luc.anna(r.Run(file=ve_file("net", LAN)))
+        refused(filtering(False))
+        luc.root(filtering(False))
+        luc.anna(r.Edit("net.db", Edits(notes="router", nics=(NicEdit(lan="office"),))))
+        assert not luc.anna(r.Info("net.db")).spec.lan.filter
+        luc.anna(r.Checkpoint("net"))
+        luc.root(filtering(True))
+        assert luc.anna(r.Info("net.db")).spec.lan.filter
+        refused(r.Restore("net"))

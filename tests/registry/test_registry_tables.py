@@ -18,8 +18,9 @@ from lucos.registry.encoding import write
 from lucos.registry.renewal import renewing
 from lucos.registry.table import Table
 
-RESTORED = """rules/luc removed/ network/last network/settings reserved-name/ web/access owner/ usage/
-alert/receivers backup/schedule/ backup/renamed/ backup/target/"""
+RESTORED = """rules/luc removed/ network/last network/settings network/lan/
+reserved-name/ web/access owner/ usage/
+alert/receivers backup/schedule/ backup/renamed/ image-sources backup/target/"""
 NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ claimed/
 disk/ host/ images/ invitation/
 member/ move/ network/host/ network/hosts network/sites network/spanning/

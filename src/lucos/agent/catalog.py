@@ -22,6 +22,7 @@ from lucos.agent.operations.table import TABLE as TABLE
 from lucos.agent.operations.table import answer as answer
 from lucos.agent.storage import image_sources as image_sources
 from lucos.backups import operations as backups  # noqa: F401
+from lucos.cluster.lans import operations as lans  # noqa: F401
 from lucos.cluster.sites import operations as sites  # noqa: F401
 from lucos.cluster.sites.copies import images as image_pulls  # noqa: F401
 from lucos.cluster.sites.copies import recovery as site_recovery  # noqa: F401

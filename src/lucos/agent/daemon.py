@@ -70,6 +70,7 @@ from lucos.cluster.join.revocation import Exclusion
 from lucos.cluster.join.roster import Roster
 from lucos.cluster.join.server import JoinServer
 from lucos.cluster.key_exchange import KeyExchange
+from lucos.cluster.lans.sync import LanSync
 from lucos.cluster.pki import read_keyring
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
@@ -91,7 +92,6 @@ from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
-from lucos.hostnet.lans import Lans
 from lucos.hostnet.links import LinuxLinks
 from lucos.hostnet.qos import Queues
 from lucos.hypervisors.adapters import check_platform, open_hypervisor
@@ -227,7 +227,7 @@ class Agent:
             Queues(config.network.link_mbps, complain),
             self._encryption.cover,
         )
-        self._lans = Lans(config.network.lans, complain)
+        self._lans = LanSync(self, complain, self._links.close_to_routing)
         self.keeper = RegistrySupervisor(self, self._note)
         self.renewer = Renewer(self, self.keeper, self._use_keys, self.disk_service.reloads, self._note)
         self.splitter: Splitter = Splitter(self)
@@ -264,7 +264,7 @@ class Agent:
         """Bring up ports first, then trackers, then the local API, so that nothing is asked too early."""
         me = self.config.agent
         # First of all, as the host's own address may move to a bridge.
-        await self._lans.start()
+        await self._lans.restore()
         await self._encryption.reach_relay()
         await await_addresses(self.config, self.stopped)
         await asyncio.to_thread(self.disk_service.start)
@@ -320,6 +320,7 @@ class Agent:
     def _host_controllers(self) -> Iterator[Controller]:
         config = self.config
         yield MemberSync(self, self._links)
+        yield self._lans
         if self._encryption.enabled:
             yield self._site_networks
         yield self._recorder

@@ -73,6 +73,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "site": "sites.site",
         "rules": "hosts.rules",
         "network": "hosts.network",
+        "lan": "hosts.network",
         "doctor": "hosts.doctor",
         "alert": "hosts.alert",
         "metrics": "hosts.metrics",

@@ -26,6 +26,7 @@ _SENT = (
     "adopt|alert|apply|audit|backup|cdrom|checkpoint|console|cp|deploy|disk|doctor|events|exec|forward|give|"
     "host|image|import|info|job|keys|kill|launch|load|metrics|migrate|near|network|operation|pause|plan|ps|"
     "reboot|release|reset|resume|rm|rules show|run|screen|ssh|start|stop|suspend|top|trash|usage|ve|web"
+    "|lan"
 )
 _QUOTE_OR_COMMAND = re.compile(
     r"""(?<!\w)(?:'(?:\\.|[^'\\\n])*'|"(?:\\.|[^"\\\n])*")"""

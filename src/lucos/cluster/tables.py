@@ -13,6 +13,7 @@ from lucos.backups.environments.former_names import FORMER_NAMES
 from lucos.backups.environments.records import LUC_ID, SCHEDULES, STATES, TARGETS, TESTS
 from lucos.cluster.etcd.identity import IDENTITY
 from lucos.cluster.join.roster import INVITATIONS, NAMES, REMOVED
+from lucos.cluster.lans.records import LANS
 from lucos.cluster.renewal.record import RENEWAL
 from lucos.cluster.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER, STANDBYS
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES
@@ -53,6 +54,7 @@ TABLES: tuple[Table[Any], ...] = (
     REMOVED,
     LAST_NUMBER,
     NETWORK_SETTINGS,
+    LANS,
     RESERVATIONS,
     ACCESS,
     ACCOUNTS,

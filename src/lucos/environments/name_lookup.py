@@ -260,11 +260,7 @@ def _check_platforms(ve: VirtualEnvironment, platforms: Sequence[Platform]) -> N
     lans = {lan for each in platforms for lan in each.lans}
     for vm in ve.vms:
         if platforms and (absent := [lan for lan in vm.lan_names if lan not in lans]):
-            hint = (
-                f"there are: {', '.join(sorted(lans))}"
-                if lans
-                else "luc cluster create --lan gives a host one"
-            )
+            hint = f"there are: {', '.join(sorted(lans))}" if lans else "luc lan add adds one"
             raise Refused(f"{vm.id} asks for the LAN {absent[0]}, which no host has", hint=hint)
         lacking = [why for each in platforms if (why := each.lacks(vm.cpu_model, vm.machine))]
         if platforms and len(lacking) == len(platforms):

@@ -13,10 +13,9 @@ from ipaddress import IPv4Address, IPv4Interface
 
 from lucos.actors.links import FindPlace, HaveAddress, Place
 from lucos.common.errors import LucError, OperationFailed
+from lucos.hostnet.lan_bridges import FLOATING_METRIC
 from lucos.hostnet.programs import read, run
 
-# This metric distinguishes our addresses from those that others configured on this host.
-_METRIC = 7410
 _PROBES, _PROBE_S = 3, 0.2
 _ETHERTYPE_ARP, _ETHERNET, _REQUEST = 0x0806, 1, 1
 _ARP = struct.Struct("!HHBBH6s4s6s4s")
@@ -44,7 +43,7 @@ async def have_address(request: HaveAddress) -> Place:
         return place
     there = f"{address}/32 dev {place.device}"
     lifetime = f"valid_lft {lasts_s} preferred_lft {lasts_s}"
-    change = f"replace {there} metric {_METRIC} {lifetime}" if lasts_s else f"del {there}"
+    change = f"replace {there} metric {FLOATING_METRIC} {lifetime}" if lasts_s else f"del {there}"
     errors = (await run("ip", "address", *change.split()))[1]
     if errors:
         raise OperationFailed(f"ip address {change}: {errors.strip()}")
@@ -65,7 +64,7 @@ async def _place(call_id: int, address: str) -> Place:
             if known["family"] != "inet":
                 continue
             own = IPv4Interface(f"{known['local']}/{known['prefixlen']}")
-            if own.ip == wanted and known.get("metric") == _METRIC:
+            if own.ip == wanted and known.get("metric") == FLOATING_METRIC:
                 return Place(call_id, device, ours=True)
             if own.ip == wanted:
                 return Place(call_id, device, taken=f"{device} has it as a permanent address")

@@ -22,6 +22,10 @@ from lucos.common.retries import poll
 from lucos.hostnet.taps import LAN_TAP, lan_bridge
 
 TRIAL_S = 20.0
+FLOATING_METRIC = 7410
+"""Distinguishes floating IPs from the addresses that others configured on this host."""
+_OWN_VLAN = "made by luc"
+_NAME_MAX = 15
 _ANSWER_S, _POLL_S = 4.0, 0.05
 _PEERS_MAX = 32
 _VLAN = re.compile(r"(?P<parent>.+)\.(?P<id>[1-9]\d{0,3})")
@@ -56,6 +60,8 @@ def presence(device: str) -> Presence:
     for entry in (entry for link in ip("address", "show", "dev", device) for entry in link["addr_info"]):
         if entry["scope"] == "link" or (entry.get("dynamic") and entry["family"] == "inet6"):
             continue  # the bridge configures such addresses by itself
+        if entry.get("metric") == FLOATING_METRIC:
+            continue
         if entry.get("dynamic"):
             hint = "add a bridge to the host's own configuration (docs/how-to/networking.md), and name that"
             raise Refused(
@@ -87,6 +93,11 @@ def appear(device: str, here: Presence) -> Iterator[str]:
         yield from (f"route replace {route} dev {device}" for route in here.routes)
 
 
+def _hold(device: str, here: Presence) -> Iterator[str]:
+    """Add the addresses before they move, or the kernel deletes all routes that have them as source."""
+    return appear(device, Presence(here.addresses, ()))
+
+
 def disappear(device: str, here: Presence) -> Iterator[str]:
     """The `ip` commands that remove the addresses and routes from the device."""
     yield from (f"route del {route} dev {device}" for route in here.routes)
@@ -115,10 +126,70 @@ def heard(device: str, known: Mapping[str, str] | None = None) -> dict[str, str]
 # --- one LAN --------------------------------------------------------------------------------------------
 
 
-def connect(lan: str, device: str) -> None:
-    """Connect the LAN's bridge to the interface. On failure, roll back and raise a LucError."""
+def all_links() -> dict[str, Entry]:
+    """The host's interfaces, under each of their names. A VLAN is also called PARENT.ID."""
     links = {name: link for link in ip("-d", "link", "show") for name in _names(link)}
+    vlans = (link for link in links.values() if _kind(link) == "vlan" and link.get("link") in links)
+    return {f"{name}.{_data(it)['id']}": it for it in vlans for name in _names(links[it["link"]])} | links
+
+
+def set_lan(lan: str, device: str, trial_s: float) -> None:
+    """Connect the LAN's bridge to the interface, or remove the LAN (""). Raises a LucError."""
+    links = all_links()
+    try:
+        if device:
+            _connect(lan, device, links, trial_s)
+        elif own := links.get(lan_bridge(lan)):
+            _release(own["ifname"], lan_bridge(lan))
+    finally:
+        unused = (it for it in ip("link", "show") if it.get("ifalias") == _OWN_VLAN and "master" not in it)
+        change(f"link del {it['ifname']}" for it in unused if not _has_own_address(it["ifname"]))
+
+
+def _has_own_address(device: str) -> bool:
+    entries = (entry for link in ip("address", "show", "dev", device) for entry in link["addr_info"])
+    return any(entry["scope"] == "global" for entry in entries)
+
+
+def lower_links(device: str, links: Mapping[str, Entry]) -> list[Entry]:
+    """The existing interfaces that must be up for this one, including itself. The lowest comes first."""
+    if (link := links.get(device)) is None:
+        return lower_links(parts["parent"], links) if (parts := _VLAN.fullmatch(device)) else []
+    return [*(lower_links(link.get("link", ""), links) if _kind(link) == "vlan" else ()), link]
+
+
+def _bring_up(device: str, links: Mapping[str, Entry]) -> None:
+    """A VLAN cannot come up while its parent is down. The host gets no IPv6 address by this."""
+    for name in (link["ifname"] for link in lower_links(device, links) if "UP" not in link["flags"]):
+        quiet = [] if _shows_itself(name) else [f"link set {name} addrgenmode none"]
+        if quiet:
+            _follow_routers(name, name)
+            _answer_for_own_addresses(name)
+        change([*quiet, f"link set {name} up"])
+
+
+def trunk_obstacles(lan: str, links: Mapping[str, Entry]) -> dict[int, str]:
+    """Why tagged frames would not reach the LAN's guests, by VLAN id. 0 stands for all VLANs."""
+    if (bridge := links.get(lan_bridge(lan))) is None:
+        return {}
+    if _data(bridge).get("vlan_filtering"):
+        return {0: f"the bridge {bridge['ifname']} filters VLANs"}
+    ports = {link["ifname"] for link in links.values() if link.get("master") == bridge["ifname"]}
+    found = {}
+    for link in (link for link in links.values() if _kind(link) == "vlan"):
+        if link["ifname"] in ports:
+            found[0] = f"{link['ifname']} is itself a VLAN"
+        elif link.get("link") in ports:
+            found[_data(link)["id"]] = f"{link['ifname']} takes the frames of VLAN {_data(link)['id']}"
+    return found
+
+
+def _connect(lan: str, device: str, links: Mapping[str, Entry], trial_s: float) -> None:
     link, wanted = links.get(device) or _vlan(device, links), lan_bridge(lan)
+    if link["link_type"] != "ether":
+        raise Refused(f"{device} is no Ethernet interface", hint=_choices(links))
+    if wanted not in links or not _ports(wanted):  # an administrator may set a working LAN down
+        _bring_up(device, links)
     master, own = links.get(link.get("master", ""), link), links.get(wanted)
     if own and own["ifname"] == wanted and _ports(wanted) in ([], [link["ifname"]]):
         _repair(link["ifname"], wanted)
@@ -130,7 +201,7 @@ def connect(lan: str, device: str) -> None:
     else:
         if own:
             _release(own["ifname"], wanted)
-        _join(link, wanted)
+        _join(link, wanted, trial_s)
 
 
 def settled(lans: Mapping[str, str]) -> bool:
@@ -151,16 +222,32 @@ def _kind(link: Entry) -> str:
     return str(link.get("linkinfo", {}).get("info_kind", ""))
 
 
+def _data(link: Entry) -> Entry:
+    return dict(link.get("linkinfo", {}).get("info_data", {}))
+
+
+def _choices(links: Mapping[str, Entry]) -> str:
+    names = {link["ifname"] for link in links.values() if link["link_type"] == "ether"}
+    return f"there are: {', '.join(sorted(name for name in names if not name.startswith('luc')))}"
+
+
 def _vlan(device: str, links: Mapping[str, Entry]) -> Entry:
     """Create the VLAN interface that a name like `eth0.10` stands for."""
     parts = _VLAN.fullmatch(device)
     if parts is None or parts["parent"] not in links:
-        known = sorted({link["ifname"] for link in links.values() if link["link_type"] == "ether"})
-        raise UnknownObject(f"this host has no interface {device}", hint=f"there are: {', '.join(known)}")
-    output = change([f"link add link {parts['parent']} name {device} type vlan id {parts['id']}"])
-    if output:
-        raise OperationFailed(f"the VLAN {device} cannot be made: {output}")
-    return ip("-d", "link", "show", "dev", device)[0]
+        missing = parts["parent"] if parts else device
+        raise UnknownObject(f"this host has no interface {missing}", hint=_choices(links))
+    parent = links[parts["parent"]]
+    if _kind(links.get(parent.get("master", ""), {})) == "bond":
+        raise Refused(
+            f"{parent['ifname']} belongs to {parent['master']}", hint=f"name {parent['master']} instead"
+        )
+    name = device if len(device) <= _NAME_MAX else f"lucq{parent['ifindex']}.{parts['id']}"
+    if output := change([f"link add link {parent['ifname']} name {name} type vlan id {parts['id']}"]):
+        why = f"the VLAN {device} cannot be made: {output.splitlines()[0]}"
+        raise Refused(why, hint="VLANs need an Ethernet interface and the kernel module 8021q")
+    change([f'link set {name} alias "{_OWN_VLAN}"'])
+    return ip("-d", "link", "show", "dev", name)[0]
 
 
 def _rename(bridge: str, wanted: str, links: Mapping[str, Entry]) -> None:
@@ -171,7 +258,7 @@ def _rename(bridge: str, wanted: str, links: Mapping[str, Entry]) -> None:
         raise OperationFailed(f"the bridge {bridge} cannot get the alternative name {wanted}: {output}")
 
 
-def _join(link: Entry, bridge: str) -> None:
+def _join(link: Entry, bridge: str, trial_s: float) -> None:
     """Create a bridge with the interface as its port, and move the addresses and routes to the bridge."""
     device = link["ifname"]
     here, shown = presence(device), _shows_itself(device)
@@ -189,6 +276,7 @@ def _join(link: Entry, bridge: str) -> None:
             _answer_for_own_addresses(bridge)
         output += change(
             [
+                *_hold(bridge, here),
                 *disappear(device, here),
                 f"link set {device} up master {bridge}",
                 f"link set {bridge} up",
@@ -198,17 +286,17 @@ def _join(link: Entry, bridge: str) -> None:
         there = presence(bridge)
         if {*there.addresses, *there.routes} != {*here.addresses, *here.routes} or _ports(bridge) != [device]:
             raise OperationFailed(f"{device} cannot be a port of a bridge: {output}")
-        if lost := _lost(bridge, answering):
+        if lost := lost_neighbours(bridge, answering, trial_s):
             raise OperationFailed(
                 (
-                    f"with {device} on a bridge, {', '.join(lost)} did not answer within {TRIAL_S:g} s: the "
+                    f"with {device} on a bridge, {', '.join(lost)} did not answer within {trial_s:g} s: the "
                     "change was rolled back"
                 ),
                 hint="does the switch there allow other MAC addresses?",
             )
         _leave_alone(device, alone=True)
     except BaseException:
-        change([f"link del {bridge}", *appear(device, here)])
+        change([*_hold(device, here), f"link del {bridge}", *appear(device, here)])
         raise
 
 
@@ -226,7 +314,7 @@ def _leave_alone(device: str, *, alone: bool) -> None:
         file.unlink(missing_ok=True)
 
 
-def _lost(bridge: str, answering: dict[str, str]) -> list[str]:
+def lost_neighbours(bridge: str, answering: dict[str, str], trial_s: float) -> list[str]:
     """The neighbours that answered before and do not answer through the bridge."""
     left = dict(answering)
 
@@ -235,7 +323,7 @@ def _lost(bridge: str, answering: dict[str, str]) -> list[str]:
             del left[peer]
         return not left
 
-    poll(all_heard, _POLL_S, TRIAL_S)
+    poll(all_heard, _POLL_S, trial_s)
     return sorted(left)
 
 
@@ -287,7 +375,8 @@ def _release(device: str, name: str) -> None:
     here = presence(device)
     for port in ports:
         _leave_alone(port, alone=False)
-    change([f"link del {device}", *(line for port in ports for line in appear(port, here))])
+    held = (line for port in ports for line in _hold(port, here))
+    change([*held, f"link del {device}", *(line for port in ports for line in appear(port, here))])
 
 
 def arrange(lans: Mapping[str, str]) -> dict[str, tuple[str, str]]:
@@ -299,18 +388,19 @@ def arrange(lans: Mapping[str, str]) -> dict[str, tuple[str, str]]:
                 lans = {**lans, name.removeprefix(lan_bridge("")): ""}
     for lan, device in lans.items():
         try:
-            if device:
-                connect(lan, device)
-            else:
-                _release(ip("link", "show", "dev", lan_bridge(lan))[0]["ifname"], lan_bridge(lan))
+            set_lan(lan, device, TRIAL_S)
         except LucError as error:
             failed[lan] = (error.message, error.hint)
     return failed
 
 
-def main() -> None:
+def ignore_signals() -> None:
     for ending in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(ending, signal.SIG_IGN)
+
+
+def main() -> None:
+    ignore_signals()
     print(json.dumps(arrange(json.loads(sys.argv[1]))))
 
 

@@ -330,6 +330,11 @@ class LinuxLinks:
         if self._hosts != before:
             self._arrange_now()
 
+    def close_to_routing(self, devices: Iterable[str]) -> None:
+        """Keep this host from becoming a router for these interfaces, which need not exist yet."""
+        self._forwarding.added.update(devices)
+        self._arrange_now()
+
     async def restrict(self, denied: UplinkFilter) -> None:
         """Set the destinations denied to uplinks. Returns once the existing networks have the rules."""
         async with self._turn:

@@ -61,3 +61,6 @@ VlanRange = Annotated[
     str, Meta(pattern=r"^[0-9]{1,4}(-[0-9]{1,4})?(?!\n)$", description="a VLAN id or a range, such as 20-29")
 ]
 """A VLAN id, or a range such as `20-29`."""
+INTERFACE = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}"
+InterfaceName = Annotated[str, Meta(pattern=rf"^({INTERFACE})?(?!\n)$")]
+"""The name of a host's network interface, or nothing."""

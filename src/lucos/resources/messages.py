@@ -404,3 +404,9 @@ class Granted(Message, frozen=True):
     """The scheduler partition whose plan runs here, or "". Actions of any other partition are refused."""
 
     partition: str
+
+
+class LansChanged(Reminder, frozen=True):
+    """This host now offers these LANs to VMs."""
+
+    lans: tuple[str, ...]

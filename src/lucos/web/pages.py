@@ -12,6 +12,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin
 import msgspec
 
 from lucos.api import alerts, answers, backups, releases, web
+from lucos.api.requests.nodes import LanRow
 from lucos.model.ve import owners
 from lucos.web.problems import Problem
 
@@ -30,6 +31,7 @@ KEYS: dict[type, tuple[str, ...]] = {
     backups.BackupRow: ("time_s", "id"),
     backups.TargetRow: ("name",),
     backups.ScheduleRow: ("ve", "target", "tag"),
+    LanRow: ("name",),
     owners.QuotaRow: ("owner",),
     owners.UsageRow: ("month", "owner", "ve"),
     releases.HostRelease: ("node",),

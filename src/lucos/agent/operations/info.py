@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.owners.rules import rule
@@ -14,6 +15,7 @@ from lucos.agent.operations.jobs import vjobs_of
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.volumes import disks
 from lucos.agent.queries.description import AGENT, Describe, Description
+from lucos.agent.queries.filter_drops import filter_drops
 from lucos.agent.queries.listings import node_rows, ve_rows, vm_rows, ways_to
 from lucos.agent.queries.trackers import (
     documents_of,
@@ -114,6 +116,7 @@ async def _describe(context: Context, name: str) -> Info:
             revision=revision_of(ve),
             files=file.files,
             rules_for_all=file.rules_for_all,
+            drops=await filter_drops(context.whole_agent, instances_of(survey, name).values()) or UNSET,
         )
     if name in nodes:
         facts = {}
@@ -146,4 +149,5 @@ async def _describe(context: Context, name: str) -> Info:
         facts["node"] = f"none that answers; luc info {spec.ve} shows the state of its VE"
     elif vm_row.node and not spec.adopted:
         facts |= await risk_facts(context.agent.runtime, vm, vm_row.node, at_risk=bool(vm_row.at_risk))
-    return Info("vm", vm, vm_row, spec, spec.constraints, facts=facts)
+    drops = await filter_drops(context.whole_agent, [running] if running else [])
+    return Info("vm", vm, vm_row, spec, spec.constraints, facts=facts, drops=drops or UNSET)

@@ -33,6 +33,7 @@ from lucos.agent.queries.trackers import (
 from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
+from lucos.cluster.lans.hosts import check_grants
 from lucos.cluster.sites.copies.approval import approve_standby, check_standby
 from lucos.cluster.sites.spans import files as spanning
 from lucos.cluster.sites.spans.coordinator import repeat_in_other_parts
@@ -263,8 +264,7 @@ async def checked(
     """
     if lost := lost_on_older_hosts(ve):
         await check_upgraded(context.agent, lost)
-    if any(link.granted for vm in ve.vms for link in vm.links):
-        refuse_older_hosts(await context.whole_agent.roster.hosts(), "a wider LAN filter")
+    await check_grants(context.whole_agent, ve)
     if any(vm.notes or vm.protected for vm in ve.vms):
         refuse_older_hosts(await context.whole_agent.roster.hosts(), "notes and protection")
     if follows(ve) and re.search(r"\b(first|protected|notes) *=", ve.source):  # any host may parse this file

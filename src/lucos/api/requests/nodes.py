@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
+
+import msgspec
 
 from lucos.api import answers
 from lucos.api.answers import (
@@ -123,5 +125,52 @@ class ShowSplit(Request[answers.SplitStatus], frozen=True):
 
 class AbortSplit(Request[None], frozen=True):
     """Roll back the split of a site, unless the split is committed."""
+
+    name: str
+
+
+class LanHost(msgspec.Struct, frozen=True):
+    """A LAN on one host. `local`: the host's agent.toml defines it."""
+
+    host: str
+    interface: str
+    state: Literal["ready", "pending", "failed", "unreachable"]
+    problem: str = ""
+    local: bool = False
+
+
+class LanRow(msgspec.Struct, frozen=True):
+    """A LAN that is not `managed` exists only in the agent.toml of its hosts."""
+
+    name: str
+    interface: str
+    vlan: int
+    site: str
+    managed: bool
+    hosts: tuple[LanHost, ...]
+    vms: tuple[str, ...]
+
+
+class Lans(Request[list[LanRow]], frozen=True):
+    """List all LANs, or the LAN `name`, with its state on each host."""
+
+    name: str = ""
+
+
+class AddLan(Request[LanRow], frozen=True):
+    """Add a LAN to all hosts, or to those of `site`. If a host fails, no host keeps the change.
+
+    `hosts` maps hosts to other interfaces; "" leaves a host out. For an existing LAN, only these change.
+    """
+
+    name: str
+    interface: str = ""
+    vlan: int = 0
+    site: str = ""
+    hosts: dict[str, str] = {}
+
+
+class RemoveLan(Request[None], frozen=True):
+    """Remove a LAN that no VM uses."""
 
     name: str

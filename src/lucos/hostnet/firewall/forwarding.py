@@ -10,6 +10,7 @@ from shutil import which
 from lucos.hostnet import wireguard
 from lucos.hostnet.firewall.host_rules import NOTHING, Closed
 from lucos.hostnet.programs import read, run
+from lucos.hostnet.taps import lan_bridge
 
 IPV6 = Path("/proc/sys/net/ipv6/conf")
 _SWITCHES = {"closed": Path("/proc/sys/net/ipv4/ip_forward"), "closed6": IPV6 / "all/forwarding"}
@@ -22,6 +23,8 @@ class Forwarding:
         self._ours = ours
         self._closed: dict[str, tuple[str, ...]] = {}  # by the name of the set in nftables
         self._last = NOTHING
+        self.added: set[str] = set()
+        """Interfaces that get a LAN's traffic after forwarding was switched on. They are closed too."""
 
     async def closed(self, *, ipv4: bool, ipv6: bool) -> Closed:
         """The interfaces that must drop non-guest traffic once forwarding is on for these IP versions.
@@ -34,9 +37,12 @@ class Forwarding:
             elif name not in self._closed:
                 output = (await run("nft", "list", "set", "inet", "luc", name))[0] if which("nft") else ""
                 self._closed[name] = tuple(re.findall(r'"([^"]+)"', output))
+            if self._closed[name]:
+                self._closed[name] += tuple(sorted(self.added.difference(self._closed[name])))
         devices, devices6 = self._closed["closed"], self._closed["closed6"]
         if (devices, devices6) != (self._last.devices, self._last.devices6):
-            bridges = (link["ifname"] for link in await read("ip", "link", "show", "type", "bridge"))
+            bridges = [link["ifname"] for link in await read("ip", "link", "show", "type", "bridge")]
+            bridges += sorted(name for name in self.added - {*bridges} if name.startswith(lan_bridge("")))
             self._last = Closed(devices, tuple(b for b in bridges if b in (*devices, *devices6)), devices6)
         return self._last
 

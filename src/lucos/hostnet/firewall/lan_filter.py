@@ -165,7 +165,7 @@ async def leases(guests: Iterable[LanGuest]) -> dict[str, str]:
 
 
 async def drops(macs: Sequence[str]) -> tuple[Dropped, ...]:
-    found = set()
+    found: set[tuple[str, DropKind, str]] = set()
     for name, (kind, _) in _DROPS.items():
         for mac, source in islice(reversed(await _entries(name, macs)), _REPORTED_MAX):
             if kind != "vlan":

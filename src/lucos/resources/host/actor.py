@@ -85,6 +85,7 @@ from lucos.resources.messages import (
     Executed,
     Granted,
     InFlight,
+    LansChanged,
     NewTerms,
     Prolong,
     Purpose,
@@ -210,6 +211,9 @@ class Host(Actor):
                 self._inventory.conditions = self._conditions.take(message)
                 self._snapshots.drives = message.drives
                 self._inventory.drive.probed(message.redundancy)
+            case LansChanged(lans=lans):
+                platform = msgspec.structs.replace(self._inventory.node.platform, lans=lans)
+                self._inventory.node = msgspec.structs.replace(self._inventory.node, platform=platform)
             case GuestLoads():
                 self._inventory.demands.reported(message, self.world.now_s())
             case MembersChanged():

@@ -18,6 +18,7 @@ from lucos.agent.config import Security
 from lucos.agent.event_log import EVENTS, Events, EventsPushed, QueryEvents
 from lucos.agent.queries.description import Describe, Description
 from lucos.cluster import pki
+from lucos.cluster.lans.records import AskLans, EndLanTrial, HostLans, LanTried, TryLan
 from lucos.common.errors import Unreachable
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
@@ -120,6 +121,10 @@ class ServedAgent(SimulatedAgent):
                 answer = Loads(asked.call_id, history.read(asked.vm, asked.span, asked.until_s))
             case Describe():
                 answer = Description(asked.call_id, {"luc": lucos.__version__, "hypervisor": "simulated"})
+            case AskLans():
+                answer = HostLans(asked.call_id)
+            case TryLan() | EndLanTrial():
+                answer = LanTried(asked.call_id, "a simulated host has no interfaces")
             case AskRisk():
                 answer = Risk(asked.call_id)
             case AskProgress():

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 
 import pytest
-from namespaces import run_apart
+
+from hostnet.namespaces import run_apart
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces")
@@ -20,8 +21,7 @@ if __name__ == "__main__":
     from pathlib import Path
     from tempfile import TemporaryDirectory
 
-    from namespaces import ip, machine, python, reaches
-
+    from hostnet.namespaces import ip, machine, python, reaches
     from lucos.hostnet import lan_bridges
     from lucos.hostnet.lan_bridges import arrange, presence, settled
 

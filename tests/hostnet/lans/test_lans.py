@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 
 import pytest
-from namespaces import run_apart
+
+from hostnet.namespaces import run_apart
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes namespaces")
@@ -17,9 +18,9 @@ if __name__ == "__main__":
     import asyncio
     import subprocess
     from contextlib import ExitStack
+    from pathlib import Path
 
-    from namespaces import ip, machine, reaches
-
+    from hostnet.namespaces import ip, machine, reaches
     from lucos.hostnet.lan_bridges import presence, settled
     from lucos.hostnet.lans import Lans
     from lucos.lab.processes import wait_until
@@ -34,12 +35,10 @@ if __name__ == "__main__":
         assert reaches(outside, "10.0.0.1")
         complaints: list[str] = []
         wanted = {"office": "eth1", "cellar": "eth7"}
-        lans = Lans(wanted, complaints.append)
-        await lans.start()
-        assert lans.ready == ("office",)
-        assert complaints == [
-            "the LAN cellar: this host has no interface eth7 (there are: eth1, lucl-office)"
-        ]
+        lans = Lans(Path("/run/lock"), complaints.append)
+        await lans.start(wanted)
+        assert lans.devices == {"office": "eth1"}
+        assert complaints == ["the LAN cellar: this host has no interface eth7 (there are: eth1)"]
         assert reaches(outside, "10.0.0.1")
         fine, missing = check_lans(wanted)
         assert (fine.status, missing.status) == ("ok", "warning")
@@ -56,8 +55,8 @@ if __name__ == "__main__":
         assert await asyncio.to_thread(reaches, outside, "10.0.0.1")
         await lans.close()
 
-        successor = Lans({}, complaints.append)
-        await successor.start()
+        successor = Lans(Path("/run/lock"), complaints.append)
+        await successor.start({})
         assert presence("eth1").addresses
         assert reaches(outside, "10.0.0.1")
         assert len(complaints) == 1

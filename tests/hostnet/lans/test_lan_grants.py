@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 
 import pytest
-from namespaces import run_apart
+
+from hostnet.namespaces import run_apart
 
 
 @pytest.mark.slow
@@ -21,8 +22,7 @@ if __name__ == "__main__":
     import subprocess
     from contextlib import ExitStack
 
-    from namespaces import ip, machine, reaches, within
-
+    from hostnet.namespaces import ip, machine, reaches, within
     from lucos.actors.links import Station
     from lucos.hostnet.firewall.allow_rules import lan_access_rules
     from lucos.hostnet.firewall.lan_filter import drops, lan_rules

@@ -1,0 +1,67 @@
+"""The record of a LAN, and the messages about it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.actors import Message
+from lucos.model.safe_strings import InterfaceName, LanName
+from lucos.registry.table import Table
+
+LAN_SYNC = "lans"
+
+
+class Lan(msgspec.Struct, frozen=True, omit_defaults=True):
+    """`hosts` have another interface than `interface`. With a `site`, only its hosts have the LAN."""
+
+    name: LanName
+    interface: InterfaceName
+    vlan: int = 0
+    site: str = ""
+    hosts: dict[str, InterfaceName] = {}
+
+    def device(self, host: str, site: str) -> str:
+        """The interface of that host, with the VLAN id; "" if the host does not get the LAN."""
+        interface = self.hosts.get(host, self.interface) if self.site in ("", site) else ""
+        return f"{interface}.{self.vlan}" if interface and self.vlan else interface
+
+
+LANS = Table("network/lan/", Lan, backed_up=True)
+
+
+class AskLans(Message, frozen=True):
+    """Answered by `HostLans`."""
+
+    call_id: int
+
+
+class HostLans(Message, frozen=True):
+    """By LAN: the working `devices`, those of agent.toml (`local`), `problems`, and `trunk_obstacles`."""
+
+    call_id: int
+    devices: dict[str, str] = {}
+    local: dict[str, str] = {}
+    problems: dict[str, str] = {}
+    trunk_obstacles: dict[str, dict[int, str]] = {}
+
+
+class TryLan(Message, frozen=True):
+    """Change the LAN `name` to `lan` (None: remove it) until `EndLanTrial`. Answered by `LanTried`."""
+
+    call_id: int
+    trial: str
+    name: LanName
+    lan: Lan | None
+
+
+class EndLanTrial(Message, frozen=True):
+    """Keep the change if the registry has it, or else roll it back. Answered by `LanTried`."""
+
+    call_id: int
+    trial: str
+
+
+class LanTried(Message, frozen=True):
+    call_id: int
+    error: str = ""
+    hint: str = ""
