@@ -158,8 +158,9 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
     ]
     vault = VirtualEnvironment("vault", (), owner="anna")
     taken += [r.GetPart("vault"), r.PlanPart(vault), r.RecordPart(vault), r.ApplyPart(vault, Plan())]
+    unknown.append(r.FetchImage("golden:1"))
     lists = [r.Ps(stopped=True), r.Ves(), r.Disks(volumes=True), r.Disks(set_aside=True), r.Checkpoints()]
-    lists += [r.Images(everything=True), r.Queue(), r.History(), r.Quotas(), r.Info("own")]
+    lists += [r.Images(everything=True), r.Queue(), r.History(), r.Deletions(), r.Quotas(), r.Info("own")]
 
     def check_silent(request: object, told: object) -> None:
         for word in ("vault", "golden", "spare", "sums", "secret", "bob", aside):
@@ -173,8 +174,9 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
     for request in lists:
         check_silent(request, luc.anna(request))
     by_https = {r.Events, r.ReadEvents, r.Operations, r.ShowOperation, r.WaitOperation, r.CancelOperation}
+    of_backups = {kind for kind in RULES if kind.__module__ == r.Backups.__module__}  # test_own_backups.py
     assert (
-        RULES.keys() - {type(each) for each in (*unknown, *taken, *lists)} == by_https
+        RULES.keys() - of_backups - {type(each) for each in (*unknown, *taken, *lists)} == by_https
     )  # test_web_owners.py
 
     kill = Plan((PlannedAction(0, Kill("vault.db", "h1")),))

@@ -17,52 +17,17 @@ from lucos.api.web import Role
 from lucos.backups.control import cluster_backup, health, registry, runner, service
 from lucos.backups.operations import restore, settings, upkeep
 from lucos.backups.repository import Repository, Target, new_key, sessions
-from lucos.backups.repository.verify import Scrub
 from lucos.backups.store.restores import Following
 from lucos.cli.main import main
-from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused
 from lucos.model.ve.backup import Schedule
 from lucos.model.vefile import VeFile
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
-from lucos.storage import protocol
 from support.images.backups import flip
+from support.images.simulated_backups import ROOM_BYTES, at_once, disk_service, nobody
 
 FILE = VeFile('[ve]\nname = "shop"\nimage = "mini"\ntags = ["prod"]\n[[vm]]\nname = "db"\n')
-ROOM_BYTES = 50_000
-
-
-def at_once(work):
-    """Virtual time would run away from a thread."""
-    done = asyncio.get_running_loop().create_future()
-    try:
-        done.set_result(work())
-    except LucError as error:
-        done.set_exception(error)
-    return done
-
-
-async def disk_service(following, _agent, request, _silence_s=None):
-    if isinstance(request, protocol.UseTargets | protocol.Restores):
-        return following
-    if isinstance(request, protocol.RestoreRoom):
-        return ROOM_BYTES
-    with Repository.open(request.target) as repository:
-        match request:
-            case protocol.BackUp():
-                return repository.write(
-                    request.name, None, request.documents, request.labels, backup_id=request.id
-                )
-            case protocol.ScrubTarget():
-                return repository.verify(scrub=Scrub(request.parts, request.cursor))
-            case protocol.PruneBackups():
-                repository.remove(request.remove)
-                return repository.prune(request.abandon, spare=request.spare)
-        return repository.verify(request.backups)
-
-
-async def nobody(*_):
-    return {}
 
 
 class Host:
@@ -98,7 +63,7 @@ class Host:
         return Repository.open(Target(str(self.nas), self.key))
 
     def prune(self):
-        context = partial(Context, caller=runner._SCHEDULE, emit=nobody)
+        context = partial(Context, caller=runner.SCHEDULER, emit=nobody)
         return self.run(lambda agent: upkeep.prune_by_schedules(context(agent), "nas"))
 
     def trouble(self):

@@ -1,12 +1,18 @@
-"""Users, passwords, tokens, quotas and the audit trail."""
+"""Users, groups, passwords, second factors, tokens, quotas and the audit trail."""
 
 from __future__ import annotations
+
+import time
 
 from page_lab import PageLab
 from playwright.sync_api import expect
 from visitor import Visitor, act, button, check, go
 
 from lucos.api import requests
+from lucos.api.auth import totp
+from lucos.api.web import Role
+from support.command_lines import accepted
+from support.web.owners import add_image
 
 FIRST, SECOND = "the first password", "a password of her own"
 
@@ -69,3 +75,69 @@ def test_a_user_is_let_in_limited_traced_and_removed(lab: PageLab, visit: Visito
     go(page, "#/users")
     act(row, "Remove", confirm="olga")
     expect(row).to_have_count(0)
+
+
+def test_a_member_creates_a_vm_for_the_group_and_is_removed(simulated, visit):
+    add_image(simulated.config, "mini", tags=["shared"], about={"memory_min_mib": "64"})
+    simulated.root.call(requests.AddUser("anna", Role.OPERATE))
+    simulated.root.call(requests.SetQuota("anna"))
+    admin = visit(simulated, "#/groups")
+    act(admin, "Add group", fields={"Name": "web", "Members": "anna", "OIDC groups": "Web Team"})
+    expect(admin.get_by_text("Needs a quota")).to_be_visible()
+    check(admin, "groups")
+    admin.get_by_text("Needs a quota").click()
+    act(admin, "Add quota", fields={"Backups on each target": "20"})
+    expect(admin.get_by_role("row", name="group:web")).to_contain_text("20 on each target")
+    check(admin, "group-quota")
+
+    anna = visit(simulated, "#/new", token=simulated.token("laptop", user="anna"))
+    anna.get_by_label("Owner", exact=True).select_option("group:web")
+    anna.get_by_label("Name", exact=True).fill("shop")
+    expect(command := anna.locator(".command code")).to_contain_text("--owner group:web")
+    accepted(command.inner_text())
+    check(anna, "new-vm-owner")
+    anna.get_by_label("Name", exact=True).press("Enter")
+    anna.wait_for_url("**/console/**")
+    assert [row.owner for row in simulated.root.call(requests.Ves())] == ["group:web"]
+    anna.get_by_label("Act for").select_option("")
+    go(anna, "#/ves")
+    expect(shop := anna.get_by_role("row", name="shop")).to_be_visible()
+
+    go(admin, "#/audit")
+    expect(admin.get_by_role("row", name="apply")).to_contain_text("anna for group:web")
+    go(admin, "#/groups")
+    assert act(admin, "Change", fields={"Members": ""}) == "luc group set web --remove anna"
+    expect(shop).to_have_count(0)
+    act(admin, "Remove", confirm="web")
+
+
+def test_a_second_factor_is_added_asked_for_and_reset(simulated, visit):
+    def log_in():
+        page.get_by_label("User", exact=True).fill("anna")
+        page.get_by_label("Password", exact=True).fill(FIRST)
+        page.keyboard.press("Enter")
+
+    simulated.user("anna", Role.LOOK, FIRST)
+    page = visit(simulated, "#/account", token="")
+    dialog, code = page.get_by_role("dialog"), page.get_by_label("Code", exact=True)
+    log_in()
+    button(page, "Add TOTP").click()
+    secret = dialog.locator("p code").inner_text()
+    check(page, "totp")
+    dialog.get_by_label("Present password").fill(FIRST)
+    code.fill(totp.code_at(secret, time.time()))
+    button(dialog, "Add TOTP").click()
+    expect(button(page, "Remove TOTP")).to_be_visible()
+    button(page, "Log out").click()
+    log_in()
+    expect(code).to_be_focused()
+    check(page, "login-code")
+    code.fill(totp.code_at(secret, time.time() + totp.STEP_S))
+    code.press("Enter")
+    expect(button(page, "Remove TOTP")).to_be_visible()
+
+    admin = visit(simulated, "#/users")
+    expect(button(admin, "Reset TOTP")).to_be_visible()
+    check(admin, "users-totp")
+    act(admin, "Reset TOTP")
+    expect(button(admin, "Reset TOTP")).to_have_count(0)

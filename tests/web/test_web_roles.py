@@ -38,9 +38,9 @@ OF_LOOK = """
     showoperation showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv sitels
 """.split()  # noqa: SIM905
-# No backups: a target holds the backups of all owners, and of other clusters, by VE name.
 OF_OPERATE = """
     siteves sitevms siteimages addsite dropsite sources fetchimage
+    backups prunebackups restorebackup runbackup schedules targets verifybackups
     apply attachdisk cancel canceloperation cdrom checkpoint checkpoints cloneimage connect console createdisk
     delete deletedisk deleteimage deploy detachdisk diffimages discard disks download events exec exportimage
     edit getsettings

@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from lucos.access.cache import Cache
-from lucos.access.records import Records, digest, read_records, session_name
+from lucos.access.records import Access, Records, digest, read_records, session_name
 from lucos.access.signatures import token_signer
 from lucos.access.trail import audited, note_refusal
 from lucos.agent.api_server import Api
@@ -73,7 +73,7 @@ class Gate(Api):
         except (ValueError, TimeoutError):
             raise InputError("the connection did not begin with a token") from None
         async with self._authenticated(
-            lambda known: _caller(known, credentials), credentials.address, writer
+            lambda known: described(_caller(known, credentials), known.access), credentials.address, writer
         ) as caller:
             writer.write(encode_line({"ok": True, "result": None}))
             yield caller
@@ -156,6 +156,12 @@ class Gate(Api):
                     known = await self.known.fresh(RECHECK_S / 2)
         with suppress(OSError):  # not `close`: a worker may have the connection, too
             writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+
+
+def described(caller: Caller, access: Access) -> Caller:
+    user = access.users.get(caller.name)
+    totp = user.has_totp if user and user.password_hash else None
+    return dataclasses.replace(caller, groups=access.groups_of(caller.name), totp=totp)
 
 
 def _caller(records: Records, credentials: Credentials) -> Caller:

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from lucos.access import audit, records, sessions, urls
 from lucos.access.cache import Cache
 from lucos.access.gate import BRIDGED_S
-from lucos.access.records import NO_ROLE, Access, Records, SessionRecord, digest, session_name
+from lucos.access.records import NO_ROLE, Access, Records, SessionRecord, User, digest, session_name
+from lucos.access.second_factor import use_code
 from lucos.access.trail import note_refusal, noted
 from lucos.agent.api_server import Api
 from lucos.agent.components import AgentComponents
@@ -23,9 +24,10 @@ from lucos.api.auth import sessions as api
 from lucos.api.auth.signing import Signer, public_key_of, seed_of
 from lucos.api.web import Credentials, WebSettings
 from lucos.cluster.sites.shared.changes import change_own_password
-from lucos.common.errors import Forbidden, LucError, Unauthenticated, Unreachable
+from lucos.common.errors import Forbidden, LucError, Refused, Unauthenticated, Unreachable
 from lucos.common.jsonlines import Failure, encode_line
 from lucos.common.plain import listed
+from lucos.compat.host_records import refuse_older_hosts
 
 ADDRESSES_AGE_S = 2.0
 
@@ -77,7 +79,7 @@ class Logins(Api):
                 return (await self._known.fresh()).access.oidc
             case api.AskHash(name):
                 user = (await self._known.fresh()).access.users.get(name)
-                return user.password_hash if user else ""
+                return user.argon2_hash if user else ""
             case api.PasswordProved():
                 return await self._by_password(question)
             case api.OidcProved():
@@ -91,28 +93,55 @@ class Logins(Api):
         return None
 
     async def _by_password(self, proved: api.PasswordProved) -> api.Session:
-        def change(access: Access) -> Access:
+        def user_in(access: Access) -> User:
             user = access.users.get(proved.user)
-            if user is None or user.password_hash != proved.password_hash:
+            if user is None or user.argon2_hash != proved.password_hash:
                 raise Unauthenticated("the password has changed meanwhile", hint="log in again")
+            return user
+
+        def change(access: Access) -> Access:
+            user = user_in(access)  # a new second factor comes with a new hash
             if proved.new_hash:
-                key = public_key_of(proved.new_seed)
-                user = replace(user, password_hash=proved.new_hash, public_key=key, stamp=records.new_stamp())
+                user = user.with_password(proved.new_hash, public_key_of(proved.new_seed), proved.new_totp)
             return access.with_user(proved.user, user)
 
-        secret = records.new_secret(self._agent)
-        caller = _caller(proved.user, Credentials(secret, proved.address))
-        async with self._noted(caller, "setpassword" if proved.new_hash else "login", proved.user):
+        op = "setpassword" if proved.new_hash else "login"
+        if proved.new_totp is not None:
+            op = "addtotp" if proved.new_totp else "removetotp"
+        try:
+            await self._check_code(user_in((await self._known.fresh()).access), proved)
+        except LucError as error:
+            await note_refusal(self._agent, Caller("", address=proved.address), op, proved.user, error)
+            raise
+        secret, behind = records.new_secret(self._agent), list[str]()
+        async with self._noted(_caller(proved.user, Credentials(secret, proved.address)), op, proved.user):
             if proved.new_hash:
-                access = await change_own_password(self._agent, Signer(proved.seed, proved.user), change)
+                access, behind = await change_own_password(
+                    self._agent, Signer(proved.seed, proved.user), change
+                )
             else:
                 access = await records.amend_access(self._agent, change)
             try:
-                return await self._open_session(access, proved.user, secret, proved.new_seed or proved.seed)
+                session = await self._open_session(
+                    access, proved.user, secret, proved.new_seed or proved.seed
+                )
             except LucError as error:
                 if proved.new_hash:
-                    error.hint = "the new password was set nevertheless: log in with it"
+                    error.hint = "the change was made nevertheless: log in again"
                 raise
+        warning = f"the earlier login may work in {listed(behind, 10)}, until that site is reachable"
+        return replace(session, warning=warning) if behind else session
+
+    async def _check_code(self, user: User, proved: api.PasswordProved) -> None:
+        if proved.new_totp:
+            if user.has_totp:
+                raise Refused(
+                    f"{proved.user} already has a second factor", hint="luc user totp --remove removes it"
+                )
+            refuse_older_hosts(await self._agent.roster.hosts(), "a second factor")
+        if user.has_totp or proved.new_totp:
+            secret = proved.new_totp or user.totp_secret or ""
+            await use_code(self._agent, Signer(proved.seed, proved.user), secret, proved.code)
 
     async def _by_oidc(self, proved: api.OidcProved) -> api.Session:
         name, secret = "", records.new_secret(self._agent)

@@ -7,7 +7,7 @@ separate record, which is not backed up.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from hashlib import sha256
 from typing import NamedTuple, TypeVar
 
@@ -19,7 +19,7 @@ from lucos.actors import address
 from lucos.agent.context import AgentContext
 from lucos.api.auth.sessions import OidcClient
 from lucos.api.auth.signing import Delegation, public_key_of, seed_of
-from lucos.api.web import TOKEN_PREFIX, Role, TokenRow, WebSettings, authority_mark
+from lucos.api.web import GROUP, TOKEN_PREFIX, Role, TokenRow, WebSettings, authority_mark
 from lucos.cluster.authorities import read_authorities
 from lucos.common.errors import EnvironmentMissing, Refused
 from lucos.registry.client import records
@@ -31,19 +31,71 @@ PREFIX = "web/"
 SETTINGS = Table(f"{PREFIX}settings", WebSettings)
 USERS_MAX = 1000
 TOKENS_MAX = 1000
+GROUPS_BYTES_MAX = 128 * 1024
 NO_ROLE = "none"
+_WITH_TOTP = "totp:"
 
 T = TypeVar("T")
 
 
 class User(msgspec.Struct, frozen=True):
-    """`identity` is set for OIDC users. Changing `stamp` atomically invalidates all the user's sessions."""
+    """`identity` is set for OIDC users. Changing `stamp` atomically invalidates all the user's sessions.
+
+    `oidc_groups`: the provider's groups at the last login, as far as a `Group` named them.
+    With a second factor, `password_hash` has a prefix. A host of 0.3.0 ignores `totp_secret`, but cannot read
+    such a hash, and so refuses the password.
+    """
 
     role: str
     password_hash: str = ""
     identity: str = ""
     stamp: str = ""
     public_key: bytes = b""
+    oidc_groups: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    totp_secret: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def argon2_hash(self) -> str:
+        return self.password_hash.removeprefix(_WITH_TOTP)
+
+    @property
+    def has_totp(self) -> bool:
+        return self.password_hash.startswith(_WITH_TOTP)
+
+    def with_password(self, argon2_hash: str, public_key: bytes, totp_secret: str | None = None) -> User:
+        """Ends the sessions. The second factor stays, unless there is a `totp_secret`; "" removes it."""
+        has_totp = bool(argon2_hash and (self.has_totp if totp_secret is None else totp_secret))
+        return msgspec.structs.replace(
+            self,
+            password_hash=_WITH_TOTP * has_totp + argon2_hash,
+            public_key=public_key,
+            stamp=new_stamp(),
+            totp_secret=(totp_secret or self.totp_secret) if has_totp else msgspec.UNSET,
+        )
+
+
+class TotpUse(msgspec.Struct, frozen=True, array_like=True):
+    """The time `step` of the last accepted code, and the wrong codes since. `factor` is a secret's digest."""
+
+    factor: str
+    step: int = 0
+    failures: int = 0
+    failed_s: float = 0.0
+
+
+class TotpUses(msgspec.Struct, frozen=True):
+    by_user: dict[str, TotpUse] = {}
+
+
+TOTP_USES = Table("totp-uses", TotpUses)
+
+
+class Group(msgspec.Struct, frozen=True):
+    members: tuple[str, ...] = ()
+    oidc_groups: tuple[str, ...] = ()
+
+    def is_claimed_by(self, user: User) -> bool:
+        return any(each in self.oidc_groups for each in user.oidc_groups or ())
 
 
 class SessionRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -71,6 +123,32 @@ class Access(msgspec.Struct, frozen=True):
     tokens: dict[str, TokenRow] = {}
     oidc: OidcClient | None = None
     token_keys: dict[str, bytes] = {}
+    groups: dict[str, Group] = {}
+
+    @property
+    def roles(self) -> dict[str, str]:
+        """By the name of each user, and by `token:NAME` for each token without a user."""
+        programs = {f"token:{it.name}": it.role for it in self.tokens.values() if not it.user}
+        return {name: user.role for name, user in self.users.items()} | programs
+
+    def groups_of(self, member: str) -> tuple[str, ...]:
+        """As the names of owners."""
+        user = self.users.get(member, User(""))
+        own = (name for name, it in self.groups.items() if member in it.members or it.is_claimed_by(user))
+        return tuple(sorted(GROUP + name for name in own))
+
+    def with_group(self, name: str, group: Group) -> Access:
+        if len(msgspec.json.encode(groups := self.groups | {name: group})) > GROUPS_BYTES_MAX:
+            why = f"the names of all groups and members would exceed {GROUPS_BYTES_MAX >> 10} KiB"
+            raise Refused(why, hint="luc group rm removes a group")
+        return msgspec.structs.replace(self, groups=groups)
+
+    def without_members(self, names: Collection[str]) -> Access:
+        groups = {
+            name: Group(tuple(each for each in it.members if each not in names), it.oidc_groups)
+            for name, it in self.groups.items()
+        }
+        return msgspec.structs.replace(self, groups=groups)
 
     def with_token(self, secret: str, token: TokenRow) -> Access:
         if len(self.tokens) >= TOKENS_MAX:
@@ -81,7 +159,8 @@ class Access(msgspec.Struct, frozen=True):
     def without_tokens(self, is_revoked: Callable[[TokenRow], bool]) -> Access:
         tokens = {each: token for each, token in self.tokens.items() if not is_revoked(token)}
         keys = {each: key for each, key in self.token_keys.items() if each in tokens}
-        return msgspec.structs.replace(self, tokens=tokens, token_keys=keys)
+        gone = {f"token:{token.name}" for each, token in self.tokens.items() if each not in tokens}
+        return msgspec.structs.replace(self.without_members(gone), tokens=tokens, token_keys=keys)
 
     def with_user(self, name: str, user: User) -> Access:
         if name not in self.users and len(self.users) >= USERS_MAX:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.records import NO_ROLE, Access, SessionRecord, Sessions, User, digest
@@ -14,6 +15,7 @@ from lucos.common.errors import Busy, Refused, Unauthenticated
 VALID_S = 12 * 3600.0
 SESSIONS_MAX = 2000
 SESSIONS_OF_ONE_MAX = 10
+OIDC_GROUPS_BYTES_MAX = 512 * 1024
 
 
 def with_session(sessions: Sessions, access: Access, key: str, new: SessionRecord, now_s: float) -> Sessions:
@@ -39,13 +41,27 @@ def with_oidc_user(access: Access, proved: OidcProved, stamp: str) -> tuple[Acce
     identity = digest(f"{proved.settings.issuer} {proved.subject}")
     roles = {proved.settings.roles.get(group) for group in proved.groups}
     role = next((each for each in (Role.GOVERN, Role.OPERATE, Role.LOOK) if each in roles), NO_ROLE)
+    claims = _claims(access, identity, proved.groups) or UNSET
     for name, user in access.users.items():
         if user.identity == identity:
-            return access.with_user(
-                name, user if user.role == role else replace(user, role=role, stamp=stamp)
-            ), name
+            kept = user.stamp if user.role == role else stamp
+            return access.with_user(name, replace(user, role=role, stamp=kept, oidc_groups=claims)), name
     words = re.findall("[a-z0-9]+", proved.name.partition("@")[0].lower())
     name = f"{'.'.join(words)[:23] or 'user'}-{identity[:8]}"
     if name in access.users:
         raise Refused(f"another user is called {name}", hint="ask an admin")
-    return access if role == NO_ROLE else access.with_user(name, User(role, "", identity, stamp)), name
+    new = User(role, "", identity, stamp, oidc_groups=claims)
+    return access if role == NO_ROLE else access.with_user(name, new), name
+
+
+def _claims(access: Access, identity: str, claimed: list[str]) -> tuple[str, ...]:
+    """The claimed groups that give a membership."""
+    own = {each for group in access.groups.values() for each in group.oidc_groups} & {*claimed}
+    others = (
+        each for it in access.users.values() if it.identity != identity for each in it.oidc_groups or ()
+    )
+    if len('","'.join([*own, *others]).encode()) > OIDC_GROUPS_BYTES_MAX:
+        raise Refused(
+            "too many memberships come from the provider", hint="ask an admin to remove former users"
+        )
+    return tuple(sorted(own))

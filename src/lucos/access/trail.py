@@ -72,4 +72,4 @@ async def noted(
         raise
     finally:
         with suppress(OSError):
-            await _append(agent, file, replace(row, operation=receipt.id, result=result))
+            await _append(agent, file, replace(row, operation=receipt.id, result=result, owner=receipt.owner))

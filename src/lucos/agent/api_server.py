@@ -23,7 +23,7 @@ from lucos.agent.operations.arguments.letter_case import respelled
 from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Run
 from lucos.agent.operations.records import repeated
-from lucos.agent.operations.table import check_permission
+from lucos.agent.operations.table import check_permission, for_owner
 from lucos.agent.storage.requested_images import with_images
 from lucos.api.protocol import REQUEST_BYTES_MAX, Envelope, op_at, open_envelope
 from lucos.api.requests import Request
@@ -143,14 +143,17 @@ class Api:
                 if envelope.site or caller.from_site:
                     asked = replace(asked, one_site=True)
                 elif site := await site_of_vm(asked, request):
-                    envelope = msgspec.structs.replace(envelope, op=op_at(site, request.op))
+                    envelope = msgspec.structs.replace(envelope, op=op_at(site, request.op, envelope.owner))
                 if envelope.site and await is_other_site(self._agent.sites, envelope.site):
+                    if envelope.owner:
+                        asked = await for_owner(asked, request, envelope.owner)
                     with self._carrying():
                         if not request.carries_bytes:
                             await _while_connected(with_images(asked, request, envelope.site), reader)
                         await forward(asked, envelope, request, ClientStream(reader, writer))
                     return
-                async with self.watched(asked, request) as context:
+                async with self.watched(asked, request) as watched:
+                    context = await for_owner(watched, request, envelope.owner)
                     if request.carries_bytes:
                         if envelope.key:
                             raise InputError(
@@ -247,6 +250,7 @@ async def _started(context: Context, request: Request[Any], key: str) -> Run | s
         work,
         keeps_result=entry.recorded,
         interruptible=entry.interruptible,
+        owner=context.caller.owner,
     )
     context.receipt.id = run if isinstance(run, str) else run.row.id
     return run

@@ -384,6 +384,7 @@ class OperationRow(msgspec.Struct, frozen=True):
     `note`: why an early stop was requested after the hosts had received the order.
     `error`: why it is not `done`: `kind`, `message` and `hint`.
     `has_result`: whether `result` is there. Lists leave it out.
+    `owner`: the owner for whom the caller acted; absent if that is the caller.
     """
 
     id: str
@@ -399,6 +400,7 @@ class OperationRow(msgspec.Struct, frozen=True):
     error: Failure | None = None
     has_result: bool = False
     result: Any = None
+    owner: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Status(StrEnum):

@@ -28,6 +28,8 @@ class BackupRow(msgspec.Struct, frozen=True):
     `last_rename`: the number of the cluster's last rename before the backup.
     `earlier`: a later VE of its name has backups, too.
     `host`: the host that made it. Empty for backups of earlier releases.
+    `owner`, `account_since_s`: the owner with a quota who had the VE then, and the start of that quota.
+    `charge`: `manual` or `scheduled` if it counts against that quota; empty if an admin ordered it.
     """
 
     id: str
@@ -47,6 +49,9 @@ class BackupRow(msgspec.Struct, frozen=True):
     host: str = ""
     last_rename: int = 0
     renames: tuple[NameChange, ...] = ()
+    owner: str = ""
+    account_since_s: float = 0.0
+    charge: str = ""
 
     @property
     def made_as(self) -> str:
@@ -63,7 +68,7 @@ class BackupRow(msgspec.Struct, frozen=True):
 class TargetRow(msgspec.Struct, frozen=True):
     """A backup target, without its secrets.
 
-    `address`: a folder, or `s3://BUCKET/PREFIX`.
+    `address`: a folder, or `s3://BUCKET/PREFIX`. Empty for operators.
     `append_only`: the cluster deletes nothing there by itself.
     `scrub_days`: the length of a scrub cycle; 0 if the target is not scrubbed.
     `runner`: the host that makes the scheduled backups now.

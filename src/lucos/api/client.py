@@ -66,6 +66,8 @@ class Client:
 
     default_site: ClassVar[str] = ""
     """Set while `luc` runs a command for a site."""
+    default_owner: ClassVar[str] = ""
+    """Set while `luc` runs a command with `--owner`."""
 
     def __init__(self, path: str | os.PathLike[str] = "", site: str = "") -> None:
         self.site = site or self.default_site
@@ -180,7 +182,8 @@ class _Connection:
     def ask_by_name(
         self, op: str, args: dict[str, Any], result: type[T], on_event: OnEvent | None, key: str
     ) -> T:
-        envelope = {"v": API_VERSION, "op": op_at(self._site, op), "args": args, "key": key, "tell_id": True}
+        addressed = op_at(self._site, op, Client.default_owner)
+        envelope = {"v": API_VERSION, "op": addressed, "args": args, "key": key, "tell_id": True}
         try:
             line = encode_line(envelope)
         except UnicodeEncodeError:
@@ -199,7 +202,7 @@ class _Connection:
         if not answer.ok:
             cause = cause_of(answer.error.cause, answer.error.message, op)
             if cause is ErrorKind.UNKNOWN_OPERATION:
-                raise UnknownOperation(op_at(self._site, op), hint=_OLDER_AGENT)
+                raise UnknownOperation(addressed, hint=_OLDER_AGENT)
             # This client sends only arguments that the agent of its own release knows.
             if cause is ErrorKind.UNKNOWN_ARGUMENT:
                 raise UnknownArgument(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)

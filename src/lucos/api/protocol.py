@@ -7,7 +7,8 @@ serial line both ways, after that of `connect` a TCP connection to a VM, after t
 and after those of `importimage` and `exportimage` disks.
 Any agent answers for the whole cluster. `lucos.api.requests` has the operations; many send events as items
 while they work, and `ps` and `nodes` send warnings.
-The op `SITE/NAME` goes to that autonomous site. An agent of an earlier release refuses it as unknown.
+The op `SITE/NAME` goes to that autonomous site, and `NAME@OWNER` acts for that owner.
+An agent of an earlier release refuses both as unknown.
 """
 
 from __future__ import annotations
@@ -45,8 +46,13 @@ class Envelope(msgspec.Struct, frozen=True):
     def site(self) -> str:
         return self.op.rpartition("/")[0]
 
+    @property
+    def owner(self) -> str:
+        return self.op.rpartition("/")[2].partition("@")[2]
 
-def op_at(site: str, op: str) -> str:
+
+def op_at(site: str, op: str, owner: str = "") -> str:
+    op = f"{op}@{owner}" if owner else op
     return f"{site}/{op}" if site else op
 
 
@@ -62,7 +68,7 @@ def open_envelope(line: bytes) -> tuple[Envelope, Request[Any]]:
         raise InputError(f"not a request: {error}") from None
     if envelope.v != API_VERSION:
         raise InputError(f"API version {envelope.v}; this agent speaks {API_VERSION}")
-    op = envelope.op.removeprefix(op_at(envelope.site, ""))
+    op = envelope.op.removeprefix(op_at(envelope.site, "")).partition("@")[0]
     if op not in REQUESTS:
         raise UnknownOperation(envelope.op)
     try:

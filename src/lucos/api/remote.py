@@ -83,11 +83,17 @@ def with_fingerprint(login: SavedLogin, fingerprint: str) -> SavedLogin:
     return trusted
 
 
-def open_session(trusted: SavedLogin, form: PasswordLogin) -> SavedLogin:
+def open_session(
+    trusted: SavedLogin, form: PasswordLogin, warn: Callable[[str], object] = lambda _: None
+) -> SavedLogin:
     """Log in with a password, which is sent only after the server is authenticated."""
     answer = _post(trusted, "/auth/login", form)
     if answer.result is None:
-        raise (answer.error or Failure()).error()
+        error = (failure := answer.error or Failure()).error()
+        error.cause = failure.cause or error.cause
+        raise error
+    if answer.result.warning:
+        warn(answer.result.warning)
     return msgspec.structs.replace(trusted, token=answer.result.secret, is_session=True)
 
 

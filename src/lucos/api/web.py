@@ -24,6 +24,9 @@ DOMAIN_PATTERN = r"^[a-z0-9-]+(\.[a-z0-9-]+)*\Z"
 AccessName = Annotated[
     str, msgspec.Meta(pattern=NAME_PATTERN, description="1 to 32 lower-case letters, digits, . and -")
 ]
+OWNER_PATTERN = r"^(group:|token:)?[a-z0-9][a-z0-9.-]{0,31}$"
+GROUP = "group:"
+"""The prefix that makes a group's name the name of an owner."""
 
 UI_LIBRARIES = Path(__file__).parents[1] / "web" / "static" / "vendor"
 INSTALL_UI = "reinstall LUC OS where the npm registry is reachable; in a checkout, run make setup"
@@ -108,6 +111,7 @@ class UserRow(msgspec.Struct, frozen=True):
 
     `tokens`, `sessions`: how many the user has.
     `login`: `password`, `oidc`, or empty if the user has only tokens.
+    `totp`: true if the password has a second factor; else absent.
     """
 
     name: str
@@ -115,6 +119,21 @@ class UserRow(msgspec.Struct, frozen=True):
     tokens: int = 0
     login: str = ""
     sessions: int = 0
+    totp: bool | msgspec.UnsetType = msgspec.UNSET
+
+
+class GroupRow(msgspec.Struct, frozen=True):
+    """A group, which is the owner `group:NAME`.
+
+    `members`: the users and `token:NAME`s that an admin has added.
+    `oidc_groups`: the provider's groups whose users are members, too.
+    `oidc_members`: the users who had such a group at their last login in this site.
+    """
+
+    name: str
+    members: tuple[str, ...] = ()
+    oidc_groups: tuple[str, ...] = ()
+    oidc_members: tuple[str, ...] = ()
 
 
 @ready
@@ -150,12 +169,16 @@ class Identity(msgspec.Struct, frozen=True):
 
     `token`: the name of the token, or `session:ID`; empty on the socket.
     `sites`: the autonomous sites, starting with the site that answers; absent if there are none.
+    `groups`: the caller's groups, as `group:NAME`; absent if there are none.
+    `totp`: whether the caller's password has a second factor; absent without a password.
     """
 
     name: str
     permissions: tuple[str, ...]
     token: str = ""
     sites: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    groups: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    totp: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 @ready
@@ -169,6 +192,7 @@ class AuditRow(msgspec.Struct, frozen=True, omit_defaults=True):
     `subject`: what the request is about. Its other arguments are not kept.
     `operation`: its id, if it has one.
     `result`: `done`, `failed`, or the kind of its error; empty if its end is not known here.
+    `owner`: the group or other owner for whom the caller acted.
     """
 
     time_s: float
@@ -180,6 +204,7 @@ class AuditRow(msgspec.Struct, frozen=True, omit_defaults=True):
     subject: str = ""
     operation: str = ""
     result: str = ""
+    owner: str = ""
 
 
 class EventPage(msgspec.Struct, frozen=True):

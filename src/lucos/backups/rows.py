@@ -7,6 +7,7 @@ from lucos.backups.environments.retention import in_order
 from lucos.backups.repository import Backup, Pruned, Repository, Target, Verified
 
 LUC, NOTE, NUMBER, BOARDS, HOST = "luc", "note", "number", "boards", "host"
+OWNER, ACCOUNT, CHARGE = "owner", "account", "charge"
 """Labels of a backup."""
 LAST_RENAME = "last_rename"
 
@@ -38,10 +39,17 @@ def rows_of(repository: Repository, luc: str = "", known: dict[str, Backup] | No
             last_rename=int(last) if (last := backup.labels.get(LAST_RENAME, "")).isdecimal() else 0,
             boards=tuple(backup.labels.get(BOARDS, "").split()),
             host=backup.labels.get(HOST, ""),
+            owner=backup.labels.get(OWNER, ""),
+            account_since_s=_time_s(backup.labels.get(ACCOUNT, "")),
+            charge=backup.labels.get(CHARGE, ""),
         )
         for backup in whole
     ]
     return in_order(rows)
+
+
+def _time_s(label: str) -> float:
+    return float(label) if label.replace(".", "", 1).isdecimal() else 0.0
 
 
 def verification_of(verified: Verified) -> BackupVerification:

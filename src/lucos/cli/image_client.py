@@ -50,7 +50,7 @@ class ImageClient:
     def __init__(self) -> None:
         self._held = ExitStack()
         self._remote = "" if os.environ.get("LUC_STATE") else find_login()
-        if Client.default_site:
+        if Client.default_site or Client.default_owner:
             self._remote = Client().path
         self._in_cluster = os.path.exists(CONFIG) and not os.environ.get("LUC_STATE") and not self._remote
         if self._in_cluster and not os.access(CONFIG, os.R_OK):

@@ -16,6 +16,7 @@ from typer.main import get_command, get_group
 
 from lucos.cli.idle_options import add_option_warnings
 from lucos.cli.options import HelpfulGroup
+from lucos.cli.owner_choice import add_owner_choice
 from lucos.cli.site_choice import add_site_choice
 from lucos.common.errors import InputError, LucError
 from lucos.compat.command_line import add_old_options, current_words
@@ -86,6 +87,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "web": "hosts.web",
         "token": "hosts.web",
         "user": "hosts.logins",
+        "group": "hosts.owners",
         "quota": "hosts.owners",
         "give": "hosts.owners",
         "usage": "hosts.owners",
@@ -187,6 +189,7 @@ class LazyGroup(HelpfulGroup):
         add_old_options(command, cmd_name)
         add_option_warnings(command, cmd_name)
         add_site_choice(command, cmd_name)
+        add_owner_choice(command, cmd_name)
         return command
 
     def format_help(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002

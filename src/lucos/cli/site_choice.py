@@ -16,6 +16,7 @@ _LOCAL = (
     "experiment ",
     "site log",
     "user password",
+    "user totp",
     "image serve",
     "image commit",
     "image prefetch",

@@ -7,7 +7,7 @@ from typing import Any
 from lucos.access.owners.admission import HOLDS
 from lucos.access.quotas.accounts import ACCOUNTS, RESERVATIONS
 from lucos.access.quotas.hours import METER, USAGE
-from lucos.access.records import ACCESS, SESSIONS, SETTINGS
+from lucos.access.records import ACCESS, SESSIONS, SETTINGS, TOTP_USES
 from lucos.agent.operations.journal import OPERATION_RECORDS
 from lucos.backups.environments.former_names import FORMER_NAMES
 from lucos.backups.environments.records import LUC_ID, SCHEDULES, STATES, TARGETS, TESTS
@@ -67,6 +67,7 @@ TABLES: tuple[Table[Any], ...] = (
     TESTS,
     SETTINGS,
     SESSIONS,
+    TOTP_USES,
     HOLDS,
     METER,
     OPERATION_RECORDS,

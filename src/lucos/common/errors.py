@@ -45,6 +45,7 @@ class ErrorKind(StrEnum):
     FORBIDDEN = "Forbidden"
     STALE = "Stale"
     BUSY = "Busy"
+    CODE_REQUIRED = "CodeRequired"
 
     @classmethod
     def _missing_(cls, _value: object) -> ErrorKind:
@@ -119,6 +120,12 @@ class Unauthenticated(Refused):
     """The token is missing, wrong, revoked or expired."""
 
     cause = ErrorKind.UNAUTHENTICATED
+
+
+class CodeRequired(Refused):
+    """The password is right, and the login also needs a TOTP code."""
+
+    cause = ErrorKind.CODE_REQUIRED
 
 
 class Forbidden(Refused):

@@ -67,7 +67,7 @@ class TrackerContext:
         self.calls = Calls(world)
         self.placer = Placer(world, self.calls)
         self.locks = Locks(world, self.calls)
-        self.user = ""
+        self.user = self.owner = ""
         self.confined = False
         self.surveyor = Surveyor(world, self.calls)
         self.deploying: set[str] = set()
@@ -75,11 +75,11 @@ class TrackerContext:
         self._asked: dict[int, Collection[str]] = {}  # by call, the hosts whose death ends it
         self._executions: list[Execution] = []
 
-    def for_user(self, user: str, *, confined: bool = False) -> TrackerContext:
-        """A context for one user's request. Events and orders name the user, who owns all new objects."""
+    def for_user(self, user: str, *, confined: bool = False, owner: str = "") -> TrackerContext:
+        """A context for one user's request. Events and orders name the user. `owner` gets all new objects."""
         mine = copy(self)
         mine.user, mine.world = user, on_behalf(self.world, user)
-        mine.confined = confined
+        mine.confined, mine.owner = confined, owner or user
         return mine
 
     @property

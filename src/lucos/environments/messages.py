@@ -20,12 +20,13 @@ from lucos.resources.messages import Snapshot
 class ForUser(Reminder, frozen=True):
     """One of the requests below, which a user of this host asks for. No other host can send it.
 
-    A `confined` user reaches only its own VEs.
+    A `confined` user reaches only the VEs of `owner`, which is the user by default.
     """
 
     user: str
     request: Message
     confined: bool = False
+    owner: str = ""
 
 
 class ChangeOwner(Reminder, frozen=True):

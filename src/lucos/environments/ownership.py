@@ -21,8 +21,8 @@ from lucos.model.tags import changed_tags, checked_tags, has_tags
 
 def check_own(ctx: TrackerContext, ve: VirtualEnvironment | None, name: str) -> None:
     """Check a confined user's ownership again: the name may have been reused since the API's check."""
-    if ctx.confined and (ve is None or ve.owner != ctx.user):
-        raise UnknownObject(f"{name} is not of a VE of {ctx.user}", hint="luc ve ls lists your VEs")
+    if ctx.confined and (ve is None or ve.owner != ctx.owner):
+        raise UnknownObject(f"{name} is not of a VE of {ctx.owner}", hint="luc ve ls lists your VEs")
 
 
 async def change_owner(ctx: TrackerContext, request: ChangeOwner) -> tuple[Outcome, ...]:
@@ -41,7 +41,7 @@ def with_owner(
     if known:
         check_own(ctx, known, ve.name)
     tags = known.tags if known and ve.tags is None else ve.tags
-    return replace(ve, owner=(known and known.owner) or ctx.user, tags=tags)
+    return replace(ve, owner=(known and known.owner) or ctx.owner, tags=tags)
 
 
 def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> VirtualEnvironment:

@@ -197,7 +197,8 @@ class Environments(Actor):
             case SurveyPart():
                 perform(self._survey_part(message, sender))
             case ForUser(user=user, request=request):
-                perform(self._answer(self._ctx.for_user(user, confined=message.confined), request, sender))
+                ctx = self._ctx.for_user(user, confined=message.confined, owner=message.owner)
+                perform(self._answer(ctx, request, sender))
             case _ if type(message) in _CONVERSATIONS:
                 perform(self._answer(self._ctx, message, sender))
             case _:

@@ -42,9 +42,9 @@ class AgentLink:
         self.begun = asyncio.Event()
         self.warnings: list[str] = []
 
-    async def ask(self, request: Request[Any], key: str = "", site: str = "") -> msgspec.Raw:
+    async def ask(self, request: Request[Any], key: str = "", site: str = "", owner: str = "") -> msgspec.Raw:
         """The result, as JSON. Raises `Problem`. An operation with an id continues if the link closes."""
-        envelope = {"v": API_VERSION, "op": op_at(site, request.op), "args": request.args}
+        envelope = {"v": API_VERSION, "op": op_at(site, request.op, owner), "args": request.args}
         line = encode_line(envelope | {"key": key, "tell_id": True, "detach": True})
         if len(line) > REQUEST_BYTES_MAX:
             raise Problem.too_large()

@@ -151,7 +151,7 @@ async def _operate(endpoint: Endpoint, http: HttpRequest, link: AgentLink) -> Re
         request, paging = await arguments.from_body(http, endpoint), Paging()
     key = "" if endpoint.offer.reads else arguments.key_of(http)
     site = http.path_params.get("site", "")
-    asking = asyncio.create_task(link.ask(request, key, site))
+    asking = asyncio.create_task(link.ask(request, key, site, arguments.owner_of(http)))
     others = [asyncio.create_task(_until_gone(http))]
     if endpoint.offer.recorded:
         others.append(asyncio.create_task(_until_long(link, arguments.wait_s_of(http))))

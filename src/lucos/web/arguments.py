@@ -12,6 +12,7 @@ from starlette.requests import Request as HttpRequest
 
 from lucos.api.protocol import REQUEST_BYTES_MAX
 from lucos.api.requests import Request
+from lucos.api.web import OWNER_PATTERN
 from lucos.common.bad_values import explained
 from lucos.web import limits
 from lucos.web.endpoints import Endpoint, is_repeated
@@ -56,6 +57,12 @@ def key_of(http: HttpRequest) -> str:
     if len(key := http.headers.get("Idempotency-Key", "")) > KEY_MAX:
         raise Problem.bad(f"an Idempotency-Key has at most {KEY_MAX} characters")
     return key
+
+
+def owner_of(http: HttpRequest) -> str:
+    if (owner := http.headers.get("Luc-Owner")) is not None and not re.fullmatch(OWNER_PATTERN, owner):
+        raise Problem.bad("Luc-Owner is neither a user nor group:NAME", "/v1/quotas lists the owners")
+    return owner or ""
 
 
 def wait_s_of(http: HttpRequest) -> int:

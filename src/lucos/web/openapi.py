@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 import lucos
-from lucos.api.web import role_name
+from lucos.api.web import OWNER_PATTERN, Role, role_name
 from lucos.web import arguments
 from lucos.web.endpoints import Endpoint
 from lucos.web.logins.routes import LoginRoute
@@ -103,6 +103,8 @@ def _operation(endpoint: Endpoint, result: Json) -> Json:
     if not offer.reads:
         text = "A request with a key that was seen starts nothing, and gets the first one's answer."
         parameters.append(_header("Idempotency-Key", text, maxLength=arguments.KEY_MAX))
+    if offer.needs == Role.OPERATE:
+        parameters.append(_header("Luc-Owner", "Act for this owner, as `group:web`.", pattern=OWNER_PATTERN))
     if offer.recorded:
         text = f"`wait=SECONDS` until the answer is 202: {arguments.WAIT_S}; at most {arguments.WAIT_MAX_S}."
         parameters.append(_header("Prefer", text))

@@ -14,7 +14,9 @@ from lucos.web.agent_link import ask_without_token
 KEPT_S = 60.0
 PREFLIGHT = {
     "Access-Control-Allow-Methods": "GET, POST",
-    "Access-Control-Allow-Headers": "Authorization, Content-Type, Idempotency-Key, If-Match, Prefer",
+    "Access-Control-Allow-Headers": (
+        "Authorization, Content-Type, Idempotency-Key, If-Match, Luc-Owner, Prefer"
+    ),
     "Access-Control-Max-Age": "7200",
 }
 # xterm.js writes style elements, and noVNC draws images and cursors from data.

@@ -36,6 +36,7 @@ KEYS: dict[type, tuple[str, ...]] = {
     owners.UsageRow: ("month", "owner", "ve"),
     releases.HostRelease: ("node",),
     web.UserRow: ("name",),
+    web.GroupRow: ("name",),
     web.TokenRow: ("name",),
     web.AuditRow: ("time_s", "node", "op"),
 }

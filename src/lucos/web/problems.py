@@ -13,6 +13,7 @@ from lucos.common.jsonlines import Failure
 
 STATUSES = {
     ErrorKind.UNAUTHENTICATED: 401,
+    ErrorKind.CODE_REQUIRED: 401,
     ErrorKind.FORBIDDEN: 403,
     ErrorKind.UNKNOWN_OBJECT: 404,
     ErrorKind.ALREADY_EXISTS: 409,

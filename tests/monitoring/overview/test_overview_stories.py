@@ -162,7 +162,7 @@ async def test_the_restart_of_a_lost_vm_shows_among_the_moves(agent: ServedAgent
     await asyncio.sleep(30)
     agent.luc.crash_host("h3")
     await asyncio.sleep(120)
-    for answers in (agent.overview.answers(shop.owner, {"shop": 0.0}).overview, agent.call):
+    for answers in (agent.overview.answers(shop.owner, {shop.owner: {"shop": 0.0}}).overview, agent.call):
         move = (await answers(Overview())).moves[0]
         assert (move.vm, move.state) == ("shop.shop", "restart")
         assert "starts again" in move.detail
@@ -182,7 +182,7 @@ async def test_a_new_vm_has_not_the_past_of_an_earlier_one(agent: ServedAgent) -
         patch.setattr(time, "time", partial(float, time.time() + 60))
         assert any((await agent.call(LoadHistory("web10.web10"))).cpu_capacity_pct)
         assert not any((await agent.call(LoadHistory("web2.web2"))).cpu_capacity_pct)
-    assert not (await agent.overview.answers(owner, {"web2": since_s}).overview(Overview())).moves
+    assert not (await agent.overview.answers(owner, {owner: {"web2": since_s}}).overview(Overview())).moves
 
 
 @story
@@ -190,7 +190,7 @@ async def test_an_owner_sees_nothing_of_others(agent: ServedAgent) -> None:
     await agent.call(requests.Migrate("web2.web2", "h1"))
     owner = (await agent.call(VmWindow())).rows[0].owner
     held = dict.fromkeys(("web2", "web10", "db"), 0.0)
-    own, other = agent.overview.answers(owner, held), agent.overview.answers("anna", held)
+    own, other = agent.overview.answers(owner, {owner: held}), agent.overview.answers("anna", {"anna": held})
     assert ((await own.vms(VmWindow())).total, (await other.vms(VmWindow())).total) == (3, 0)
     assert {move.why for move in (await own.overview(Overview())).moves} == {""}
     assert b"web" not in msgspec.json.encode(await other.overview(Overview()))

@@ -13,6 +13,8 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from lucos.access.gate import described
+from lucos.access.records import ACCESS, Access
 from lucos.agent.catalog import answer
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import open_images
@@ -65,12 +67,20 @@ class OwnedLuc:
     async def call(
         self, who: str, request: requests.Request[Any], host: str = "h1", client: Any = None
     ) -> Any:
+        """`who` is a user, or USER@OWNER."""
+
         async def emit(event: Event) -> None:
             self.told.append(event)
 
+        who, _, owner = who.partition("@")
         may = frozenset(Permission if who == "root" else (Permission.LOOK, Permission.OPERATE))
+        access = self.luc.registry.records.get(ACCESS.prefix)
+        caller = described(Caller(who, None, may), ACCESS.value(access) if access else Access())
         return await answer(
-            Context(self.agents[host], Caller(who, None, may), emit, connection=client), request
+            Context(
+                self.agents[host], caller.acting_for(owner) if owner else caller, emit, connection=client
+            ),
+            request,
         )
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:

@@ -9,7 +9,7 @@ import msgspec
 
 from lucos.access.forwarding.origin import signed_stream
 from lucos.agent.operations.context import Context
-from lucos.api.protocol import Envelope
+from lucos.api.protocol import Envelope, op_at
 from lucos.api.requests import Request
 from lucos.cluster.sites.link import MESSAGE_BYTES_MAX, decode, error_of, unreachable
 from lucos.common.errors import Refused
@@ -31,7 +31,8 @@ class _Line(msgspec.Struct):
 
 async def call_site(context: Context, site: str, request: Request[T], silence_s: float = SILENCE_S) -> T:
     """Passes the site's events on. After `Unreachable`, the request may still have taken effect."""
-    envelope, pending = Envelope(request.op, msgspec.Raw(msgspec.json.encode(request.args))), b""
+    op = op_at("", request.op, context.caller.acts_for)
+    envelope, pending = Envelope(op, msgspec.Raw(msgspec.json.encode(request.args))), b""
     async with signed_stream(context, site, envelope) as stream:
         while len(pending) <= MESSAGE_BYTES_MAX:
             try:

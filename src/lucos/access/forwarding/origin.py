@@ -14,7 +14,7 @@ from lucos.access.site_login import signer_of
 from lucos.agent.guests.streams import ByteStream, SocketStream
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.table import TABLE
-from lucos.api.protocol import Envelope
+from lucos.api.protocol import Envelope, op_at
 from lucos.api.requests import RemoveToken, Request
 from lucos.cluster.sites.link import unreachable
 from lucos.cluster.sites.service import Sites
@@ -53,7 +53,8 @@ async def forward(
         )
     if isinstance(request, RemoveToken):  # its argument may be a secret
         raise Forbidden("all sites share their tokens", hint="repeat the command without --site")
-    async with signed_stream(context, site, msgspec.structs.replace(envelope, op=request.op)) as target:
+    op = op_at("", request.op, envelope.owner)
+    async with signed_stream(context, site, msgspec.structs.replace(envelope, op=op)) as target:
         try:
             await protocol.relay(client, target)
         except LucError as error:

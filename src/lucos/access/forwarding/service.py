@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from lucos.access import second_factor
 from lucos.access.forwarding.protocol import SERVICE
 from lucos.access.forwarding.target import SiteGate
 from lucos.access.site_login import first_admin_token, keep_login
@@ -23,6 +26,9 @@ class SiteGateway(Controller):
         super().__init__()
         self._agent, self._gate = agent, SiteGate(agent)
         agent.sites.serve(SERVICE, self._gate.serve)
+        agent.sites.answer(
+            second_factor.SERVICE, second_factor.CodeUsed, partial(second_factor.mark_used, agent)
+        )
         agent.sites.on_admit[_HOOK] = self._first_token
         agent.sites.on_joined[_HOOK] = _announcement
 

@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from lucos.access.forwarding import protocol
-from lucos.access.gate import PERMISSIONS, Gate
+from lucos.access.gate import PERMISSIONS, Gate, described
 from lucos.access.records import Records, session_name
 from lucos.access.signatures import verify
 from lucos.agent.components import AgentComponents
@@ -82,7 +82,10 @@ class SiteGate(Gate):
         )
         name, role, token = verify(records.access, hello.proof, protocol.PURPOSE, signed, time.time())
         permissions = PERMISSIONS.get(role, frozenset())
-        return Caller(name, None, permissions, token or session_name(origin), handshake.address, None, origin)
+        token = token or session_name(origin)
+        return described(
+            Caller(name, None, permissions, token, handshake.address, None, origin), records.access
+        )
 
 
 class _RawStream:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.owners.ledger import close_account
@@ -16,7 +17,6 @@ from lucos.access.records import (
     User,
     digest,
     new_secret,
-    new_stamp,
     read_records,
 )
 from lucos.agent.operations.context import Context, Permission
@@ -33,6 +33,9 @@ from lucos.environments.name_lookup import unknown
 async def who_am_i(context: Context, _: requests.WhoAmI) -> Identity:
     caller, sites = context.caller, context.agent.sites
     identity = Identity(caller.name, tuple(each for each in Permission if context.may(each)), caller.token)
+    identity = replace(
+        identity, groups=caller.groups or UNSET, totp=UNSET if caller.totp is None else caller.totp
+    )
     return replace(identity, sites=(sites.name, *sites.others)) if sites.others else identity
 
 
@@ -80,9 +83,21 @@ async def set_password(context: Context, request: requests.SetPassword) -> None:
 
     def change(access: Access) -> Access:
         user = _local_user(access, name, "password")
-        return access.with_user(name, replace(user, password_hash=new, public_key=key, stamp=new_stamp()))
+        return access.with_user(name, user.with_password(new, key))
 
     await change_access(context, f"user password {name}", change)
+
+
+@operation(requests.RemoveTotp, needs=Permission.GOVERN, always_audited=True)
+async def remove_totp(context: Context, request: requests.RemoveTotp) -> None:
+    name = request.name.lower()
+
+    def change(access: Access) -> Access:
+        if not (user := _local_user(access, name, "second factor")).has_totp:
+            raise Refused(f"{name} has no second factor", hint="luc user ls shows who has one")
+        return access.with_user(name, user.with_password(user.argon2_hash, user.public_key, ""))
+
+    await change_access(context, f"user totp {name} --remove", change)
 
 
 @operation(requests.RemoveUser, needs=Permission.GOVERN, always_audited=True)
@@ -92,7 +107,7 @@ async def remove_user(context: Context, request: requests.RemoveUser) -> None:
     def change(access: Access) -> Access:
         _user(access, name)
         return replace(
-            access.without_tokens(lambda token: token.user == name),
+            access.without_tokens(lambda token: token.user == name).without_members([name]),
             users={each: user for each, user in access.users.items() if each != name},
         )
 
@@ -171,5 +186,5 @@ def _rows(records: Records) -> list[UserRow]:
     rows = []
     for name, user in sorted(access.users.items()):
         login = "oidc" if user.identity else "password" if user.password_hash else ""
-        rows.append(UserRow(name, user.role, held[name], login, live[name]))
+        rows.append(UserRow(name, user.role, held[name], login, live[name], user.has_totp or UNSET))
     return rows

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.records import Access, new_stamp, read_records
@@ -39,8 +40,12 @@ async def show_oidc(context: Context, _: requests.ShowOidc) -> OidcSettings | No
 
 
 def _with_client(access: Access, client: OidcClient | None) -> Access:
-    """Ends the sessions that got their roles from the earlier settings."""
+    """Ends the sessions and memberships that come from the earlier settings."""
     if client == access.oidc:
         return access
-    ended = {name: replace(user, stamp=new_stamp()) for name, user in access.users.items() if user.identity}
+    ended = {
+        name: replace(user, stamp=new_stamp(), oidc_groups=UNSET)
+        for name, user in access.users.items()
+        if user.identity
+    }
     return replace(access, oidc=client, users=access.users | ended)

@@ -8,8 +8,8 @@ from contextlib import suppress
 
 from msgspec.structs import asdict, replace
 
+from lucos.access.owners.ledger import accounts_named
 from lucos.access.owners.rules import Owners
-from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import requests
@@ -60,9 +60,9 @@ async def site_ves(context: Context, request: requests.SiteVes) -> list[SiteVeRo
 
 async def _visibility(context: Context) -> Callable[[str, float | None], bool]:
     """Whether the caller may see a VE, given its owner and the `since_s` of the account that holds the VE."""
-    me = context.caller.confined_to
-    account = await ACCOUNTS.get(context.agent, me) if me and context.agent.sites.others else None
-    return lambda owner, since_s: not me or bool(account and (owner, since_s) == (me, account.since_s))
+    accounts = await accounts_named(context.agent, context.own_names) if context.agent.sites.others else []
+    own = {(each.owner, each.since_s) for each in accounts}
+    return lambda owner, since_s: not context.caller.confined_to or (owner, since_s) in own
 
 
 @operation(requests.SiteNodes, needs=Permission.LOOK)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from lucos.access.records import read_records
+from lucos.access.second_factor import use_code
 from lucos.access.signatures import token_signer, verify
 from lucos.access.site_login import forget_login, keep_login
 from lucos.agent.operations.context import Context, Permission
@@ -22,7 +23,7 @@ async def password_salt(context: Context, request: requests.PasswordSalt) -> str
         raise UnknownObject(
             f"there is no user {request.name!r} with a password", hint="luc user ls lists them"
         )
-    return salt_of(user.password_hash)
+    return salt_of(user.argon2_hash)
 
 
 @operation(requests.SiteLogin, needs=Permission.GOVERN, recorded=False, local=True, always_audited=True)
@@ -30,6 +31,8 @@ async def site_login(context: Context, request: requests.SiteLogin) -> SiteSessi
     signer = Signer(request.seed, request.name.lower()) if request.seed else token_signer(request.token)
     access = (await read_records(context.agent)).access
     signatory = verify(access, signer.sign(request.op, b""), request.op, b"", time.time())
+    if request.seed and (user := access.users[signer.user]).has_totp:
+        await use_code(context.agent, signer, user.totp_secret or "", request.code)
     expires_s = keep_login(context.agent, signer)
     if token := access.tokens.get(signer.token_digest):
         expires_s = min(expires_s, token.expires_s)

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from lucos.access.owners.admission import no_quota
-from lucos.access.owners.ledger import accounts_of
+from lucos.access.owners.ledger import accounts_named
 from lucos.access.owners.rules import Rule
 from lucos.access.owners.scope import Scope
 from lucos.access.owners.stock import read_live
@@ -40,11 +40,11 @@ async def confined(
     *,
     reads: bool,
 ) -> Any:
-    agent, owner = context.whole_agent, context.caller.name
-    account = (await accounts_of(agent, owner)).get(owner)
-    if account is None and not reads:
+    agent, owner = context.whole_agent, context.caller.owner
+    accounts = await accounts_named(agent, context.caller.owners)
+    if not (accounts or reads):
         raise no_quota(owner)
-    view = View(agent, account or Account(owner, math.inf), await read_live(agent))
+    view = View(agent, accounts or [Account(owner, math.inf)], await read_live(agent))
 
     async def emit(event: Event) -> None:
         if event.kind == EventKind.WARNING or event.text == UNDER_WAY:
@@ -78,22 +78,21 @@ async def confined(
 
 
 async def with_account(context: Context) -> Context:
-    """The context for a handler that filters by the caller's name. A caller without an account matches
-    nothing.
+    """The context for a handler that filters by `own_names`. An owner without an account matches nothing.
 
     The web UI polls these handlers, so cached accounts are used during a leader election.
     """
-    owner, known = context.caller.name, _last_read.setdefault(context.agent, {})
+    owners, known = context.caller.owners, _last_read.setdefault(context.agent, {})
+    is_cached = any(owner in known for owner in owners)
     try:
-        async with asyncio.timeout(REGISTRY_WAIT_S if owner in known else None):
-            found = await accounts_of(context.agent, owner)
-        known.pop(owner, None)
-        known.update(found)
+        async with asyncio.timeout(REGISTRY_WAIT_S if is_cached else None):
+            found = await accounts_named(context.agent, owners)
+        for owner in owners:
+            known.pop(owner, None)
+        known.update({each.owner: each for each in found})
     except (TimeoutError, Unreachable):
-        if owner not in known:
+        if not is_cached:
             raise
-    if owner in known:
-        return dataclasses.replace(context, own_names=known[owner].names)
     return dataclasses.replace(
-        context, caller=dataclasses.replace(context.caller, name=f"{owner} (no quota)")
+        context, own_names={each: known[each].names for each in owners if each in known}
     )

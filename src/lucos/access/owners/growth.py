@@ -20,6 +20,7 @@ from lucos.access.owners.stock import amounts_of, images_in, of_upload, sizes_of
 from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.access.quotas.amounts import Amount, Amounts, merged, of_disk, of_vms
 from lucos.access.quotas.fields import check_earlier, check_fields, check_ve
+from lucos.agent.components import AgentComponents
 from lucos.agent.operations.arguments.selection import selected
 from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from, vjobs_from
 from lucos.agent.operations.context import Context, drop_event
@@ -250,9 +251,8 @@ async def _new_images(scope: Scope, sizes_bytes: dict[str, int]) -> Amounts:
     return {await scope.new_image(name): Amount(disk_bytes=size) for name, size in sizes_bytes.items()}
 
 
-async def all_jobs(scope: Scope) -> Sequence[VjobRow]:
+async def all_jobs(agent: AgentComponents) -> Sequence[VjobRow]:
     """The jobs of all owners, including finished jobs."""
-    agent = scope.context.whole_agent
     if agent.config.scheduler.strategy != "queue":
         return ()
     answer = await agent.runtime.ask(SCHEDULER, partial(ListVjobs, ended=True), 3 * SURVEY_TIMEOUT_S)
@@ -266,7 +266,7 @@ async def submit(scope: Scope, request: requests.Submit) -> Any:
     # Ignore `user`: luc sends the login name on the client machine.
     request = replace(request, files=tuple(replace(job, user="") for job in request.files))
     jobs, own, others = await vjobs_from(_silent(scope), request), set[str](), set[str]()
-    for row in await all_jobs(scope):
+    for row in await all_jobs(scope.context.whole_agent):
         (own if scope.view.account.has_made(row.user, row.time_s) else others).update(
             (row.name.lower(), row.array.lower())
         )

@@ -19,6 +19,11 @@ async def accounts_of(agent: AgentContext, owner: str = "") -> dict[str, Account
     return {account.owner: account for account in found if owner in ("", account.owner)}
 
 
+async def accounts_named(agent: AgentContext, owners: Collection[str]) -> list[Account]:
+    """The accounts of those owners who have one, in the same order."""
+    return [account for owner in owners for account in (await accounts_of(agent, owner)).values()]
+
+
 async def close_account(agent: AgentContext, owner: str) -> None:
     await ACCOUNTS.update(agent, owner, lambda _: None)
 

@@ -12,6 +12,7 @@ from msgspec.structs import asdict, replace
 
 from lucos.access.forwarding.origin import is_other_site
 from lucos.access.owners.ledger import (
+    accounts_named,
     accounts_of,
     change_names,
     names_in,
@@ -26,6 +27,8 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
 from lucos.api import requests
+from lucos.api.web import GROUP
+from lucos.backups.control.registry import find_target
 from lucos.cluster.sites.service import Sites
 from lucos.cluster.sites.shared.changes import change_account, is_shared
 from lucos.cluster.sites.shared.quotas import AskUsage, Divider, usage_of
@@ -33,6 +36,7 @@ from lucos.cluster.sites.spans.coordinator import repeat_in_other_parts
 from lucos.cluster.sites.summary import OUTAGES
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
+from lucos.compat.host_records import refuse_older_hosts
 from lucos.compat.older_hosts import check_upgraded
 from lucos.environments.messages import ChangeOwner
 from lucos.environments.name_lookup import unknown
@@ -43,12 +47,16 @@ from lucos.model.vm.volume import may_be_volume
 
 @operation(requests.Quotas, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def quotas(context: Context, _: requests.Quotas) -> list[QuotaRow]:
-    if not (accounts := await accounts_of(context.agent, context.caller.confined_to)):
+    agent, own = context.agent, (*context.own_names,)
+    if context.caller.confined_to:
+        accounts = {each.owner: each for each in await accounts_named(agent, own)}
+    else:
+        accounts = await accounts_of(agent)
+    if not accounts:
         return []
-    agent = context.agent
     cells = {cell for each in accounts.values() for cell in _cells_of(agent.sites, each)}
     lost = {outage.cell for outage in await OUTAGES.values(agent)} if cells else set()
-    used = await usage_of(agent, cells - lost, AskUsage(context.caller.confined_to))
+    used = await usage_of(agent, cells - lost, AskUsage(among=own))
     if silent := sorted(cells - used.keys()):
         await context.warn("sites", f"the usage in {listed(silent, 10)} is unknown, and is not counted")
     return [_row(account, _cells_of(agent.sites, account), used) for _, account in sorted(accounts.items())]
@@ -79,6 +87,11 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
     accounts, weights = await accounts_of(agent), await _weights(agent.sites, request)
     if owner not in accounts and len(accounts) >= ACCOUNTS_MAX:
         raise Refused(f"a cluster has at most {ACCOUNTS_MAX} quotas", hint="luc quota rm removes one")
+    if request.backups or request.backup_targets:
+        refuse_older_hosts(await agent.roster.hosts(), "backups by owners")
+    if not agent.sites.federated:  # else the target may be another site's
+        for target in request.backup_targets or ():
+            await find_target(agent, target)
     new = None if owner in accounts else await _new_account(context, owner, inherit=request.inherit)
     given = {field: getattr(request, field) for field in Quota.__struct_fields__}
     changes = {field: None if it == NO_LIMIT else it for field, it in given.items() if it is not None}
@@ -124,9 +137,9 @@ def _check_ports(ports: Iterable[str], others: Collection[Account]) -> None:
 
 async def _new_account(context: Context, owner: str, *, inherit: bool) -> Account:
     access = (await read_records(context.agent)).access
-    known = {*access.users, *(f"token:{token.name}" for token in access.tokens.values() if not token.user)}
+    known = {*access.roles, *(GROUP + name for name in access.groups)}
     if owner not in known:
-        raise unknown("user", owner, known)
+        raise unknown("group" if owner.startswith(GROUP) else "user", owner, known)
     names = sorted(name for name, of in (await read_live(context.agent)).owners.items() if of == owner)
     if names and not inherit:
         raise Refused(

@@ -96,7 +96,7 @@ class Scope:
         stock = await self.stock()
         # The store may not have the disk of a VM yet.
         unstored = {n for n in stock.lineages.keys() - stock.images.keys() if stem_of(n) in self.view.names}
-        return stock.shared | stock.images_of(self.view.account) | unstored
+        return stock.shared.union(unstored, *map(stock.images_of, self.view.accounts))
 
     async def image(self, reference: str) -> str:
         return _reference(reference, await self.readable_images())

@@ -10,7 +10,7 @@ import re
 from msgspec.structs import astuple, replace
 
 from lucos.access.forwarding.calls import call_site
-from lucos.access.owners.ledger import accounts_of
+from lucos.access.owners.ledger import accounts_named
 from lucos.access.owners.rules import Owners
 from lucos.access.quotas.hours import USAGE
 from lucos.agent.operations.context import Context, Permission
@@ -57,9 +57,11 @@ async def _of_all_sites(
 async def _of_this_site(context: Context, request: requests.Usage) -> list[UsageRow]:
     months = await documents_of(context.agent, USAGE, request.month)
     lines = sorted((each.month, line) for each in months for line in each.lines)
-    if owner := context.caller.confined_to:
-        account = (await accounts_of(context.agent, owner)).get(owner)
-        lines = [(month, it) for month, it in lines if account and account.has_made(it.owner, it.first_s + 1)]
+    if context.caller.confined_to:
+        own = await accounts_named(context.agent, context.own_names)
+        lines = [
+            (month, it) for month, it in lines if any(each.has_made(it.owner, it.first_s + 1) for each in own)
+        ]
     return [
         UsageRow(
             month, it.owner, it.ve, *(round(s / 3600, 4) for s in (it.vm_s, it.cpu_s, it.memory_mib_s / 1024))

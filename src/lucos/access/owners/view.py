@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from lucos.access.owners.ledger import accounts_of
+from lucos.access.owners.ledger import accounts_named
 from lucos.access.owners.stock import Live
 from lucos.access.quotas.accounts import Account, stem_of
 from lucos.actors import Message
@@ -38,13 +38,20 @@ T = TypeVar("T")
 
 
 class View:
-    """Stands in for the agent, its runtime and its journal. `names` are the owner's."""
+    """Stands in for the agent, its runtime and its journal. `names` are those of the `accounts`.
 
-    def __init__(self, agent: AgentComponents, account: Account, live: Live) -> None:
-        self._agent, self.account, self.live = agent, account, live
-        self.names = live.names_of(account)
+    Only a group member's read has several accounts. A change has one, which is `account`.
+    """
+
+    def __init__(self, agent: AgentComponents, accounts: Sequence[Account], live: Live) -> None:
+        self._agent, self.accounts, self.account, self.live = agent, accounts, accounts[0], live
+        self.names = {name for account in accounts for name in live.names_of(account)}
+        self._owners = [account.owner for account in accounts]
         self.runtime = self.journal = self
-        self._since, self._read_s = account.names, 0.0
+        self._since, self._read_s = _held_since(accounts), 0.0
+
+    def has_made(self, owner: str, time_s: float) -> bool:
+        return any(account.has_made(owner, time_s) for account in self.accounts)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._agent, name)
@@ -59,7 +66,7 @@ class View:
             case RegistryReply():
                 return replace(answer, records=tuple(r for r in answer.records if self._has_record(r.key)))
             case Queued():
-                rows = (row for row in answer.vjobs if self.account.has_made(row.user, row.time_s))
+                rows = (row for row in answer.vjobs if self.has_made(row.user, row.time_s))
                 return replace(answer, vjobs=tuple(map(self.masked, rows)))
             case Managed():
                 return self.masked(answer)
@@ -70,12 +77,12 @@ class View:
         return [
             row
             for row in await self._agent.journal.rows()
-            if self.account.has_made(row.caller, row.started_s)
+            if self.has_made(row.owner or row.caller, row.started_s)
         ]
 
     async def find(self, name: str, cancel: str = "") -> OperationRow:
         row = await self._agent.journal.find(name)
-        if not self.account.has_made(row.caller, row.started_s):
+        if not self.has_made(row.owner or row.caller, row.started_s):
             raise no_operation(name)
         return await self._agent.journal.find(name, cancel) if cancel else row
 
@@ -85,9 +92,8 @@ class View:
         if topic not in _EVENT_TOPICS:
             return False
         if event.time_s > self._read_s:  # ownership can change while a client follows events
-            self._read_s, owner = time.time(), self.account.owner
-            account = (await accounts_of(self._agent, owner)).get(owner)
-            self._since = account.names if account else {}
+            self._read_s = time.time()
+            self._since = _held_since(await accounts_named(self._agent, self._owners))
         name += OF_DISK if event.kind == EventKind.VOLUME_TAGGED else ""
         return name in self._since and event.time_s >= self._since[name]
 
@@ -122,7 +128,7 @@ class View:
         return True
 
     def _surveyed(self, survey: Surveyed) -> Surveyed:
-        names = self.names - {ve.name for ve in survey.ves if ve.owner != self.account.owner}
+        names = self.names - {ve.name for ve in survey.ves if ve.owner not in self._owners}
         snapshots = {
             node: replace(it, vms=tuple(vm for vm in it.vms if vm.instance.spec.ve in names), strangers=())
             for node, it in survey.snapshots.items()
@@ -134,3 +140,7 @@ class View:
             coming={vm: node for vm, node in survey.coming.items() if ve_of(vm) in names},
             away={vm: place for vm, place in survey.away.items() if ve_of(vm) in names},
         )
+
+
+def _held_since(accounts: Sequence[Account]) -> dict[str, float]:
+    return {name: since_s for account in accounts for name, since_s in account.names.items()}

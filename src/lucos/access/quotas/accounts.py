@@ -25,6 +25,8 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
     lans: tuple[str, ...] = ()
     ports: tuple[str, ...] = ()
     uplink: bool = False
+    backups: int = 0
+    backup_targets: tuple[str, ...] = ()
 
     @property
     def limits(self) -> tuple[int | None, ...]:

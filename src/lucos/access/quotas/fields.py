@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from lucos.access.quotas.accounts import Account, ports_in
+from lucos.access.quotas.backups import schedule_fault
 from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import Forbidden
 from lucos.model import Constraint, DataDisk, Hardware, VirtualEnvironment, Vjob, VmSpec
@@ -141,9 +142,12 @@ _IDENTITY: dict[type, Callable[[Any], object]] = {
 def check_ve(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> None:
     """Raise `Forbidden` if the VE has settings that the owner may not use. `known` is its stored record."""
     check_fields(reach, ve.name, ve, known)
-    if schedule_in(ve.source) != schedule_in(known.source if known else ""):
+    new, old, quota = schedule_in(ve.source), schedule_in(known.source if known else ""), reach.account.quota
+    if new != old and old and schedule_fault(quota, old):
         hint = "leave it as it is, or have an admin apply the file"
-        raise Forbidden(f"{ve.name}: an owner cannot set or change [backup]", hint=hint)
+        raise Forbidden(f"{ve.name}: an owner cannot change a [backup] beyond the quota", hint=hint)
+    if new != old and new and (fault := schedule_fault(quota, new)):
+        raise Forbidden(f"{ve.name}: an owner cannot set this [backup]: {fault}", hint=_granted("--backups"))
 
 
 def check_earlier(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from lucos.actors.process import login_name
@@ -34,6 +34,8 @@ class Caller:
 
     Local callers have a `uid`; under `sudo`, `name` is the login user. HTTPS callers have a `token` name and
     an `address`. A request that another site has forwarded has `from_site`, and no `signer`.
+    `groups` are names of owners. With `acts_for`, the request is confined to that one owner.
+    `totp` is None unless the caller is a user with a password.
     """
 
     name: str
@@ -43,12 +45,33 @@ class Caller:
     address: str = ""
     signer: Signer | None = None
     from_site: str = ""
+    groups: tuple[str, ...] = ()
+    acts_for: str = ""
+    totp: bool | None = None
+
+    @property
+    def owner(self) -> str:
+        """The owner of the objects that the request creates."""
+        return self.acts_for or self.name
+
+    @property
+    def owners(self) -> tuple[str, ...]:
+        """The owners whose objects a confined caller sees."""
+        return (self.acts_for,) if self.acts_for else (self.name, *self.groups)
+
+    def acting_for(self, owner: str) -> Caller:
+        """Raises `Forbidden` unless the caller is that owner, a member of it, or an admin."""
+        allowed = self.owners if self.confined_to else ()
+        if owner not in allowed and Permission.GOVERN not in self.permissions:
+            hint = f"choose one of: {', '.join(allowed)}" if allowed else "only operators act for an owner"
+            raise Forbidden(f"{self.name} cannot act for {owner[:40]}", hint=hint)
+        return replace(self, acts_for=owner)
 
     @property
     def confined_to(self) -> str:
         """The owner to whose objects the caller is restricted; "" if the caller sees the whole cluster."""
         operates_only = Permission.OPERATE in self.permissions and Permission.GOVERN not in self.permissions
-        return self.name if operates_only else ""
+        return self.owner if operates_only or self.acts_for else ""
 
     @classmethod
     def local(cls, uid: int, pid: int = 0) -> Caller:
@@ -62,6 +85,7 @@ class Receipt:
 
     id: str = ""
     failed: bool = False
+    owner: str = ""
 
 
 async def drop_event(_event: Event) -> None:
@@ -86,8 +110,8 @@ class Context:
     """Whether the VE must be handled as a spanning VE, because its parts are to check the quota."""
     uplink: bool = True
     """Whether the caller's VEs may have an uplink."""
-    own_names: dict[str, float] = field(default_factory=dict)
-    """The object names in a confined caller's account, for handlers that check ownership themselves."""
+    own_names: dict[str, dict[str, float]] = field(default_factory=dict)
+    """By owner, the names in a confined caller's accounts, for handlers that check ownership themselves."""
 
     @property
     def whole_agent(self) -> AgentComponents:

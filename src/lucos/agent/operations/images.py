@@ -40,7 +40,7 @@ async def _in_worker(context: Context, request: requests.Request[T]) -> T:
         assert isinstance(context.stream, SocketStream)
         connection = context.stream.lend()
     async with worker_slot(context, carries_bytes=request.carries_bytes):
-        return await run_worker(context.agent.config, context.caller.name, request, context.emit, connection)
+        return await run_worker(context.agent.config, context.caller.owner, request, context.emit, connection)
 
 
 async def _check_unprotected(context: Context, reference: str) -> None:

@@ -72,7 +72,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
     asked = await vjobs_from(context, request)
     if any(vjob.priority > 0 for vjob in asked):
         context.require(Permission.GOVERN, "a priority above 0")
-    if any(vjob.user != context.caller.name for vjob in asked):
+    if any(vjob.user != context.caller.owner for vjob in asked):
         context.require(Permission.GOVERN, "a job on the share of another user")
     if len(await _ask(context, ListVjobs)) + len(asked) > VJOBS_MAX:
         raise Refused(f"the queue is limited to {VJOBS_MAX} vjobs", hint="luc job ls lists the jobs")

@@ -175,6 +175,7 @@ class Journal:
         *,
         keeps_result: bool,
         interruptible: bool,
+        owner: str = "",
     ) -> Run | str:
         """Start `work`. If the caller has used the `key` before, return the id of that operation instead.
 
@@ -183,6 +184,7 @@ class Journal:
         self._make_room()
         name = _digest(caller, key)[:12] if key else secrets.token_hex(6)
         row = OperationRow(name, request.op, request.subject[:200], caller, self._agent.node, time.time())
+        row = row if owner in ("", caller) else replace(row, owner=owner)
         digest = _digest(request.op, request.args) if key else ""
         run = Run(row, digest, Cancellation(interruptible))
         if key and not await self._claim(run):

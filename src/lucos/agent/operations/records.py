@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import time
 from contextlib import suppress
 from typing import TypeVar
@@ -78,7 +79,8 @@ async def cancel(context: Context, request: requests.CancelOperation) -> Operati
 async def repeated(context: Context, request: requests.Request[T], name: str) -> T:
     """Answer a request with a repeated idempotency key: wait for operation `name` and return its result."""
     if context.caller.confined_to:  # an earlier user of this name may have used the key
-        await answer(context, requests.ShowOperation(name))
+        caller = dataclasses.replace(context.caller, acts_for="")  # the first request may have removed the VE
+        await answer(dataclasses.replace(context, caller=caller), requests.ShowOperation(name))
     row = await _ended(context, name)
     if row.has_result:
         return msgspec.convert(row.result, request.result_type())

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+from lucos.access.owners.acting import acting_owner
 from lucos.access.owners.confinement import confined, with_account
-from lucos.access.owners.rules import Owners, Rule
+from lucos.access.owners.rules import Owners, Rule, rule
 from lucos.access.trail import audited
 from lucos.agent.operations.context import Context, Permission
-from lucos.api.requests import Request
+from lucos.api.requests import CancelOperation, Request
 from lucos.common.errors import Forbidden
 
 T = TypeVar("T")
@@ -85,14 +86,29 @@ def check_permission(context: Context, request: Request[Any]) -> None:
     if entry.local and context.caller.token and not (entry.forwarded and context.caller.from_site):
         raise Forbidden(f"{request.op} works only on a host itself", hint="type the command there, as root")
     if context.caller.confined_to and entry.owners is Owners.DENIED:
-        why = f"{context.caller.name} operates only its own VEs, and {request.op} concerns more"
+        why = f"{context.caller.owner} operates only its own VEs, and {request.op} concerns more"
         raise Forbidden(why, hint="ask an admin")
+
+
+async def for_owner(context: Context, request: Request[Any], chosen: str = "") -> Context:
+    """Confine a request to the `chosen` owner. A group member's change always acts for one owner."""
+    caller, entry = context.caller, TABLE[type(request)]
+    changes = entry.needs is Permission.OPERATE and not isinstance(request, CancelOperation)
+    if changes and caller.groups and caller.confined_to and not (chosen or caller.acts_for):
+        chosen = await acting_owner(
+            context, request, entry.owners if isinstance(entry.owners, Rule) else rule()
+        )
+    if not chosen:
+        return context
+    caller = caller.acting_for(chosen)
+    context.receipt.owner = "" if chosen == caller.name else chosen
+    return replace(context, caller=caller)
 
 
 async def answer(context: Context, request: Request[T]) -> T:
     """Carry out a request. Raises `Forbidden` if the caller lacks the permission."""
     check_permission(context, request)
-    entry = TABLE[type(request)]
+    entry, context = TABLE[type(request)], await for_owner(context, request)
     result: T
     # The gate has already audited a request with a token.
     async with (

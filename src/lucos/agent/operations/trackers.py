@@ -85,7 +85,7 @@ async def managed(
             async with asyncio.timeout(limit_s):
                 asked = context.agent.runtime.ask(
                     ENVIRONMENTS,
-                    lambda c: ForUser(context.caller.name, question(c), confined),
+                    lambda c: ForUser(context.caller.name, question(c), confined, context.caller.owner),
                     ACTION_TIMEOUT_S,
                 )
                 answer = await with_progress(context, asked, about)

@@ -115,7 +115,7 @@ async def _run(context: Context, described: VirtualEnvironment, timeout_s: float
     row = VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
     if new:
         await _warn_of_waiting(context, ve)
-        return replace(row, owner=context.caller.name, tags=ve.tags or ())
+        return replace(row, owner=context.caller.owner, tags=ve.tags or ())
     with suppress(LucError):  # the operation itself has succeeded
         if record := await VES.get(context.agent, ve.name):  # a previously stopped VE keeps its owner
             await _warn_of_waiting(context, ve, record)

@@ -28,12 +28,25 @@ class Form(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """No arguments."""
 
 
-class PasswordLogin(Form, frozen=True):
-    """`new_password` replaces the password, and ends the user's other sessions."""
+class PasswordLogin(Form, frozen=True, omit_defaults=True):
+    """`new_password` replaces the password, and ends the user's other sessions.
+
+    `code`: the TOTP code. If it is missing, the error has the cause `CodeRequired`.
+    `new_totp`: add this secret as a second factor, confirmed by its `code`; "" removes the second factor.
+    """
 
     user: Typed
     password: Typed
     new_password: Typed | None = None
+    code: Typed = ""
+    new_totp: Annotated[str, Meta(pattern=r"^([A-Z2-7]{32})?\Z")] | None = None
+
+
+class TotpOffer(msgspec.Struct, frozen=True):
+    """A new `secret` for `new_totp`. `qr_code` is a data URL of an image for authenticator apps."""
+
+    secret: str
+    qr_code: str
 
 
 class NewPassword(Form, frozen=True):
@@ -69,12 +82,16 @@ class LoginMethods(msgspec.Struct, frozen=True):
 
 
 class Session(msgspec.Struct, frozen=True):
-    """Its `secret` works as a token on all hosts until `expires_s` (Unix time)."""
+    """Its `secret` works as a token on all hosts until `expires_s` (Unix time).
+
+    `warning`: names the autonomous sites that have not confirmed a new password or second factor.
+    """
 
     secret: str
     user: str
     role: str
     expires_s: float
+    warning: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class SiteSession(msgspec.Struct, frozen=True):
@@ -147,6 +164,8 @@ class PasswordProved(_Question, frozen=True):
     new_hash: str
     seed: bytes
     new_seed: bytes
+    code: str = ""
+    new_totp: str | None = None
 
 
 class OidcProved(_Question, frozen=True):

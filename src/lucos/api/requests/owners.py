@@ -8,15 +8,16 @@ import msgspec
 
 from lucos.api.requests.base import Command, Request
 from lucos.model.safe_strings import LanOrNothing
+from lucos.model.ve.backup import Count
 from lucos.model.ve.owners import Limit, Month, Ports, QuotaRow, UsageRow, Weight
 
 
 class Quotas(Request[list[QuotaRow]], frozen=True):
-    """An owner gets only its own row."""
+    """An operator gets only the own row, and those of the own groups."""
 
 
 class SetQuota(Request[None], frozen=True):
-    """`owner` is a user, or `token:NAME`. Omitted limits are unchanged; -1 removes a limit.
+    """`owner` is a user, `group:NAME` or `token:NAME`. Omitted limits are unchanged; -1 removes a limit.
 
     `inherit`: with the first quota, take over the resources already recorded under this owner.
     `shares`: the weights by which autonomous sites divide the limits; empty for equal shares.
@@ -31,6 +32,13 @@ class SetQuota(Request[None], frozen=True):
     uplink: bool | None = None
     inherit: bool = False
     shares: dict[str, Weight] | None = None
+    backups: Count | None = None
+    backup_targets: (
+        Annotated[
+            tuple[Annotated[str, msgspec.Meta(min_length=1, max_length=32)], ...], msgspec.Meta(max_length=64)
+        ]
+        | None
+    ) = None
 
     @property
     def subject(self) -> str:
@@ -40,7 +48,7 @@ class SetQuota(Request[None], frozen=True):
 class RemoveQuota(Request[None], frozen=True):
     """Remove an owner's quota, and with it all rights. The owner's VEs, disks and images stay.
 
-    `owner`: a user, or token:NAME.
+    `owner`: a user, group:NAME or token:NAME.
     """
 
     command: ClassVar = Command("quota rm", example="anna")

@@ -15,6 +15,7 @@ from lucos.api.web import (
     AccessName,
     AuditRow,
     EventPage,
+    GroupRow,
     Identity,
     NewToken,
     Role,
@@ -29,6 +30,8 @@ DAY_S = 86_400
 VALID_MAX_S = 3650 * DAY_S
 CURSOR_MAX = 24_000
 _Word = Annotated[str, Meta(min_length=1, max_length=256)]
+_Members = Annotated[tuple[_Word, ...], Meta(max_length=1000)]
+_OidcGroups = Annotated[tuple[_Word, ...], Meta(max_length=16)]
 
 
 class EnableWeb(Request[WebState], frozen=True):
@@ -124,6 +127,56 @@ class SetPassword(Request[None], frozen=True):
     public_key: KeyBytes | None = None
 
 
+class RemoveTotp(Request[None], frozen=True):
+    """Remove the second factor of a user's password, and end the user's sessions."""
+
+    name: str
+
+
+class Groups(Request[list[GroupRow]], frozen=True):
+    """List the groups and their members."""
+
+    command: ClassVar = Command("group ls")
+
+
+class AddGroup(Request[GroupRow], frozen=True):
+    """Add a group, which then needs a quota as `group:NAME`. See `GroupRow`."""
+
+    name: AccessName
+    members: _Members = ()
+    oidc_groups: _OidcGroups = ()
+
+    @property
+    def subject(self) -> str:
+        return SetGroup(self.name, self.members, (), self.oidc_groups or None).subject
+
+
+class SetGroup(Request[GroupRow], frozen=True):
+    """Add and remove members. `oidc_groups` replaces the list of the provider's groups."""
+
+    name: str
+    add: _Members = ()
+    remove: _Members = ()
+    oidc_groups: _OidcGroups | None = None
+
+    @property
+    def subject(self) -> str:
+        claims = () if self.oidc_groups is None else [f"oidc={','.join(self.oidc_groups)}"]
+        return " ".join(
+            [self.name, *(f"+{it}" for it in self.add), *(f"-{it}" for it in self.remove), *claims]
+        )
+
+
+class RemoveGroup(Request[None], frozen=True):
+    """Remove a group and its quota. Its VEs, disks, images and backups stay.
+
+    `name`: the group.
+    """
+
+    command: ClassVar = Command("group rm", example="web")
+    name: str
+
+
 class PasswordSalt(Request[str], frozen=True):
     """The salt of a user's password, for `lucos.api.passwords.signing_seed`."""
 
@@ -131,11 +184,15 @@ class PasswordSalt(Request[str], frozen=True):
 
 
 class SiteLogin(Request[SiteSession], frozen=True):
-    """Let root on this host act across sites, with a `token` or with the `seed` of a user's password."""
+    """Let root on this host act across sites, with a `token` or with the `seed` of a user's password.
+
+    `code`: the TOTP code, if the password has a second factor.
+    """
 
     token: str = ""
     name: str = ""
     seed: KeyBytes | None = None
+    code: str = ""
 
 
 class SiteLogout(Request[None], frozen=True):

@@ -49,12 +49,18 @@ async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None
 
 
 @asynccontextmanager
-async def attempt(agent: AgentContext, target: str, name: str, what: str) -> AsyncIterator[str]:
-    """Record a backup, prune or scrub attempt, and yield its id. It counts as failed until it succeeds."""
+async def attempt(
+    agent: AgentContext, target: str, name: str, what: str, *, counts: bool = True
+) -> AsyncIterator[str]:
+    """Record a backup, prune or scrub attempt, and yield its id. It counts as failed until it succeeds.
+
+    Unless it `counts`, the attempt only takes the lease.
+    """
     new, began_s, own = State(target, name), unix_s(), new_id()
 
     async def note(change: Callable[[State], State]) -> None:
-        await update(agent, new.key, State, lambda state: change(state or new))
+        if counts:
+            await update(agent, new.key, State, lambda state: change(state or new))
 
     await put(agent, new.key, new)
     async with leased(agent, new.key, what):

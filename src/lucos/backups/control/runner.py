@@ -19,7 +19,7 @@ from lucos.actors import Message, UnderWay
 from lucos.agent import catalog
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
-from lucos.agent.operations.context import Caller, Context, Permission, drop_event
+from lucos.agent.operations.context import Context, drop_event
 from lucos.agent.operations.journal import Run
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
@@ -32,6 +32,7 @@ from lucos.backups.environments.records import PRUNE, SCRUB, TESTS, State, Targe
 from lucos.backups.environments.schedules import Duty, due
 from lucos.backups.operations.boot_test import discard_test
 from lucos.backups.operations.relay import RELAYED, UNDER_WAY_S
+from lucos.backups.operations.run import SCHEDULER
 from lucos.backups.operations.upkeep import prune_by_schedules, scrub_target
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused
@@ -48,7 +49,6 @@ AT_ONCE = 2
 SESSIONS_S = 3600.0
 """How often a host clears the repository sessions of its dead processes, which block other hosts' prunes."""
 _BESIDE = (PRUNE, SCRUB, OF_CLUSTER)
-_SCHEDULE = Caller("schedule", permissions=frozenset(Permission))
 
 log = logging.getLogger("lucos.agent")
 
@@ -60,7 +60,7 @@ class BackupRunner(Controller):
     def __init__(self, agent: AgentComponents) -> None:
         super().__init__()
         self._agent = agent
-        self._context = Context(agent, _SCHEDULE, drop_event)
+        self._context = Context(agent, SCHEDULER, drop_event)
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by target and VE, or by kind and id
         self._had_targets = False
         self._defect: Exception | None = None
@@ -172,7 +172,7 @@ class BackupRunner(Controller):
             )
 
         journal = self._agent.journal
-        run = await journal.start(_SCHEDULE.name, request, "", work, keeps_result=True, interruptible=False)
+        run = await journal.start(SCHEDULER.name, request, "", work, keeps_result=True, interruptible=False)
         assert isinstance(run, Run)  # it has no key
         await run.result()
         if name not in _BESIDE:
@@ -199,10 +199,11 @@ class BackupRunner(Controller):
             if event.kind == EventKind.WARNING:  # the requesting host subscribes to other events itself
                 warnings.append(event)
 
-        if (kind := requests.REQUESTS.get(message.op)) not in RELAYED:
+        op, _, owner = message.op.partition("@")
+        if (kind := requests.REQUESTS.get(op)) not in RELAYED:
             raise Refused(f"{self._agent.node} carries out no {message.op} for other hosts")
         assert kind is not None
-        context = Context(self._agent, replace(_SCHEDULE, name=message.user), emit)
+        context = Context(self._agent, replace(SCHEDULER, name=message.user, acts_for=owner), emit)
         return await catalog.answer(context, msgspec.json.decode(message.request, type=kind))
 
     async def _tell(

@@ -120,7 +120,7 @@ def _taken(disk: DataDisk) -> AlreadyExists:
 async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ...]:
     survey = await ctx.survey()
     ve = await _checked(ctx, survey, request.ve)
-    ve = replace(ve, life=ctx.calls.number(), owner=ve.owner or ctx.user)
+    ve = replace(ve, life=ctx.calls.number(), owner=ve.owner or ctx.owner)
     has_addresses = any(vm.interface for vm in ve.vms)
     ve = await (keep_network if has_addresses else give_addresses)(ctx, survey, ve)
     ve, on = with_boards(survey, replace(ve, span=UNSET), ve.life), tuple(vm.id for vm in ve.on)

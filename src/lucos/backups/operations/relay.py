@@ -18,6 +18,7 @@ from lucos.agent.operations.trackers import until_abort, with_progress
 from lucos.agent.queries.trackers import without_witness
 from lucos.api import requests
 from lucos.api.backups import BackupRow
+from lucos.api.protocol import op_at
 from lucos.backups.control import registry
 from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold
 from lucos.backups.control.targets import hosts_without, in_repository, probe
@@ -86,8 +87,9 @@ async def cancellable(context: Context, working: Coroutine[Any, Any, T], subject
 
 async def _relay(context: Context, request: requests.Request[T], node: str) -> T:
     runtime, to, name = context.agent.runtime, address(node, BACKUPS), secrets.token_hex(6)
+    op = op_at("", request.op, context.caller.confined_to)  # a host that cannot confine it refuses this form
     asked = partial(
-        AskBackups, id=name, user=context.caller.name, op=request.op, request=msgspec.json.encode(request)
+        AskBackups, id=name, user=context.caller.name, op=op, request=msgspec.json.encode(request)
     )
     try:
         answer = await runtime.ask(to, asked, 4 * UNDER_WAY_S)

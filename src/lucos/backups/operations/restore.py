@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
 from functools import partial, reduce
 from hashlib import blake2b
 
 from msgspec.structs import replace
 
 from lucos.access.owners.reservations import with_reservations
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
 from lucos.actors.ports import Record
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
@@ -28,6 +31,7 @@ from lucos.backups.environments.records import TARGETS, TargetRecord
 from lucos.backups.environments.restore import CheckNewVe, CreateVe
 from lucos.backups.environments.retention import choose, describe, doubts
 from lucos.backups.environments.schedules import with_schedule_of
+from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, quiet, rows_at
 from lucos.backups.repository import Damaged
 from lucos.backups.rows import rows_of, target_of
@@ -54,14 +58,31 @@ from lucos.storage import protocol
 TRIES, OUTAGE_S, ASK_S = 5, 3600.0, 10.0
 """Attempts for a restore that copies all data first. Each retry waits up to `OUTAGE_S` for the target."""
 
+Admit = Callable[[VirtualEnvironment, dict[str, int]], Awaitable[VirtualEnvironment]]
+"""Gets the new VE and the sizes of its volumes in bytes. Returns the VE with its owner."""
 
-@operation(requests.RestoreBackup, needs=Permission.OPERATE)
-async def restore_backup(context: Context, request: requests.RestoreBackup) -> list[Outcome]:
+
+async def _restore_own(scope: Scope, request: requests.RestoreBackup) -> list[Outcome]:
+    target = await owners.granted_target(scope.context, scope.view.accounts, request.target)
+    return await restore_backup(scope.context, replace(request, target=target.name), scope)
+
+
+@operation(
+    requests.RestoreBackup,
+    needs=Permission.OPERATE,
+    owners=rule("ve target backup name network rules", _restore_own, owners.holders, force=None),
+)
+async def restore_backup(
+    context: Context, request: requests.RestoreBackup, scope: Scope | None = None
+) -> list[Outcome]:
     if request.name and not is_ve_name(request.name):
         raise InputError(f"{request.name!r} cannot be the name of a VE", hint=f"use {VE_NAME_RULE}")
 
     async def work(context: Context, target: TargetRecord) -> list[Outcome]:
-        rows = await rows_at(context, target)
+        if scope:
+            _, rows = await owners.own_rows(context, scope.view.accounts, target.name)
+        else:
+            rows = await rows_at(context, target)
         row = choose(rows, request.ve, request.backup)
         ve = await ve_in(target, row)
         for doubt in () if request.backup else doubts(rows, row):
@@ -76,7 +97,12 @@ async def restore_backup(context: Context, request: requests.RestoreBackup) -> l
                 await context.warn(row.name, _later_ones(row, newest))
         ve = ve if request.network else contents.without_network(ve)
         ve = ve if request.rules else contents.without_rules(ve)
-        outcomes = await restore(context, target, row, ve, request.name or ve.name)
+        async with AsyncExitStack() as held:
+            admit = None
+            if scope:
+                row, context = await owners.without_images(scope, row, ve), owners.unconfined(context)
+                admit = partial(owners.admit, scope, held)
+            outcomes = await restore(context, target, row, ve, request.name or ve.name, admit)
         source = f"from the backup {describe(row)}"
         text = f"{source} of {row.name} on {target.name}"
         by = {BY: context.caller.name}
@@ -113,7 +139,12 @@ async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
 
 
 async def restore(
-    context: Context, target: TargetRecord, row: BackupRow, ve: VirtualEnvironment, name: str
+    context: Context,
+    target: TargetRecord,
+    row: BackupRow,
+    ve: VirtualEnvironment,
+    name: str,
+    admit: Admit | None = None,
 ) -> list[Outcome]:
     """Restore a backup as the VE `name`. All possible checks run before any data is copied."""
     agent = context.agent
@@ -125,6 +156,8 @@ async def restore(
         taken = [record.disk.name for record in await documents_of(agent, DISKS)]
         ve, names = contents.copy_of(ve, name, taken)
         volumes = {names[volume]: volume for volume in volumes}
+    if admit:
+        ve = await admit(ve, {new: row.disks[old] for new, old in volumes.items()})
     if ve.after:
         there = {each.name for each in await documents_of(agent, VES)}
         if absent := [each for each in ve.after if each not in there]:

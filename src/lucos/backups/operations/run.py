@@ -6,8 +6,12 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
+from lucos.access.quotas.accounts import ACCOUNTS, Account
+from lucos.access.quotas.backups import MANUAL, SCHEDULED, check_room, is_own, schedule_fault
 from lucos.agent.operations.arguments.selection import for_each
-from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
 from lucos.agent.queries.trackers import documents_of, lineages_of
@@ -19,9 +23,12 @@ from lucos.backups.environments.contents import DOCUMENT, IMAGE, kept_volumes, n
 from lucos.backups.environments.former_names import FORMER_NAMES, last_rename
 from lucos.backups.environments.records import TargetRecord
 from lucos.backups.environments.retention import boards_of, said
+from lucos.backups.environments.schedules import schedule_in
+from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, quiet, rows_at
+from lucos.backups.operations.upkeep import planned
 from lucos.backups.repository import Backup
-from lucos.backups.rows import BOARDS, HOST, LAST_RENAME, LUC, NOTE, NUMBER, target_of
+from lucos.backups.rows import ACCOUNT, BOARDS, CHARGE, HOST, LAST_RENAME, LUC, NOTE, NUMBER, OWNER, target_of
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import amount
@@ -31,13 +38,17 @@ from lucos.environments.records import checkpoints, ves
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, to_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
+from lucos.model.ve.backup import Keep
 from lucos.storage import protocol
 from lucos.volumes import lineage
 
 AT_ONCE = 2
+SCHEDULER = Caller("schedule", permissions=frozenset(Permission))
 
 
-@operation(requests.RunBackup, needs=Permission.OPERATE)
+@operation(
+    requests.RunBackup, needs=Permission.OPERATE, owners=rule("target note tags", owners.run, ve=Scope.ve)
+)
 async def run_backup(context: Context, request: requests.RunBackup) -> list[Outcome]:
     turn = asyncio.Semaphore(AT_ONCE)
 
@@ -55,11 +66,18 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
     agent, by = context.agent, {BY: context.caller.name}
     ve = await _ve_called(context, name) if name != OF_CLUSTER else None
     labels = {LUC: await registry.luc_id(agent), HOST: agent.node} | ({NOTE: remark} if remark else {})
+    account, charge = await _payer(context, target, ve) if ve else (None, "")
+    if account:
+        labels |= {OWNER: account.owner, ACCOUNT: repr(account.since_s), CHARGE: charge}
+        if charge == MANUAL:  # a refusal is no failed backup
+            await _check_quota(context, target, account, name)
     began_s = asyncio.get_running_loop().time()
     async with registry.attempt(
         agent, target.name, name, f"a backup of {said(name)} to {target.name}"
     ) as own:
         try:
+            if account and charge:
+                await _check_quota(context, target, account, name)
             numbers = [
                 row.number for row in await rows_at(context, target) if name in (row.name, row.made_as)
             ]
@@ -74,6 +92,31 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
     note(agent, EventKind.BACKUP_MADE, name, f"{backup.id}: {text}", id=backup.id, **by)
     took_s = asyncio.get_running_loop().time() - began_s
     return Outcome(name, True, node=agent.node, duration_s=took_s, image=backup.id, note=text)
+
+
+async def _payer(
+    context: Context, target: TargetRecord, ve: VirtualEnvironment
+) -> tuple[Account | None, str]:
+    """The account that holds the VE, and the backup's charge. No quota blocks what an admin has ordered."""
+    account = await ACCOUNTS.get(context.agent, ve.owner) if ve.owner else None
+    if account is None or ve.name not in account.names:
+        return None, ""
+    if context.caller != SCHEDULER:
+        return account, MANUAL if context.caller.confined_to else ""
+    tagged = (each for each in await registry.tag_schedules(context.agent) if each.tag in (ve.tags or ()))
+    by_tag, own = any(each.schedule.target in (None, target.name) for each in tagged), schedule_in(ve.source)
+    return account, SCHEDULED if own and not (by_tag or schedule_fault(account.quota, own)) else ""
+
+
+async def _check_quota(context: Context, target: TargetRecord, account: Account, name: str) -> None:
+    """Reads the running attempts before the target, so that no concurrent backup is missed."""
+    states = (state for state, runs in await registry.states(context.agent) if runs)
+    under_way = {state.name for state in states if state.target == target.name} & account.names.keys()
+    rows = await planned(context, target, "", Keep() if target.append_only else None)
+    live = {ve.name: ve for ve in await documents_of(context.whole_agent, ves.VES)}
+    check_room(
+        account, target.name, (row for row in rows if is_own(account, row, live)), len(under_way - {name})
+    )
 
 
 async def _ve_called(context: Context, name: str) -> VirtualEnvironment:
@@ -101,6 +144,8 @@ async def _of_ve(
         raise Refused(f"{vm.id} was adopted from libvirt, which looks after its disks", hint=hint)
     checkpoint = await _checkpoint(context, ve, checkpoints.FOR_BACKUP + target.name)
     labels = labels | {LAST_RENAME: str(last_rename(await FORMER_NAMES.values(context.agent)))}
+    if checkpoint.ve.life != ve.life and checkpoint.ve.owner != ve.owner:
+        raise Refused(f"{ve.name} was replaced meanwhile", hint="try again")
     disks = await volume_versions(context, checkpoint)
     for image in needed_images(checkpoint.ve, disks):
         try:

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import unquote
 
+from lucos.access.owners.rules import rule
 from lucos.agent.disks import TEMPORARY, UNIT_VARIABLE
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
@@ -29,6 +30,7 @@ from lucos.backups.environments.records import (
     TagSchedule,
     TargetRecord,
 )
+from lucos.backups.operations import owners
 from lucos.backups.repository import Repository, check_key, new_key
 from lucos.backups.rows import target_of
 from lucos.common.clock import unix_s
@@ -132,7 +134,7 @@ async def _warn_of_place(context: Context, record: TargetRecord) -> None:
         await context.warn(record.name, text)
 
 
-@operation(requests.Targets, needs=Permission.LOOK)
+@operation(requests.Targets, needs=Permission.LOOK, owners=rule(work=owners.targets))
 async def targets(context: Context, _: requests.Targets) -> list[TargetRow]:
     found = await registry.targets(context.agent)
     return [
@@ -194,7 +196,7 @@ async def remove_schedule(context: Context, request: requests.RemoveSchedule) ->
         _changed(context, each.tag, f"this tag no longer asks for a backup {each.schedule}")
 
 
-@operation(requests.Schedules, needs=Permission.LOOK)
+@operation(requests.Schedules, needs=Permission.LOOK, owners=rule(work=owners.schedules))
 async def schedules(context: Context, _: requests.Schedules) -> list[ScheduleRow]:
     seen, now_s = await overview(context.agent), unix_s()
     rows = [

@@ -8,6 +8,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.access.owners.rules import rule
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import documents_of
@@ -18,6 +19,7 @@ from lucos.backups.control.health import overview
 from lucos.backups.control.targets import in_repository, job, note
 from lucos.backups.environments.records import DAMAGE, PRUNE, SCRUB, SCRUB_DAYS, State, TargetRecord
 from lucos.backups.environments.retention import choose, is_of, of_name, plan_prune
+from lucos.backups.operations import owners
 from lucos.backups.operations.boot_test import boot_test
 from lucos.backups.operations.relay import at_target, cancellable, rows_at
 from lucos.backups.repository import Repository
@@ -32,7 +34,7 @@ from lucos.registry.client import update
 from lucos.storage import protocol
 
 
-@operation(requests.Backups, needs=Permission.LOOK)
+@operation(requests.Backups, needs=Permission.LOOK, owners=rule("ve target", owners.backups))
 async def backups(context: Context, request: requests.Backups) -> list[BackupRow]:
     async def work(context: Context, target: TargetRecord) -> list[BackupRow]:
         return of_name(await rows_at(context, target), request.ve)
@@ -40,7 +42,11 @@ async def backups(context: Context, request: requests.Backups) -> list[BackupRow
     return await at_target(context, request, request.target, work)
 
 
-@operation(requests.VerifyBackups, needs=Permission.OPERATE)
+@operation(
+    requests.VerifyBackups,
+    needs=Permission.OPERATE,
+    owners=rule("ve target backup", owners.one_backup, owners.holders, boot=None, boot_timeout_s=None),
+)
 async def verify_backups(context: Context, request: requests.VerifyBackups) -> BackupVerification:
     async def work(context: Context, target: TargetRecord) -> BackupVerification:
         rows = of_name(await rows_at(context, target), request.ve) if request.ve or request.backup else []
@@ -108,10 +114,12 @@ async def _note_damage(context: Context, target: TargetRecord) -> None:
 
 @operation(requests.PlanPrune, needs=Permission.LOOK)
 async def plan(context: Context, request: requests.PlanPrune) -> list[BackupRow]:
-    return await at_target(context, request, request.target, partial(_plan, ve=request.ve, keep=request.keep))
+    return await at_target(
+        context, request, request.target, partial(planned, ve=request.ve, keep=request.keep)
+    )
 
 
-async def _plan(context: Context, target: TargetRecord, ve: str, keep: Keep | None) -> list[BackupRow]:
+async def planned(context: Context, target: TargetRecord, ve: str, keep: Keep | None) -> list[BackupRow]:
     """Plan a prune. Scheduled retention applies only to this cluster's backups of VEs that still exist."""
     ves = {ve.name: ve for ve in await documents_of(context.agent, VES)}
     duties = (await overview(context.agent, ves.values())).duties
@@ -124,7 +132,11 @@ async def _plan(context: Context, target: TargetRecord, ve: str, keep: Keep | No
     return plan_prune(of_name(await rows_at(context, target), ve), rules_of)
 
 
-@operation(requests.PruneBackups, needs=Permission.GOVERN)
+@operation(
+    requests.PruneBackups,
+    needs=Permission.OPERATE,
+    owners=rule("target remove", owners.remove, owners.holders, abandon=None),
+)
 async def prune_backups(context: Context, request: requests.PruneBackups) -> BackupsPruned:
     return await at_target(context, request, request.target, partial(_prune, request=request))
 
@@ -137,12 +149,15 @@ async def _prune(
     context: Context, target: TargetRecord, request: requests.PruneBackups | None
 ) -> BackupsPruned:
     agent = context.agent
-    async with registry.attempt(agent, target.name, PRUNE, f"a prune of {target.name}"):
+    # An owner's deletion must not put off the daily prune.
+    what, counts = f"a prune of {target.name}", not context.caller.confined_to
+    async with registry.attempt(agent, target.name, PRUNE, what, counts=counts):
         spare: list[str] = []
-        if request is None:
+        if request is None or context.caller.confined_to:
             states = (state for state, _ in await registry.states(agent) if state.target == target.name)
             spare = [each for state in states for each in state.unfinished]
-            going = (row.id for row in await _plan(context, target, "", None) if not row.kept)
+        if request is None:
+            going = (row.id for row in await planned(context, target, "", None) if not row.kept)
             request = requests.PruneBackups(target.name, tuple(going))
         remove, abandon = request.remove, request.abandon
 
@@ -157,8 +172,9 @@ async def _prune(
         }
         return state and replace(state, waiting_for=(*pruned.waiting_for,), stuck=stuck)
 
-    with suppress(LucError):
-        await update(agent, State(target.name, PRUNE).key, State, with_waits)
+    if counts:
+        with suppress(LucError):
+            await update(agent, State(target.name, PRUNE).key, State, with_waits)
     if remove or pruned.freed_bytes:
         text = f"{counted(len(remove), 'backup')} deleted, {amount(pruned.freed_bytes)} freed"
         note(

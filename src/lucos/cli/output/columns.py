@@ -7,7 +7,7 @@ import time
 from lucos.api.alerts import AlertRow, ReceiverRow
 from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, OperationRow, Outcome, VeRow, VjobRow, VmRow
 from lucos.api.networks import NetworkStatus
-from lucos.api.web import Identity, UserRow, role_name
+from lucos.api.web import GroupRow, Identity, UserRow, role_name
 from lucos.cli.output.render import Column
 from lucos.common.plain import amount, lasted, listed
 from lucos.model.migration_cost import LARGE_MIB
@@ -275,13 +275,20 @@ USER_COLUMNS = (
     Column("NAME", lambda row: row.name),
     Column("ROLE", lambda row: role_name(row.role)),
     Column("TOKENS", lambda row: str(row.tokens)),
-    Column("LOGIN", lambda row: row.login),
+    Column("LOGIN", lambda row: row.login + "+totp" * bool(row.totp)),
     Column("SESSIONS", lambda row: str(row.sessions)),
 )
 IDENTITY_COLUMNS = (
     Column("NAME", lambda row: row.name),
     Column("ROLE", lambda row: role_name(*row.permissions)),
     Column("TOKEN", lambda row: row.token),
+    Column("GROUPS", lambda row: ", ".join(row.groups or ())),
+)
+GROUP_COLUMNS = (
+    Column("NAME", lambda row: row.name),
+    Column("MEMBERS", lambda row: ", ".join(row.members)),
+    Column("OIDC GROUPS", lambda row: ", ".join(row.oidc_groups)),
+    Column("MEMBERS BY OIDC", lambda row: ", ".join(row.oidc_members)),
 )
 COLUMNS: dict[type, tuple[Column, ...]] = {
     VmRow: VM_COLUMNS,
@@ -295,6 +302,7 @@ COLUMNS: dict[type, tuple[Column, ...]] = {
     AlertRow: ALERT_COLUMNS,
     NetworkStatus: NETWORK_COLUMNS,
     ReceiverRow: RECEIVER_COLUMNS,
+    GroupRow: GROUP_COLUMNS,
     UserRow: USER_COLUMNS,
     Identity: IDENTITY_COLUMNS,
 }

@@ -74,7 +74,7 @@ async def create(
 
     The disk inherits any data that an earlier cluster left under its name: only `luc disk rm` removes data.
     """
-    record = DiskRecord(replace(disk, life=""), done=doing, owner=owner or ctx.user, tags=tags)
+    record = DiskRecord(replace(disk, life=""), done=doing, owner=owner or ctx.owner, tags=tags)
     return await DISKS.put(ctx.calls, disk.name, record)
 
 

@@ -73,7 +73,7 @@ async def adopt(ctx: TrackerContext, request: AdoptVm) -> tuple[Outcome, ...]:
             raise AlreadyExists(f"a VE called {name} exists already", hint=hint)
         if why := survey.snapshots[node].node.rules_refusal(name):
             raise Refused(f"{request.vm} cannot be adopted: {why}", hint="luc rules show lists the rules")
-        await create(ctx.calls, replace(ve, owner=ctx.user))
+        await create(ctx.calls, replace(ve, owner=ctx.owner))
     async with ctx.lock(name):
         (spec,) = ve.vms
         boot = {spec.id: Boot(spec.id, node)}

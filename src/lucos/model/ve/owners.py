@@ -53,6 +53,8 @@ class QuotaRow(msgspec.Struct, frozen=True):
     `ports`: the ports that the owner's VEs may publish.
     `uplink`: whether the owner's VEs may have an uplink.
     `shares`: left out in a cluster without autonomous sites.
+    `backups`: how many backups the owner may keep on each target; 0 for no access to backups.
+    `backup_targets`: the targets that the owner may use; empty for all.
     """
 
     owner: str
@@ -66,6 +68,8 @@ class QuotaRow(msgspec.Struct, frozen=True):
     used_memory_mib: int = 0
     used_disk_gib: float = 0.0
     shares: tuple[ShareRow, ...] | msgspec.UnsetType = msgspec.UNSET
+    backups: int = 0
+    backup_targets: tuple[str, ...] = ()
 
 
 @ready

@@ -23,16 +23,16 @@ SILENT, UNKNOWN, LOST = "silent", "unknown", "lost"
 
 @dataclass(frozen=True)
 class Owner:
-    """An owner, with the object `names` in its account. `name` alone could match another user's VEs."""
+    """A confined caller, with the object `names` in the own account and the groups' accounts, by owner."""
 
     name: str
-    names: Mapping[str, float] = field(hash=False)
+    names: Mapping[str, Mapping[str, float]] = field(hash=False)
 
     def has(self, row: VmRow | None, time_s: float = math.inf) -> bool:
         """Whether the VM belongs to this owner, and already did at `time_s`."""
-        if row is None or row.owner != self.name:
+        if row is None or row.ve not in self.names.get(row.owner, ()):
             return False
-        return row.ve in self.names and self.names[row.ve] <= time_s
+        return self.names[row.owner][row.ve] <= time_s
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ class OverviewService:
         self._agent, self._simulated = agent, simulated
         self._watcher: Watcher | None = None
 
-    def answers(self, owner: str, names: Mapping[str, float]) -> Answers:
+    def answers(self, owner: str, names: Mapping[str, Mapping[str, float]]) -> Answers:
         from lucos.monitoring.overview.answers import Answers
         from lucos.monitoring.overview.census import Owner
         from lucos.monitoring.overview.watcher import Watcher

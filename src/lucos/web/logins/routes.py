@@ -14,7 +14,9 @@ from starlette.requests import Request as HttpRequest
 
 from lucos.api import passwords
 from lucos.api.auth import sessions as api
-from lucos.api.requests import SetPassword
+from lucos.api.auth import totp
+from lucos.api.requests import SetPassword, WhoAmI
+from lucos.api.web import Identity
 from lucos.common.errors import Busy, Refused, Unauthenticated
 from lucos.web import limits
 from lucos.web.agent_link import AgentLink, ask_without_token
@@ -48,6 +50,7 @@ class LoginRoutes:
             LoginRoute("/auth/login", self.log_in, api.PasswordLogin, api.Session),
             LoginRoute("/auth/logout", self.log_out, api.Form, None, needs_token=True),
             LoginRoute("/auth/password", self.give_password, api.NewPassword, None, needs_token=True),
+            LoginRoute("/auth/totp", self.offer_totp, api.Form, api.TotpOffer, needs_token=True),
             LoginRoute("/auth/oidc/start", self.start_oidc, api.OidcStart, api.OidcRedirection),
             LoginRoute("/auth/oidc/finish", self.finish_oidc, api.OidcFinish, api.Session),
         ]
@@ -58,16 +61,29 @@ class LoginRoutes:
         return api.LoginMethods((client and urlsplit(client.settings.issuer).hostname) or "")
 
     async def log_in(self, http: HttpRequest, form: api.PasswordLogin) -> msgspec.Raw:
-        """Open a session with a password, and optionally change the password."""
+        """Open a session with a password, and optionally change the password or its second factor."""
         user, new_hash, new_seed = form.user.strip().lower(), "", b""
         if form.new_password is not None:
             passwords.check_new(form.new_password)
         known = await self._proved_hash(http, user, form.password)
-        if form.new_password is not None:
-            new_hash = await self._hashed(http, form.new_password)
-            new_seed = await self._seed(http, form.new_password, new_hash)
+        if form.new_password is not None or form.new_totp is not None:
+            # A new salt gives a new signing key, which ends each `luc site login` from before the change.
+            new_hash = await self._hashed(http, new := form.new_password or form.password)
+            new_seed = await self._seed(http, new, new_hash)
         seed = await self._seed(http, form.password, known)
-        return await self._ask(api.PasswordProved(address_of(http), user, known, new_hash, seed, new_seed))
+        return await self._ask(
+            api.PasswordProved(
+                address_of(http), user, known, new_hash, seed, new_seed, form.code, form.new_totp
+            )
+        )
+
+    async def offer_totp(self, http: HttpRequest, _form: api.Form, link: AgentLink) -> api.TotpOffer:
+        """Make a secret for a second factor. Nothing changes until `/auth/login` confirms the secret."""
+        import segno
+
+        me, secret = msgspec.json.decode(await link.ask(WhoAmI()), type=Identity), totp.new_secret()
+        code = segno.make_qr(totp.uri_of(secret, f"{me.name}@{http.url.hostname}"[:100]))
+        return api.TotpOffer(secret, code.png_data_uri(scale=4))
 
     async def log_out(self, http: HttpRequest, _form: api.Form, _link: AgentLink) -> None:
         """End this session on all hosts. A token of `createtoken` stays."""

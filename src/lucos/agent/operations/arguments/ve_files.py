@@ -119,7 +119,7 @@ async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
             vjobs += more
         for vjob in vjobs:
             _check_reach(context, {rule: None for vm in vjob.vms for rule in vm.constraints}, vjob.vms)
-        return [replace(vjob, user=vjob.user or context.caller.name) for vjob in vjobs]
+        return [replace(vjob, user=vjob.user or context.caller.owner) for vjob in vjobs]
 
     return await _off_loop(context, read)
 

@@ -77,6 +77,8 @@ def _passwords(client: Client) -> Iterator[str]:
     for user in client.call(requests.Users()):
         if user.login == "password":
             yield f"password hash and sessions of {user.name}: luc user password {user.name}"
+        if user.totp:
+            yield f"TOTP secret of {user.name}: luc user totp {user.name} --remove, then add a new one"
 
 
 def _https_key(client: Client) -> Iterator[str]:

@@ -1,12 +1,15 @@
-"""`luc login`, `luc logout` and `luc user password`."""
+"""`luc login`, `luc logout`, `luc user password` and `luc user totp`."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, TypeVar
+from urllib.parse import urlsplit
 
 import typer
+from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.api.auth.sessions import PasswordLogin
@@ -15,10 +18,12 @@ from lucos.api.errors import UnknownArgument
 from lucos.api.login import SavedLogin, login_file, read_login, save_login
 from lucos.api.web import role_name
 from lucos.cli.options import Socket, examples, group
-from lucos.cli.output.render import say
-from lucos.common.errors import InputError, LucError
+from lucos.cli.output.render import say, warn
+from lucos.common.errors import ErrorKind, InputError, LucError, Refused
 from lucos.common.plain import one_line
 from lucos.common.texts import read_text
+
+T = TypeVar("T")
 
 app = typer.Typer()
 users = group("Users of the web UI and the HTTPS API.", "luc user add anna --role operator")
@@ -48,7 +53,7 @@ def login(
 
     Later commands use another host of the cluster if this one does not answer.
     """
-    from lucos.api.remote import check_server, log_in, open_session, url_of, with_fingerprint
+    from lucos.api.remote import check_server, log_in, url_of, with_fingerprint
 
     if ca and fingerprint:
         raise InputError("--ca and --fingerprint both name a CA", hint="give only one")
@@ -64,7 +69,7 @@ def login(
         if fingerprint:
             trusted = with_fingerprint(trusted, fingerprint)
         check_server(trusted)  # so that nobody types a password in vain
-        save_login(open_session(trusted, PasswordLogin(user, read_secret("password"))))
+        save_login(_open_session(trusted, PasswordLogin(user, read_secret("password"))))
     elif kept:
         save_login(with_fingerprint(kept, fingerprint))
     else:
@@ -103,14 +108,12 @@ def password(
     socket: Socket = "",
 ) -> None:
     """Set a password, and end the user's sessions. Prompts for the password, or reads it from stdin."""
-    from lucos.api.remote import open_session
-
     client, saved = Client(socket), _saved()
     me = client.call(requests.WhoAmI())
     is_own = not name or (name.lower() == me.name and "govern" not in me.permissions)
     if is_own and not remove and saved and saved.url == client.path and ":" not in me.name:
         name = me.name
-        renewed = open_session(saved, PasswordLogin(name, read_secret("old password"), _new_password()))
+        renewed = _open_session(saved, PasswordLogin(name, read_secret("old password"), _new_password()))
         if saved.is_session:
             save_login(renewed)
     elif name and remove:
@@ -124,6 +127,72 @@ def password(
             f"{name} has {'no' if remove else 'a new'} password; earlier sessions have ended, tokens stay"
         )
     )
+
+
+@users.command(epilog=examples("luc user totp", "luc user totp --remove", "luc user totp anna --remove"))
+def totp(
+    name: Annotated[str, typer.Argument(help="The user, for an admin's --remove.", show_default="you")] = "",
+    remove: Annotated[bool, typer.Option("--remove", help="Remove the second factor.")] = False,
+    socket: Socket = "",
+) -> None:
+    """Add a second factor to your password: the codes of an authenticator app. Needs luc login."""
+    client, saved = Client(socket), _saved()
+    me = client.call(requests.WhoAmI())
+    is_own = name.lower() in ("", me.name)
+    if name and remove and (not is_own or "govern" in me.permissions):
+        client.call(requests.RemoveTotp(name), on_event=warn, answer_timeout_s=None)
+    elif not (is_own and saved and isinstance(me.totp, bool)):
+        hint = "use the web UI, or luc login --user NAME; an admin can run luc user totp NAME --remove"
+        raise InputError("only the user of a password can do this, after a login", hint=hint)
+    elif me.totp != remove:
+        raise Refused(
+            f"{me.name} {'already has a' if me.totp else 'has no'} second factor",
+            hint="see luc user totp --help",
+        )
+    else:
+        form = PasswordLogin(me.name, read_secret("password"), new_totp="")
+        if not remove:
+            form = replace(form, new_totp=_shown_secret(f"{me.name}@{urlsplit(saved.url).hostname}"))
+        renewed = _open_session(saved, form)
+        if saved.is_session:
+            save_login(renewed)
+    print(
+        one_line(
+            f"{name or me.name} has {'no' if remove else 'a'} second factor; earlier sessions have ended"
+        )
+    )
+
+
+def _shown_secret(account: str) -> str:
+    import segno
+
+    from lucos.api.auth.totp import new_secret, uri_of
+
+    secret = new_secret()
+    if sys.stdout.isatty():
+        segno.make_qr(uri_of(secret, account)).terminal(compact=True)
+    print(f"add this secret to an authenticator app, then type its code: {secret}", flush=True)
+    return secret
+
+
+def _open_session(trusted: SavedLogin, form: PasswordLogin) -> SavedLogin:
+    from lucos.api.remote import open_session
+
+    return with_code(
+        lambda code: open_session(
+            trusted, replace(form, code=code), lambda text: say(one_line(f"warning: {text}"))
+        )
+    )
+
+
+def with_code(log_in: Callable[[str], T]) -> T:
+    """Try a login without a TOTP code, and ask for one if the cluster needs it."""
+    try:
+        return log_in("")
+    except LucError as error:
+        if error.cause is not ErrorKind.CODE_REQUIRED or not (code := read_secret("code")):
+            raise
+    return log_in(code)
 
 
 def set_password(client: Client, name: str, new: str) -> None:

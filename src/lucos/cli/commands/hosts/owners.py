@@ -1,4 +1,4 @@
-"""luc quota, luc give and luc usage."""
+"""luc group, luc quota, luc give and luc usage."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from typing import Annotated, Literal
 import typer
 
 from lucos.api import Client, requests
+from lucos.api.web import NAME_PATTERN
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import Format, Local, Output, Socket, examples, group, memory_option
+from lucos.cli.output.columns import GROUP_COLUMNS
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, warn
 from lucos.common.errors import InputError
 from lucos.common.plain import one_line
@@ -21,6 +23,47 @@ USAGE_S = 240.0
 app = typer.Typer()
 quota = group("Quotas of owners: CPUs, memory, disk, ports and LANs.", "luc quota ls")
 app.add_typer(quota, name="quota")
+groups = group("Groups of users that share VEs and a quota.", "luc group add web --member anna")
+app.add_typer(groups, name="group")
+
+_MEMBER = "A user, or token:NAME. May be repeated."
+_OIDC = "A group of the OIDC provider, whose users are members. May be repeated."
+
+
+@groups.command("add", epilog=examples("luc group add web --member anna --oidc-group web-team"))
+def add_group(
+    name: Annotated[str, typer.Argument(help="The new group.")],
+    member: Annotated[list[str] | None, typer.Option(help=_MEMBER)] = None,
+    oidc_group: Annotated[list[str] | None, typer.Option(help=_OIDC)] = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Add a group. Its members share all that the owner group:NAME has."""
+    if not re.match(NAME_PATTERN, name):
+        hint = "use up to 32 lower-case letters, digits, dots and hyphens"
+        raise InputError(f"{name!r} cannot be the name of a group", hint=hint)
+    row = act(requests.AddGroup(name, _given(member), _given(oidc_group)), f"adding {name}", False, socket)
+    show(row, output, lambda: rows_for_people([row], GROUP_COLUMNS))
+    say(f"the group needs a quota: luc quota set group:{name}")
+
+
+@groups.command("set", epilog=examples("luc group set web --add bob --remove anna"))
+def set_group(
+    name: Annotated[str, typer.Argument(help="The group.")],
+    add: Annotated[list[str] | None, typer.Option(help=_MEMBER)] = None,
+    remove: Annotated[list[str] | None, typer.Option(help="A member. May be repeated.")] = None,
+    oidc_group: Annotated[list[str] | None, typer.Option(help=f'{_OIDC} Replaces all; "" for none.')] = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Change the members of a group. A removed member loses access at once."""
+    request = requests.SetGroup(name, _given(add), _given(remove), _given(oidc_group) if oidc_group else None)
+    row = act(request, f"changing {name}", False, socket)
+    show(row, output, lambda: rows_for_people([row], GROUP_COLUMNS))
+
+
+def _given(values: list[str] | None) -> tuple[str, ...]:
+    return tuple(filter(None, values or ()))
 
 
 def _share(used: float | None, limit: int | None) -> str:
@@ -35,6 +78,10 @@ _QUOTAS = (
     Column("UPLINK", lambda r: "yes" if r.uplink else "no"),
     Column("PORTS", lambda r: ", ".join(r.ports)),
     Column("LANS", lambda r: ", ".join(r.lans)),
+    Column(
+        "BACKUPS",
+        lambda r: f"{r.backups} on {', '.join(r.backup_targets) or 'each target'}" if r.backups else "",
+    ),
 )
 _SHARES = (Column("SITE", lambda r: r.site), *_QUOTAS[1:4])
 _USAGE = (
@@ -71,7 +118,7 @@ def _weight(text: str) -> tuple[str, int]:
 
 @quota.command("set", epilog=examples("luc quota set anna --cpus 8 --memory 16384 --disk-gib 200 --uplink"))
 def set_quota(
-    owner: Annotated[str, typer.Argument(help="A user, or token:NAME.")],
+    owner: Annotated[str, typer.Argument(help="A user, group:NAME or token:NAME.")],
     cpus: Annotated[int | None, typer.Option(min=-1, help="Total vCPUs; -1 for no limit.")] = None,
     memory_mib: Annotated[int | None, memory_option("Total memory; -1 for no limit.", -1)] = None,
     disk_gib: Annotated[int | None, typer.Option(min=-1, help="Disks and images; -1 for no limit.")] = None,
@@ -94,12 +141,20 @@ def set_quota(
             help='An autonomous site that shares the limits; "" for all. May be repeated.',
         ),
     ] = None,
+    backups: Annotated[
+        int | None, typer.Option(min=0, max=10_000, help="Backups to keep on each target; 0 for no access.")
+    ] = None,
+    backup_target: Annotated[
+        list[str] | None, typer.Option(help='A backup target to use; "" for all. May be repeated.')
+    ] = None,
     socket: Socket = "",
 ) -> None:
     """Set or change an owner's quota. Omitted limits are unchanged."""
-    lans, ports = (tuple(filter(None, given)) if given else None for given in (lan, port))
+    lans, ports, targets = (_given(each) if each else None for each in (lan, port, backup_target))
     shares = dict(map(_weight, filter(None, share))) if share else None
-    request = requests.SetQuota(owner, cpus, memory_mib, disk_gib, lans, ports, uplink, inherit, shares)
+    request = requests.SetQuota(
+        owner, cpus, memory_mib, disk_gib, lans, ports, uplink, inherit, shares, backups, targets
+    )
     act(request, "setting the quota", False, socket)
     say("the quota is set; luc quota ls shows it")
 
@@ -107,7 +162,7 @@ def set_quota(
 @app.command(epilog=examples("luc give shop anna", "luc give data anna --kind disk"))
 def give(
     name: Annotated[str, typer.Argument(help="A VE, or a data disk.")],
-    owner: Annotated[str, typer.Argument(help="A user, token:NAME, or root.")],
+    owner: Annotated[str, typer.Argument(help="A user, group:NAME, token:NAME, or root.")],
     kind: Annotated[Literal["ve", "disk"], typer.Option(help="Whether NAME is a VE or a data disk.")] = "ve",
     inherit: Annotated[
         bool, typer.Option("--inherit", help="Also transfer deleted disks of that name.")

@@ -57,7 +57,7 @@ _TOKENS = (
 _AUDIT = (
     Column("TIME", lambda r: moment(r.time_s)),
     Column("HOST", lambda r: r.node),
-    Column("BY", lambda r: r.caller),
+    Column("BY", lambda r: r.caller + (r.owner and f" for {r.owner}")),
     Column("TOKEN", lambda r: r.token),
     Column("FROM", lambda r: r.address or "socket"),
     Column("REQUEST", lambda r: f"{r.op} {r.subject}".strip()),

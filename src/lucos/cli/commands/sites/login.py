@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.web import role_name
-from lucos.cli.commands.hosts.logins import read_secret
+from lucos.cli.commands.hosts.logins import read_secret, with_code
 from lucos.cli.options import Socket
 from lucos.cli.output.columns import moment
 from lucos.common.errors import Refused
@@ -34,7 +35,7 @@ def login(
         request = requests.SiteLogin(name=user, seed=signing_seed(read_secret("password"), salt))
     else:
         request = requests.SiteLogin(read_secret("token").strip())
-    session = client.call(request)
+    session = with_code(lambda code: client.call(replace(request, code=code)))
     role, until = role_name(session.role), moment(session.expires_s)
     print(one_line(f"logged in to all sites as {session.user}, with the role {role}, until {until}"))
 

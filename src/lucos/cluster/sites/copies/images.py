@@ -96,7 +96,7 @@ async def pull_image(context: Context, request: requests.PullImage) -> PulledIma
         slot = Slot(slot_name(PULL, site, name, note), request.size_bytes)
         async with worker_slot(context, carries_bytes=True):
             copy = await _fetch(context, site, request, slot)
-            job = Publish(copy.reference, name, note, context.caller.name, request.as_version)
+            job = Publish(copy.reference, name, note, context.caller.owner, request.as_version)
             (image,) = await run_copy_job(agent.config, job)
             await transfer.discard(agent, [slot.image])
     return PulledImage(name, image.number, copy.sent_bytes)

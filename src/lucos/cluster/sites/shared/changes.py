@@ -70,10 +70,10 @@ async def change_access(context: Context, text: str, change: Callable[[Access], 
 
 async def change_own_password(
     agent: AgentComponents, signer: Signer, change: Callable[[Access], Access]
-) -> Access:
-    """`signer` is the key of the old password."""
+) -> tuple[Access, list[str]]:
+    """`signer` is the key of the old password. Also returns the sites that have not confirmed the change."""
     if not await is_shared(agent):
-        return await amend_access(agent, change)
+        return await amend_access(agent, change), []
     after = Access()
 
     def edit(entries: Entries) -> Entries:
@@ -81,8 +81,8 @@ async def change_own_password(
         after = change(before := access_in(entries))
         return with_access(entries, before, after)
 
-    await submit(agent, signer, f"user password {signer.user}, by {signer.user}", edit)
-    return after
+    behind = await submit(agent, signer, f"user password {signer.user}, by {signer.user}", edit)
+    return after, behind
 
 
 async def change_account(

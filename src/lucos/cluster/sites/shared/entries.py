@@ -10,13 +10,14 @@ from msgspec.structs import replace
 
 from lucos.access.quotas.accounts import Account
 from lucos.access.quotas.shares import capped, is_frozen
-from lucos.access.records import NO_ROLE, Access, User, digest
+from lucos.access.records import NO_ROLE, Access, Group, User, digest
 from lucos.api.auth.sessions import OidcClient
-from lucos.api.web import TokenRow
+from lucos.api.web import GROUP, TokenRow
 from lucos.cluster.sites.shared.log import Entries, edited, edits_between
 from lucos.common.errors import Refused
 
 USER, TOKEN, TOKEN_KEY, QUOTA, REMOVED_CELL = "user/", "token/", "token-key/", "quota/", "removed-cell/"
+GROUPS = "group/"
 OIDC, RULES = "oidc", "rules"
 
 T = TypeVar("T")
@@ -61,6 +62,7 @@ def of_access(access: Access) -> Entries:
     """OIDC users are left out: each cell learns their roles from the provider."""
     return (
         encoded(USER, {name: user for name, user in access.users.items() if not user.identity})
+        | encoded(GROUPS, access.groups)
         | encoded(TOKEN, access.tokens)
         | encoded(TOKEN_KEY, access.token_keys)
         | encoded("", {OIDC: access.oidc} if access.oidc else {})
@@ -73,19 +75,21 @@ def access_in(entries: Entries, revoked: Collection[str] = (), local: Access | N
     oidc, local = entry(entries, OIDC, OidcClient), local or Access()
     for name, user in local.users.items():
         if user.identity and name not in users:
-            users[name] = user if oidc == local.oidc else replace(user, stamp=digest(user.stamp)[:16])
+            ended = replace(user, stamp=digest(user.stamp)[:16], oidc_groups=msgspec.UNSET)
+            users[name] = user if oidc == local.oidc else ended
     for name in users:
         if USER + name in revoked:
             users[name] = User(NO_ROLE)
     for key, token in tokens.items():
         if TOKEN + key in revoked or USER + token.user in revoked:
             tokens[key] = replace(token, role=NO_ROLE, expires_s=0.0)
-    return Access(users, tokens, oidc, token_keys=section(entries, TOKEN_KEY, bytes))
+    return Access(users, tokens, oidc, section(entries, TOKEN_KEY, bytes), section(entries, GROUPS, Group))
 
 
 def with_access(entries: Entries, before: Access, after: Access) -> Entries:
     """Unchanged entries keep their text, which may have fields of a later release."""
     closed = dict.fromkeys(QUOTA + name for name in before.users if name not in after.users)
+    closed |= dict.fromkeys(QUOTA + GROUP + name for name in before.groups if name not in after.groups)
     return edited(entries, edits_between(of_access(before), of_access(after)) | closed)
 
 

@@ -38,10 +38,14 @@ Change = Callable[[Mapping[str, Account]], Account]
 
 
 class AskUsage(msgspec.Struct, frozen=True):
-    """Of one owner, or of all. With `head`, the cell first applies that change, and counts holds."""
+    """Of one owner, of those `among`, or of all.
+
+    With `head`, the cell first applies that change, and counts holds.
+    """
 
     owner: str = ""
     head: Position | None = None
+    among: tuple[str, ...] = ()
 
 
 async def usage_here(agent: AgentComponents, peer: str, request: AskUsage) -> dict[str, Amount]:
@@ -56,6 +60,8 @@ async def usage_here(agent: AgentComponents, peer: str, request: AskUsage) -> di
         return {}
     stock, used = await read_stock(agent), {}
     for owner, account in accounts.items():
+        if request.among and owner not in request.among:
+            continue
         pending = [each.amounts for each in holds if each.owner == owner]
         used[owner] = total(merged(await amounts_of(agent, stock, account), *pending))
     return used

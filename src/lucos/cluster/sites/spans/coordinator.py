@@ -45,7 +45,7 @@ async def span_of(context: Context, name: str) -> Span | None:
         await context.agent.sites.refresh()
     if span and (part := await VES.get(context.agent, name)):
         span = replace(span, ve=replace(span.ve, owner=part.owner, tags=part.tags))
-        return span if context.caller.confined_to in ("", part.owner) else None
+        return span if not context.caller.confined_to or part.owner in context.caller.owners else None
     return None if context.caller.confined_to else span
 
 

@@ -211,7 +211,9 @@ def _known(
 
 async def _laid_out(context: Context, request: LayOut) -> VirtualEnvironment:
     answer = await context.agent.runtime.ask(
-        ENVIRONMENTS, lambda c: ForUser(context.caller.name, replace(request, call_id=c)), ACTION_TIMEOUT_S
+        ENVIRONMENTS,
+        lambda c: ForUser(context.caller.name, replace(request, call_id=c), owner=context.caller.owner),
+        ACTION_TIMEOUT_S,
     )
     assert isinstance(answer, LaidOut)
     if answer.ve is None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from lucos.access.owners.admission import HOLDS
 from lucos.access.quotas.accounts import ACCOUNTS, RESERVATIONS, Account, stem_of
 from lucos.access.quotas.hours import METER, USAGE
-from lucos.access.records import ACCESS, SESSIONS, SETTINGS
+from lucos.access.records import ACCESS, SESSIONS, SETTINGS, TOTP_USES
 from lucos.actors.ports import Record
 from lucos.agent.operations.journal import OPERATION_RECORDS
 from lucos.backups.environments.former_names import FORMER_NAMES
@@ -219,6 +219,7 @@ FATES: dict[Table[Any], Fate] = {
     **dict.fromkeys((SUMMARIES, CONFIRMED, OUTAGES, EXCHANGER, SHARED_LEASE, METER, UPGRADE_LEADER), stays),
     **dict.fromkeys((CLAIMED, PRESENCE, REPORTS), _stays_with_host),
     # History, work under way, and credentials of the old cell.
+    TOTP_USES: both,
     **dict.fromkeys((USAGE, OPERATION_RECORDS, HOLDS, HEAD, VJOBS, ENDED, SESSIONS, INVITATIONS), stays),
     # Agreements with other cells name the old cell. The plan keeps their VEs out of the site.
     **dict.fromkeys((SPANS, MOVES, OFFERS, PULLS, PROTECTED, SENDER, STANDBYS, RECOVERIES), stays),

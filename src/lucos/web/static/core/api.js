@@ -2,7 +2,7 @@
 
 import { connected } from "./failover.js";
 import { ApiError, exchange, sleep } from "./http.js";
-import { forget, host, secret } from "./session.js";
+import { chosenOwner, forget, host, secret } from "./session.js";
 import { otherSite } from "./site.js";
 
 const RETRY_MS = 400;
@@ -14,6 +14,7 @@ const ROWS_MAX = 10_000;
  * @typedef {object} Options
  * @property {AbortSignal} [signal]
  * @property {string | number} [revision] for If-Match
+ * @property {string} [owner] act for this owner, instead of the chosen one
  * @property {boolean} [repeatable] the request changes nothing, so another host may simply run it again
  * @property {(warnings: string[]) => void} [onWarnings]
  * @property {(operation: Luc.OperationRow) => void} [onProgress]
@@ -73,16 +74,17 @@ const ASKED_HERE = ["sitels", "sitevms"];
 const pathOf = (op) => `${otherSite && !ASKED_HERE.includes(op) ? `/sites/${otherSite}` : ""}/v1/${op}`;
 
 /** Reads, and joins the pages of a list. @type {Call} */
-export async function get(op, args = {}, { signal, onWarnings } = {}) {
+export async function get(op, args = {}, { signal, onWarnings, owner = chosenOwner.value } = {}) {
+  const headers = { ...(owner && { "Luc-Owner": owner }) };
   const query = new URLSearchParams();
   for (const [name, values] of Object.entries(args)) {
     for (const value of [values].flat()) if ((value ?? "") !== "") query.append(name, value);
   }
-  let answer = await send(`${pathOf(op)}?${query}`, { signal });
+  let answer = await send(`${pathOf(op)}?${query}`, { headers, signal });
   const { result, warnings = [] } = answer;
   while (answer.next_page_token && result.length < ROWS_MAX) {
     query.set("page_token", answer.next_page_token);
-    answer = await send(`${pathOf(op)}?${query}`, { signal });
+    answer = await send(`${pathOf(op)}?${query}`, { headers, signal });
     result.push(...answer.result);
   }
   if (answer.next_page_token) warnings.push(`Only the first ${ROWS_MAX} rows are here. luc lists all.`);
@@ -95,11 +97,12 @@ const unanswered = new Map();
 
 /** Does an operation once, however often it must be sent, and waits for its end. @type {Call} */
 export async function post(op, args = {}, options = {}) {
-  const { revision = "", signal, onWarnings, repeatable } = options;
-  const request = JSON.stringify([op, args, revision]);
+  const { revision = "", signal, onWarnings, repeatable, owner = chosenOwner.value } = options;
+  const request = JSON.stringify([op, args, revision, owner]);
   const key = unanswered.get(request) ?? crypto.randomUUID();
   unanswered.delete(request);
   const headers = {
+    ...(owner && { "Luc-Owner": owner }),
     ...(!repeatable && { "Idempotency-Key": key }),
     ...(revision !== "" && { "If-Match": `"${revision}"` }),
   };
@@ -120,7 +123,7 @@ export async function post(op, args = {}, options = {}) {
 async function resultOf(id, { signal, onProgress }) {
   const hint = `luc operation show ${id}`;
   for (; ; await sleep(PROGRESS_MS)) {
-    const row = await get("showoperation", { id }, { signal }).catch((error) => {
+    const row = await get("showoperation", { id }, { signal, owner: "" }).catch((error) => {
       signal?.throwIfAborted();
       if (!isTransient(error))
         throw new ApiError({ message: `its end is not known: ${error.message}`, hint }, error.status, id);

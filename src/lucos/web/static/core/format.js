@@ -1,8 +1,10 @@
 /** Values as people read them. */
 
+import { chosenOwner } from "./session.js";
 import { otherSite } from "./site.js";
 
 const FOR_ALL_SITES = ["join", "login", "user", "token", "quota"];
+const CREATING = /^(launch|run|plan|apply|job submit|disk create|image (import|pull)) /;
 
 /** @param {number} value */
 export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });
@@ -47,6 +49,7 @@ export function luc(...words) {
       .filter((word) => word || word === 0)
       .map(String)
       .map(quoted),
+    ...(chosenOwner.value && CREATING.test(words.join(" ")) ? ["--owner", chosenOwner.value] : []),
   ].join(" ");
 }
 

@@ -2,12 +2,12 @@
 
 export class ApiError extends Error {
   /**
-   * @param {{message: string, hint?: string | null, kind?: string}} failure
+   * @param {{message: string, hint?: string | null, kind?: string, cause?: string}} failure
    * @param {number} status 0 if no answer came
    * @param {string} operation its id, if one was started
    */
-  constructor({ message, hint, kind = "" }, status = 0, operation = "") {
-    super(message);
+  constructor({ message, hint, kind = "", cause = "" }, status = 0, operation = "") {
+    super(message, { cause });
     this.hint = hint ?? "";
     this.kind = kind;
     this.status = status;

@@ -10,6 +10,8 @@ export const host = new Store({ node: "", url: location.origin });
 /** Empty once the cluster has refused it. `identity` then stays, and so does what the user has typed. */
 export const secret = new Store("");
 export const identity = new Store(/** @type {Luc.Identity | null} */ (null));
+/** The one owner for whom a group member acts; empty for all. */
+export const chosenOwner = new Store("");
 
 /** @param {string} permission */
 export const may = (permission) => identity.value?.permissions.includes(permission) ?? false;
@@ -30,6 +32,7 @@ export async function logIn(offered) {
     });
     sessionStorage.removeItem(KEY);
     (result.token.startsWith("session:") ? localStorage : sessionStorage).setItem(KEY, offered);
+    if (result.name !== identity.value?.name || !result.groups) chosenOwner.set("");
     identity.set(result);
     secret.set(offered);
   } catch (error) {

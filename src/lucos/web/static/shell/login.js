@@ -84,9 +84,21 @@ export function Login() {
   </main>`;
 }
 
+function CodeField() {
+  useEffect(() => /** @type {HTMLElement} */ (document.querySelector("input[name=code]")).focus(), []);
+  return html`<${Field}
+    label="Code"
+    name="code"
+    inputmode="numeric"
+    autocomplete="one-time-code"
+    hint="The six digits from your authenticator app"
+  />`;
+}
+
 export function LoginForm() {
   const [byToken, setByToken] = useState(false);
   const [provider, setProvider] = useState("");
+  const [needsCode, setNeedsCode] = useState(false);
   const [busy, setBusy] = useState(false);
   // A host that cannot tell its methods says why at the login.
   useEffect(
@@ -102,7 +114,9 @@ export function LoginForm() {
   async function attempt(login) {
     failure.set(null);
     setBusy(true);
-    await login().catch((error) => failure.set(error));
+    await login().catch((error) =>
+      error.cause === "CodeRequired" && !needsCode ? setNeedsCode(true) : failure.set(error),
+    );
     setBusy(false);
   }
 
@@ -131,7 +145,7 @@ export function LoginForm() {
           required
         />`;
   return html`<form class="stack" onSubmit=${submit}>
-    ${fields}
+    ${fields} ${needsCode && !byToken && html`<${CodeField} />`}
     <${ErrorNote} error=${useStore(failure)} />
     <button class="primary" disabled=${busy}>Log in</button>
     ${provider && html`<button type="button" disabled=${busy} onClick=${() => attempt(startSignOn)}>Sign on with ${provider}</button>`}

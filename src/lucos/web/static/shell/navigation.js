@@ -8,6 +8,7 @@ import {
   number,
   otherSite,
   overview,
+  OwnerChoice,
   useEffect,
   useState,
   useStore,
@@ -42,6 +43,7 @@ export function Navigation({ view, me }) {
       <button class="menu" aria-expanded=${open} onClick=${() => setOpen(!open)}>Menu</button>
     </div>
     ${may("operate") && html`<a class="button primary" href="#/new">New VM</a>`}
+    <${OwnerChoice} label="Act for" unchosen="you and your groups" />
     <nav aria-label="Views">${links}</nav>
     <div class="side-foot">
       <${Connection} />

@@ -47,6 +47,7 @@ export const ROUTES = {
   alerts: { file: "tools/alerts", group: "Watch", label: "Alerts", allowed: seesAll },
   doctor: { file: "tools/doctor", group: "Watch", label: "Doctor", allowed: governs },
   users: { file: "tools/access/users", group: "Access", label: "Users", allowed: changesSharedSettings },
+  groups: { file: "tools/access/groups", group: "Access", label: "Groups", allowed: changesSharedSettings },
   tokens: { file: "tools/access/tokens", group: "Access", label: "Tokens", allowed: changesSharedSettings },
   quotas: { file: "tools/access/quotas", group: "Access", label: "Quotas" },
   audit: { file: "tools/access/audit", group: "Access", label: "Audit trail", allowed: governs },

@@ -1,6 +1,6 @@
 // One connection of the agent's socket: a request, answers in lines of JSON, and then raw bytes.
 
-import { ApiError, openSocket, otherSite } from "../kit.js";
+import { ApiError, chosenOwner, openSocket, otherSite } from "../kit.js";
 
 const NEWLINE = 10;
 const MESSAGE_BYTES = 512 * 1024;
@@ -16,6 +16,7 @@ export class Channel {
 
   /** @param {string} op @param {object} args @param {AbortSignal} signal closes it */
   constructor(op, args, signal) {
+    if (chosenOwner.value) op += `@${chosenOwner.value}`;
     const close = () => this.close();
     this.#socket.onopen = () => this.sendLine({ v: 1, op: otherSite ? `${otherSite}/${op}` : op, args });
     this.#socket.onclose = close;

@@ -7,12 +7,14 @@ import {
   Field,
   Loaded,
   Note,
+  OwnerChoice,
   Page,
   bytes,
   get,
   go,
   href,
   html,
+  identity,
   luc,
   may,
   perform,
@@ -45,9 +47,12 @@ export default function NewVm({ query }) {
   const images = [...stored, ...downloadable(sources.data ?? [], stored)];
   const storedAs = Object.fromEntries((sources.data ?? []).map(({ name, image }) => [name, image]));
   const quotas = useQuery("quotas", may("govern") ? null : {}, { everyMs: 60_000 });
-  const uplink = quotas.data?.[0]?.uplink ?? true;
+  const only = quotas.data?.length === 1 ? quotas.data[0] : undefined;
+  const quota = only ?? quotas.data?.find(({ owner }) => owner === identity.value?.name);
+  const uplink = quota?.uplink ?? true;
   return html`<${Page} title="New VM" subtitle="The cluster finds a host for it, and you land at its console">
     <div class="short-form stack">
+      <${OwnerChoice} label="Owner" unchosen="you, or else your only group" />
       ${quotas.data?.length === 0 && html`<${Note} tone="warn">You have no quota yet. Ask an admin for one.<//>`}
       <${Loaded} query=${[quotas, sources].find((each) => each.loading) ?? found}>
         ${() => images.length > 0 && html`<${Form} images=${images} storedAs=${storedAs} wanted=${query.image} uplink=${uplink} />`}

@@ -9,7 +9,7 @@ const PAGE_ROWS = 100;
 /** @type {Tools.Column<Luc.AuditRow>[]} */
 const COLUMNS = [
   { title: "Time", cell: (entry) => dateTime(entry.time_s) },
-  { title: "By", cell: (entry) => entry.caller || "unknown" },
+  { title: "By", cell: (entry) => (entry.caller || "unknown") + (entry.owner ? ` for ${entry.owner}` : "") },
   { title: "Request", cell: ({ op, subject }) => html`<span class="mono">${op} ${subject}</span>` },
   {
     title: "Result",

@@ -6,7 +6,16 @@ import { Listing, rowActions } from "../listing.js";
 
 const NO_LIMIT = -1;
 const LIMITS = { cpus: "CPUs", memory_mib: "Memory in MiB", disk_gib: "Disk in GiB" };
-const FIRST_QUOTA = { cpus: 4, memory_mib: 8192, disk_gib: 100, lans: [], ports: [], uplink: false };
+const FIRST_QUOTA = {
+  cpus: 4,
+  memory_mib: 8192,
+  disk_gib: 100,
+  lans: [],
+  ports: [],
+  uplink: false,
+  backups: 0,
+  backup_targets: [],
+};
 const METERS = [
   meterColumn("CPUs", "cpus", String),
   meterColumn("Memory", "memory_mib", mib),
@@ -20,6 +29,12 @@ const QUOTA_COLUMNS = [
   {
     title: "Network",
     cell: ({ uplink, ports, lans }) => [uplink ? "uplink" : "no uplink", ...ports, ...lans].join(", "),
+    wide: true,
+  },
+  {
+    title: "Backups",
+    cell: ({ backups, backup_targets }) =>
+      backups ? `${backups} on ${backup_targets.join(", ") || "each target"}` : "none",
     wide: true,
   },
   { title: "", cell: (quota) => may("govern") && rowActions(change(quota), removal(quota)) },
@@ -113,6 +128,13 @@ const fieldsOf = (quota) => [
     value: quota.ports.join(", "),
   },
   { name: "lans", label: "LANs to join", placeholder: "none", value: quota.lans.join(", ") },
+  { name: "backups", label: "Backups on each target", type: "number", min: 0, value: quota.backups },
+  {
+    name: "backup_targets",
+    label: "Backup targets",
+    placeholder: "all",
+    value: quota.backup_targets.join(", "),
+  },
   {
     name: "uplink",
     label: "Its VMs may reach the networks that hosts reach",
@@ -127,12 +149,19 @@ function requestOf(values) {
     name,
     values[name] === "" ? NO_LIMIT : Number(values[name]),
   ]);
-  return { ...values, ...Object.fromEntries(limits), ports: words(values.ports), lans: words(values.lans) };
+  return {
+    ...values,
+    ...Object.fromEntries(limits),
+    ports: words(values.ports),
+    lans: words(values.lans),
+    backups: Number(values.backups),
+    backup_targets: words(values.backup_targets),
+  };
 }
 
 /** @param {Record<string, any>} values */
 function commandOf(values) {
-  const { owner, ports, lans, uplink, inherit, ...limits } = requestOf(values);
+  const { owner, ports, lans, uplink, inherit, backups, backup_targets, ...limits } = requestOf(values);
   /** @type {(name: string, all: string[]) => string[]} */
   const exactly = (name, all) => (all.length ? option(name, ...all) : [`${name}=`]);
   return luc(
@@ -142,6 +171,8 @@ function commandOf(values) {
     ...Object.keys(LIMITS).map((name) => `--${name.replace("_", "-")}=${limits[name]}`),
     ...exactly("--port", ports),
     ...exactly("--lan", lans),
+    `--backups=${backups}`,
+    ...exactly("--backup-target", backup_targets),
     uplink ? "--uplink" : "--no-uplink",
     inherit && "--inherit",
   );
@@ -153,7 +184,7 @@ const addition = (owner, known) => ({
   title: "Give an owner a quota",
   needs: "govern",
   fields: [
-    { name: "owner", label: "Owner", hint: "A user, or token:NAME", required: true, value: owner },
+    { name: "owner", label: "Owner", hint: "A user, group:NAME or token:NAME", required: true, value: owner },
     ...fieldsOf(FIRST_QUOTA),
     { name: "inherit", label: "It gets all that bears its name already", type: "checkbox" },
   ],

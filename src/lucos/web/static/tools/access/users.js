@@ -10,9 +10,12 @@ const LOGINS = { password: "password", oidc: "OpenID Connect" };
 export default function Users() {
   const users = useQuery("users", {});
   const quotas = useQuery("quotas", {}, { everyMs: 30_000 });
+  const groups = useQuery("groups", {}, { everyMs: 30_000 });
   /** @param {Luc.UserRow} user */
   const lacksQuota = ({ name, role }) =>
-    role === "operate" && quotas.data?.every(({ owner }) => owner !== name);
+    role === "operate" &&
+    quotas.data?.every(({ owner }) => owner !== name) &&
+    groups.data?.every((group) => ![...group.members, ...group.oidc_members].includes(name));
   /** @type {Tools.Column<Luc.UserRow>[]} */
   const columns = [
     { title: "User", cell: ({ name }) => html`<a href=${href("audit", "", { by: name })}>${name}</a>` },
@@ -26,7 +29,8 @@ export default function Users() {
     },
     {
       title: "Login",
-      cell: ({ login }) => LOGINS[login] ?? html`<${Badge} tone="warn">no password<//>`,
+      cell: ({ login, totp }) =>
+        totp ? "password and TOTP" : (LOGINS[login] ?? html`<${Badge} tone="warn">no password<//>`),
       wide: true,
     },
     { title: "Sessions", cell: (user) => user.sessions, numeric: true, wide: true },
@@ -34,7 +38,12 @@ export default function Users() {
     {
       title: "",
       cell: (user) =>
-        rowActions(user.login !== "oidc" && passwordChange(user), roleChange(user), removal(user)),
+        rowActions(
+          user.login !== "oidc" && passwordChange(user),
+          !!user.totp && totpReset(user),
+          roleChange(user),
+          removal(user),
+        ),
     },
   ];
   return html`<${Page}
@@ -75,6 +84,16 @@ const passwordChange = ({ name }) => ({
   fields: NEW_PASSWORD,
   command: () => luc("user", "password", name),
   run: async (values) => auth("password", { user: name, password: newPassword(values) }),
+});
+
+/** @param {Luc.UserRow} user @returns {Tools.Action} */
+const totpReset = ({ name }) => ({
+  label: "Reset TOTP",
+  title: `Remove the second factor of ${name}`,
+  text: "The password alone then logs in. The user's sessions end.",
+  danger: true,
+  command: () => luc("user", "totp", name, "--remove"),
+  run: (_, options) => post("removetotp", { name }, options),
 });
 
 /** @param {Luc.UserRow} user @returns {Tools.Action} */

@@ -1,0 +1,43 @@
+"""Lets simulated hosts use a real backup target."""
+
+import asyncio
+
+from lucos.backups.repository import Repository
+from lucos.backups.repository.verify import Scrub
+from lucos.common.errors import LucError
+from lucos.storage import protocol
+
+ROOM_BYTES = 50_000
+
+
+def at_once(work):
+    """Virtual time would run away from a thread."""
+    done = asyncio.get_running_loop().create_future()
+    try:
+        done.set_result(work())
+    except LucError as error:
+        done.set_exception(error)
+    return done
+
+
+async def disk_service(following, _agent, request, _silence_s=None):
+    if isinstance(request, protocol.UseTargets | protocol.Restores):
+        return following
+    if isinstance(request, protocol.RestoreRoom):
+        return ROOM_BYTES
+    with Repository.open(request.target) as repository:
+        match request:
+            case protocol.BackUp():
+                return repository.write(
+                    request.name, None, request.documents, request.labels, backup_id=request.id
+                )
+            case protocol.ScrubTarget():
+                return repository.verify(scrub=Scrub(request.parts, request.cursor))
+            case protocol.PruneBackups():
+                repository.remove(request.remove)
+                return repository.prune(request.abandon, spare=request.spare)
+        return repository.verify(request.backups)
+
+
+async def nobody(*_):
+    return {}
