@@ -185,7 +185,9 @@ async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
         raise InputError("apply needs a plan", hint="send the `plan` that the operation plan answers")
     described = await ve_from(context, request.ve, request.file, warn=False)
     ve = await checked(context, with_host_seed(described), warn=False)
-    return await apply_checked(context, ve, plan, request)
+    outcomes = await apply_checked(context, ve, plan, request)
+    await approve_standby(context, ve)
+    return outcomes
 
 
 async def apply_checked(
@@ -207,7 +209,6 @@ async def apply_checked(
         request.timeout_s,
     )
     await _warn_of_waiting(context, ve)
-    await approve_standby(context, ve)
     return outcomes
 
 
@@ -256,7 +257,7 @@ async def _warn_of_waiting(
 
 
 async def checked(
-    context: Context, ve: VirtualEnvironment, *, warn: bool = True, new_images: bool = True
+    context: Context, ve: VirtualEnvironment, *, warn: bool = True, is_edit: bool = False
 ) -> VirtualEnvironment:
     """Validate a VE against the cluster, and fill in its VMs' default memory and hardware.
 
@@ -269,22 +270,21 @@ async def checked(
         refuse_older_hosts(await context.whole_agent.roster.hosts(), "notes and protection")
     if follows(ve) and re.search(r"\b(first|protected|notes) *=", ve.source):  # any host may parse this file
         refuse_older_hosts(await context.whole_agent.roster.hosts(), "the keys first, notes and protected")
-    if not new_images:  # a VM with a disk no longer needs its image
-        if warn:
-            await _warn_of_cpus(context, ve)
-        return ve
     await check_standby(context, ve)
+    if warn:
+        await _warn_of_cpus(context, ve)
+        await warn_of_older_hosts(context, ve)
+        for lack in examine_replicas(context.agent, ve.vms):
+            await context.warn(ve.name, f"{lack.text} ({lack.fix})")
+    if is_edit:  # it names no new image or VE, and the old ones may be gone
+        return ve
     if ve.after:
         ve = replace(ve, after=checked_after(ve, await documents_of(context.agent, VES)))
     checking = check_images(context.agent, ve.vms)
     known = await (with_progress(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
     await check_name(context, ve.name)
     if warn:
-        await _warn_of_cpus(context, ve)
-        await warn_of_older_hosts(context, ve)
         await warn_of_firmware(context.agent, ve.vms, context.emit)
-        for lack in examine_replicas(context.agent, ve.vms):
-            await context.warn(ve.name, f"{lack.text} ({lack.fix})")
     vms = await with_memory(context.agent, ve.vms, known)
     return replace(ve, vms=await with_hardware(context.agent, vms, known))
 

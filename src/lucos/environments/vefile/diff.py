@@ -24,7 +24,8 @@ from lucos.environments.vefile.pending import (
 from lucos.environments.vefile.spec_diff import Settings, allowed, changes_between, digest_of, spec_changes
 from lucos.model import Constraint, DataDisk, Instance, Platform, VirtualEnvironment, VmSpec, VmState
 from lucos.model.rules.script import WITH_NAMES, uses_names
-from lucos.model.ve.changes import UNTIL_STOP, Change, When
+from lucos.model.ve.allow_rules import callers
+from lucos.model.ve.changes import BLOCKS_OTHERS, BLOCKS_SSH, UNTIL_STOP, Change, When
 from lucos.model.ve.network import port_name
 from lucos.model.vm.fields import VM_FIELDS, Changes
 
@@ -148,9 +149,16 @@ def _of_ve(record: VirtualEnvironment, ve: VirtualEnvironment) -> Iterator[Chang
             yield change
     old, new = (each.network.allow if each.network else {} for each in (record, ve))
     for vm in sorted(old.keys() | new.keys()):
-        yield from changes_between(
-            vm or ve.name, {"allow": allowed(old.get(vm))}, {"allow": allowed(new.get(vm))}
-        )
+        note = _lockout(old.get(vm, old.get("")), new.get(vm, new.get(""))) if record.network else ""
+        values = ({"allow": allowed(rules.get(vm))} for rules in (old, new))
+        yield from (replace(change, note=note) for change in changes_between(vm or ve.name, *values))
+
+
+def _lockout(old: tuple[str, ...] | None, new: tuple[str, ...] | None) -> str:
+    had, has = callers(old, "tcp", 22), callers(new, "tcp", 22)
+    if has is not None and (had is None or {*had} - {*has}):
+        return BLOCKS_SSH
+    return BLOCKS_OTHERS if new is not None and not (old and new) and old != () else ""
 
 
 def _settings(ve: VirtualEnvironment) -> Settings:
@@ -189,6 +197,8 @@ def _edits(old: VmSpec, new: VmSpec, disks: Mapping[str, DataDisk]) -> dict[str,
     def marked(field: str, change: Change) -> Change:
         if field == "disks":
             return _of_data_disk(change, disks, new)
+        if field == "lan_allow" and old.lan_names:
+            return replace(change, note=_lockout(old.lan_allow, new.lan_allow))
         if field == "disk_gib":
             return replace(change, irreversible=new.disk_gib > old.disk_gib and not new.fresh)
         if field == "fresh" and new.fresh:

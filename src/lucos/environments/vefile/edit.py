@@ -22,6 +22,7 @@ from lucos.model.ve.network import port_name
 
 S = TypeVar("S", bound=msgspec.Struct)
 _STATE = ("state", "settled", "leaving", "life", "restored", "sleep", "off", "stopping", "deleting", "span")
+_UNDER_WAY = ("rebooting", "renaming")
 
 
 class Draft(NamedTuple):
@@ -68,7 +69,7 @@ def edited(record: VirtualEnvironment, vms: Sequence[VmSpec], edits: Edits) -> D
     old, new = ({vm.id: vm for vm in each.vms} for each in (before, after))
     specs = (_merged_vm(vm, old[vm.id], new[vm.id], edits.nics) for vm in staying(record))
     blank = VirtualEnvironment(record.name, ())
-    state = {field: getattr(blank, field) for field in _STATE}
+    state = {field: getattr(blank, field) for field in (*_STATE, *_UNDER_WAY)}
     return Draft(replace(_merged(record, before, after), vms=tuple(specs), **state), before, after)
 
 

@@ -17,6 +17,9 @@ class When(StrEnum):
 
 UNTIL_STOP = "the VM keeps this hardware until luc stop and luc start"
 """The note of a change that is not seen as pending: the host or the image chooses the new value."""
+BLOCKS_SSH = "this blocks ssh from some or all clients, and every port without a rule"
+BLOCKS_OTHERS = "this blocks every port without a rule"
+"""The notes of firewall changes that may lock users out."""
 _MARKS = {When.NOW: "", When.REBOOT: "needs a reboot", When.FIRST_BOOT: "only at a VM's first boot"}
 
 

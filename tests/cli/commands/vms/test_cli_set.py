@@ -59,7 +59,8 @@ def test_no_edit_undoes_another_command_and_an_old_file_shows_what_it_undoes(sh)
     for line in (
         *("disk create data --size 1", "disk attach data db", "disk resize data 2", "cdrom insert db iso"),
         *("ve tag shop prod", "rm shop.web1 --yes", "stop web2", "set web2 --memory 128m"),
-        "set db --publish 80:8080 --allow tcp/8080 --restart --backup 6h,keep_daily=7 --notes 'Ask Anna'",
+        "set db --publish 80:8080 --allow tcp/8080 -y",
+        "set db --restart --backup 6h,keep_daily=7 --notes 'Ask Anna'",
         "set shop --backup keep_last=2",
     ):
         sh(line)
@@ -98,6 +99,15 @@ def test_protection_holds_on_every_path(sh):
     sh("rm web1 --yes")
     sh("set db --no-protect")
     sh("rm shop --yes")
+
+
+@pytest.mark.slow
+def test_rules_that_may_lock_users_out_need_a_confirmation(sh):
+    assert "blocks ssh" in sh("set db --allow tcp/80", fails=True)
+    assert "blocks every port" in sh("set db --allow tcp/22", fails=True)
+    sh("set db --allow tcp/22 --yes")
+    sh("set db --allow tcp/80")
+    assert "blocks ssh" in sh("set db --disallow tcp/22", fails=True)
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.edits.subject import Subject, subject_of
 from lucos.agent.operations.table import operation
 from lucos.api import requests
+from lucos.cluster.sites.copies.approval import approve_standby
 from lucos.cluster.sites.spans import files as spanning
 from lucos.cluster.sites.spans.coordinator import owners_of, read_parts
 from lucos.common.errors import Refused, Stale, UnknownObject
@@ -76,7 +77,10 @@ async def edit(context: Context, request: requests.Edit) -> Edited:
         if subject.ve.is_part and not context.one_site:
             subject = await _in_all_sites(context, subject)
         draft = await drafted(context, subject.ve, subject.vms, request.edits)
-        ve = await ves.checked(context, draft.ve, warn=bool(request.edits.cpu), new_images=False)
+        # A VE that its standby site has recovered takes no other change, and must stay removable.
+        only_unprotects = request.edits == Edits(protected=False)
+        warn = request.dry_run or not request.revision
+        ve = draft.ve if only_unprotects else await ves.checked(context, draft.ve, warn=warn, is_edit=True)
         proposal = await ves.plan_checked(context, ve, keep_stopped=True)
         await _unchanged(context, request.target, subject.revision)
         if context.caller.confined_to:
@@ -85,7 +89,10 @@ async def edit(context: Context, request: requests.Edit) -> Edited:
         if request.dry_run or not proposal.changes:
             return result
         order = requests.Apply(timeout_s=request.timeout_s, revision=proposal.revision, keep_stopped=True)
-        return replace(result, outcomes=tuple(await ves.apply_checked(context, ve, proposal.plan, order)))
+        outcomes = await ves.apply_checked(context, ve, proposal.plan, order)
+        if not only_unprotects:
+            await approve_standby(context, ve)
+        return replace(result, outcomes=tuple(outcomes))
 
     return await _on_latest(context, request, attempt)
 

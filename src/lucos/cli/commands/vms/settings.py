@@ -19,7 +19,8 @@ from lucos.cli.restart_option import RestartCommand, Restarts
 from lucos.common.bad_values import converted
 from lucos.common.errors import InputError, Stale
 from lucos.common.plain import one_line
-from lucos.model.ve.changes import When
+from lucos.model import Migrate
+from lucos.model.ve.changes import BLOCKS_OTHERS, BLOCKS_SSH, When
 from lucos.model.ve.edits import Edited, Edits, VeSettings
 
 app = typer.Typer()
@@ -78,7 +79,7 @@ def set_(
 ) -> None:
     """Change the settings of a VM, or show them. A stopped VM stays stopped."""
     sizes = {name: gib_of(size, "--disk") for name, _, size in (it.rpartition("=") for it in disk or ())}
-    given = {
+    given: dict[str, Any] = {
         "cpu": cpu,
         "memory_mib": None if memory is None else mib_of(memory, "--memory"),
         "disk_gib": sizes.pop("", None),
@@ -138,8 +139,15 @@ def _edit(client: Client, request: requests.Edit, yes: bool, output: Format) -> 
         print("\n".join(proposal_lines(draft.proposal)))
     if request.dry_run or not draft.proposal.changes:
         return draft
-    if any(change.irreversible for change in draft.proposal.diff):
-        confirm(f"change {request.target}? This cannot be undone", yes)
+    diff, steps = draft.proposal.diff, draft.proposal.plan.actions
+    risks = {
+        "cannot be undone": any(change.irreversible for change in diff),
+        "may lock users out": any(note in it.note for it in diff for note in (BLOCKS_SSH, BLOCKS_OTHERS)),
+        "removes a NIC with its MAC address": any(nic.remove for nic in request.edits.nics),
+        "migrates VMs": any(isinstance(step.action, Migrate) for step in steps),
+    }
+    if found := [risk for risk, applies in risks.items() if applies]:
+        confirm(f"this {' and '.join(found)}; change {request.target}?", yes)
     return act(request, f"changing {request.target}", False, client.path)
 
 

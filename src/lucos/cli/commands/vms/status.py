@@ -180,7 +180,7 @@ def _info_lines(found: Info) -> list[str]:
             pairs["disk"] = f"at least {found.spec.disk_gib} GiB"
         if found.spec.disks:
             pairs["data disks"] = ", ".join(disk.name for disk in found.spec.disks)
-        for number, nic in enumerate(found.spec.links, 1 + bool(link)):
+        for number, nic in enumerate(found.spec.links, 1):
             known = nic.address or found.spec.address_on(nic) or "no address by DHCP yet"
             known += nic.grants_text
             pairs[f"nic {number}"] = f"{nic.mac} on {nic.lan}: {known}" if nic.lan else f"{nic.mac}, no LAN"
