@@ -18,7 +18,7 @@ from lucos.agent.config import AgentConfig, Identity, dump_config, load_config
 from lucos.cluster import pki
 from lucos.cluster.etcd import member
 from lucos.cluster.hosts import calls, readdress
-from lucos.cluster.hosts.address_change import check_addresses
+from lucos.cluster.hosts.address_change import AddressWatcher, check_addresses
 from lucos.cluster.join.roster import named
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.common.errors import LucError, Refused, Unreachable
@@ -130,12 +130,16 @@ def test_a_voter_certifies_only_a_members_own_key_at_a_free_address(tmp_path):
 
 
 @pytest.mark.slow
-def test_all_voters_are_renumbered_while_they_are_off(tmp_path):
+@pytest.mark.parametrize(("story", "count"), [("renumber_all", "3"), ("remove_the_old_address", "1")])
+def test_with_addresses_of_an_interface(tmp_path, story, count):
     """In a network namespace, because etcd uses no proxy for loopback addresses."""
     if subprocess.run(["unshare", "-rn", "true"], check=False).returncode:
         pytest.skip("needs network namespaces")
-    script = 'ip link set lo up && ip address add 192.0.2.1/24 dev lo && exec "$@"'
-    command = ["unshare", "-rn", "sh", "-c", script, "sh", sys.executable, __file__, tmp_path]
+    script = (
+        "set -e; ip link set lo up; ip link add nic up type bridge; "
+        'for n in 99 1 2 3 11 12 13; do ip address add 192.0.2.$n/24 dev nic; done; exec "$@"'
+    )
+    command = ["unshare", "-rn", "sh", "-c", script, "sh", sys.executable, __file__, tmp_path, story, count]
     subprocess.run(command, check=True, env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)})
 
 
@@ -166,6 +170,15 @@ async def renumber_all(cluster, h1, h2, h3):
     assert not [text for host in (h1, h2, h3) for text in host.news if "no longer" in text]
 
 
+async def remove_the_old_address(_cluster, h1):
+    await h1.put("ve/web", b"1")
+    watcher = AddressWatcher(h1.config)
+    Path("/proc/sys/net/ipv4/conf/nic/promote_secondaries").write_text("1")
+    subprocess.run(["ip", "address", "del", "192.0.2.99/24", "dev", "nic"], check=True)
+    await watcher.step()
+    assert await h1.get("ve/web") == b"1"
+
+
 if __name__ == "__main__":
     registry_hosts.address = lambda number: f"192.0.2.{number + 1}"
-    tell(Path(sys.argv[1]), renumber_all, 3)
+    tell(Path(sys.argv[1]), globals()[sys.argv[2]], int(sys.argv[3]))

@@ -1,4 +1,4 @@
-"""Tells whether an interface of this host has an IP address."""
+"""Asks the kernel about this host's IP addresses."""
 
 import errno
 import socket
@@ -11,3 +11,13 @@ def is_own_address(address: str) -> bool:
     except OSError as error:
         return error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
     return True
+
+
+def source_address(target: str) -> str:
+    """The address from which this host connects to `target`; "" without a route. Sends nothing."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in target else socket.AF_INET, socket.SOCK_DGRAM) as trial:
+            trial.connect((target, 1))
+            return str(trial.getsockname()[0])
+    except OSError:
+        return ""

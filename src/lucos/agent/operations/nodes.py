@@ -107,7 +107,8 @@ async def nodes(context: Context, request: requests.Nodes) -> list[NodeRow]:
     survey, recorded = await best_effort_survey(agent, context.emit, quick=request.quick), None
     if not survey.error:
         with suppress(Unreachable):
-            recorded = await agent.roster.addresses()
+            hosts = await agent.roster.hosts()
+            recorded = {node: host.address for node, host in hosts.items() if not host.is_joining}
     if recorded is None:
         recorded = read_addresses(agent.config)
     met = {member.node for member in (*survey.members, *agent.members())}

@@ -10,11 +10,12 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.real.addresses import is_own_address
+from lucos.actors.real.addresses import is_own_address, source_address
 from lucos.agent.config import AgentConfig
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.disks import UNIT_VARIABLE
 from lucos.api.errors import write_ending
+from lucos.cluster.etcd import member
 from lucos.common.atomic_files import write_durably
 from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, InputError, LucError, Refused
@@ -130,6 +131,19 @@ class AddressWatcher(Controller):
     def __init__(self, config: AgentConfig) -> None:
         super().__init__()
         self._config = config
+        self._source = source_address(config.agent.listen)
+
+    def _revive_registry(self) -> None:
+        """etcd's JSON gateway dials its own member, and hangs for minutes if the source address goes.
+
+        That source is the subnet's first address on the interface, which may be this host's old address.
+        """
+        listen = self._config.agent.listen
+        if self._source not in ("", listen) and not is_own_address(self._source) and is_own_address(listen):
+            if member.keeps(self._config):
+                member.service(self._config).restart()
+            self._source = source_address(listen)
 
     async def step(self) -> None:
+        await asyncio.to_thread(self._revive_registry)
         self.period_s = RETRY_S if await asyncio.to_thread(complete_if_due, self._config) else POLL_S

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Container, Iterable
+from contextlib import suppress
 from hashlib import sha256
 
 import msgspec
@@ -12,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from lucos.actors.ports import Record
+from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, Refused
 from lucos.environments.publishing.ports import NUMBERS, Numbers
 from lucos.model.ready import ready
@@ -19,12 +21,14 @@ from lucos.networks.settings import HOST_NETWORKS
 from lucos.networks.spanning import PRESENCE
 from lucos.overlay.members import Member, Status
 from lucos.registry.client import NO_WRITE, Ask, NoWrite, compare_and_swap, find_record, overwrite, put
+from lucos.registry.encoding import DamagedRecord
 from lucos.registry.table import Table
 from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS, PlatformSet
 from lucos.resources.ownership import HOSTS
 
 KEPT_S = 24 * 3600.0
 """How long an expired invitation is kept, so that the error can say that it expired."""
+JOINING_S = 120.0
 SERIALS_MAX = 32
 """Serial numbers kept per host name. Older certificates have expired, or their CA is retired."""
 
@@ -54,6 +58,7 @@ class Named(msgspec.Struct, frozen=True):
 
     `serials` are the numbers (hexadecimal) of the certificates that it had under the name. A host of an
     earlier release reports no `progress`. Releases up to 0.3.0 leave `witness` unset.
+    `admitted_s` is the Unix time of the join, until the host's agent first reports its `progress`.
     """
 
     key: str
@@ -61,6 +66,12 @@ class Named(msgspec.Struct, frozen=True):
     serials: tuple[str, ...] = ()
     progress: Progress | None = None
     witness: bool | msgspec.UnsetType = msgspec.UNSET
+    admitted_s: float | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether the host's services are still starting, so that its silence is no fault."""
+        return self.admitted_s is not msgspec.UNSET and abs(unix_s() - self.admitted_s) < JOINING_S
 
 
 NAMES = Table("member/", Named)
@@ -209,12 +220,18 @@ class Roster:
         return await put(self._ask, key, content, old.version if old else 0)
 
 
+def is_joining(record: Record) -> bool:
+    with suppress(DamagedRecord):  # that must not stop the alerts
+        return NAMES.value(record).is_joining
+    return False
+
+
 def forgotten(names: Iterable[Record], met: Container[str]) -> tuple[Member, ...]:
     """Registered hosts not in `met`, as dead members. Gossip drops them after an hour, or at a restart."""
     return tuple(
         Member(node, NAMES.value(record).address, 0, 0, status=Status.DEAD)
         for record in names
-        if (node := NAMES.name(record.key)) not in met
+        if (node := NAMES.name(record.key)) not in met and not is_joining(record)
     )
 
 
@@ -229,6 +246,8 @@ def _merged(old: Named | None, named: Named) -> Named:
     """Keep the earlier serial numbers. A witness stays a witness, whatever it reports."""
     old = old or Named("", "")
     serials = _joined(old.serials, named.serials)
+    if named.progress is None and named.admitted_s is msgspec.UNSET:
+        named = msgspec.structs.replace(named, admitted_s=old.admitted_s)
     return msgspec.structs.replace(named, serials=serials, witness=old.witness or named.witness)
 
 

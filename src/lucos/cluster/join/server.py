@@ -237,7 +237,8 @@ class JoinServer:
         else:
             refuse_too_old(node, application.etcd, staying, sorted(known_voters(self._config)))
         # Claim the name before reading the key files: from here on, a key rotation waits for the new host.
-        with_role = partial(msgspec.structs.replace, witness=application.witness)
+        admitted_s = msgspec.UNSET if application.renews else time.time()
+        with_role = partial(msgspec.structs.replace, witness=application.witness, admitted_s=admitted_s)
         await self._roster.claim(node, with_role(named(public, application.addresses[0])))
         removal = (await self._roster.removals()).get(node)
         after_s = removal.time_s if removal else 0.0

@@ -22,7 +22,7 @@ from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.api.alerts import AlertRow
 from lucos.backups.control.health import overview
-from lucos.cluster.join.roster import NAMES
+from lucos.cluster.join.roster import NAMES, is_joining
 from lucos.cluster.sites.copies.lag import lags_of
 from lucos.cluster.sites.health import outages_of
 from lucos.common.clock import unix_s
@@ -219,7 +219,9 @@ class Alerter(Controller):
         reply = await self._ask(
             REGISTRY, partial(RegistryGet, prefix=NAMES.prefix, keys_only=True), TIMEOUT_S
         )
-        roster = {NAMES.name(it.key) for it in reply.records} if reply and not reply.error else None
+        roster = None
+        if reply and not reply.error:
+            roster = {NAMES.name(it.key) for it in reply.records if not is_joining(it)}
         if survey is None:
             return None
         backups = outages = lags = None

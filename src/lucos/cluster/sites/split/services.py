@@ -33,9 +33,10 @@ def seeds_of(config: AgentConfig) -> tuple[str, ...]:
     path = Path(config.agent.state_dir) / SEEDS
     lines = path.read_text().split() if path.exists() else []
     seeds = (*config.agent.seeds, *(line[1:] for line in lines if line.startswith("+")))
-    if seeds:  # their hosts may all have left, or have new addresses
-        seeds += tuple(at_port(at, config.agent.membership_port) for at in voter_addresses(config).values())
-    return tuple(seed for seed in dict.fromkeys(seeds) if f"-{seed}" not in lines)
+    kept = [seed for seed in seeds if f"-{seed}" not in lines]
+    if kept:  # their hosts may all have left, or have new addresses
+        kept += (at_port(at, config.agent.membership_port) for at in voter_addresses(config).values())
+    return tuple(dict.fromkeys(kept))
 
 
 class Services:
