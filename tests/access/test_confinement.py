@@ -117,6 +117,8 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
             r.Exec("own", "id", vms=(name,)),
             r.Connect(name, 22),
             r.Forget(name, 1),
+            r.Clone(name, "x"),
+            r.CreateTemplate(name, "x"),
             r.Edit(name),
             r.GetSettings(name),
             r.Rename(name, "new", restart=True),

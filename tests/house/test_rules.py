@@ -202,6 +202,7 @@ def _modules_with(pattern: str) -> set[str]:
 def test_one_helper_runs_child_processes() -> None:
     direct_call = r"subprocess(\.| import .*)(run|call|check_\w+)\b|os\.system\(| = .*\.communicate\("
     assert _modules_with(direct_call) == {
+        "hypervisors/cloud_scripts",  # in a script that guests run
         "common/child_processes",
         "hostnet/lans",  # the child must survive cancellation
         "hypervisors/command/plain_qemu",  # runs without lucos

@@ -69,7 +69,7 @@ def test_what_a_guest_reads(tmp_path: Path) -> None:
         },
     }
     assert files["vendor-data"].startswith("#cloud-config-archive\n")
-    config, hook = yaml.safe_load(files["vendor-data"])
+    config, hook, _ = yaml.safe_load(files["vendor-data"])
     assert yaml.safe_load(config["content"]) == {"user": "anna", "manage_etc_hosts": False}
     assert hook["type"] == "text/cloud-boothook"
     hosts = tmp_path / "hosts"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.volume_history import lived
+from support.volume_history import History, lived
 
 
 @pytest.mark.sample(12)
@@ -21,3 +21,9 @@ def test_a_seed_gives_the_same_history_again() -> None:
     first = lived(3)
     assert first.counts["writes"]
     assert first.lines == lived(3).lines
+
+
+@pytest.mark.slow
+def test_invariants_hold_through_a_history_with_clones(history_seed: int, monkeypatch) -> None:
+    monkeypatch.setattr(History, "clone_weight", 20)
+    print(*lived(history_seed).lines, sep="\n")

@@ -57,6 +57,8 @@ HOUR_S = 1.0
 LIMITS = (*[VolumeSettings(1, 4)] * 10, *[VolumeSettings(2, 24)] * 9, VolumeSettings())
 ROOM = Resources(800.0, 4096.0)
 NAMES, DATA_DISKS = ("a", "a", "a", "b"), ("d", "d", "e")
+CLONE = "x"
+"""Also the name of a VM, as the clone of one VM has the name of its VE."""
 RESTART = 'restart = "on-failure"'
 # Lines of [ve] and of [reliability].
 KINDS = (
@@ -322,6 +324,8 @@ class History(Hosts):
             self.random.choices([*choices], [*choices.values()])[0]()
             self.pass_time(self.random.choice((0.0, 0.0, 0.0, 0.5, 6.0)))
 
+    clone_weight = 0
+
     def _choices(self) -> dict[Callable[[], None], float]:
         """The commands, with weights that favour those which can do something now."""
         ves, disks, aside = self.ves().values(), self.disks().values(), self.aside()
@@ -339,6 +343,7 @@ class History(Hosts):
             self.remove: 3 * bool(ves),
             self.undo: 2 * bool(self.records(UNDO.prefix, Undo)),
             self.checkpoint: 5 * runs,
+            self.clone: self.clone_weight * bool(ves and CLONE not in self.ves()),
             self.forget: 1.5 * kept,
             self.restore: 5 * kept,
             self.suspend: 1.5 * runs,
@@ -612,6 +617,25 @@ class History(Hosts):
             if (name in writes or name in stored) and (missing := had[name] - writes.get(name, frozenset())):
                 self.fail(9, f"the checkpoint lacks the writes {sorted(missing)} to {name}")
         self._kept[ve.name, made[-1].time_s] = Kept(frozenset(vm.id for vm in ve.vms), writes)
+
+    def clone(self) -> None:
+        ve = self._some_ve()
+        target, ids = self._target(ve)
+        vms = [vm for vm in ve.vms if vm.id in ids]
+        had, began = self._settled(volumes_of(vms)), dict(self.laws.latest)
+        disks = [f"{d.name}-{end}"[:20] + OF_DISK for vm in vms for d in vm.disks for end in (CLONE, *"2345")]
+        new = [f"{CLONE}.{name}" for name in sorted({CLONE, *(vm.partition(".")[2] for vm in ids)})]
+        new += [name for name in disks if name.removesuffix(OF_DISK) not in self.disks()]
+        answer = self.type(f"clone {target} {CLONE}", requests.Clone(target, CLONE), new)
+        if not (answer.ok and self.ves().get(ve.name) == ve):
+            return
+        fresh = {vm.id for vm in vms if vm.fresh}
+        for name, copy in zip(volumes_of(vms), volumes_of(self.ves()[CLONE].vms), strict=True):
+            if name in had and name not in fresh and self.laws.latest[name] is began[name]:
+                self.counts["clones checked"] += 1
+                image = self.store.find(copy)
+                if missing := self.laws.owed(had[name]) - (image.data.writes if image else frozenset()):
+                    self.fail(9, f"the clone {copy} lacks the writes {sorted(missing)}")
 
     def forget(self) -> None:
         chosen = self.random.choice(self.checkpoints())

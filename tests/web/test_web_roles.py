@@ -42,6 +42,7 @@ OF_OPERATE = """
     siteves sitevms siteimages addsite dropsite sources fetchimage
     backups prunebackups restorebackup runbackup schedules targets verifybackups
     apply attachdisk cancel canceloperation cdrom checkpoint checkpoints cloneimage connect console createdisk
+    clone createtemplate
     delete deletedisk deleteimage deploy detachdisk diffimages discard disks download events exec exportimage
     edit getsettings
     findimage forget history imageinfo images imageversions importimage info kill launch load login near

@@ -170,6 +170,7 @@ class SetSpec(Message, frozen=True, tag="Redescribe", omit_defaults=True):
     """Replace the stored description of a VM, or `only` some fields; answered by `Performed`.
 
     Choices that the hypervisor made at boot stay. It first attaches, detaches and enlarges disks to match.
+    It hot-plugs NICs. If it cannot, the VM keeps all its old NICs, and the answer's `note` says why.
     `volumes` is as in `Perform`; the host actor sets it.
     """
 

@@ -3,6 +3,7 @@
 from lucos.access import operations as web  # noqa: F401
 from lucos.access.owners import quotas as quotas
 from lucos.access.owners import usage as usage
+from lucos.agent.clones import operations as clones  # noqa: F401
 from lucos.agent.operations import checkpoints as checkpoints
 from lucos.agent.operations import datadisks as datadisks
 from lucos.agent.operations import guests as guests

@@ -43,6 +43,8 @@ SECTIONS: dict[str, dict[str, str]] = {
         "plan": "vms.plan_apply",
         "apply": "vms.plan_apply",
         "rename": "vms.rename",
+        "clone": "vms.clone",
+        "template": "vms.clone",
         "deploy": "vms.deploy",
         "migrate": "vms.lifecycle",
         "near": "vms.near",

@@ -41,6 +41,9 @@ def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
         had = known.get(vm.id, vm)
         if "memory_mib" in vm.unset:
             vm = replace(vm, memory_mib=had.memory_mib, unset=())
+        # The guest of a copy knows its data disks by the names of their originals.
+        serials = {disk.name: disk.serial for disk in had.disks}
+        vm = replace(vm, disks=tuple(replace(it, serial=serials.get(it.name, it.serial)) for it in vm.disks))
         return replace(vm, disk_gib=vm.disk_gib or (0 if vm.fresh or had.fresh else had.disk_gib))
 
     return replace(ve, vms=tuple(map(sized, ve.vms)))

@@ -75,7 +75,12 @@ from lucos.environments.records.locks import LocksBeat
 from lucos.environments.rename.workflow import finish_rename, rename
 from lucos.environments.workflows.adopt import adopt, release
 from lucos.environments.workflows.change import apply, plan
-from lucos.environments.workflows.checkpoint import make_checkpoint, remove_checkpoint
+from lucos.environments.workflows.checkpoint import (
+    SnapshotVms,
+    make_checkpoint,
+    remove_checkpoint,
+    snapshot_vms,
+)
 from lucos.environments.workflows.disks.cdroms import change_cd
 from lucos.environments.workflows.disks.data_disks import manage_disk
 from lucos.environments.workflows.disks.expiry import Expiry
@@ -140,6 +145,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     RenameVe: rename,
     RestoreVe: restore,
     RunVe: run,
+    SnapshotVms: snapshot_vms,
     StoreImages: update_images,
     SwitchVe: switch,
     TagDisk: tag_disk,

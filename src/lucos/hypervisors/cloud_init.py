@@ -11,9 +11,11 @@ from typing import Any
 import msgspec
 
 from lucos.hostnet.firewall.host_rules import find_resolver
+from lucos.hypervisors.cloud_scripts import copy_script, network_script
 from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.model import Interface, LanLink, VmSpec
 from lucos.model.names import host_name
+from lucos.model.vm.nics import VE_NIC, nic_numbers
 
 _METRIC_STEP = 100
 
@@ -38,15 +40,25 @@ def seed_files(spec: VmSpec) -> dict[str, str]:
         "meta-data": _json({**meta, "public-keys": settings.ssh_keys}),
         "user-data": settings.user_data or "#cloud-config\n{}\n",
     }
-    if link:
-        parts.append({"type": "text/cloud-boothook", "content": _hosts_script(link)})
+    hooks = [_hosts_script(link)] if link else []
+    if settings.copied:
+        hooks.append(copy_script(settings.clone_of))
     if links := _ethernets(spec):
         files["network-config"] = _json({"version": 2, "ethernets": links})
+        hooks.append(network_script(links, at_boot=True))
+    parts += [{"type": "text/cloud-boothook", "content": hook} for hook in hooks]
     return {**files, "vendor-data": f"#cloud-config-archive\n{_json(parts)}"}
 
 
+def live_script(spec: VmSpec) -> str:
+    """A shell script that gives the running guest its network settings; "" if it has none."""
+    hosts = _hosts_script(spec.interface) if spec.interface else ""
+    return hosts + network_script(links, at_boot=False) if (links := _ethernets(spec)) else ""
+
+
 def _ethernets(spec: VmSpec) -> dict[str, Any]:
-    found = {"net0": _ethernet(spec.interface)} if spec.interface else {}
+    numbers = nic_numbers(spec)
+    found = {"net0": _ethernet(spec.interface, numbers[VE_NIC])} if spec.interface else {}
     # Two default routes need different metrics. A gateway in the file comes before one by DHCP.
     routed = [link for link in spec.links if link.gateway]
     routed += [link for link in spec.links if link.lan and not link.address]
@@ -54,7 +66,10 @@ def _ethernets(spec: VmSpec) -> dict[str, Any]:
         if not link.lan:
             continue
         metric = _METRIC_STEP * (routed.index(link) + 1) if link in routed[1:] else 0
-        found[f"lan{number}"] = {**_on_lan(link, metric), "set-name": f"eth{number + bool(spec.interface)}"}
+        found[f"lan{number}"] = {**_on_lan(link, metric), "set-name": f"eth{numbers[link.mac]}"}
+        if spec.cloud_init and spec.cloud_init.copied and not link.address:
+            # The default derives from the machine id, and would get the original's address at the first boot.
+            found[f"lan{number}"]["dhcp-identifier"] = "mac"
         # Outbound traffic prefers the LAN, where the VM has an address of its own.
         for route in found.get("net0", {}).get("routes", ()):
             route["metric"] = 2000
@@ -83,10 +98,10 @@ def _on_lan(link: LanLink, metric: int) -> dict[str, Any]:
     return {**found, "addresses": [link.address]}
 
 
-def _ethernet(link: Interface) -> dict[str, Any]:
+def _ethernet(link: Interface, number: int) -> dict[str, Any]:
     found: dict[str, Any] = {
         "match": {"macaddress": link.card_mac},
-        "set-name": "eth0",
+        "set-name": f"eth{number}",
         "addresses": link.addresses,
         "mtu": link.mtu,
     }

@@ -86,6 +86,7 @@ class CloudInit(msgspec.Struct, frozen=True, omit_defaults=True):
     `identity`: the instance id, which also selects the host key; "" means the VM's id. It survives a rename.
     `copied`: the disk comes from another VM, so the guest needs a new machine id.
     `clone_of`: the instances whose once-only user data does not run again in this guest.
+    `nic_numbers`: the N of each NIC's name ethN, unless it is the NIC's position. See `lucos.model.vm.nics`.
     """
 
     user_data: str = ""
@@ -95,6 +96,7 @@ class CloudInit(msgspec.Struct, frozen=True, omit_defaults=True):
     identity: str = ""
     copied: bool = False
     clone_of: tuple[str, ...] = ()
+    nic_numbers: tuple[tuple[str, int], ...] = ()
 
     @property
     def as_in_file(self) -> CloudInit:

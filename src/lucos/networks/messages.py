@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from lucos.actors import Message
+from lucos.actors import Message, Reminder
 from lucos.actors.links import LanGuest
 from lucos.model import Interface, VmSpec
 from lucos.model.ve.network import TCP, Protocol
@@ -33,6 +33,10 @@ class Described(Message, frozen=True):
     """The spec of a local VM has changed, maybe with new rules or limits for its NICs."""
 
     spec: VmSpec
+
+
+class SampleAgain(Reminder, frozen=True):
+    """Ask the hypervisor again which VMs and NICs are here."""
 
 
 class Departed(Message, frozen=True):

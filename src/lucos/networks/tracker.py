@@ -36,6 +36,7 @@ from lucos.networks.messages import (
     MigratedAway,
     Prepare,
     Prepared,
+    SampleAgain,
     TakePart,
     TakingPart,
 )
@@ -82,10 +83,6 @@ class AbsenceExpired(Reminder, frozen=True):
 
     node: str
     since_s: float
-
-
-class SampleAgain(Reminder, frozen=True):
-    """Ask the hypervisor again which VMs are here."""
 
 
 def _link(spec: VmSpec | None) -> Interface | None:

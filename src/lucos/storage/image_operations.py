@@ -156,7 +156,7 @@ class ImageOperations:
             if has_tags(tags.get(image.blob, ()), request.tags)
             and (not request.names or image.name in request.names)
         ]
-        shown = [image for image in selected if request.everything or "of" not in image.about]
+        shown = [image for image in selected if request.everything or "of" not in image.shown_about]
         rows = [self._row(image, tags.get(image.blob, ())) for image in shown]
         if request.room:
             taken = room_of(self.images.blobs, found)
@@ -175,7 +175,7 @@ class ImageOperations:
             time_s=version.time_s,
             note=version.note,
             tags=self.images.catalogue.tags(image),
-            about=image.about,
+            about=image.shown_about,
             codec=version.codec,
             chunk_bytes=version.chunk_bytes,
             blob=image.blob,
@@ -233,7 +233,9 @@ class ImageOperations:
     def _clone(self, request: requests.CloneImage) -> ImageVersion:
         tags = checked_tags(request.tags)
         self.bring_up_to_date(request.reference)
-        found = self.images.clone(request.reference, request.image, owner=self._user, tags=tags)
+        source = self.images.catalogue.resolve(request.reference).image
+        about = request.template.about(source.about) if request.template else {}
+        found = self.images.clone(request.reference, request.image, owner=self._user, tags=tags, about=about)
         return self._version_answer(*found, modified_bytes=self._left_out_bytes(request.reference))
 
     @_answer.register
@@ -323,7 +325,7 @@ class ImageOperations:
             size_bytes=latest.size_bytes,
             time_s=latest.time_s,
             tags=self.images.catalogue.tags(image),
-            about=image.about,
+            about=image.shown_about,
             serving=self._served_at(image),
             owner=image.owner,
             image_tags=tags,
@@ -334,7 +336,13 @@ class ImageOperations:
     ) -> ImageVersion:
         has_disk = self.images.has_disk(image.name)
         return ImageVersion(
-            image.name, version.number, version.size_bytes, image.about, data_bytes, has_disk, modified_bytes
+            image.name,
+            version.number,
+            version.size_bytes,
+            image.shown_about,
+            data_bytes,
+            has_disk,
+            modified_bytes,
         )
 
     def _served_at(self, image: Named) -> str | None:

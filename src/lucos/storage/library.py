@@ -24,6 +24,7 @@ from lucos.actors.private import private_folder
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.compat.gc_hold import check_hold
 from lucos.disks.guest.generations import Generations
+from lucos.disks.guest.nvram import Nvram, without_tpm
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.service import control
@@ -213,16 +214,25 @@ class Library:
             hint = f"luc stop {name} first; luc checkpoint restore goes back to a checkpoint"
             raise Refused(f"{name} is the disk of a VM, and its latest data is on that VM's host", hint=hint)
 
-    def clone(self, source: str, name: str, *, owner: str = "", tags: Sequence[str] = ()) -> Reference:
+    def clone(
+        self,
+        source: str,
+        name: str,
+        *,
+        owner: str = "",
+        tags: Sequence[str] = (),
+        about: dict[str, str] | None = None,
+    ) -> Reference:
         """Create an image from a version of another, without copying data. Returns the source version."""
         self.check_free(name)
         found = self.catalogue.resolve(source)
         with self.blobs.keeping():
             number = found.version.number
             blob = self.blobs.clone(found.image.blob, number, note=f"from {found.image.name}@{number}")
-            self.catalogue.add(
-                name, blob, parts=found.image.parts, about=found.image.about, owner=owner, tags=tags
-            )
+            nvram, about = Nvram(self.blobs), found.image.plain_about | (about or {})
+            if files := without_tpm(nvram.of(source, found.version)):
+                nvram.adopt(files, self.blobs.latest(blob))
+            self.catalogue.add(name, blob, parts=found.image.parts, about=about, owner=owner, tags=tags)
         return found
 
     def diff(self, before: str, after: str) -> Iterator[tuple[int, int]]:

@@ -240,6 +240,12 @@ async def clone_image(scope: Scope, request: requests.CloneImage) -> Any:
     return await _make_images(scope, request, {request.image: sizes[request.reference]})
 
 
+async def create_template(scope: Scope, request: requests.CreateTemplate) -> Any:
+    had = await amounts_of(scope.context.whole_agent, await scope.stock(), scope.view.account)
+    sizes_bytes = (it.disk_bytes for name, it in had.items() if request.vm in (name, ve_of(name)))
+    return await _make_images(scope, request, {request.image: max(sizes_bytes, default=0)})
+
+
 async def _make_images(scope: Scope, request: requests.Request[Any], sizes_bytes: dict[str, int]) -> Any:
     return await scope.make(request, (), await _new_images(scope, sizes_bytes))
 

@@ -64,7 +64,7 @@ async def _checked_part(scope: Scope, whole: VirtualEnvironment, *, dry_run: boo
     if dry_run:
         missing = images_in(whole.vms) - stock.images.keys()
         reach = reach._replace(images=stock.bases_of(reach.account) | missing)
-    check_ve(reach, _as_in_file(whole), known and _as_in_file(known))
+    check_ve(reach, as_in_file(whole), known and as_in_file(known))
     planned = dry_run and whole.network and not whole.network.number
     if not (planned or (has_derived_addresses(whole) and _may_have(scope, whole.network, known))):
         raise Forbidden(f"an owner cannot bring the network of {name} to this site", hint="ask an admin")
@@ -85,7 +85,7 @@ def _may_have(scope: Scope, network: Network | None, known: VirtualEnvironment |
     )
 
 
-def _as_in_file(whole: VirtualEnvironment) -> VirtualEnvironment:
+def as_in_file(whole: VirtualEnvironment) -> VirtualEnvironment:
     """The VE without the values that the coordinator assigns."""
 
     def link(given: LanLink) -> LanLink:

@@ -112,7 +112,10 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
     },
     SpanRef: _closed("id revision"),
     Hardware: _free("firmware tpm machine disk_bus card_model clock os sockets threads network_boot"),
-    CloudInit: {**_free("user_data ssh_keys user"), **_closed("host_seed identity copied clone_of")},
+    CloudInit: {
+        **_free("user_data ssh_keys user"),
+        **_closed("host_seed identity copied clone_of nic_numbers"),
+    },
     Reliability: {
         **_free("restart restart_from heartbeat_s"),
         # Hosts take these checkpoints without asking the quota.

@@ -116,7 +116,7 @@ async def export_image(context: Context, request: requests.ExportImage) -> answe
 @operation(
     requests.CloneImage,
     needs=Permission.OPERATE,
-    owners=rule("image", growth.clone_image, reference=Scope.image, tags=Scope.image_tags),
+    owners=rule("image", growth.clone_image, reference=Scope.image, tags=Scope.image_tags, template=None),
 )
 async def clone_image(context: Context, request: requests.CloneImage) -> answers.ImageVersion:
     return await _in_worker(context, request)

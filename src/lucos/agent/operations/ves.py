@@ -65,6 +65,7 @@ from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.template import with_own_identity
 from lucos.monitoring.doctor.checks.replicas import examine_replicas
 
 
@@ -286,6 +287,7 @@ async def checked(
     if warn:
         await warn_of_firmware(context.agent, ve.vms, context.emit)
     vms = await with_memory(context.agent, ve.vms, known)
+    vms = tuple(with_own_identity(vm, known.get(vm.image, {})) for vm in vms)
     return replace(ve, vms=await with_hardware(context.agent, vms, known))
 
 

@@ -47,7 +47,9 @@ async def with_memory(
 
 
 def _sized(vm: VmSpec, about: dict[str, str]) -> VmSpec:
-    if "memory_min_mib" in about:  # the mini image, or one derived from it
+    if "memory_mib" in about:  # a template
+        memory_mib = int(about["memory_mib"])
+    elif "memory_min_mib" in about:  # the mini image, or one derived from it
         memory_mib = max(SMALL_MIB, int(about["memory_min_mib"]))
     else:
         memory_mib = WINDOWS_MIB if vm.hardware.settled(about).os == "windows" else USUAL_MIB

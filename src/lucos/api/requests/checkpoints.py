@@ -1,6 +1,8 @@
-"""Requests about checkpoints."""
+"""Requests about checkpoints, and the clones and templates that begin as one."""
 
 from __future__ import annotations
+
+import msgspec
 
 from lucos.api.answers import (
     CheckpointRow,
@@ -33,3 +35,36 @@ class Restore(Request[list[Outcome]], frozen=True):
 
     ve: str
     checkpoint: int = 0
+
+
+class Cloned(msgspec.Struct, frozen=True):
+    """`notes` say how the new `ve` differs from the original."""
+
+    ve: str
+    vms: tuple[Outcome, ...]
+    notes: tuple[str, ...]
+
+
+class Clone(Request[Cloned], frozen=True):
+    """Copy a VM or VE as the VE `name`. By default, VMs `start` if their originals run.
+
+    `address` and `gateway` replace the first static LAN address of a single VM. Other NICs use DHCP.
+    """
+
+    target: str
+    name: str
+    start: bool | None = None
+    address: str = ""
+    gateway: str = ""
+
+
+class CreatedTemplate(msgspec.Struct, frozen=True):
+    image: str
+    notes: tuple[str, ...]
+
+
+class CreateTemplate(Request[CreatedTemplate], frozen=True):
+    """Make an `image` of a VM's boot disk, with the VM's hardware and size as defaults."""
+
+    vm: str
+    image: str

@@ -9,6 +9,7 @@ import msgspec
 from lucos.api import answers
 from lucos.api.requests.base import Request
 from lucos.model.tags import Tags
+from lucos.model.vm.template import Template
 
 DISK_BYTES_MAX = 2**50
 
@@ -127,6 +128,7 @@ class CloneImage(Request[answers.ImageVersion], frozen=True):
     reference: str
     image: str
     tags: Tags = ()
+    template: Template | None = None
 
 
 class RevertImage(Request[answers.ImageVersion], frozen=True):

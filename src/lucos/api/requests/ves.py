@@ -43,12 +43,12 @@ class Run(Request[VeRow], frozen=True):
 class Launch(Request[VeRow], frozen=True):
     """Start a VE with one VM. `publish`: each is `PORT` or `PORT:PORT`, and for UDP ends in `/udp`.
 
-    With `ipv6` these ports also take IPv6. The VE gets the `tags`.
+    With `ipv6` these ports also take IPv6. The VE gets the `tags`. `cpu` is 1, or that of a template.
     """
 
     image: str
     name: str
-    cpu: int = 1
+    cpu: int | None = None
     memory_mib: int | None = None
     disk_gib: int = 0
     publish: tuple[str, ...] = ()

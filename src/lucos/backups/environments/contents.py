@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from itertools import count
+from itertools import chain, count
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -102,15 +102,19 @@ def as_test(ve: VirtualEnvironment) -> VirtualEnvironment:
 
 
 def copy_of(
-    ve: VirtualEnvironment, name: str, disks_taken: Collection[str]
+    ve: VirtualEnvironment,
+    name: str,
+    disks_taken: Collection[str],
+    ids: dict[str, str] | None = None,
+    disk_suffix: str = "",
 ) -> tuple[VirtualEnvironment, dict[str, str]]:
     """A VE that can run beside the original, and the new name of each volume.
 
     The copy has no file and no tags, so commands and schedules for the original do not select it.
     """
     ve = _unplugged(ve)
-    ids = {vm.id: f"{name}.{vm.id.partition('.')[2]}" for vm in ve.vms}
-    disks = _disk_names([disk.name for vm in ve.vms for disk in vm.disks], disks_taken)
+    ids = ids or {vm.id: f"{name}.{vm.id.partition('.')[2]}" for vm in ve.vms}
+    disks = _disk_names([disk.name for vm in ve.vms for disk in vm.disks], disks_taken, disk_suffix)
 
     def copied(vm: VmSpec) -> VmSpec:
         # cloud-init sees a new instance, and would run the user's scripts again.
@@ -163,12 +167,13 @@ def _renamed(rule: Constraint, ids: Mapping[str, str]) -> Constraint:
     return replace(rule, vms=each(rule.vms), sets=tuple(map(each, rule.sets)))
 
 
-def _disk_names(names: Collection[str], taken: Collection[str]) -> dict[str, str]:
-    """Unused names for copied disks: `data` becomes `data-2`, or the next free number."""
+def _disk_names(names: Collection[str], taken: Collection[str], suffix: str) -> dict[str, str]:
+    """Unused names for copied disks: `data` becomes `data-SUFFIX`, or else `data-2` or a later number."""
     found: dict[str, str] = {}
     used = {name.lower() for name in (*taken, *names)}
     for name in names:
         numbered = (f"{name[: _DISK_NAME_MAX - 1 - len(str(n))]}-{n}" for n in count(2))
-        found[name] = next(each for each in numbered if each.lower() not in used)
+        named = [f"{name}-{suffix}"[:_DISK_NAME_MAX]] if suffix else []
+        found[name] = next(each for each in chain(named, numbered) if each.lower() not in used)
         used.add(found[name].lower())
     return found

@@ -48,6 +48,7 @@ class CheckNewVe(Reminder, frozen=True):
 
     call_id: int
     ve: VirtualEnvironment
+    clone_of: str = ""
 
 
 class CreateVe(Reminder, frozen=True):
@@ -56,6 +57,7 @@ class CreateVe(Reminder, frozen=True):
     call_id: int
     ve: VirtualEnvironment
     sources: dict[str, str]
+    clone_of: str = ""
 
 
 class DiscardVe(Reminder, frozen=True):
@@ -66,8 +68,22 @@ class DiscardVe(Reminder, frozen=True):
 
 
 async def check_new_ve(ctx: TrackerContext, request: CheckNewVe) -> tuple[Outcome, ...]:
-    await _checked(ctx, await ctx.survey(), request.ve)
+    await _checked_request(ctx, await ctx.survey(), request)
     return ()
+
+
+async def _checked_request(
+    ctx: TrackerContext, survey: Surveyed, request: CheckNewVe | CreateVe
+) -> VirtualEnvironment:
+    try:
+        return await _checked(ctx, survey, request.ve)
+    except (AlreadyExists, Refused, UnknownObject) as error:
+        if request.clone_of and isinstance(error, AlreadyExists):
+            error.hint = "choose another name"
+        elif request.clone_of:
+            in_use = error.hint.startswith(_AS_COPY)
+            error.hint = "choose another address" if in_use else "--no-start makes a stopped clone"
+        raise
 
 
 async def _checked(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
@@ -119,14 +135,16 @@ def _taken(disk: DataDisk) -> AlreadyExists:
 
 async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ...]:
     survey = await ctx.survey()
-    ve = await _checked(ctx, survey, request.ve)
+    ve = await _checked_request(ctx, survey, request)
     ve = replace(ve, life=ctx.calls.number(), owner=ve.owner or ctx.owner)
     has_addresses = any(vm.interface for vm in ve.vms)
     ve = await (keep_network if has_addresses else give_addresses)(ctx, survey, ve)
     ve, on = with_boards(survey, replace(ve, span=UNSET), ve.life), tuple(vm.id for vm in ve.on)
     stopped = replace(ve, state=VeState.STOPPED, off=tuple(vm.id for vm in ve.vms))
     await create(ctx.calls, replace(stopped, state=VeState.TERMINATED, settled=False))
-    ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} from a backup")
+    ctx.world.emit(
+        EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} from {request.clone_of or 'a backup'}"
+    )
     async with ctx.lock(ve.name):
         disks: list[str] = []
         try:
@@ -139,16 +157,24 @@ async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ..
     try:
         started = await switch(ctx, SwitchVe(0, ve.name, "start", on)) if on else ()
     except LucError as error:
-        why = f"{ve.name} is restored, but does not run: {error.message}"
+        why = (
+            f"{ve.name} is {'cloned' if request.clone_of else 'restored'}, but does not run: {error.message}"
+        )
         raise OperationFailed(why, hint=f"luc start {ve.name} tries again") from None
-    return (*started, *(Outcome(vm, True, VmState.READY, note="it was stopped") for vm in ve.off))
+    return (
+        *started,
+        *(
+            Outcome(vm, True, VmState.READY, note="" if request.clone_of else "it was stopped")
+            for vm in ve.off
+        ),
+    )
 
 
 async def _fill(ctx: TrackerContext, ve: VirtualEnvironment, request: CreateVe, made: list[str]) -> None:
     """Create the VE's volumes and store its record. Adds new data disks to `made`, even on failure."""
-    for disk in (disk for vm in ve.vms for disk in vm.disks):
+    for vm, disk in ((spec.id, disk) for spec in ve.vms for disk in spec.disks):
         # The serial override applies only to this VM, so keep it out of the disk's record.
-        if not await disk_claims.create(ctx, replace(disk, serial=""), "create", ve.tags or (), ve.owner):
+        if not await disk_claims.create(ctx, replace(disk, serial=""), "create", ve.tags or (), ve.owner, vm):
             raise _taken(disk)
         made.append(disk.name)
 

@@ -194,7 +194,7 @@ async def _checkpoint(context: Context, ve: VirtualEnvironment, mark: str) -> Ve
     return mine[-1]
 
 
-async def volume_versions(context: Context, checkpoint: VeCheckpoint) -> dict[str, str]:
+async def volume_versions(context: Context, checkpoint: VeCheckpoint, what: str = "backup") -> dict[str, str]:
     """The version of each volume that has data. Raises `Refused` rather than leave one out."""
     lineages = await lineages_of(context.agent)
     versions, wanted = checkpoints.locate(checkpoint, lineages), kept_volumes(checkpoint.ve)
@@ -203,6 +203,6 @@ async def volume_versions(context: Context, checkpoint: VeCheckpoint) -> dict[st
     for name in missing:
         volume = lineages[name].current if name in lineages else None
         if name in stored or name in checkpoint.disks or (volume and (volume.hosts or volume.removed)):
-            why = f"the newest data of {lineage.said(name)} is not in the store; no backup was made"
+            why = f"the newest data of {lineage.said(name)} is not in the store; no {what} was made"
             raise Refused(why, hint="luc disk ls shows where it is")
     return {name: versions[name] for name in wanted if name in versions}

@@ -107,7 +107,7 @@ class ImageTasks:
         if (other := unless and self._find(unless)) and self._same(copy, other[1]):
             return
         self._nvram.adopt(self._nvram.of(source, version), copy)
-        self._add(image, copy.blob, about_for(image, _bare(named)))
+        self._add(image, copy.blob, about_for(image, named.plain_about))
 
     def _rename(self, source: str, image: str, fence: str, *, held: bool) -> None:
         volumes = [name for name in (source, image) if not name.endswith(TRASH_SUFFIX)]
@@ -185,7 +185,7 @@ class ImageTasks:
                 self._nvram.adopt(self._nvram.of(old.name, latest), copy)
                 self._add(image, copy.blob, about_for(image, old.about) | {_COPY_OF: old.blob})
                 return
-            self._add(image, old.blob, about_for(image, _bare(old)), old.parts)
+            self._add(image, old.blob, about_for(image, old.plain_about), old.parts)
         if self._catalogue.get(image).blob != old.blob:
             return
         for number, memory in self._memories(old.name).items():
@@ -211,7 +211,7 @@ class ImageTasks:
         # First: on top of the new version a replica would make a mixture of both.
         self._generations.drop_journals(image, fence)
         if latest is None:
-            self._add(image, self._clone(named, version).blob, about_for(image, _bare(named)))
+            self._add(image, self._clone(named, version).blob, about_for(image, named.plain_about))
         else:
             note = (
                 f"as version {version.number}" if named.name == image else f"as {named.name}@{version.number}"
@@ -250,7 +250,7 @@ class ImageTasks:
         self._nvram.adopt(self._nvram.of(source, version), copy)
         for name in published_names(volume):
             with suppress(AlreadyExists):
-                self._catalogue.add(name, copy.blob, about=_bare(named), owner=owner)
+                self._catalogue.add(name, copy.blob, about=named.plain_about, owner=owner)
             latest = self._latest(name)
             if latest and (latest.number, latest.parent) == (1, copy.parent):  # also of an earlier try
                 return name
@@ -329,8 +329,3 @@ class ImageTasks:
             self._full = len(providers.all) - full < providers.settings.replicas
             self._full_until_s = time.monotonic() + FREE_SPACE_CACHED_S
         return self._full
-
-
-def _bare(named: Named) -> dict[str, str]:
-    """An image's metadata, without the keys that mark its purpose."""
-    return {key: value for key, value in named.about.items() if key not in ("of", _COPY_OF)}

@@ -37,6 +37,11 @@ def places(disk: str) -> dict[str, Path]:
     return {**variables, _TPM: LIBVIRT / f"swtpm/{disk}/tpm2/tpm2-00.permall"}
 
 
+def without_tpm(files: Files) -> Files:
+    """Only the UEFI variables. An image may be shared, and a TPM has secrets."""
+    return {name: data for name, data in files.items() if name != _TPM}
+
+
 class Nvram:
     def __init__(self, blobs: Blobs) -> None:
         self._records = blobs.records

@@ -25,6 +25,7 @@ from lucos.environments.records.ves import VES
 from lucos.model import Interface, LanLink, Network, Row, VirtualEnvironment, VmSpec, lan_mac, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
+from lucos.model.vm.nics import with_nic_numbers_of
 from lucos.networks.allotments import cell_of, next_number, numbers_of
 from lucos.networks.settings import HOST_NETWORKS, OTHER_SITES
 from lucos.networks.underlay import MTU_IPV6_MIN, guest_mtu
@@ -217,17 +218,19 @@ def _with_seed_of(known: VirtualEnvironment, ve: VirtualEnvironment) -> VirtualE
     if seed is None:
         return ve  # no recorded VM uses cloud-init
 
-    recorded, taken = {vm.id: vm.cloud_init for vm in known.vms}, {vm.instance_id for vm in known.vms}
+    recorded, taken = {vm.id: vm for vm in known.vms}, {vm.instance_id for vm in known.vms}
 
     def with_identity(vm: VmSpec) -> VmSpec:
         if (asked := vm.cloud_init) is None:
             return vm
-        had = recorded.get(vm.id) or replace(asked, host_seed=seed)
-        while vm.id not in recorded and (had.identity or vm.id) in taken:  # by a renamed VM
+        was = recorded.get(vm.id)
+        had = (was.cloud_init if was else None) or replace(asked, host_seed=seed)
+        while was is None and (had.identity or vm.id) in taken:  # by a renamed VM
             had = replace(had, identity=f"{had.identity or vm.id}.new")
-        return replace(
+        vm = replace(
             vm, cloud_init=replace(had, user_data=asked.user_data, ssh_keys=asked.ssh_keys, user=asked.user)
         )
+        return with_nic_numbers_of(was, vm, has_network=bool(ve.network)) if was else vm
 
     return replace(ve, vms=tuple(map(with_identity, ve.vms)))
 

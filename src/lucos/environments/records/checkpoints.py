@@ -25,6 +25,10 @@ CHECKPOINTS = Table("checkpoint/", VeCheckpoint, secrets=(Secret.GUESTS,))
 FORGET_TIMEOUT_S = 60.0
 FOR_BACKUP = "for the backup to "
 """Prefix of the note of a checkpoint made by a backup. The backup target's name follows."""
+FOR_CLONE = "for the copy "
+"""Prefix of the note of a void checkpoint whose disks are being cloned."""
+_CLONES_MAX = 8
+"""So many later checkpoints delete the checkpoint of an interrupted clone."""
 
 
 async def read(calls: Calls, ve: str) -> tuple[VeCheckpoint, ...]:
@@ -201,8 +205,10 @@ def surplus(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> list[VeChe
     plain = [checkpoint for checkpoint in found if not checkpoint.void and not checkpoint.note]
     old = {checkpoint.number for checkpoint in plain[: max(len(plain) - ve.reliability.checkpoints_kept, 0)]}
     old.discard(ve.restored)
+    recent = next_number(tuple(found)) - _CLONES_MAX
+    cloning = {c.number for c in found if c.note.startswith(FOR_CLONE) and c.number >= recent}
     # Keep the last record, so that its number is not reused.
-    return [c for c in found[:-1] if c.void or c.number in old]
+    return [c for c in found[:-1] if (c.void and c.number not in cloning) or c.number in old]
 
 
 async def forget(calls: Calls, to_delete: Iterable[VeCheckpoint]) -> None:

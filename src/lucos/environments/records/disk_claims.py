@@ -68,13 +68,18 @@ async def claim_unowned(ctx: TrackerContext, vms: Iterable[VmSpec]) -> None:
 
 
 async def create(
-    ctx: TrackerContext, disk: DataDisk, doing: str = "", tags: tuple[str, ...] = (), owner: str = ""
+    ctx: TrackerContext,
+    disk: DataDisk,
+    doing: str = "",
+    tags: tuple[str, ...] = (),
+    owner: str = "",
+    vm: str = "",
 ) -> bool:
     """Record a new disk. Returns False if the name is taken.
 
     The disk inherits any data that an earlier cluster left under its name: only `luc disk rm` removes data.
     """
-    record = DiskRecord(replace(disk, life=""), done=doing, owner=owner or ctx.owner, tags=tags)
+    record = DiskRecord(replace(disk, life=""), vm, done=doing, owner=owner or ctx.owner, tags=tags)
     return await DISKS.put(ctx.calls, disk.name, record)
 
 

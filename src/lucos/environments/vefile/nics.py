@@ -125,6 +125,16 @@ def _grants(nic: CardTable, fault: Fault) -> dict[str, Any]:
     return grants
 
 
+def checked_link(nic: CardTable, vm: str) -> LanLink:
+    """Validate a NIC that comes from no file."""
+
+    def fault(_field: str, why: str, hint: str) -> InputError:
+        return InputError(why.removeprefix("vm."), hint=hint)
+
+    _check_gateway(nic, fault)
+    return Nics((), {}, Places("", ""), network=False)._links(nic, [vm], fault)[vm]
+
+
 def parse_mac(text: str) -> str:
     """Normalise a MAC address in the notation of Linux, Windows or switches; "" if it is invalid."""
     digits = re.sub(r"[-:.]", "", text.strip())

@@ -74,7 +74,7 @@ def live_spec(running: Instance, wanted: VmSpec, platform: Platform) -> VmSpec:
     if running.state is VmState.SLEEPING:
         return running.spec
     spec = replace(as_booted(running.spec, wanted), vendor=running.spec.vendor)
-    if _nics_change_live(running, wanted, platform):
+    if not why_nics_stay(running, wanted, platform):
         spec = _with_fields(spec, wanted, (*_NICS, "lan_allow"))
     if why_no_hotplug(running, platform):
         return _with_fields(spec, running.spec, ("disk_gib", "disks"))
@@ -82,8 +82,15 @@ def live_spec(running: Instance, wanted: VmSpec, platform: Platform) -> VmSpec:
     return replace(_with_fields(spec, wanted, live), disk_gib=max(running.spec.disk_gib, wanted.disk_gib))
 
 
-def _nics_change_live(_running: Instance, _wanted: VmSpec, _platform: Platform) -> bool:
-    return False
+def why_nics_stay(running: Instance, wanted: VmSpec, platform: Platform) -> str:
+    """Why the VM's NICs cannot be hot-plugged; else "". The guest may still decline."""
+    if running.spec.hardware.boots_from_network:
+        return "the NICs are boot devices"
+    if platform.machine and platform.cpu_flags is None:  # 0.3.0 or earlier
+        return "its host runs an earlier release"
+    if lacking := {*wanted.lan_names} - {*platform.lans, *running.spec.lan_names}:
+        return f"its host lacks the LAN {min(lacking)}"
+    return why_no_hotplug(running, platform)
 
 
 def why_no_hotplug(running: Instance, platform: Platform) -> str:
@@ -93,7 +100,9 @@ def why_no_hotplug(running: Instance, platform: Platform) -> str:
 
 
 def why_not_live(field: str, running: Instance, wanted: VmSpec, platform: Platform) -> str:
-    """Why this VM cannot get the CPUs, memory or disks that others get while they run; else ""."""
+    """Why this VM cannot get the CPUs, memory, disks or NICs that others get while they run; else ""."""
+    if field in _NICS:
+        return why_nics_stay(running, wanted, platform)
     if field == "disks" and running.spec.hardware.settled().disk_bus == "sata":
         return "SATA has no hotplug"
     if field not in _GROWING:

@@ -69,6 +69,7 @@ from lucos.model.migration_cost import LARGE_MIB, move_cost
 from lucos.model.ve.changes import When
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.nics import NICS_PENDING
 from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
 from lucos.placement.problem import UNNAMED, Problem
@@ -423,10 +424,11 @@ async def _change(
     # A workload from luc load stays, unless the file changes it.
     loads = {vm: spec.workload for vm, spec in change.before.items()}
     specs = {vm.id: replace(vm, workload=loads.get(vm.id, vm.workload)) for vm in ve.vms}
-    await _tell(ctx, _described(specs), where, "new description")
+    declined = await _tell(ctx, _described(specs), where, "new description")
     orders = {vm: partial(SetWorkload, vm=vm, workload=load) for vm, load in change.workloads.items()}
     await _tell(ctx, orders, where, "workload")
-    return outcomes
+    notes = {vm: f"{NICS_PENDING}: {why}" for vm, why in declined.items()}
+    return (*outcomes, *(Outcome(vm, True, VmState.RUNNING, where[vm], note=notes[vm]) for vm in notes))
 
 
 def _done(ve: VirtualEnvironment, record: VirtualEnvironment) -> VirtualEnvironment:
@@ -454,8 +456,8 @@ def _described(specs: Mapping[str, VmSpec]) -> dict[str, Callable[[int], Message
 
 async def _tell(
     ctx: TrackerContext, orders: Mapping[str, Callable[[int], Message]], where: Mapping[str, str], what: str
-) -> None:
-    """Give orders to the VMs in `where`. An order that has met a migration is repeated on the new host."""
+) -> dict[str, str]:
+    """Give orders to the VMs in `where`, and return their notes. An order follows a VM that has migrated."""
     answers = await ctx.ask_hosts({vm: orders[vm] for vm in orders if vm in where}, where, ORDER_TIMEOUT_S)
     if failed := [vm for vm, answer in answers.items() if answer and not answer.ok]:
         now = locations(await _await_migrations(ctx, ve_of(failed[0])))
@@ -463,6 +465,7 @@ async def _tell(
         where = {**where, **now}
         answers |= await ctx.ask_hosts(moved, where, ORDER_TIMEOUT_S)
     check_answers(answers, where, f"{{vm}} was not given its {what}: {{why}}", _AGAIN)
+    return {vm: answer.note for vm, answer in answers.items() if answer and answer.note}
 
 
 _AGAIN = "luc apply continues from here"

@@ -15,7 +15,7 @@ from typing import TypeVar
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.actors import Message, address, perform
+from lucos.actors import Message, Reminder, address, perform
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.actors.ports import Checkpoint, Hold, LetGo, RenewHold
 from lucos.common.errors import LucError, OperationFailed, Refused, from_wire
@@ -56,13 +56,31 @@ _NOT_KEPT = "stopped, and its disk is not in the store: luc checkpoint restore l
 T = TypeVar("T")
 
 
-async def make_checkpoint(ctx: TrackerContext, request: CheckpointVe) -> tuple[Outcome, ...]:
+class SnapshotVms(Reminder, frozen=True):
+    """Record a void checkpoint of these VMs, from which disks can be cloned; answered by `Managed`."""
+
+    call_id: int
+    ve: str
+    vms: tuple[str, ...]
+    note: str
+    time_s: float
+
+
+async def snapshot_vms(ctx: TrackerContext, request: SnapshotVms) -> tuple[Outcome, ...]:
+    whole = CheckpointVe(0, request.ve, request.note, time_s=request.time_s)
+    return await make_checkpoint(ctx, whole, request.vms)
+
+
+async def make_checkpoint(
+    ctx: TrackerContext, request: CheckpointVe, only: Sequence[str] = ()
+) -> tuple[Outcome, ...]:
+    """A checkpoint of `only` some VMs is void, so that no restore or failover uses it."""
     name = request.ve
     async with ctx.lock(name) as lock:
         stored: set[str] = set()
         # More VMs may stop while the disks of the first ones are uploaded.
         while (ve := await ves.read(ctx.calls, name)) and (ve.on or request.time_s):
-            if (wanted := {*ve.off, *ve.stopping}) <= stored:
+            if (wanted := {vm for vm in (*ve.off, *ve.stopping) if not only or vm in only}) <= stored:
                 break
             await lock.during_copy(unstored(ctx, [vm for vm in ve.vms if vm.id in wanted]))
             stored = wanted
@@ -71,6 +89,8 @@ async def make_checkpoint(ctx: TrackerContext, request: CheckpointVe) -> tuple[O
         number, hold = next_number(found), ctx.calls.number()
         survey = await ctx.survey(name)
         ve = resolve_ve(survey, name)
+        if only:
+            ve = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id in only))
         if ve.is_part:
             given = await given_away(ctx.calls, [vm.id for vm in ve.vms])
             ve = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in given))
@@ -97,7 +117,7 @@ async def make_checkpoint(ctx: TrackerContext, request: CheckpointVe) -> tuple[O
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
         here, pending = instances_of(survey, name), pending_in(survey, name)
         booted = tuple(as_booted(here[vm.id].spec, vm) for vm in running.vms if vm.id in pending)
-        checkpoint = await with_ids(ctx.calls, replace(checkpoint, booted=booted or UNSET))
+        checkpoint = await with_ids(ctx.calls, replace(checkpoint, booted=booted or UNSET, void=bool(only)))
         current = await ves.read(ctx.calls, name)
         if current is None or await located(ctx.calls, checkpoint) != disks:
             why = f"{name} or one of its disks was removed meanwhile"
@@ -107,7 +127,8 @@ async def make_checkpoint(ctx: TrackerContext, request: CheckpointVe) -> tuple[O
             await check(ctx.calls, (await read_named(ctx.calls, disks)).values(), ctx.gone)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
         text = f"checkpoint {number}: {counted(len(running.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
-        ctx.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
+        if not only:
+            ctx.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
             await forget(ctx.calls, surplus((*found, checkpoint), current))
     kept = (Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items())

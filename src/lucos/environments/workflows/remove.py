@@ -17,7 +17,7 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.publishing.ports import unpublish
-from lucos.environments.records.disk_claims import has_disks, let_go
+from lucos.environments.records.disk_claims import DISKS, has_disks, let_go
 from lucos.environments.records.locks import COPY_S
 from lucos.environments.records.undo_log import park_checkpoints, undo_key_of
 from lucos.environments.records.ves import Gone, amend
@@ -134,10 +134,21 @@ async def remove_vms(
         await retire(ctx, [vm for vm in ended if keys.get(vm, "") == key and vm not in orphans], Why.RM, key)
     await retire(ctx, orphans, Why.ORPHAN)
     if ve and ended:
+        if ve.state is VeState.TERMINATED:
+            await _remove_unfinished_disks(ctx, ve)
         if len(ended) == len(ve.vms):
             await park_checkpoints(ctx.calls, name, max(keys.values(), default=""))
         await remove_from_record(ctx, ve, ended)
     return tuple(_with_disks(ve, images, o) if o.ok and ve else o for o in outcomes)
+
+
+async def _remove_unfinished_disks(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
+    """Move the data disks of an interrupted clone or restore to the trash. No VM has used them."""
+    for vm, disk in ((spec.id, disk) for spec in ve.vms for disk in spec.disks if disk.serial):
+        record = await DISKS.get(ctx.calls, disk.name)
+        if record and (record.vm, record.done) == (vm, "create"):
+            await retire(ctx, [disk.kept], Why.RM)
+            await DISKS.update(ctx.calls, disk.name, lambda _: None)
 
 
 async def remove_from_record(ctx: TrackerContext, ve: VirtualEnvironment, vms: Collection[str]) -> None:

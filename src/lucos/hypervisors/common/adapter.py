@@ -329,9 +329,7 @@ class Adapter(ABC, Generic[M]):
             case CutPower(call_id=call_id, vm=vm):
                 self._answer(call_id, sender, vm, "kill", lambda: self._cut_power(vm))
             case SetSpec(call_id=call_id, spec=spec):
-                self._answer(
-                    call_id, sender, spec.id, "describe", lambda: self._spec_changes.describe(message)
-                )
+                self._answer(call_id, sender, spec.id, "describe", lambda: self._set_spec(message))
             case GiveBack(call_id=call_id, vm=vm):
                 self._answer(call_id, sender, vm, "release", lambda: self._give_back(vm))
             case Reboot(call_id=call_id, vm=vm, hard=hard):
@@ -546,6 +544,9 @@ class Adapter(ABC, Generic[M]):
 
     async def _revert(self, image: str) -> _Done:
         return _Done(version=await self._in(self._actions, lambda: self.disks.revert(image)))
+
+    async def _set_spec(self, request: SetSpec) -> _Done:
+        return _Done(note=await self._spec_changes.describe(request))
 
     async def _run_command(self, request: RunCommand) -> _Done:
         return _Done(ran=await self._commands.run(request))

@@ -21,6 +21,7 @@ from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.model import AnyAction, BootNode, Kill, ShutdownNode, VmSpec, VmState, after_vm_event
+from lucos.model.vm.nics import kept_leases, with_nics_of
 
 SAVING, FETCHED = ".saving", ".partial"
 """Suffixes of a memory file that a suspend is writing, and of one that was fetched from the store."""
@@ -178,6 +179,12 @@ class Machines(ABC):
         known = self.spec_of(vm).with_grants_of(spec)
         kept = {field: getattr(known, field) for field in _FROM_BOOT}
         self._write_spec(vm, replace(spec, **kept, leases=spec.leases or known.leases))
+
+    def set_nics(self, wanted: VmSpec) -> None:
+        """Record that the VM now has the NICs of `wanted`."""
+        known = self.spec_of(wanted.id)
+        spec = replace(with_nics_of(wanted, known), lan_allow=wanted.lan_allow).with_grants_of(wanted)
+        self._write_spec(known.id, replace(spec, leases=kept_leases(known, wanted)))
 
     def amend(self, vm: str, **fields: object) -> VmSpec:
         """Change these fields in the VM's spec, and return the new spec."""

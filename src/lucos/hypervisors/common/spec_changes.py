@@ -13,6 +13,7 @@ from lucos.hypervisors.disk_client import Disks
 from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.limits import HYPERVISORS_LIMITS, hypervisors_limits
+from lucos.model.vm.nics import nics_of, with_nics_of
 from lucos.model.vm.workload import parse_workload
 
 _GUEST_S = 8.0
@@ -26,9 +27,20 @@ class SpecChanges:
         self._ask = ask
         self._disks = disks
 
-    async def describe(self, request: SetSpec) -> None:
-        """Apply a new spec to a VM, or refuse all of it."""
+    async def describe(self, request: SetSpec) -> str:
+        """Apply a new spec to a VM. Returns why its NICs stay as they are until a cold start, or ""."""
         known, spec = await self._known_and_wanted(request)
+        if nics_of(known) == nics_of(spec):
+            await self._change(request, known, spec)
+            return ""
+        await self._change(request, known, with_nics_of(known, spec))
+        return await self._change_nics(known, spec)
+
+    async def _change_nics(self, _known: VmSpec, _wanted: VmSpec) -> str:
+        return "its hypervisor cannot hot-plug NICs"
+
+    async def _change(self, _request: SetSpec, known: VmSpec, spec: VmSpec) -> None:
+        """Apply all of a new spec but its NICs, or refuse all of it."""
         vm, sizes = spec.id, {disk.name: disk.size_gib for disk in known.disks}
         if hypervisors_limits(spec.limits) != hypervisors_limits(known.limits):
             hint = f"take {', '.join(HYPERVISORS_LIMITS)} out of limits"

@@ -1,4 +1,4 @@
-"""Changes to a running VM: its size, its limits, its CDs and its disks."""
+"""Changes to a running VM: its size, its limits, its NICs, its CDs and its disks."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from lucos.hypervisors.common.spec_changes import SpecChanges
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Call, Domains
+from lucos.hypervisors.libvirt.nics import NicChange
 from lucos.hypervisors.libvirt.xml import size
 from lucos.hypervisors.libvirt.xml.domain import (
     FIRST_DISK,
@@ -72,9 +73,11 @@ class Hotplug(SpecChanges):
         self._socket = socket
         self._commands = commands
 
-    async def describe(self, request: SetSpec) -> None:
+    async def _change_nics(self, known: VmSpec, wanted: VmSpec) -> str:
+        return await NicChange(self._call, self._commands, known, wanted).apply()
+
+    async def _change(self, request: SetSpec, known: VmSpec, spec: VmSpec) -> None:
         """Apply a new spec to a VM. What cannot change while the VM runs stays as it is."""
-        known, spec = await self._known_and_wanted(request)
         vm = spec.id
         disks, wanted = {disk.name: disk for disk in known.disks}, {disk.name for disk in spec.disks}
         if known.hardware.settled().disk_bus == "sata" and disks.keys() != wanted:

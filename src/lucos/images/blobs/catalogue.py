@@ -20,6 +20,7 @@ from lucos.images.stores.base import NoObject
 from lucos.model.image_source import BUILT_IN
 from lucos.model.ready import ready
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume
 
 NAMED_MAX = 20
 """Limit on the images listed in the hint for an unknown image."""
@@ -41,6 +42,17 @@ class Named(msgspec.Struct, frozen=True):
     parts: dict[str, str] = {}
     about: dict[str, str] = {}
     owner: str = ""
+
+    @property
+    def plain_about(self) -> dict[str, str]:
+        """The metadata without the keys that mark the image as internal."""
+        return {key: value for key, value in self.about.items() if key not in ("of", "copy_of")}
+
+    @property
+    def shown_about(self) -> dict[str, str]:
+        """Releases up to 0.3.0 copied a volume's mark into the images that users cloned from the volume."""
+        is_volume = not self.owner and (may_be_volume(self.name) or self.name.endswith(TRASH_SUFFIX))
+        return self.plain_about if self.about.get("of") in ("vm", "aside") and not is_volume else self.about
 
 
 class Reference(NamedTuple):
@@ -98,7 +110,7 @@ class Catalogue:
                 return f"luc image fetch {source.name} downloads it"
         if self.has(name + OF_DISK):
             return f"the image of the data disk {name} is {name}{OF_DISK}"
-        names = [image.name for image in self.all() if "of" not in image.about]
+        names = [image.name for image in self.all() if "of" not in image.shown_about]
         more = f" and {len(names) - NAMED_MAX} more: luc image ls" if len(names) > NAMED_MAX else ""
         present = ", ".join(names[:NAMED_MAX]) + more
         if names:

@@ -21,9 +21,12 @@ from lucos.actors.ports import (
     SetWorkload,
 )
 from lucos.common.errors import ErrorKind
+from lucos.model import VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.networks.messages import NETWORKS, Described
+from lucos.model.vm.nics import nics_of, with_nics_of
+from lucos.networks.messages import NETWORKS, Described, SampleAgain
+from lucos.networks.vm_setup import connect
 from lucos.resources.host.actions_in_flight import Flight, Flights
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.volumes import Volumes
@@ -104,6 +107,8 @@ class Orders:
             under_way.setdefault(vm, flight)
 
         def on_progress(progress: str) -> None:
+            if replugs:  # prepared networks expire
+                connect(self._calls, spec, lambda _: None)
             if vm in under_way or isinstance(order, SetSpec):
                 self._world.emit(EventKind.VM_PROGRESS, vm, progress)
             if isinstance(order, Hold) and self._world.now_s() > began_s + FLUSH_MAX_S:
@@ -119,8 +124,13 @@ class Orders:
             if answer is None:
                 error = f"{vm}: no answer within {timeout_s:g} s"
                 answer = Performed(order.call_id, False, error, ErrorKind.OPERATION_FAILED)
+            elif answer.ok and replugs:
+                now = with_nics_of(sample.spec, spec) if answer.note else spec
+                self._inventory.redescribed(now, self._world.now_s())
             elif answer.ok:
                 self._note(order, answer)
+            if replugs:
+                self._world.send(NETWORKS, SampleAgain())
             if isinstance(order, Reboot) and not answer.ok:
                 self.reboots.pop(vm, None)
             if gets_lease:
@@ -142,6 +152,13 @@ class Orders:
                 )
 
         def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
+            if replugs and not why:
+                self._world.send(NETWORKS, Described(_without_moving_nics(sample.spec, spec)))
+                connect(self._calls, spec, connected)
+            else:
+                connected(why, kind)
+
+        def connected(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
             had = {disk.name for disk in sample.spec.disks}
             new = tuple(disk.kept for disk in spec.disks if disk.name not in had)
             if why or not new or (isinstance(order, SetSpec) and order.only and "disks" not in order.only):
@@ -151,6 +168,7 @@ class Orders:
 
         timeout_s = _timeout_s(order)
         spec = order.spec if isinstance(order, SetSpec) else sample.spec
+        replugs = nics_of(spec) != nics_of(sample.spec)
         gets_lease = spec.leased and not sample.spec.leased
         if spec.memory_mib > sample.spec.memory_mib and (why := self._inventory.no_memory(spec)):
             claimed(why)
@@ -183,6 +201,13 @@ class Orders:
                 self._world.emit(EventKind.VM_RELEASED, vm, "it runs on, as a VM of libvirt")
             case _:
                 pass
+
+
+def _without_moving_nics(running: VmSpec, wanted: VmSpec) -> VmSpec:
+    """A NIC must not take the filter rules of its old LAN to its new LAN."""
+    lans = {link.mac: link.lan for link in wanted.links}
+    staying = tuple(link for link in running.links if lans.get(link.mac, link.lan) == link.lan)
+    return replace(running, lan=None, cards=staying)
 
 
 def _timeout_s(order: Order) -> float:

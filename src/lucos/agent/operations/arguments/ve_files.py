@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -17,7 +18,7 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.protocol import REQUEST_BYTES_MAX
-from lucos.common.errors import ErrorKind, InputError, Refused
+from lucos.common.errors import ErrorKind, InputError, LucError, Refused
 from lucos.environments.cluster_rules.change import first_rules
 from lucos.environments.cluster_rules.followers import follows, names_of, rebound
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
@@ -162,6 +163,12 @@ def _vjobs_of(job: requests.JobFile, reading: ReadOptions) -> list[Vjob]:
 
 async def launched(context: Context, request: requests.Launch) -> VirtualEnvironment:
     """Build the VE for `luc launch`, by generating and parsing a VE file."""
+    if request.cpu is None:
+        request = replace(request, cpu=1)
+        with suppress(LucError):  # the checks of the VE report a missing image
+            request = replace(
+                request, cpu=int((await context.agent.check_image(request.image)).get("cpu", 1))
+            )
     text = _file_of(request, uplink=context.uplink)
 
     def no_key(name: object) -> str:

@@ -77,7 +77,7 @@ def _notes(row: ImageRow) -> list[str]:
         "memory": "memory of a VM",
         "job": "file of a job",
     }
-    kept = kinds.get(about.get("of", ""), "")
+    kept = kinds.get(about.get("of", ""), f"template of {about['template']}" if "template" in about else "")
     return [note for note in (row.serving and "served", kept, *_boots(about), needs, *tags) if note]
 
 
@@ -86,7 +86,7 @@ def _boots(about: dict[str, str]) -> list[str]:
     marks = {
         "CD": "cd" in about,
         "UEFI": about.get("firmware", "bios") != "bios",
-        "Windows": "clock" in about,
+        "Windows": "clock" in about and about.get("os") != "other",
     }
     return [mark for mark, found in marks.items() if found]
 

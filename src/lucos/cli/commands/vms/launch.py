@@ -32,7 +32,9 @@ _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
 def launch(
     image: Annotated[str, typer.Argument(help="From luc image ls, or luc image source ls.")],
     name: Annotated[str, typer.Argument(help="The VM's name.")],
-    cpu: Annotated[int, typer.Option("--cpus", min=1, help="Virtual CPUs.")] = 1,
+    cpu: Annotated[
+        int | None, typer.Option("--cpus", min=1, help="Virtual CPUs. Default: 1, or as the template.")
+    ] = None,
     memory: Annotated[str, typer.Option(help="Such as 512m or 2g. Default: as suits the image.")] = "",
     disk: Annotated[str, typer.Option(help="Such as 20g. Default: the size of the image.")] = "",
     publish: Annotated[

@@ -22,6 +22,7 @@ from lucos.common.plain import one_line
 from lucos.model import Migrate
 from lucos.model.ve.changes import BLOCKS_OTHERS, BLOCKS_SSH, When
 from lucos.model.ve.edits import Edited, Edits, VeSettings
+from lucos.model.vm.nics import NICS_PENDING
 
 app = typer.Typer()
 ATTEMPTS_MAX = 8
@@ -154,6 +155,9 @@ def _edit(client: Client, request: requests.Edit, yes: bool, output: Format) -> 
 def _finish(client: Client, result: Edited, settings: VeSettings, reboot: bool, output: Format) -> Edited:
     proposal, outcomes = result.proposal, [*result.outcomes]
     pending = {change.subject for change in (*proposal.diff, *proposal.pending) if change.when is When.REBOOT}
+    for declined in (outcome for outcome in outcomes if outcome.note.startswith(NICS_PENDING)):
+        say(f"{declined.vm}: {declined.note}")
+        pending.add(declined.vm)
     vms = [row.vm for row in settings.vms if row.vm in pending]
     for vm in vms if reboot else ():
         if all(outcome.ok for outcome in outcomes):

@@ -19,6 +19,7 @@ echo $id >/etc/machine-id
 [ ! -f /var/lib/dbus/machine-id ] || echo $id >/var/lib/dbus/machine-id
 [ ! -d /run/systemd/system ] || systemctl --no-block try-restart systemd-journald
 """
+NEW_MACHINE_ID = _ANY_ID + _MACHINE_ID
 # The mini guest has no /etc/os-release, and reads its name from the machine.
 _NAME = """\
 if [ -e /etc/os-release ]; then echo {name} >/etc/hostname; echo {name} >/proc/sys/kernel/hostname; fi

@@ -30,5 +30,9 @@ def words_of(spec: VmSpec) -> Iterator[str]:
 
 
 def shown(spec: VmSpec) -> VmSpec:
-    """The spec without its cloud-init data, since libvirt shows a domain's XML to all local users."""
-    return msgspec.structs.replace(spec, cloud_init=CloudInit()) if spec.cloud_init else spec
+    """The spec without its cloud-init secrets, since libvirt shows a domain's XML to all local users."""
+    if (full := spec.cloud_init) is None:
+        return spec
+    return msgspec.structs.replace(
+        spec, cloud_init=CloudInit(copied=full.copied, nic_numbers=full.nic_numbers)
+    )

@@ -10,6 +10,8 @@ from xml.etree import ElementTree
 from xml.etree.ElementTree import Element, SubElement
 
 from lucos.actors.crossing import Machine
+from lucos.hypervisors.libvirt.xml.domain import mac_of_device, spec_of_domain
+from lucos.model.vm.nics import nics_of
 
 _QEMU = "{http://libvirt.org/schemas/domain/qemu/1.0}"
 _ROOT_PORT = "pcie-root-port"
@@ -18,7 +20,13 @@ _BUSES = ("pci", "drive")
 
 def addresses_of(xml: str) -> dict[str, dict[Any, str]]:
     """The PCI and drive addresses in a running domain's XML."""
-    found = {name: device.find("address") for name, device in _devices(ElementTree.fromstring(xml)).items()}
+    devices = _devices(ElementTree.fromstring(xml))
+    if spec := spec_of_domain(xml):  # libvirt lists a hot-plugged NIC last
+        order = {nic.mac: index for index, nic in enumerate(nics_of(spec))}
+        nics = [device for device in devices.values() if device.tag == "interface"]
+        nics.sort(key=lambda nic: order.get(mac_of_device(nic), len(order)))
+        devices |= {f"interface:{index}": nic for index, nic in enumerate(nics)}
+    found = {name: device.find("address") for name, device in devices.items()}
     return {name: it.attrib for name, it in found.items() if it is not None and it.get("type") in _BUSES}
 
 

@@ -33,7 +33,7 @@ from lucos.hypervisors.libvirt.xml.hardware import (
     topology_xml,
 )
 from lucos.hypervisors.libvirt.xml.size import sized
-from lucos.model import HOST_CPU, DataDisk, Hardware, VmSpec, from_json, to_json
+from lucos.model import HOST_CPU, DataDisk, VmSpec, from_json, to_json
 from lucos.model.platform import split_cpu
 from lucos.model.vm.hardware import CD_EXPORT
 
@@ -139,7 +139,7 @@ def domain_xml(
     for data, device in zip(spec.disks, _FURTHER, strict=False):
         disks.append(data_disk_xml(data, device, disks_socket, hardware.disk_bus))
     cds = [cdrom_xml(spec, drive, image, disks_socket) for drive, image in enumerate(spec.cdroms)]
-    nics = list(_interfaces(spec, hardware, cpus))
+    nics = list(nics_xml(spec))
     xml = _DOMAIN.format(
         type=quoteattr("kvm" if kvm else "qemu"),
         name=escape(spec.id),
@@ -226,7 +226,12 @@ def _cpu_xml(cpu_model: str, topology: str) -> str:
     return f"<cpu mode='custom' match='exact'>{known}{topology}</cpu>" if model else f"<cpu>{topology}</cpu>"
 
 
-def _interfaces(spec: VmSpec, hardware: Hardware, cpus: int) -> Iterator[str]:
+def mac_of_device(nic: ElementTree.Element) -> str:
+    return nic.findall("mac")[0].attrib["address"]
+
+
+def nics_xml(spec: VmSpec) -> Iterator[str]:
+    hardware, cpus = spec.hardware.settled(), max(spec.cpu, spec.cpu_max)
     model = hardware.card_model
     nic = partial(_INTERFACE.format, model=model, queues=queues_xml(hardware, cpus))
     if link := spec.interface:

@@ -8,7 +8,7 @@ from lucos.disks.guest.nvram import places
 from lucos.images.uefi import FIRMWARE_FILES
 from lucos.model import Hardware
 
-# q35 needs a port for each device: five that any VM may have, and four for hot-plugged disks.
+# q35 needs a port for each device: five that any VM may have, and four for hot-plugged disks and NICs.
 _PORTS = 5 + 4
 _QUEUES_MAX = 8
 IO_THREAD = 1

@@ -1,0 +1,1 @@
+"""Clones and templates of VMs."""

@@ -1,0 +1,163 @@
+"""Clones and templates. Both begin as a temporary checkpoint, and share its chunks in the image store."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from lucos.access.owners import growth
+from lucos.access.owners.ledger import names_in
+from lucos.access.owners.parts import as_in_file
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
+from lucos.access.owners.stock import amounts_of
+from lucos.access.quotas.fields import check_ve
+from lucos.agent.clones.drafts import Draft, draft_of, only
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.images import clone_image
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed, placed
+from lucos.agent.queries.trackers import documents_of, survey_of
+from lucos.api import requests
+from lucos.backups.environments.contents import kept_volumes
+from lucos.backups.environments.restore import CheckNewVe, CreateVe
+from lucos.backups.operations.run import volume_versions
+from lucos.cluster.sites.spans.routing import check_one_site
+from lucos.common.clock import rng, unix_s
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
+from lucos.common.plain import listed
+from lucos.compat.host_records import refuse_older_hosts
+from lucos.environments.name_lookup import find_ve, resolve_target, ve_of
+from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_CLONE, key_of
+from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.workflows.checkpoint import SnapshotVms
+from lucos.environments.workflows.start import check_not_ending
+from lucos.model import DataDisk, VirtualEnvironment, VmSpec
+from lucos.model.names import VE_NAME_RULE, is_ve_name
+from lucos.model.vm.template import template_of
+
+
+async def _clone_within_quota(scope: Scope, request: requests.Clone) -> Any:
+    draft = await _draft(scope.context, request)
+
+    def without_origins(vm: VmSpec) -> VmSpec:
+        disks = tuple(DataDisk(disk.name, disk.size_gib) for disk in vm.disks)
+        return replace(vm, image="", machine="", disks=disks)
+
+    asked = replace(draft.clone, vms=tuple(map(without_origins, draft.clone.vms)), off=())
+    check_ve(await scope.reach(), as_in_file(asked), None)
+    had = await amounts_of(scope.context.whole_agent, await scope.stock(), scope.view.account)
+    amounts = {new: had[old] for old, new in draft.volumes.items() if old in had}
+    if len(amounts) < len(draft.volumes):
+        raise _changed(draft.original)
+    admitted = dataclasses.replace(scope, handler=lambda context, _: _create(context, draft))
+    return await admitted.make(request, names_in(draft.clone), amounts)
+
+
+@operation(
+    requests.Clone,
+    needs=Permission.OPERATE,
+    owners=rule("name start", _clone_within_quota, target=Scope.target, address=None, gateway=None),
+)
+async def clone(context: Context, request: requests.Clone) -> requests.Cloned:
+    return await _create(context, await _draft(context, request))
+
+
+async def _draft(context: Context, request: requests.Clone) -> Draft:
+    if not is_ve_name(request.name):
+        raise InputError(f"{request.name!r} cannot be the name of a clone", hint=f"use {VE_NAME_RULE}")
+    original = await _original(context, request.target)
+    taken = [record.disk.name for record in await documents_of(context.whole_agent, DISKS)]
+    return draft_of(original, request, taken, rng())
+
+
+async def _create(context: Context, draft: Draft) -> requests.Cloned:
+    name, origin = draft.clone.name, draft.original.name
+    await check_name(context, name)
+    await managed(context, partial(CheckNewVe, ve=draft.clone, clone_of=origin), {name})
+    async with _snapshot(context, draft.original) as versions:
+        sources = {draft.volumes[volume]: version for volume, version in versions.items()}
+        create = partial(CreateVe, ve=draft.clone, sources=sources, clone_of=origin)
+        outcomes = await placed(context, create, {name, f"{name}.*"})
+    return requests.Cloned(name, tuple(outcomes), draft.notes)
+
+
+@operation(
+    requests.CreateTemplate,
+    needs=Permission.OPERATE,
+    owners=rule("image", growth.create_template, vm=Scope.target),
+)
+async def create_template(context: Context, request: requests.CreateTemplate) -> requests.CreatedTemplate:
+    image, original = request.image, await _original(context, request.vm)
+    vm, *others = original.vms
+    if others:
+        raise InputError(f"a template has one VM, and {original.name} has more", hint=f"name one, as {vm.id}")
+    if vm.fresh:
+        hint = f"luc checkpoint create {vm.id} and luc image clone make an image of it while it runs"
+        raise Refused(f'{vm.id} has disk = "fresh", which is not kept', hint=hint)
+    if not is_ve_name(image):
+        raise InputError(f"{image!r} cannot be the name of a template", hint=f"use {VE_NAME_RULE}")
+    with suppress(UnknownObject):
+        await context.agent.check_image(image)
+        raise AlreadyExists(f"there is an image {image} already", hint="choose another name")
+    async with _snapshot(context, original) as versions:
+        source = versions.get(vm.id, vm.image)
+        await clone_image(context, requests.CloneImage(source, image, template=template_of(vm)))
+    notes = [f"{image} has all files of {vm.id}, also its accounts and authorized keys"]
+    if vm.disks:
+        notes.append(f"left out: data disks ({listed([disk.name for disk in vm.disks], 8)})")
+    if vm.hardware.tpm or (vm.image_hardware and vm.image_hardware.tpm):
+        notes.append("left out: the TPM's keys, so a disk that they unlock asks for its recovery key")
+    if not vm.cloud_init:
+        notes.append("without cloud-init, its guests share their host name, ssh keys and machine id")
+    return requests.CreatedTemplate(image, tuple(notes))
+
+
+async def _original(context: Context, target: str) -> VirtualEnvironment:
+    """The VE of a target, with only the VMs that the target means."""
+    refuse_older_hosts(await context.agent.roster.hosts(), "clones and templates")
+    await check_one_site(context, target)
+    survey = await survey_of(context.agent)
+    vms = resolve_target(survey, target)
+    ve = find_ve(survey, ve_of(vms[0])) if vms else None
+    if ve is None or not {*vms} <= {vm.id for vm in ve.vms}:
+        raise Refused(f"{target} names no VM of a VE in this site", hint="batch jobs cannot be cloned")
+    check_not_ending(ve)
+    ve = only(ve, vms)
+    for vm in ve.vms:
+        if vm.adopted:
+            hint = "luc release and luc import make it an ordinary VM"
+            raise Refused(f"{vm.id} was adopted from libvirt, which keeps its disks", hint=hint)
+    return ve
+
+
+@asynccontextmanager
+async def _snapshot(context: Context, ve: VirtualEnvironment) -> AsyncIterator[dict[str, str]]:
+    """Yield a version of each volume that has data. All are of one instant."""
+    note, vms = f"{FOR_CLONE}{rng().randrange(2**32):08x}", tuple(vm.id for vm in ve.vms)
+    take = partial(SnapshotVms, ve=ve.name, vms=vms, note=note, time_s=unix_s())
+    for outcome in await managed(context, take, {*vms}):
+        if outcome.note.startswith("not frozen"):
+            await context.warn(outcome.vm, f"the copy of {outcome.vm} is crash-consistent: {outcome.note}")
+    found = [it for it in await documents_of(context.agent, CHECKPOINTS, f"{ve.name}/") if it.note == note]
+    if not found or kept_volumes(found[0].ve) != kept_volumes(ve):
+        raise _changed(ve)
+    try:
+        yield await volume_versions(context, found[0], "copy")
+    finally:
+        # The store keeps a disk's latest version, so only the VE's next checkpoint can delete this one.
+        name = CHECKPOINTS.name(key_of(ve.name, found[0].number))
+        with suppress(LucError):
+            await CHECKPOINTS.update(
+                context.agent, name, lambda it: replace(it, note="") if it and it.note == note else it
+            )
+
+
+def _changed(ve: VirtualEnvironment) -> Refused:
+    return Refused(f"{ve.name} has changed meanwhile; no copy was made", hint="repeat the command")

@@ -1,0 +1,49 @@
+"""Templates: images whose metadata has the hardware and size of the VM that they were made from."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import sha256
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.model.entities import VmSpec
+from lucos.model.safe_strings import VmId
+from lucos.model.vm.fields import Cpu, MemoryMib
+from lucos.model.vm.hardware import Hardware
+
+TEMPLATE, _ID = "template", "template_id"
+
+
+class Template(msgspec.Struct, frozen=True):
+    """The defaults that an image takes from `vm`, whose cloud-init instance is `instance_id`."""
+
+    vm: VmId
+    instance_id: str
+    cpu: Cpu
+    memory_mib: MemoryMib
+    hardware: Hardware
+
+    def about(self, of_disk: Mapping[str, str]) -> dict[str, str]:
+        """The metadata to add to that of the VM's disk. A CPU topology would fit only some sizes."""
+        hardware = replace(self.hardware.settled(of_disk), sockets=None, threads=None, network_boot=None)
+        if hardware.clock == "utc" and hardware.os != "windows" and "clock" not in of_disk:
+            hardware = replace(hardware, clock=None)  # clients take this key for a sign of Windows
+        values = replace(hardware, machine=self.hardware.machine).chosen() | {
+            "cpu": self.cpu,
+            "memory_mib": self.memory_mib,
+        }
+        origin = {TEMPLATE: self.vm, _ID: sha256(self.instance_id.encode()).hexdigest()[:8]}
+        return {key: str(value).lower() for key, value in values.items()} | origin
+
+
+def template_of(vm: VmSpec) -> Template:
+    return Template(vm.id, vm.instance_id, vm.cpu, vm.memory_mib, vm.hardware)
+
+
+def with_own_identity(vm: VmSpec, about: Mapping[str, str]) -> VmSpec:
+    """A VM from a template is a new instance, even if it has the name of the template's VM."""
+    if not vm.cloud_init or vm.cloud_init.identity or _ID not in about:
+        return vm
+    return replace(vm, cloud_init=replace(vm.cloud_init, identity=f"{vm.id}.{about[_ID]}", copied=True))

@@ -1,0 +1,123 @@
+"""NIC changes, clones and templates, checked inside the guests."""
+
+from __future__ import annotations
+
+import json
+from copy import copy
+
+import pytest
+from debian_disk import bios_disk, cached
+from guest_lab import GuestLab
+
+pytestmark = pytest.mark.lab
+
+CLOUD = """
+[cloud-init]
+user_data = '''
+#!/bin/sh
+echo ran >>/srv/once
+'''
+"""
+NIC = '[[vm.card]]\nlan = "lab"\naddress = "10.77.98.{}/16"\n'
+DISK = '[[disk]]\nname = "{}"\nvm = "web"\nsize_gib = 1\n'
+IDENTITY = "cat /etc/hostname /etc/machine-id /etc/ssh/*_key.pub /sys/class/dmi/id/product_uuid"
+
+
+@cached
+def lean_disk(work, sh):
+    """Debian without the services and cloud-init modules that only cost an emulated boot minutes."""
+    options = "console=ttyS0 quiet mitigations=off norandmaps tsc=reliable no_timer_check cryptomgr.notests"
+    (work / "syslinux.cfg").write_text(
+        f"DEFAULT vmlinuz initrd=initrd.img root=/dev/vda2 rw fastboot {options}\n"
+    )
+    (work / "lean.cfg").write_text(
+        "cloud_init_modules: [set_hostname, update_hostname, ssh, scripts-user]\ndatasource_list: [NoCloud]\n"
+    )
+    (work / "lean.conf").write_text(
+        "[Service]\nExecStart=\nExecStart=udevadm trigger -c add -s virtio -s virtio-ports -s net -s block "
+        "-s input\nExecStart=modprobe -a button evdev\n"
+    )
+    sh(f"""cp {bios_disk()} made
+        mcopy -o -i made@@1M syslinux.cfg ::
+        mkdir root && mount -o loop,offset={97 << 20} made root
+        cp lean.cfg root/etc/cloud/cloud.cfg.d
+        install -Dm644 -t root/etc/systemd/system/systemd-udev-trigger.service.d lean.conf
+        chroot root systemctl -q --root / mask cloud-config cloud-final ssh e2scrub_reap modprobe@.service \
+            timers.target systemd-binfmt systemd-sysusers systemd-resolved systemd-journal-flush \
+            systemd-update-utmp systemd-update-utmp-runlevel dev-hugepages.mount dev-mqueue.mount \
+            sys-kernel-debug.mount sys-kernel-tracing.mount getty.target
+        umount root""")
+
+
+def edit(lab, old, new):
+    lab.file.write_text(lab.file.read_text().replace(old, new))
+    return lab.luc("apply", "-y", str(lab.file))
+
+
+def macs(lab):
+    return set(lab.sh("cat /sys/class/net/e*/address").split())
+
+
+def addresses(lab):
+    rows = (line.split() for line in lab.sh("ip -4 -br address show scope global").splitlines())
+    return {row[0]: " ".join(row[2:]) for row in rows}
+
+
+@pytest.fixture
+def twin(lab):
+    other = copy(lab)
+    other.ve = f"{lab.name}-twin"
+    yield other
+    lab.attempt("rm", "-y", other.ve)
+    for disk in (lab.name, f"{lab.name}-{other.ve}"[:20]):
+        lab.attempt("disk", "rm", "-y", disk)
+
+
+def test_a_vm_with_changed_nics_migrates_resumes_and_becomes_a_template(lab: GuestLab, twin):
+    main = NIC.format(1).removeprefix("[[vm.card]]\n")
+    lab.run(main, image="mini", memory_mib=128, cpu=2, clock="local")
+    first = macs(lab)
+    edit(lab, main, main + NIC.format(2) + "[[vm.card]]\n[network]\n")
+    added = macs(lab) - first
+    assert len(added) == 3
+    edit(lab, main, "")
+    lab.move()
+    lab.elsewhere("suspend", "resume")
+    assert macs(lab) == added
+    image = f"{lab.name}-base"
+    lab.luc("template", lab.ve, image)
+    assert f"template of {lab.ve}.web" in lab.luc("image", "ls")
+    lab.luc("rm", "-y", lab.ve)
+    lab.luc("launch", image, twin.ve)
+    (row,) = json.loads(lab.luc("ps", twin.ve, "-o", "json"))
+    assert (row["cpu"], row["memory_mib"]) == (2, 128)
+
+
+def test_debian_gets_new_nics_and_its_clone_a_new_identity(lab: GuestLab, twin):
+    lab.run(NIC.format(1) + CLOUD + DISK.format(lab.name), image=lab.image(lean_disk()), memory_mib=384)
+    identity = lab.sh(IDENTITY)
+    said = edit(lab, NIC.format(1), NIC.format(2) + "[network]\nuplink = true\n")
+    live = addresses(lab)
+    assert (live["eth0"], len(live)) == ("10.77.98.2/16", 2), said
+    lab.sh("ping -c 1 -w 60 $(ip route | awk '/default/ {print $3}')")
+    # Guests of earlier releases have no such files.
+    lab.sh(f"echo kept >/dev/disk/by-id/virtio-{lab.name}; rm /var/lib/cloud/instance/luc-*; sync")
+    lab.luc("clone", lab.ve, twin.ve, "--address", "10.77.98.9/16")
+
+    lab.sh("sync; systemd-run --on-active=3 --timer-property=AccuracySec=1 systemctl stop qemu-guest-agent")
+    while lab.attempt("exec", "web", "true").returncode == 0:
+        pass
+    assert "runs no qemu-guest-agent" in edit(lab, NIC.format(2), NIC.format(3))
+    assert json.loads(lab.luc("ps", lab.ve, "-o", "json"))[0]["address"] == "10.77.98.2"
+    lab.luc("reboot", lab.ve)
+
+    assert set(twin.sh(IDENTITY).splitlines()).isdisjoint(identity.splitlines())
+    cloned = addresses(twin)
+    assert cloned["eth0"] == "10.77.98.9/16"
+    assert cloned["eth1"] != live["eth1"]
+    assert lab.sh(IDENTITY) == identity
+    assert addresses(lab) == live | {"eth0": "10.77.98.3/16"}
+    assert lab.sh("ping -q -c 1 -w 60 10.77.98.9 >&2 && cat /srv/once") == "ran"
+    lab.luc("rm", "-y", lab.ve)
+    lab.luc("disk", "rm", "-y", lab.name)
+    assert twin.sh(f"cat /srv/once; head -c 4 /dev/disk/by-id/virtio-{lab.name}") == "ran\nkept"
