@@ -340,6 +340,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `off`: VMs that stay stopped until a user starts them.
     `stopping`, `deleting`, `leaving`: VMs that `luc stop`, `luc rm` and `luc apply` have yet to stop.
     `rebooting`: VMs that `luc reboot` or `luc rename` shuts down, and that must start again.
+    `booted_mib`: the present memory of VMs with a pending growth, for a failover that lacks capacity.
     `owner`: the user who first started the VE; "" if an earlier release wrote the record.
     `tags`: None if the VE file has no tags. Applying such a file leaves the VE's tags unchanged.
     `publish`, `publish_udp`: TCP and UDP ports. They are separate, as 0.2.0 would treat all ports as TCP.
@@ -372,6 +373,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     sites: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
     span: SpanRef | msgspec.UnsetType = msgspec.UNSET
     rebooting: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    booted_mib: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
     renaming: str | msgspec.UnsetType = msgspec.UNSET
 
     @property

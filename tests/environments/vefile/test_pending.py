@@ -90,13 +90,17 @@ def test_a_change_is_pending_until_the_reboot(story):
 
 
 @slow
-def test_a_failover_applies_the_change(story):
+@pytest.mark.parametrize("others_mib", [100, 600])
+def test_a_failover_applies_the_change_if_it_fits(story, others_mib):
     grow(story, RESTARTS)
+    story.started("old", "a", "b", "c", memory_mib=others_mib)
     story.pass_time(10.0)
     assert "512" in str(exposure_of(story.survey(), {}, ()))
     story.luc.crash_host(lost := story.where(VM))
     story.until(lambda: story.where(VM) not in ("", lost))
-    assert spec(story).memory_mib == 512
+    story.pass_time(10.0)
+    found = spec(story).memory_mib, pending(story), bool(story.records["ve/shop"].booted_mib)
+    assert found == ((512, [], False) if others_mib == 100 else (256, GROWTH, True))
 
 
 @slow
@@ -213,7 +217,8 @@ def test_the_plan_of_a_stopped_vm_hides_nothing_and_cites_no_fence(story):
 
 @slow
 def test_nothing_becomes_pending_beside_older_hosts(story):
-    edit(story, shop())
+    edit(story, shop(256, 'cpu_max = 2\ncdrom = ""'))
+    edit(story, shop(), older_hosts=("h3",))
     assert "h3 is too old" in ask(story, PlanVe, shop(512), older_hosts=("h3",)).error
     does(story, ManageVms, "shutdown", "shop")
     edit(story, shop(512), older_hosts=("h3",))

@@ -48,7 +48,7 @@ VE_VALUES = {
 IMPOSSIBLE = ("disks only grow", "cannot release the disk", "cannot change: the VM is")
 # Bookkeeping, and copies of the VE's settings.
 VM_STATE = ("constraints", "leased", "heartbeat_s", "machine", "vendor", "unset", "leases")
-VE_STATE = ("vms", "state", "off")
+VE_STATE = ("vms", "state", "off", "booted_mib")
 
 
 def edited(chance, file, *, same_vms):

@@ -68,7 +68,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
     VirtualEnvironment: {
         **_free("name vms constraints source reliability network publish publish_udp tags"),
         **_closed("state settled leaving life restored sleep off stopping deleting owner sites span"),
-        **_closed("rebooting"),
+        **_closed("rebooting booted_mib"),
         "after": _own,
         **_closed("renaming"),
     },

@@ -209,7 +209,7 @@ async def _reboot(context: Context, request: requests.Reboot, target: str) -> li
         cold = [vm for vm in doing(survey, ve, "shutdown") if vm in on and vm in (record.rebooting or ())]
         outcomes = await ask_hosts(context, cold, where, CutPower, SILENCE_S) if cold else []
     order = partial(Reboot, hard=request.hard, by=context.caller.name)
-    for each in await ask_hosts(context, [vm for vm in on if vm not in cold], where, order, SILENCE_S):
+    for each in await ask_hosts(context, sorted({*on} - {*cold}) if cold else on, where, order, SILENCE_S):
         how = "luc reboot" if request.hard else "luc stop, which deletes its fresh disk"
         note = "; ".join(
             filter(None, (each.note, f"changes stay pending until {how}" * (each.vm in pending)))

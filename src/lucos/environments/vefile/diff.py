@@ -32,7 +32,7 @@ from lucos.model.vm.fields import VM_FIELDS, Changes
 # The fields of a VE that are state, or that plans show in another form.
 _UNLISTED = {
     *("name", "state", "settled", "life", "restored", "sleep", "owner", "sites", "span"),
-    *("off", "stopping", "deleting", "leaving", "rebooting", "renaming"),
+    *("off", "stopping", "deleting", "leaving", "rebooting", "renaming", "booted_mib"),
     *("vms", "constraints", "source", "reliability", "network", "publish", "publish_udp"),
 }
 # The fields of a VM that its host need not know.
@@ -299,7 +299,7 @@ def _check_running(running: Instance, recorded: VmSpec, new: VmSpec, platform: P
         needs_guest |= _fixed_in_saved_memory(recorded, new)
     if why := why_no_hotplug(running, platform):
         for what in (what for what, asked in needs_guest.items() if asked):
-            verb = {VmState.SLEEPING: "resume", VmState.PAUSED: "unpause"}.get(running.state, "stop")
+            verb = "stop" if running.state is VmState.RUNNING else "resume"
             raise Refused(f"the {what} of {vm} cannot change: {why}", hint=f"luc {verb} {new.ve} first")
 
 

@@ -22,7 +22,7 @@ from lucos.model.ve.network import port_name
 
 S = TypeVar("S", bound=msgspec.Struct)
 _STATE = ("state", "settled", "leaving", "life", "restored", "sleep", "off", "stopping", "deleting", "span")
-_UNDER_WAY = ("rebooting", "renaming")
+_UNDER_WAY = ("rebooting", "renaming", "booted_mib")
 
 
 class Draft(NamedTuple):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Container, Mapping
 from functools import partial
 from math import inf
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import Message, perform
@@ -227,6 +228,8 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
     leaving = {vm: spec for vm, spec in had.items() if vm not in wanted}
     off = (*change.off, *(vm for vm in known.off if vm in leaving)) if known else ()
     both = replace(ve, vms=(*ve.vms, *leaving.values()), leaving=tuple(leaving), off=off)
+    growing = (vm.id for vm in ve.vms if change.live.get(vm.id, vm).memory_mib < vm.memory_mib)
+    both = replace(both, booted_mib={vm: change.live[vm].memory_mib for vm in growing} or UNSET)
     goal = replace(both, state=_state(known), settled=False)
     if _all_off(both) and not change.before:
         goal = replace(both, state=VeState.STOPPED)
@@ -483,11 +486,13 @@ async def _checked_difference(
     if added:
         check_placeable(survey, replace(ve, vms=added))
     pending = [each for each in change.changes if each.when is When.REBOOT]
-    if pending and request.older_hosts:
+    # Earlier releases, too, accept a file that only drops a line of hardware.
+    unknown = [each for each in pending if each.new or each.field in ("nics", "network", "network_boot")]
+    if unknown and request.older_hosts:
         # Their checkpoints would pair the saved memory with the pending hardware.
         raise Refused(
-            f"{pending[0]}: LUC OS on {listed(request.older_hosts, 3)} is too old for pending changes",
-            hint=f"luc stop {pending[0].subject} first, or upgrade all hosts: luc cluster upgrade FILE.deb",
+            f"{unknown[0]}: LUC OS on {listed(request.older_hosts, 3)} is too old for pending changes",
+            hint=f"luc stop {unknown[0].subject} first, or upgrade all hosts: luc cluster upgrade FILE.deb",
         )
     if later := {each.subject for each in pending} | {*change.off} & {
         each.subject for each in change.changes

@@ -246,11 +246,19 @@ class Restarter:
                 # They do not fit elsewhere either.
                 self.images = {vm: image for vm, image in self.images.items() if vm not in self._leaving}
                 self._leaving = {}
+            elif not self._booted and (smaller := self._without_growth()):
+                self._booted, self._fenced = smaller, True
             else:
                 if self.images and (len(self.images) > 1 or self._waits()):
                     posed = await self._place_some()
                 break
         return solution_of(*posed, f"{self._ve.name} cannot be placed").plan
+
+    def _without_growth(self) -> dict[str, VmSpec]:
+        """The lost VMs whose pending memory is larger, with the memory that they had."""
+        had_mib = {} if self._request.event == "start" else self._ve.booted_mib or {}
+        vms = (vm for vm in self.as_placed().vms if vm.id in had_mib and vm.id in self.images)
+        return {vm.id: replace(vm, memory_mib=had_mib[vm.id]) for vm in vms}
 
     async def _let_leave(self) -> None:
         """Allow suspended VMs whose memory is in the store to resume on other hosts."""

@@ -242,7 +242,11 @@ async def execute_plan(
     outcomes = _outcomes(plan, answers, images, wanted)
     done = bool(whole) and all(outcome.ok for outcome in outcomes)
 
+    grown = {each.vm for each in outcomes if each.ok and each.vm in images and each.vm not in booted}
+
     def after(record: VirtualEnvironment) -> VirtualEnvironment:
+        growing = {vm: mib for vm, mib in (record.booted_mib or {}).items() if vm not in grown}
+        record = replace(record, booted_mib=growing or UNSET)
         if record.state is VeState.STOPPED:  # luc kill does not wait for a transfer of memory
             return replace(record, vms=ve.vms, life=ve.life)
         state = VeState.RUNNING if record.state is VeState.WAITING and done else record.state

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.agent.operations.context import Context
@@ -54,6 +55,7 @@ async def add_member(context: Context, name: str, site: str) -> Span:
         raise Refused(f"this site has no description of {vm}", hint="luc apply with sites joins the parts")
     whole = replace(span.ve if span else part, vms=tuple(specs.values()), state=VeState.WAITING, settled=True)
     whole = replace(whole, off=(), stopping=(), deleting=(), leaving=(), life=0, restored=0, sleep=0)
+    whole = replace(whole, rebooting=UNSET, booted_mib=UNSET)
     check_divisible(whole, owners)
     whole = next_revision(whole, parts, owners)
     await copy_images(context, await check_members(context, whole))
