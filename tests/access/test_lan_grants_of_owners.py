@@ -75,6 +75,10 @@ def test_no_command_of_an_owner_lifts_the_filter(tmp_path):
         luc.root(filtering(False))
         luc.anna(r.Edit("net.db", Edits(notes="router", nics=(NicEdit(lan="office"),))))
         assert not luc.anna(r.Info("net.db")).spec.lan.filter
+        luc.anna(r.Clone("net", "copy", start=False))
+        copy = luc.anna(r.Info("copy"))
+        assert "filter" not in copy.file
+        assert [link.granted for link in luc.anna(r.Info(copy.vms[0].id)).spec.links] == [False, False]
         luc.anna(r.Checkpoint("net"))
         luc.root(filtering(True))
         assert luc.anna(r.Info("net.db")).spec.lan.filter

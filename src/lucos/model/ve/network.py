@@ -106,9 +106,6 @@ class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
     def granted(self) -> bool:
         return bool(self.extra_addresses or self.vlans or not self.filter)
 
-    def without_grants(self) -> LanLink:
-        return msgspec.structs.replace(self, extra_addresses=(), vlans=(), filter=True)
-
     def with_grants_of(self, wanted: Iterable[LanLink]) -> LanLink:
         """This NIC with the grants that `wanted` has for the same MAC address and LAN."""
         same = next((link for link in wanted if (link.mac, link.lan) == (self.mac, self.lan)), self)
