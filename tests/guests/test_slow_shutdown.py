@@ -52,9 +52,14 @@ def test_stop_says_that_it_has_cut_the_power(lab: GuestLab) -> None:
     assert note in lab.luc("events")
 
 
-@pytest.mark.parametrize(("waits", "ends"), [("stop", "kill"), ("reboot", "reset")])
-def test_a_user_need_not_wait(lab: GuestLab, waits: str, ends: str) -> None:
+@pytest.mark.parametrize(
+    ("waits", "ends", "edit"), [("stop", "kill", ""), ("reboot", "reset", ""), ("reboot", "reset", "cpu")]
+)
+def test_a_user_need_not_wait(lab: GuestLab, waits: str, ends: str, edit: str) -> None:
     slow_to_shut_down(lab, 9999)
+    if edit:  # a pending change
+        lab.file.write_text(f"{lab.file.read_text()}{edit} = 2\n")
+        lab.luc("apply", str(lab.file), "--yes")
     command = [sys.executable, "-m", "lucos.cli", waits, lab.ve, "--watch"]
     with subprocess.Popen(command, env=lab.environment, stderr=subprocess.PIPE, text=True) as waiting:
         try:
