@@ -663,7 +663,7 @@ class History(Hosts):
         target, _ = self._target(ve)
         name = {"a": "b", "b": "a", "x": "y", "y": "x"}.get(target[-1], "a")
         if self.random.random() < 2 * self._fault_share:
-            self.at_write(self.random.randint(1, 16), self.fault)
+            self.at_write(self.random.randint(1, 16), lambda: self.fault() if self._fault_share else None)
         self.type(f"rename {target} {name}", requests.Rename(target, name, restart=True))
 
     def at_write(self, number: int, then: Callable[[], None]) -> None:
