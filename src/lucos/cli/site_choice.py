@@ -25,7 +25,7 @@ _NAMED = ("info", "launch", "give", "ve ", "host ")
 """In these commands, the argument `name` may have a site."""
 _SENT = (
     "adopt|alert|apply|audit|backup|cdrom|checkpoint|console|cp|deploy|disk|doctor|events|exec|forward|give|"
-    "clone|template|"
+    "clone|template|rename|set|"
     "host|image|import|info|job|keys|kill|launch|load|metrics|migrate|near|network|operation|pause|plan|ps|"
     "reboot|release|reset|resume|rm|rules show|run|screen|ssh|start|stop|suspend|top|trash|usage|ve|web"
     "|lan"

@@ -11,6 +11,7 @@ from lucos.environments.rename.intent import RENAMES
 from lucos.environments.vefile.recorded import recorded_file
 from lucos.model.rules.script import ClusterRule, ClusterRules
 from lucos.model.rules.terms import Bar
+from lucos.model.ve.edits import Edits
 from lucos.model.ve.rename import LikelyRename
 from lucos.model.vefile import VeFile
 from support.volume_history import History
@@ -226,3 +227,23 @@ def test_a_vm_that_a_file_has_dropped_comes_back():
     story.renames("db", "pg")  # the blank VM is in the trash under that name
     assert written <= story.writes("shop.pg")
     story.end()
+
+
+def test_a_deleted_vm_comes_back_after_an_edit():
+    story = Story(SHOP)
+    written = story.writes("shop.db")
+    story.do(requests.Delete("db"), "shop.db")
+    story.do(requests.Edit("web1", Edits(notes="edited")))
+    story.do(requests.Undo("shop"), "shop.db")
+    assert written <= story.writes("shop.db")
+    assert story.ves()["shop"].vms[0].notes == "edited"
+
+
+def test_a_checkpoint_keeps_the_hardware_of_a_vm_with_pending_changes():
+    story = Story(simple("wiki"))
+    story.do(requests.Edit("wiki", Edits(memory_mib=512)))
+    story.do(requests.Checkpoint("wiki", "", True))
+    story.renames("wiki", "new")
+    (checkpoint,) = story.checkpoints()
+    assert [(vm.id, vm.memory_mib < 512) for vm in checkpoint.booted] == [("new.x", True)]
+    assert "wiki" not in repr((checkpoint, story.ves()))

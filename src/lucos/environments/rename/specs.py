@@ -53,6 +53,7 @@ def renamed(ve: VirtualEnvironment, names: NameChange) -> VirtualEnvironment:
         publish=ports(ve.publish),
         publish_udp=ports(ve.publish_udp),
         rebooting=ve.rebooting and ids(ve.rebooting),
+        booted_mib=ve.booted_mib and _by_new_id(ve.booted_mib, names),
         sites=ve.sites and {site: ids(vms) for site, vms in ve.sites.items()},
         **{field: ids(getattr(ve, field)) for field in ("off", "stopping", "deleting", "leaving")},
     )
@@ -104,7 +105,8 @@ def _callers(rules: Iterable[str], names: NameChange) -> tuple[str, ...]:
 def renamed_checkpoint(checkpoint: VeCheckpoint, names: NameChange) -> VeCheckpoint:
     disks = {names.vm(name): names.vm(version) for name, version in checkpoint.disks.items()}
     volumes = _by_new_id(checkpoint.volumes, names)
-    return replace(checkpoint, ve=renamed(checkpoint.ve, names), disks=disks, volumes=volumes)
+    booted = checkpoint.booted and renamed(VirtualEnvironment(names.old_ve, checkpoint.booted), names).vms
+    return replace(checkpoint, ve=renamed(checkpoint.ve, names), disks=disks, volumes=volumes, booted=booted)
 
 
 def renamed_ports(known: Published, names: NameChange, ve: VirtualEnvironment | None = None) -> Published:

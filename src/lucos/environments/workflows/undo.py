@@ -19,6 +19,7 @@ from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed, SwitchVe, UndoVe
 from lucos.environments.name_lookup import check_still, find_ve, ve_of
 from lucos.environments.ownership import owned_as
+from lucos.environments.placement import with_rules
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records.disk_claims import DiskRecord, let_go, read_disks
 from lucos.environments.records.spans import check_rollback
@@ -122,8 +123,8 @@ def _as_it_was(
         fitted(vm) for vm in was.vms if (vm.id in undo.volumes or whole) and vm.id not in was.leaving
     )
     ids = [vm.id for vm in back]
-    if now and undo.by_apply:
-        return with_vms_back(replace(now, off=(*now.off, *ids)), was, back), ids
+    if now and not (whole or now.is_part) and (undo.by_apply or now.source != was.source):
+        return with_rules(with_vms_back(replace(now, off=(*now.off, *ids)), was, back)), ids
     if now and not whole:
         return replace(now, vms=(*now.vms, *back), off=(*now.off, *ids)), ids
     ve = replace(was, vms=back, state=VeState.STOPPED, settled=True, off=tuple(ids), sleep=0)
@@ -149,7 +150,7 @@ async def _check(
     if undo.command is Why.RM and now:
         ended = undo.ended_ve and not now.is_part
         again = {vm.id for vm in now.vms} & {*undo.volumes} or ended
-        edited = now.source != undo.ve.source and not undo.by_apply
+        edited = now.source != undo.ve.source and now.is_part
         if again or edited or now.state not in (VeState.RUNNING, VeState.STOPPED):
             raise Refused(f"{name} was changed or started again since luc rm", hint=_BY_HAND)
     if undo.command is Why.RESTORE:

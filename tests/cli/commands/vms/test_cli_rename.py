@@ -16,7 +16,7 @@ def fleet(tmp_path, monkeypatch):
         yield agent.luc.fleet
 
 
-def test_a_file_gives_a_blank_vm_only_after_an_answer(fleet, luc, tmp_path, monkeypatch):
+def test_a_file_gives_a_blank_vm_only_after_a_question_or_a_warning(fleet, luc, tmp_path, monkeypatch):
     def apply(vm, *options):
         (file := tmp_path / "shop.luc").write_text(
             f'[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "{vm}"\n'
@@ -28,7 +28,6 @@ def test_a_file_gives_a_blank_vm_only_after_an_answer(fleet, luc, tmp_path, monk
 
     apply("a", "--yes")
     first = disk("shop.a")
-    assert "--rename shop.a=shop.b" in apply("b", "--yes").err
     assert "does not fit" in apply("b", "--yes", "--rename", "x=b").err
     for _ in range(2):
         assert apply("b", "--yes", "--rename", "a=b").code == 0
@@ -39,6 +38,7 @@ def test_a_file_gives_a_blank_vm_only_after_an_answer(fleet, luc, tmp_path, monk
     monkeypatch.setattr("sys.stdin", terminal)
     assert apply("d").code == 0
     assert disk("shop.d") is first
-    monkeypatch.setenv("LUC_NO_RENAME", "1")
-    assert apply("e", "--yes").code == 0
+    scripted = apply("e", "--yes", "--format", "json")
+    assert scripted.code == 0
+    assert "blank disk; luc trash restore ve shop brings shop.d back" in scripted.err
     assert disk("shop.e") is not first

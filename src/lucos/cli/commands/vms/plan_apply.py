@@ -14,7 +14,7 @@ from lucos.api import requests
 from lucos.api.answers import Proposal
 from lucos.api.client import Client
 from lucos.cli.commands.vms.lifecycle import act, report
-from lucos.cli.commands.vms.rename import NoRename, Renames, rename_first
+from lucos.cli.commands.vms.rename import Renames, rename_first
 from lucos.cli.options import ForAll, Format, Output, Socket, WaitS, Watch, Yes, confirm, examples
 from lucos.cli.output.columns import disks_copied, seconds
 from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, width_of, working
@@ -64,7 +64,6 @@ def apply(
         str, typer.Option(help="Refuse unless the VE is as luc plan saw it.", show_default=False)
     ] = "",
     renames: Renames = None,
-    no_rename: NoRename = False,
     keep_stopped: KeepStopped = False,
     watch: Watch = False,
     timeout_s: WaitS = None,
@@ -82,7 +81,7 @@ def apply(
             why = f"it has the revision {proposal.revision}, not {revision}"
             hint = "luc events shows who changed it, and luc plan what would be done now"
             raise Refused(f"{name} has changed since the plan was made: {why}", hint=hint)
-        if not attempt and rename_first(client, proposal, renames or (), ask=not no_rename, yes=yes):
+        if not attempt and rename_first(client, proposal, renames or (), yes=yes):
             proposal = _proposed(client, described, keep_stopped)
             revision = revision and proposal.revision
         if output is Format.TABLE:

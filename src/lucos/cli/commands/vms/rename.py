@@ -14,7 +14,7 @@ from lucos.api.client import Client
 from lucos.cli.commands.vms.lifecycle import act, report
 from lucos.cli.options import Format, Output, Socket, Watch, Yes, confirm, examples
 from lucos.cli.output.render import say, show
-from lucos.common.errors import InputError, OperationFailed, Refused
+from lucos.common.errors import InputError, OperationFailed
 from lucos.common.plain import listed, one_line
 from lucos.model.ve.rename import Renamed
 
@@ -23,10 +23,6 @@ app = typer.Typer()
 Renames = Annotated[
     list[str] | None,
     typer.Option("--rename", metavar="OLD=NEW", help="First rename this VM, which keeps its disk."),
-]
-NoRename = Annotated[
-    bool,
-    typer.Option("--no-rename", envvar="LUC_NO_RENAME", help="A VM that replaces a similar VM starts blank."),
 ]
 
 
@@ -64,7 +60,7 @@ def _check_started(done: Renamed) -> None:
         raise OperationFailed(f"{outcome.vm}: {outcome.error}", hint=f"luc info {outcome.vm} says more")
 
 
-def rename_first(client: Client, proposal: Proposal, given: Sequence[str], *, ask: bool, yes: bool) -> bool:
+def rename_first(client: Client, proposal: Proposal, given: Sequence[str], *, yes: bool) -> bool:
     """Make the renames that a VE file means. Returns whether there were any, which outdates the plan."""
     pairs = {}
     for text in given:
@@ -76,14 +72,12 @@ def rename_first(client: Client, proposal: Proposal, given: Sequence[str], *, as
         elif old in created or new in created or new not in (*proposal.kept, *proposal.added):
             hint = "write OLD=NEW: a VM that the file drops, and a VM that the file adds"
             raise InputError(f"--rename {text} does not fit the file", hint=hint)
-    for likely in proposal.renames if ask else ():
+    for likely in proposal.renames:
         if likely.old in pairs or likely.new in pairs.values():
             continue
-        if yes or not sys.stdin.isatty():
-            hint = f"--rename {likely.old}={likely.new} keeps its disk"
-            raise Refused(str(likely), hint=f"{hint}; --no-rename or LUC_NO_RENAME=1 accepts a blank disk")
-        question = f"is {likely.new} the new name of {likely.old}? If not, it gets a blank disk"
-        if typer.confirm(one_line(question), default=None, err=True):
+        say(one_line(f"warning: {likely}; --rename {likely.old}={likely.new} keeps the disk"))
+        question = f"rename {likely.old} to {likely.new} now, before you confirm the rest of the plan?"
+        if not yes and sys.stdin.isatty() and typer.confirm(one_line(question), default=None, err=True):
             pairs[likely.old] = likely.new
     for old, new in pairs.items():
         _check_started(_rename(old, new, client.path, yes=yes))
