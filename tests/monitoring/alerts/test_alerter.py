@@ -185,6 +185,13 @@ def test_a_reboot_is_no_alert_but_an_agent_that_stays_stopped_is_until_its_host_
     assert luc.news(100) == [f"over host-lost {host}"]
 
 
+def test_a_joining_host_is_lost_only_if_its_agent_never_starts():
+    luc = Luc.of(2)
+    luc.put(NAMES.key("h3"), {"key": "", "address": "h3", "admitted_s": luc.clock()})
+    assert luc.news(110) == luc.do(requests.Alerts()) == []
+    assert luc.news(200) == ["firing host-lost h3"]
+
+
 def test_an_alert_outlives_two_senders_and_a_power_cut_of_all():
     luc = Luc.of(4)
     first, second, _, full = luc.line

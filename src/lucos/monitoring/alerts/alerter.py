@@ -219,11 +219,12 @@ class Alerter(Controller):
         reply = await self._ask(
             REGISTRY, partial(RegistryGet, prefix=NAMES.prefix, keys_only=True), TIMEOUT_S
         )
-        roster = None
-        if reply and not reply.error:
-            roster = {NAMES.name(it.key) for it in reply.records if not is_joining(it)}
+        roster = {NAMES.name(it.key) for it in reply.records} if reply and not reply.error else None
         if survey is None:
             return None
+        if roster and roster - survey.snapshots.keys():
+            with suppress(Unreachable):
+                roster -= {NAMES.name(it.key) for it in await NAMES.records(self._agent) if is_joining(it)}
         backups = outages = lags = None
         if roster is not None and not survey.error:
             self._read()
