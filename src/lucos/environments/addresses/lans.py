@@ -35,8 +35,8 @@ def with_lans(survey: Surveyed, ve: VirtualEnvironment, random: Random | None = 
         # The most similar NICs match first, so a change of one NIC takes no MAC address from another.
         pairs = [(index, old) for index in range(len(links)) for old in spare.values()]
         for index, old in sorted(pairs, key=lambda pair: _distance(links[pair[0]], pair[1])):
-            if not links[index].mac and spare.pop(old.mac, None):
-                links[index] = replace(links[index], mac=old.mac)
+            if not links[index].mac and old.mac in spare:
+                links[index] = replace(links[index], mac=spare.pop(old.mac).mac)
         if random:
             links = [replace(link, mac=link.mac or lan_mac(random.randrange(2**40))) for link in links]
         return replace(vm, lan=links.pop(0) if vm.lan else None, cards=tuple(links))
