@@ -193,17 +193,14 @@ def api_structs() -> str:
     return "\n".join(section(struct) for struct in structs)
 
 
-def default_of(field: msgspec.structs.FieldInfo) -> str:
-    value = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
-    return msgspec.json.encode(value).decode()
-
-
 def operations() -> str:
     """A table of the API operations; arguments with a default may be left out."""
     rows = ["| op | args | result | needs | id | |", "| --- " * 6 + "|"]
     for op, request in REQUESTS.items():
         fields = [
-            field.name if field.required else f"{field.name} = {default_of(field)}"
+            field.name
+            if field.required
+            else f"{field.name} = {msgspec.json.encode(default_of(field)).decode()}"
             for field in msgspec.structs.fields(request)
         ]
         kind = request.result_type()
