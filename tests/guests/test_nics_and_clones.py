@@ -20,7 +20,7 @@ echo ran >>/srv/once
 """
 NIC = '[[vm.card]]\nlan = "lab"\naddress = "10.77.98.{}/16"\n'
 DISK = '[[disk]]\nname = "{}"\nvm = "web"\nsize_gib = 1\n'
-IDENTITY = "cat /etc/hostname /etc/machine-id /etc/ssh/*_key.pub /sys/class/dmi/id/product_uuid"
+IDENTITY = "grep -h . /etc/hostname /etc/machine-id /etc/ssh/*_key.pub /sys/class/dmi/id/product_uuid"
 
 
 @cached

@@ -62,6 +62,12 @@ init.distro.networking.apply_network_config_names(config)
 networkd = not subprocess.call("systemctl -q is-active systemd-networkd", shell=True)
 init.distro.apply_network_config(config, bring_up=not networkd)
 if networkd:
+    for nic in nics:  # networkd may keep the old settings
+        device = ["dev", nic["set-name"]]
+        shown = subprocess.check_output(["ip", "-4", "address", "show"] + device).decode().split()
+        if nic.get("addresses", ["dynamic"])[0] not in shown:
+            subprocess.call(["ip", "-4", "address", "flush"] + device)
+        subprocess.call(["ip", "-4", "route", "flush", "exact", "0/0", "proto", "static"] + device)
     subprocess.check_call(["systemctl", "restart", "systemd-networkd"])
 wait_for(addresses)
 END
