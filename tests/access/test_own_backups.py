@@ -42,6 +42,7 @@ def assert_hidden(luc, who, backup):
     for request in (
         r.RestoreBackup(backup=backup, name="x"),
         r.VerifyBackups(backup=backup),
+        r.ReadBackup(backup, "shop.db"),
         r.PruneBackups(remove=(backup,)),
     ):
         with pytest.raises(UnknownObject):

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import time
 
+import pytest
+from belongings import own_name
 from page_lab import PageLab
 from playwright.sync_api import expect
-from visitor import Visitor, act, button, check, go
+from visitor import Visitor, act, button, check, done, go
 
 from lucos.api import requests
 from lucos.api.auth import totp
 from lucos.api.web import Role
+from lucos.model.vefile import VeFile
 from support.command_lines import accepted
 from support.web.owners import add_image
 
@@ -141,3 +144,34 @@ def test_a_second_factor_is_added_asked_for_and_reset(simulated, visit):
     check(admin, "users-totp")
     act(admin, "Reset TOTP")
     expect(button(admin, "Reset TOTP")).to_have_count(0)
+
+
+@pytest.mark.slow
+def test_a_member_restores_a_deleted_ve_of_the_group(lab, visit, tmp_path):
+    lab.call(requests.AddTarget("team", str(tmp_path)))
+    token = lab.token("member", Role.OPERATE)
+    lab.call(requests.AddGroup("ops", ("token:member",)))
+    lab.call(requests.SetQuota("group:ops", backups=2))
+    with own_name(lab, "team") as name:
+        disk = '[[disk]]\nname = "team"\nvm = "a"\nsize_gib = 1'
+        lab.call(
+            requests.Run(file=VeFile(f'[ve]\nname = "{name}"\nimage = "mini"\n[[vm]]\nname = "a"\n{disk}'))
+        )
+        lab.call(requests.Give(name, "group:ops"))
+        page = visit(lab, f"#/ves/{name}?tab=backups", token=token)
+        done(page, "Back up now")
+        removal = requests.Kill(name), requests.Delete(name), requests.DeleteDisk("team")
+        for request in removal:
+            lab.call(request)
+        go(page, "#/backups")
+        expect(row := page.get_by_role("row", name=f"{name} deleted")).to_be_visible()
+        check(page, "member-backups")
+        done(row, "Restore")
+        assert [(vm.state, vm.owner) for vm in lab.call(requests.Ps(name))] == [("running", "group:ops")]
+        assert [each.owner for each in lab.call(requests.Disks()) if each.name == "team"] == ["group:ops"]
+        for request in removal:
+            lab.call(request)
+        done(page, "Delete", confirm=name)
+        expect(page.locator(".empty")).to_contain_text("has no backup")
+    lab.call(requests.RemoveGroup("ops"))
+    lab.call(requests.RemoveTarget("team"))

@@ -40,7 +40,7 @@ OF_LOOK = """
 """.split()  # noqa: SIM905
 OF_OPERATE = """
     siteves sitevms siteimages addsite dropsite sources fetchimage
-    backups prunebackups restorebackup runbackup schedules targets verifybackups
+    backups prunebackups readbackup restorebackup runbackup schedules targets verifybackups
     apply attachdisk cancel canceloperation cdrom checkpoint checkpoints cloneimage connect console createdisk
     clone createtemplate
     delete deletedisk deleteimage deploy detachdisk diffimages discard disks download events exec exportimage

@@ -56,8 +56,24 @@ class Volume(NamedTuple):
         return f"{self.name} ({self.kind})"
 
 
+class Chunks(NamedTuple):
+    """A backup's disk. `fetch` takes the index of a chunk, and may leave out trailing zeros."""
+
+    size_bytes: int
+    chunk_bytes: int
+    fetch: Callable[[int], bytes]
+
+
+def chunks_of(pages: Pages, stream: Stream) -> Chunks:
+    def fetch(index: int) -> bytes:
+        entry = pages.find(stream, index)
+        return sound(pages.read([entry])[0]) if entry else b""
+
+    return Chunks(stream.size_bytes, stream.chunk_bytes, fetch)
+
+
 @contextmanager
-def open_files(pages: Pages, stream: Stream, volume: str = "") -> Iterator[DiskFiles]:
+def open_files(chunks: Chunks, volume: str = "") -> Iterator[DiskFiles]:
     """Open the files of `volume`. The default is the only file system, or the guest OS's own mounts."""
     try:
         import guestfs
@@ -65,7 +81,7 @@ def open_files(pages: Pages, stream: Stream, volume: str = "") -> Iterator[DiskF
         hint = "apt-get install --no-install-recommends python3-guestfs libguestfs-xfs"
         raise EnvironmentMissing("single files need libguestfs, which is not installed", hint=hint) from None
     with ExitStack() as stack:
-        work, disk = Path(stack.enter_context(tempfile.TemporaryDirectory())), _StreamDisk(pages, stream)
+        work, disk = Path(stack.enter_context(tempfile.TemporaryDirectory())), _StreamDisk(chunks)
         address = f"unix:{work}/disk.sock"
         stack.enter_context(closing(NbdServer([Export("", cast(Disk, disk), read_only=True)], address)))
         # Writes go there, so journals are replayed as the guest would. libguestfs could make it, but holds
@@ -264,9 +280,9 @@ class _StreamDisk:
 
     fd = -1
 
-    def __init__(self, pages: Pages, stream: Stream) -> None:
-        self._pages, self._stream = pages, stream
-        self.size_bytes = stream.size_bytes
+    def __init__(self, chunks: Chunks) -> None:
+        self._source = chunks
+        self.size_bytes = chunks.size_bytes
         self._failure: LucError | None = None
         self._chunk = lru_cache(maxsize=CHUNKS_CACHED)(self._fetch)
 
@@ -279,7 +295,7 @@ class _StreamDisk:
         return False
 
     def ready(self, offset: int, size_bytes: int) -> bytes:
-        step = self._stream.chunk_bytes
+        step = self._source.chunk_bytes
         starts = range(offset - offset % step, offset + size_bytes, step)
         return b"".join(
             memoryview(self._chunk(start // step))[max(offset - start, 0) : offset + size_bytes - start]
@@ -297,9 +313,8 @@ class _StreamDisk:
 
     def _fetch(self, index: int) -> bytes:
         try:
-            entry = self._pages.find(self._stream, index)
-            data = sound(self._pages.read([entry])[0]) if entry else b""
+            data = self._source.fetch(index)
         except LucError as error:
             self._failure = error
             raise OSError(errno.EIO, error.message) from None
-        return data.ljust(self._stream.chunk_bytes, b"\0")
+        return data.ljust(self._source.chunk_bytes, b"\0")

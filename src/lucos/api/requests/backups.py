@@ -105,6 +105,19 @@ class BrowseBackup(Request[None], frozen=True):
     volume: str = ""
 
 
+class ReadBackup(Request[tuple[int, int]], frozen=True):
+    """Open the bytes of a backup's `disk`. Answers the sizes of the disk and of its chunks.
+
+    Each line with the index of a chunk then gets that chunk in base64. Missing bytes are zeros.
+    """
+
+    carries_bytes: ClassVar[bool] = True
+
+    backup: str
+    disk: str
+    target: str = ""
+
+
 class VerifyBackups(Request[BackupVerification], frozen=True):
     """Read back all backups, those of `ve`, or one. `boot` verifies one backup, and test-boots it."""
 

@@ -1,4 +1,4 @@
-"""Serves a client of `browsebackup`. It runs in a worker process, as libguestfs blocks."""
+"""Serves a client of `browsebackup` or `readbackup`. It runs in a worker process, as libguestfs blocks."""
 
 from __future__ import annotations
 
@@ -13,19 +13,21 @@ from lucos.common.errors import InputError, LucError
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 
 if TYPE_CHECKING:
-    from lucos.backups.files import DiskFiles
+    from lucos.backups.files import Chunks, DiskFiles
 
 IDLE_S = 600.0
 ENTRIES_MAX = 10_000
 PIECE_BYTES = 192 * 1024
 _QUESTION_BYTES_MAX = 32 * 1024
+_INDEX_BYTES_MAX = 32
 
 
 class FileSession(msgspec.Struct, frozen=True):
     access: TargetAccess
     backup: str
     disk: str
-    volume: str
+    volume: str | None
+    """None serves the disk's chunks, and opens no file system."""
 
 
 class _Question(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -35,16 +37,33 @@ class _Question(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def run_session(session: FileSession, descriptor: int) -> None:
     # Imported here, so that other workers start faster.
-    from lucos.backups.files import open_files
+    from lucos.backups.files import chunks_of, open_files
     from lucos.backups.repository import Repository
     from lucos.backups.rows import target_of
 
     with socket.socket(fileno=descriptor) as client, Repository.open(target_of(session.access)) as repository:
         client.set_inheritable(False)
         client.settimeout(IDLE_S)
-        disk = repository.backup(session.backup).disks[session.disk]
-        with open_files(repository.pages, disk, session.volume) as files:
+        disk = chunks_of(repository.pages, repository.backup(session.backup).disks[session.disk])
+        if session.volume is None:
+            _serve_chunks(disk, client)
+            return
+        with open_files(disk, session.volume) as files:
             serve_files(files, client)
+
+
+def _serve_chunks(disk: Chunks, client: socket.socket) -> None:
+    lines = LineReader(client, _INDEX_BYTES_MAX)
+    with suppress(EOFError, OSError, LineTooLong):
+        client.sendall(encode_line({"ok": True, "result": (disk.size_bytes, disk.chunk_bytes)}))
+        while True:
+            line = lines.read()
+            try:
+                if not line.isdigit() or int(line) * disk.chunk_bytes >= disk.size_bytes:
+                    raise InputError("the disk has no such chunk", hint="send an index from 0")
+                client.sendall(encode_line({"ok": True, "result": disk.fetch(int(line))}))
+            except LucError as error:
+                client.sendall(encode_line({"ok": False, "error": Failure.of(error)}))
 
 
 def serve_files(files: DiskFiles, client: socket.socket) -> None:

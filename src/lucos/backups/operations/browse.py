@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lucos.access.owners.rules import rule
 from lucos.agent.guests.streams import SocketStream
 from lucos.agent.image_worker import run_file_session
 from lucos.agent.operations.context import Context, Permission
@@ -12,6 +13,7 @@ from lucos.backups.control import registry
 from lucos.backups.control.file_session import FileSession
 from lucos.backups.control.targets import probe
 from lucos.backups.environments.retention import choose
+from lucos.backups.operations import owners
 from lucos.backups.operations.relay import rows_at
 from lucos.common.errors import InputError, LucError, OperationFailed
 from lucos.common.plain import listed
@@ -20,16 +22,32 @@ from lucos.common.plain import listed
 # Not for owners: the VM of libguestfs is less confined than a guest, and an owner controls the disk's bytes.
 @operation(requests.BrowseBackup, needs=Permission.GOVERN, recorded=False)
 async def browse_backup(context: Context, request: requests.BrowseBackup) -> None:
+    await _serve(context, request, request.volume)
+
+
+@operation(
+    requests.ReadBackup,
+    needs=Permission.OPERATE,
+    recorded=False,
+    owners=rule("backup disk target", owners.read, owners.holders),
+)
+async def read_backup(context: Context, request: requests.ReadBackup) -> None:
+    await _serve(context, request, None)
+
+
+async def _serve(
+    context: Context, request: requests.BrowseBackup | requests.ReadBackup, volume: str | None
+) -> None:
     target = (await registry.find_target(context.agent, request.target)).record
     try:
         await probe(target.access)
     except LucError as error:
-        hint = f"use a host that reaches {target.access.address}"
+        hint = f"use a host that reaches the target {target.name}"
         raise OperationFailed(f"{context.agent.node}: {error.message}", hint=hint) from None
     row = choose(await rows_at(context, target), "", request.backup)
     if request.disk not in row.disks:
         raise InputError(f"that backup has no disk {request.disk}", hint=f"it has {listed(row.disks, 20)}")
     assert isinstance(context.stream, SocketStream)
-    session = FileSession(target.access, row.id, row.stored_as(request.disk), request.volume)
+    session = FileSession(target.access, row.id, row.stored_as(request.disk), volume)
     async with worker_slot(context, carries_bytes=True):
         await run_file_session(context.agent.config, session, context.stream.lend())

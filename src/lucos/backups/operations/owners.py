@@ -98,16 +98,20 @@ async def run(scope: Scope, request: requests.RunBackup) -> Any:
     return await scope.handle(replace(request, target=target.name))
 
 
-async def one_backup(scope: Scope, request: Any) -> Any:
-    """For a request that only reads its `backup`, or the newest of its `ve`."""
+async def verify(scope: Scope, request: requests.VerifyBackups) -> BackupVerification:
+    """Verify one backup. Other owners' backups may share its damaged data."""
     target, rows = await own_rows(scope.context, scope.view.accounts, request.target)
-    row = choose(rows, getattr(request, "ve", ""), request.backup, salvage=True)
-    found = await scope.handler(
-        unconfined(scope.context), replace(request, target=target.name, backup=row.id)
-    )
-    if isinstance(found, BackupVerification):  # other backups may share the damaged data
-        return replace(found, damaged={each: why for each, why in found.damaged.items() if each == row.id})
-    return found
+    row = choose(rows, request.ve, request.backup, salvage=True)
+    found: BackupVerification = await scope.handle(requests.VerifyBackups("", target.name, row.id))
+    return replace(found, damaged={each: why for each, why in found.damaged.items() if each == row.id})
+
+
+async def read(scope: Scope, request: requests.ReadBackup) -> None:
+    target, rows = await own_rows(scope.context, scope.view.accounts, request.target)
+    row = choose(rows, "", request.backup)
+    if request.disk.startswith(IMAGE):
+        raise Forbidden("an owner cannot read the images in a backup", hint="name a VM or a data disk")
+    await scope.handle(replace(request, target=target.name, backup=row.id))
 
 
 async def remove(scope: Scope, request: requests.PruneBackups) -> BackupsPruned:

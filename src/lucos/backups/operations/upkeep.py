@@ -45,7 +45,7 @@ async def backups(context: Context, request: requests.Backups) -> list[BackupRow
 @operation(
     requests.VerifyBackups,
     needs=Permission.OPERATE,
-    owners=rule("ve target backup", owners.one_backup, owners.holders, boot=None, boot_timeout_s=None),
+    owners=rule("ve target backup", owners.verify, owners.holders, boot=None, boot_timeout_s=None),
 )
 async def verify_backups(context: Context, request: requests.VerifyBackups) -> BackupVerification:
     async def work(context: Context, target: TargetRecord) -> BackupVerification:

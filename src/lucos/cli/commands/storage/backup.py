@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -25,6 +25,7 @@ from lucos.model.ve.backup import Keep
 from lucos.model.vm.data_disk import OF_DISK
 
 if TYPE_CHECKING:
+    from lucos.backups.files import Chunks
     from lucos.backups.repository import Repository
 
 app = typer.Typer()
@@ -104,14 +105,24 @@ def _chosen(rows: Sequence[BackupRow], ve: str, backup_id: str) -> BackupRow:
 
 
 def _with_disk(
-    repository: Repository, target: str, socket: str, disk: str, backup_id: str, *, salvage: bool = False
+    repository: Repository | None,
+    target: str,
+    socket: str,
+    disk: str,
+    backup_id: str,
+    *,
+    salvage: bool = False,
 ) -> tuple[BackupRow, str]:
-    """The backup `backup_id`, or else the newest that has the disk, and the disk's name in that backup."""
+    """The backup `backup_id`, or else the newest that has the disk, and the disk's full name."""
     from lucos.backups.environments.retention import check_one_origin, choose, describe, doubts
 
     # Only the cluster knows the new names of renamed VEs.
     request = requests.Backups(target=target)
-    rows = _rows(repository) if is_address(target) else act(request, "listing backups", False, socket)
+    rows = (
+        _rows(repository)
+        if repository and is_address(target)
+        else act(request, "listing backups", False, socket)
+    )
     rows = [_chosen(rows, "", backup_id)] if backup_id else rows
     known = sorted({name for row in rows for name in row.disks})
     if not (name := next((each for each in (disk, disk + OF_DISK) if each in known), "")):
@@ -124,7 +135,24 @@ def _with_disk(
     for doubt in () if backup_id else doubts(rows, row):
         say(one_line(f"warning: {doubt}"))
     say(one_line(f"reading the backup {describe(row)}"))
-    return row, row.stored_as(name)
+    return row, name
+
+
+@contextmanager
+def _chunks(disk: str, backup_id: str, target: str, key_file: Path | None, socket: str) -> Iterator[Chunks]:
+    """For an owner, the agent reads the target. libguestfs always runs on the user's machine."""
+    from lucos.backups.files import chunks_of
+    from lucos.cli.commands.storage.backup_chunks import remote_chunks
+
+    is_remote = not is_address(target) and "govern" not in Client(socket).call(requests.WhoAmI()).permissions
+    with nullcontext() if is_remote else _opened(target, key_file, socket) as repository:
+        row, name = _with_disk(repository, target, socket, disk, backup_id)
+        say(one_line(f"opening {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
+        if repository:
+            yield chunks_of(repository.pages, repository.backup(row.id).disks[row.stored_as(name)])
+        else:
+            with remote_chunks(Client(socket), requests.ReadBackup(row.id, name, target)) as chunks:
+                yield chunks
 
 
 def _name(target: str) -> str:
@@ -221,7 +249,13 @@ def export(
         row, name = _with_disk(repository, target, socket, disk, backup_id, salvage=salvage)
         with byte_bar(disk) as progress:
             unreadable = repository.export(
-                repository.backup(row.id), name, file, progress, format=format, force=force, salvage=salvage
+                repository.backup(row.id),
+                row.stored_as(name),
+                file,
+                progress,
+                format=format,
+                force=force,
+                salvage=salvage,
             )
     say(one_line(f"wrote {file}: {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
     fail_if_unreadable(file, unreadable)
@@ -252,17 +286,14 @@ def files(
 
     if to:
         check_new(to)
-    with _opened(target, key_file, socket) as repository:
-        row, name = _with_disk(repository, target, socket, disk, backup_id)
-        say(one_line(f"opening {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
-        with open_files(repository.pages, repository.backup(row.id).disks[name], volume) as found:
-            if others := [str(each) for each in found.volumes if each.name not in found.mounted.values()]:
-                say(one_line(f"not shown: {listed(others, 20)}; --volume names one"))
-            if to:
-                found.copy(path, to)
-                say(one_line(f"wrote {to}"))
-            else:
-                show_rows(found.entries(path), _FILES, output, empty="an empty folder")
+    with _chunks(disk, backup_id, target, key_file, socket) as chunks, open_files(chunks, volume) as found:
+        if others := [str(each) for each in found.volumes if each.name not in found.mounted.values()]:
+            say(one_line(f"not shown: {listed(others, 20)}; --volume names one"))
+        if to:
+            found.copy(path, to)
+            say(one_line(f"wrote {to}"))
+        else:
+            show_rows(found.entries(path), _FILES, output, empty="an empty folder")
 
 
 @backup.command("verify", epilog=examples("luc backup verify", "luc backup verify shop --boot"))

@@ -141,5 +141,15 @@ function rowActions(ve, target, backup, deleted) {
       command=${({ name, network }) => luc("backup", "restore", ...which, ...(name === ve ? [] : ["--as", name]), !network && "--no-network")}
       run=${({ name, network }, options) => post("restorebackup", { ve, target, backup, name: name === ve ? "" : name, network }, options)}
     />
+    <${Action}
+      small
+      danger
+      label="Delete"
+      title="Delete a backup of ${ve}"
+      text="This cannot be undone."
+      confirm=${ve}
+      command=${() => luc("backup", "rm", backup, "--target", target)}
+      run=${(_, options) => post("prunebackups", { target, remove: [backup] }, options)}
+    />
   </div>`;
 }
