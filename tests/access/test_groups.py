@@ -5,17 +5,19 @@ import pytest
 from lucos.api import requests as r
 from lucos.api.web import Role
 from lucos.common.errors import AlreadyExists, Forbidden, InputError, Refused, UnknownObject
+from lucos.model.ve.edits import Edits
 from support.web.owners import ve_file
 
 WEB = "group:web"
 
 
-@pytest.fixture(autouse=True)
-def web(luc):
+@pytest.fixture
+def luc(luc):
     luc.root(r.AddUser("carl", Role.OPERATE))
     luc.root(r.AddGroup("web", ("anna", "carl")))
     luc.root(r.SetQuota(WEB, cpus=2))
     luc.do("carl", r.Run(file=ve_file("shop", ve='tags = ["prod"]')))
+    return luc
 
 
 def owners(luc, who):
@@ -62,6 +64,10 @@ def test_a_change_never_mixes_or_guesses_owners(luc):
     luc.anna(r.AttachDisk("data", "shop.db"))
     assert {row.name: row.owner for row in luc.anna(r.Images()).images}["base"] == WEB
     luc.anna(r.DeleteImage("base"))
+    with pytest.raises(Refused, match="quota of group:web"):
+        luc.anna(r.Edit("shop", Edits(cpu=3)))
+    luc.anna(r.Rename("shop", "store"))
+    assert owners(luc, "carl") == {"store": WEB}
 
     luc.root(r.AddGroup("ops", ("carl",)))
     luc.root(r.SetQuota("group:ops"))
@@ -84,3 +90,12 @@ def test_a_reused_name_of_a_user_or_group_gets_nothing(luc):
     assert not owners(luc, "bob")
     with pytest.raises(Refused, match="namesake"):
         luc.root(r.SetQuota(WEB))
+
+
+@pytest.mark.slow
+def test_members_share_jobs(queue):
+    queue.root(r.AddGroup("web", ("anna", "bob")))
+    queue.root(r.SetQuota(WEB))
+    queue.do(f"anna@{WEB}", r.Submit(files=(r.JobFile(ve_file("sums")),)))
+    assert [row.user for row in queue.bob(r.Queue())] == [WEB]
+    queue.bob(r.Cancel("sums"))

@@ -33,7 +33,7 @@ sites/offer/ sites/outage/
 sites/protected/ sites/pull/ sites/recovery/
 sites/standby-sender sites/standby/ sites/summary/
 span/
-split/current split/host/
+split/current split/host/ totp-uses
 undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
 web/sessions web/settings"""
 ADVICE = {

@@ -375,6 +375,18 @@ def test_an_owner_runs_changes_and_removes_a_ve_within_the_share_of_each_site(st
 
 
 @pytest.mark.slow
+def test_a_member_changes_a_spanning_ve_of_the_group(story, anna):
+    anna(requests.Run(file=VeFile(story.file(web="").read_text())))
+    for line in ("group add web --member token:anna", "quota set group:web", "give shop group:web"):
+        story.luc(line)
+    larger = VeFile(story.file(web="", db="lyon").read_text())
+    anna(requests.Apply(None, anna(requests.Plan(file=larger)).plan, file=larger))
+    assert story.vms("owner") == {"paris/web": "group:web", "lyon/db": "group:web"}
+    anna(requests.Delete("shop"), "lyon")
+    assert not story.vms()
+
+
+@pytest.mark.slow
 def test_a_site_checks_an_owners_ve_itself(story, anna):
     anna(requests.Run(file=VeFile(story.file("", web="").read_text())))
     assert anna(requests.AddSite("shop", "lyon")) == ["paris", "lyon"]
