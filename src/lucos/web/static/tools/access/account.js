@@ -46,7 +46,7 @@ export default function Account() {
 
 /** @param {{me: Luc.Identity}} props */
 function SecondFactor({ me }) {
-  const [offer, setOffer] = useState(/** @type {Luc.TotpOffer | null} */ (null));
+  const [offer, setOffer] = useState(/** @type {{secret: string, qr_code: string} | null} */ (null));
   const [error, setError] = useState(null);
   useEffect(() => void (me.totp || auth("totp", {}).then(setOffer, setError)), []);
   const action = me.totp ? totpRemoval(me) : offer && totpAddition(me, offer);
@@ -93,7 +93,7 @@ const passwordChange = (me) => ({
   run: loginWith(me, (values) => ({ new_password: newPassword(values) })),
 });
 
-/** @param {Luc.Identity} me @param {Luc.TotpOffer} offer @returns {Tools.Action} */
+/** @param {Luc.Identity} me @param {{secret: string, qr_code: string}} offer @returns {Tools.Action} */
 const totpAddition = (me, { secret, qr_code }) => ({
   label: "Add TOTP",
   title: "Add a second factor",
