@@ -8,7 +8,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from lucos.access.gate import PERMISSIONS
+from lucos.access.gate import PERMISSIONS, described
+from lucos.access.records import ACCESS
 from lucos.access.signatures import token_signer
 from lucos.agent.catalog import answer
 from lucos.agent.operations.context import Caller, Context
@@ -339,7 +340,8 @@ def anna(story):
         add_image(agent.config, "mini", tags=("shared",))
 
     def send(request, at="paris", step_in=""):
-        context = Context(story.net[at], caller, lambda _: asyncio.sleep(0))
+        member = described(caller, story.run(ACCESS.get(story.net[at])))
+        context = Context(story.net[at], member, lambda _: asyncio.sleep(0))
         return story.run(coordinator.ask(context, step_in, request) if step_in else answer(context, request))
 
     return send

@@ -8,7 +8,7 @@ export * from "./core/router.js";
 export * from "./core/site.js";
 export * from "./core/store.js";
 export { ApiError } from "./core/http.js";
-export { chosenOwner, host, identity, logIn, may, seesAll } from "./core/session.js";
+export { chosenOwner, host, identity, logIn, may, replaceSession, seesAll } from "./core/session.js";
 export { perform } from "./core/tasks.js";
 export * from "./ui/action.js";
 export * from "./ui/field.js";

@@ -41,10 +41,25 @@ export async function logIn(offered) {
   }
 }
 
+let replaced = "";
+
+/**
+ * A new password ends the session before the next one arrives. Polls in between must not ask for a login.
+ * @param {() => Promise<string>} open returns the secret of the next session
+ */
+export async function replaceSession(open) {
+  replaced = secret.value;
+  try {
+    await logIn(await open());
+  } finally {
+    replaced = "";
+  }
+}
+
 /** @param {string} ended */
 export function forget(ended) {
   for (const storage of [sessionStorage, localStorage]) {
     if (storage.getItem(KEY) === ended) storage.removeItem(KEY);
   }
-  if (secret.value === ended) secret.set("");
+  if (secret.value === ended && ended !== replaced) secret.set("");
 }

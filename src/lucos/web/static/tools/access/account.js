@@ -10,8 +10,8 @@ import {
   auth,
   html,
   identity,
-  logIn,
   luc,
+  replaceSession,
   useEffect,
   useState,
   useStore,
@@ -77,9 +77,11 @@ const CODE = {
 /** @type {(me: Luc.Identity, change: (values: Record<string, string>) => object) => Tools.Action["run"]} */
 const loginWith = (me, change) => async (values, options) => {
   const form = { user: me.name, password: values.present, code: values.code, ...change(values) };
-  const { secret, warning } = await auth("login", form);
-  if (warning) options.onWarnings?.([warning]);
-  await logIn(secret);
+  await replaceSession(async () => {
+    const { secret, warning } = await auth("login", form);
+    if (warning) options.onWarnings?.([warning]);
+    return secret;
+  });
 };
 
 /** @param {Luc.Identity} me @returns {Tools.Action} */
