@@ -33,7 +33,6 @@ export const ROUTES = {
     named: "views/storage/backup-files",
     group: "Run",
     label: "Backups",
-    allowed: seesAll,
   },
   hosts: {
     file: "views/hosts",

@@ -12,7 +12,6 @@ import {
   Page,
   post,
   route,
-  seesAll,
   State,
   Tags,
   useQuery,
@@ -42,7 +41,7 @@ export default function Ve({ name, query }) {
     Rules: html`<${Rules} rules=${data.constraints} />`,
     Disks: ve && html`<${Disks} vms=${data.vms.map((vm) => vm.id)} />`,
     Checkpoints: ve && html`<${Checkpoints} ve=${name} />`,
-    Backups: ve && seesAll() && html`<${Backups} ve=${name} target=${query.target} />`,
+    Backups: ve && html`<${Backups} ve=${name} target=${query.target} />`,
     Events: html`<${EventTable} query=${query} about=${(event) => event.subject.split(".")[0] === name} />`,
   });
   const subtitle =

@@ -16,7 +16,6 @@ import {
   Page,
   post,
   route,
-  seesAll,
   Tags,
   useQuery,
 } from "../kit.js";
@@ -53,7 +52,7 @@ export default function Vm({ name, query }) {
           A checkpoint is a snapshot of all VMs of the environment ${vm.ve}. They are restored together.
         </p>
         <${Checkpoints} ve=${vm.ve} />`,
-    Backups: vm && seesAll() && html`<${Backups} ve=${vm.ve} target=${query.target} />`,
+    Backups: vm && html`<${Backups} ve=${vm.ve} target=${query.target} />`,
     Rules: html`<${Rules} rules=${data.constraints} />`,
     Events: html`<${EventTable} query=${query} about=${(event) => event.subject === data.name} />`,
   });
