@@ -249,7 +249,9 @@ class Agent:
         )
         self._controllers = ControllerSupervisor(self, self._note)
         self._site_networks = SiteNetworks(self, self.sites, self._encryption)
-        self.doctor = Doctor(self, self._encryption, self._controllers.findings, self._site_networks)
+        self.doctor = Doctor(
+            self, self._encryption, self._controllers.findings, self._site_networks, self._lans
+        )
         self.journal = Journal(self)
         self._installer = Installer(self)
         self._backups = BackupRunner(self)

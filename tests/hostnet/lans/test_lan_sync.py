@@ -44,6 +44,7 @@ if __name__ == "__main__":
     async def boot(complaints):
         me = Stub(node="h1", site="paris", witness=False, state_dir="/run", socket="/run/agent")
         agent = Stub(config=Stub(agent=me, network=Stub(lans={"own": "eth3"})), runtime=Stub(deliver=print))
+        agent.node = me.node
         await (host := sync.LanSync(agent, complaints.append, list)).restore()
         return host
 
@@ -64,6 +65,10 @@ if __name__ == "__main__":
             await host.step()
         assert (ports(), registry.reads) == (wanted, 5 + 3), "three trials, each rolled back"
         assert ["rolled back" in text for text in complaints] == [True]
+        harmful, office = await host.findings()
+        assert ("rolled back" in harmful.text, office.text) == (True, "the LAN office: eth1 has no carrier")
+        ip("link set far1 up\n")
+        assert [each.status for each in await host.findings()] == ["warning", "ok"]
 
         await host.close()
         ip("link del lucl-office\nlink del lucl-own\nlink del eth3\n")
@@ -77,6 +82,7 @@ if __name__ == "__main__":
 
         registry.lans, registry.lost_with = (), ""
         await host.step()
+        assert await host.findings() == []
         await host.close()
         assert (await boot(complaints)).ready == ("own",)
 

@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Message
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
+from lucos.api.answers import Finding, Status
 from lucos.cluster.lans.records import LAN_SYNC, LANS, AskLans, EndLanTrial, HostLans, Lan, LanTried, TryLan
 from lucos.common.atomic_files import write_durably
 from lucos.common.clock import now_s
@@ -177,6 +179,20 @@ class LanSync(Controller):
                 pass
 
     async def _describe(self, request: AskLans, answer: Callable[[Message], None]) -> None:
+        answer(replace(await self._state(), call_id=request.call_id))
+
+    async def findings(self) -> list[Finding]:
+        """For `luc doctor`, which checks the LANs of agent.toml by itself."""
+        state, found = await self._state(), []
+        for lan in sorted({*state.devices, *state.problems} - {*self._local}):
+            status, text, fix = Status.OK, f"VMs can be on {lan}, at {state.devices.get(lan)}", ""
+            if problem := state.problems.get(lan):
+                status, text = Status.WARNING, f"the LAN {lan}: {problem}"
+                fix = f"repair the link, or luc lan add {lan} --interface {self._agent.node}=NAME"
+            found.append(Finding(self._agent.node, "lans", status, text, fix))
+        return found
+
+    async def _state(self) -> HostLans:
         links = await asyncio.to_thread(all_links) if self._lans.devices else {}
         devices = self._lans.devices
         problems = {lan: why for lan, (why, _) in self._lans.failed.items()}
@@ -185,7 +201,7 @@ class LanSync(Controller):
             if "LOWER_UP" not in links.get(device, {}).get("flags", ()):
                 problems.setdefault(lan, f"{device} has no carrier")
         obstacles = {lan: trunk_obstacles(lan, links) for lan in devices}
-        answer(HostLans(request.call_id, devices, self._local, problems, obstacles))
+        return HostLans(0, devices, self._local, problems, obstacles)
 
     async def _try(self, request: TryLan, ended: asyncio.Event, answer: Callable[[Message], None]) -> None:
         lan, device, answered = request.name, self._device(request.lan), False

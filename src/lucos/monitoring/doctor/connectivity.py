@@ -22,6 +22,7 @@ from lucos.cluster.etcd import known
 from lucos.cluster.etcd.health import possible_voters
 from lucos.cluster.etcd.releases import releases_of
 from lucos.cluster.key_exchange import KeyExchange
+from lucos.cluster.lans.sync import LanSync
 from lucos.cluster.member_plan import seats_wanted
 from lucos.cluster.renewal.status import examine_keys
 from lucos.cluster.sites.health import examine_sites
@@ -73,11 +74,13 @@ class Doctor:
         encryption: KeyExchange | None = None,
         controllers: Check = list,
         site_networks: SiteNetworks | None = None,
+        lans: LanSync | None = None,
     ) -> None:
         self._agent = agent
         self._check_controllers = controllers
         self._encryption = encryption
         self._site_networks = site_networks
+        self._lans = lans
         self._knocked: dict[str, float] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -156,6 +159,8 @@ class Doctor:
         if encryption := self._encryption:
             members, configured = self._agent.members(), config.network.encrypt is not None
             here += judge_encryption(encryption.keys, members, encryption.trouble, configured=configured)
+        if self._lans:
+            here += await self._lans.findings()
         if self._site_networks:
             here += await self._site_networks.findings()
         here = [finding for finding in here if all(finding.check != each.check for each in vms)]
