@@ -33,9 +33,10 @@ def with_boards(survey: Surveyed, ve: VirtualEnvironment, seed: int) -> VirtualE
 
 
 def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """Where the VE file sets no size or protection, keep that of an existing VM."""
+    """Where the VE file sets no size or protection, keep that of an existing VM, even if it is pending."""
     ve = keep_protection(find_ve(survey, ve.name), ve)
-    known = _recorded(survey, ve) | _running(survey, ve)
+    running = _running(survey, ve)
+    known = running | _recorded(survey, ve)
 
     def sized(vm: VmSpec) -> VmSpec:
         had = known.get(vm.id, vm)
@@ -44,7 +45,8 @@ def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
         # The guest of a copy knows its data disks by the names of their originals.
         serials = {disk.name: disk.serial for disk in had.disks}
         vm = replace(vm, disks=tuple(replace(it, serial=serials.get(it.name, it.serial)) for it in vm.disks))
-        return replace(vm, disk_gib=vm.disk_gib or (0 if vm.fresh or had.fresh else had.disk_gib))
+        had_gib = max(had.disk_gib, running.get(vm.id, had).disk_gib)
+        return replace(vm, disk_gib=vm.disk_gib or (0 if vm.fresh or had.fresh else had_gib))
 
     return replace(ve, vms=tuple(map(sized, ve.vms)))
 

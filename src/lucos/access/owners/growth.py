@@ -172,8 +172,8 @@ async def restore(scope: Scope, request: requests.Restore) -> Any:
         each for each in (await scope.stock()).checkpoints if each.ve.name == request.ve and not each.void
     ]
     chosen, known = choose(found, request.ve, request.checkpoint), _record_of(scope, request.ve)
-    check_earlier(await scope.reach(), chosen.ve, known)
     booted = (chosen.memory and chosen.booted) or ()
+    check_earlier(await scope.reach(), replace(chosen.ve, vms=(*chosen.ve.vms, *booted)), known)
     amounts = merged(await _amounts(scope, chosen.ve.vms), await _amounts(scope, booted), _SOME_DISK)
     return await scope.make(replace(request, checkpoint=chosen.number), _new_names(chosen.ve, known), amounts)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from itertools import chain, count
 
 from msgspec import UNSET
@@ -66,6 +66,7 @@ def as_new(ve: VirtualEnvironment) -> VirtualEnvironment:
         return replace(cold(vm), leases=(), disks=tuple(replace(disk, life="") for disk in vm.disks))
 
     ve = replace(ve, vms=tuple(map(booting, ve.vms)), state=VeState.WAITING, settled=True)
+    ve = replace(ve, rebooting=UNSET, booted_mib=UNSET)
     return replace(ve, leaving=(), stopping=(), deleting=(), life=0, restored=0, sleep=0)
 
 
@@ -131,11 +132,13 @@ def copy_of(
             disks=tuple(replace(disk, name=disks[disk.name], serial=disk.seen_as) for disk in vm.disks),
         )
 
+    # Rules still name the VMs that were deleted.
+    rules = (rule for rule in ve.constraints if not rule.members or ids.keys() & rule.members)
     copy = replace(
         ve,
         name=name,
         vms=tuple(map(copied, ve.vms)),
-        constraints=tuple(_renamed(rule, ids) for rule in own_rules(ve.constraints, ids, [])),
+        constraints=tuple(_renamed(rule, name, ids) for rule in own_rules(rules, ids, [])),
         source="",
         tags=None,
         owner="",
@@ -160,9 +163,10 @@ def _copied_network(network: Network, was: str, name: str, ids: Mapping[str, str
     return replace(network, number=0, allow=allow, fixed=fixed, macs={})
 
 
-def _renamed(rule: Constraint, ids: Mapping[str, str]) -> Constraint:
-    def each(vms: Iterable[str]) -> tuple[str, ...]:
-        return tuple(ids[vm] for vm in vms if vm in ids)
+def _renamed(rule: Constraint, name: str, ids: Mapping[str, str]) -> Constraint:
+    def each(vms: Collection[str]) -> tuple[str, ...]:
+        """A set cannot be empty, so a set of deleted VMs stays one."""
+        return tuple(ids[vm] for vm in vms if vm in ids) or tuple(f"{name}.{vm}" for vm in vms)
 
     return replace(rule, vms=each(rule.vms), sets=tuple(map(each, rule.sets)))
 

@@ -48,8 +48,20 @@ def _distance(new: LanLink, old: LanLink) -> tuple[bool, ...]:
     return new.lan != old.lan, new.address != old.address, replace(new, mac=old.mac) != old
 
 
+def check_still_free(survey: Surveyed, earlier: VirtualEnvironment) -> None:
+    """Raise `Refused` if others have taken an address since the VE had this record."""
+    try:
+        _check_free(survey, earlier)
+    except Refused as error:
+        error.hint = "free that address first; luc set VM --nic changes the addresses of a VM"
+        raise
+
+
 def _check_free(survey: Surveyed, ve: VirtualEnvironment) -> None:
     others = [record for record in survey.ves if record.name != ve.name]
+    # A guest uses its old addresses while their change is pending.
+    running = (each.spec for each in instances_of(survey).values() if each.spec.ve != ve.name)
+    others.append(VirtualEnvironment("", tuple(running)))
     hosts = {member.address: member.node for member in survey.members}
     taken = {(link.lan, _plain(link)): vm.id for record in others for vm in record.vms for link in vm.links}
     for vm in ve.vms:

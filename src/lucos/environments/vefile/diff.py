@@ -319,4 +319,6 @@ def _fixed_in_saved_memory(old: VmSpec, new: VmSpec) -> dict[str, bool]:
 
 
 def _unlabelled(rule: Constraint) -> Constraint:
+    """The rule without what depends on its spelling."""
+    rule = replace(rule, vms=tuple(sorted(rule.vms)), nodes=tuple(sorted(rule.nodes)))
     return replace(rule, label=WITH_NAMES if uses_names(rule) else "")

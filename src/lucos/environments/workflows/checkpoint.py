@@ -23,7 +23,7 @@ from lucos.common.plain import counted
 from lucos.environments.context import TrackerContext, check_answers
 from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import pending_in, with_machines
-from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
+from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, Surveyed
 from lucos.environments.name_lookup import check_no_checkpoint, find_ve, instances_of, locations, resolve_ve
 from lucos.environments.records import ves
 from lucos.environments.records.checkpoints import (
@@ -44,7 +44,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
 from lucos.volumes.records import change_image, finish_tasks, given_away, read_named
-from lucos.volumes.transfers import check
+from lucos.volumes.transfers import check, wait_stored
 
 # How long guests stay frozen without word from the coordinator, and how long it waits for word from a host.
 READY_S = 15.0
@@ -88,6 +88,10 @@ async def make_checkpoint(
         found = await read(ctx.calls, name)
         number, hold = next_number(found), ctx.calls.number()
         survey = await ctx.survey(name)
+        if waiting := _pending_disks(survey, resolve_ve(survey, name)):
+            tell = partial(ctx.world.emit, EventKind.VM_PROGRESS)
+            await lock.during_copy(wait_stored(ctx.calls, waiting, tell, ctx.gone))
+            survey = await ctx.survey(name)
         ve = resolve_ve(survey, name)
         if only:
             ve = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id in only))
@@ -109,7 +113,8 @@ async def make_checkpoint(
         # Before the upload, during which stopped VMs may start and names may pass to other volumes.
         lineages = await read_named(ctx.calls, volumes_of(vms))
         ids = {volume: each.current.id for volume, each in lineages.items() if each.current}
-        disks = await _keep_stopped(ctx, off)
+        unused = [volume for vm in off for volume in volumes_of([vm]) if volume != vm.id or not vm.fresh]
+        disks = await _keep_unused(ctx, unused + _pending_disks(survey, running))
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request))
         disks = uploaded | disks
         ids = {volume: ids[volume] for volume in disks if volume in ids}
@@ -144,9 +149,14 @@ async def make_checkpoint(
     return (*kept, *stopped)
 
 
-async def _keep_stopped(ctx: TrackerContext, vms: Sequence[VmSpec]) -> dict[str, str]:
-    """Snapshot the stopped VMs' volumes that are fully in the store. Returns their versions."""
-    names = [name for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh]
+def _pending_disks(survey: Surveyed, ve: VirtualEnvironment) -> list[str]:
+    """The volumes that running VMs get at their next reboot."""
+    attached = {vm: volumes_of([each.spec]) for vm, each in instances_of(survey, ve.name).items()}
+    return [d.kept for vm in ve.on if vm.id in attached for d in vm.disks if d.kept not in attached[vm.id]]
+
+
+async def _keep_unused(ctx: TrackerContext, names: Sequence[str]) -> dict[str, str]:
+    """Snapshot those of the volumes that are fully in the store. Returns their versions."""
     lineages, versions = await read_named(ctx.calls, names), {}
     for name in names:
         lineage = await finish_tasks(ctx.calls, lineages[name]) if name in lineages else None

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from lucos.actors.conversation import together
 from lucos.common.errors import LucError, Refused
+from lucos.environments.addresses.lans import check_still_free
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import TrackerContext
@@ -67,6 +68,9 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         ve = await renewed(ctx, with_boards(survey, ve, ve.life))
         await check_range(ctx, survey, ve)
         booted = {vm.id: vm for vm in checkpoint.booted or () if vm.id in woken}
+        if not (before and before.state is VeState.RESTORING):
+            for vms in (ve.vms, with_hardware_of(booted, ve.vms)):
+                check_still_free(survey, replace(ve, vms=vms))
         placed = on_any_driver(
             replace(ve, vms=with_hardware_of(booted, ve.on)), {vm.id for vm in ve.on} - woken
         )
@@ -164,8 +168,9 @@ def _as_it_was(
 ) -> VirtualEnvironment:
     """The checkpoint's VE, with a new `life`. Data disks keep their current size."""
     was = checkpoint.ve
-    # A stopped VM keeps the data disks that were not in the store at the checkpoint, as they are now.
-    unkept = {d.kept for vm in was.vms if vm.id in was.off for d in vm.disks} - checkpoint.disks.keys()
+    # Stopped VMs' disks and pending disks that were not in the store at the checkpoint stay as they are now.
+    used = {d.kept for vm in checkpoint.as_they_ran.values() if vm.id not in was.off for d in vm.disks}
+    unkept = {d.kept for vm in was.vms for d in vm.disks} - used - checkpoint.disks.keys()
     disks = {name: each.disk for name, each in known.items() if each.disk.kept in (*versions, *unkept)}
     return replace(
         was,

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.common.plain import listed
+from lucos.environments.addresses.lans import check_still_free
 from lucos.environments.addresses.ve_networks import check_range, with_vms_back
 from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import TrackerContext
@@ -78,6 +79,7 @@ async def _prepare(
     await _check(ctx, survey, undo, now, disks, volumes)
     ve = await renewed(ctx, ve)
     await check_range(ctx, survey, ve)
+    check_still_free(survey, ve)
     return survey, ve, back, key, undo, volumes
 
 
