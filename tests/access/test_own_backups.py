@@ -156,3 +156,9 @@ def test_members_use_the_backups_of_their_group_through_another_host(luc, monkey
     assert [row.owner for row in luc.bob(r.Ves())] == ["group:web"] * 2
     luc.root(r.SetGroup("web", remove=("bob",)))
     assert_hidden(luc, "bob", made)
+
+
+def test_an_owner_backs_up_a_vm_that_has_an_admins_disk(luc):
+    luc.root(r.CreateDisk("lent", 1))
+    luc.root(r.AttachDisk("lent", "shop.db"))
+    assert [back_up(luc, "anna")] == [row.id for row in luc.anna(r.Backups())]

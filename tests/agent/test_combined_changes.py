@@ -42,12 +42,15 @@ def test_an_owner_clones_a_vm_with_pending_memory(luc):
     assert settings(luc, "test").memory_mib == 2048
 
 
-def test_an_owner_learns_that_an_admins_disk_cannot_be_cloned(luc):
+def test_the_clone_of_an_admins_disk_counts_against_the_owners_quota(luc):
     luc.anna(r.Run(file=ve_file("shop")))
     luc.root(r.CreateDisk("lent", 1))
     luc.root(r.AttachDisk("lent", "shop.db"))
-    with pytest.raises(Forbidden, match="lent"):
+    luc.root(r.SetQuota("anna", disk_gib=3))
+    with pytest.raises(Refused, match="the quota of anna"):
         luc.anna(r.Clone("shop", "test"))
+    luc.root(r.SetQuota("anna", disk_gib=4))
+    luc.anna(r.Clone("shop", "test"))
 
 
 def test_a_file_without_sizes_keeps_pending_sizes(luc):
@@ -113,7 +116,7 @@ def with_web_servers(rule):
     return ve_file("shop", f'[[vm]]\nname = "web"\ncount = 2\n[constraints]\nplasma = "{rule};"')
 
 
-@pytest.mark.parametrize("rule", ["spread(web[1..2])", "split({web[1..2], {db}})"])
+@pytest.mark.parametrize("rule", ["spread(web[1..2])", "split({{web1, web2}, {db}})"])
 def test_rules_about_deleted_vms_do_not_prevent_a_copy(luc, rule):
     luc.root(r.Run(file=with_web_servers(rule)))
     for vm in ("web1", "web2"):

@@ -30,7 +30,7 @@ from lucos.backups.environments.restore import CheckNewVe, CreateVe
 from lucos.backups.operations.run import volume_versions
 from lucos.cluster.sites.spans.routing import check_one_site
 from lucos.common.clock import rng, unix_s
-from lucos.common.errors import AlreadyExists, Forbidden, InputError, LucError, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.compat.host_records import refuse_older_hosts
 from lucos.environments.name_lookup import find_ve, resolve_target, ve_of
@@ -52,8 +52,6 @@ async def _clone_within_quota(scope: Scope, request: requests.Clone) -> Any:
 
     asked = replace(draft.clone, vms=tuple(map(without_origins, draft.clone.vms)), off=())
     check_ve(await scope.reach(), as_in_file(asked), None)
-    for disk in (it for vm in draft.original.vms for it in vm.disks if it.kept not in scope.view.names):
-        raise Forbidden(f"the disk {disk.name} has another owner", hint="ask an admin to detach it first")
     had = await amounts_of(scope.context.whole_agent, await scope.stock(), scope.view.account)
     amounts = {new: had[old] for old, new in draft.volumes.items() if old in had}
     if len(amounts) < len(draft.volumes):

@@ -196,10 +196,10 @@ async def _checkpoint(context: Context, ve: VirtualEnvironment, mark: str) -> Ve
 
 async def volume_versions(context: Context, checkpoint: VeCheckpoint, what: str = "backup") -> dict[str, str]:
     """The version of each volume that has data. Raises `Refused` rather than leave one out."""
-    lineages = await lineages_of(context.agent)
+    lineages = await lineages_of(context.whole_agent)  # an owner's VM may have an admin's disk
     versions, wanted = checkpoints.locate(checkpoint, lineages), kept_volumes(checkpoint.ve)
     missing = [name for name in wanted if name not in versions]
-    stored = await context.agent.image_sizes(missing) if missing else {}
+    stored = await context.whole_agent.image_sizes(missing) if missing else {}
     for name in missing:
         volume = lineages[name].current if name in lineages else None
         if name in stored or name in checkpoint.disks or (volume and (volume.hosts or volume.removed)):

@@ -38,7 +38,7 @@ from lucos.environments.records.checkpoints import (
 )
 from lucos.environments.vefile.pending import as_booted
 from lucos.environments.workflows.terminate import unstored
-from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
+from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.resources.host.orders import SILENCE_S
