@@ -7,7 +7,7 @@ export TMPDIR ?= /var/tmp
 # Container images set this. Each of the tests' many processes would then compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-split test-witness test-host-changes test-backups histories-servers test-kvm test-kvm-sites test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
+.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-split test-witness test-host-changes test-backups histories-servers test-kvm test-kvm-sites test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-second-day test-integrations test-network-boot clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -58,6 +58,10 @@ test-openapi: setup  ## schemathesis against the HTTPS API and its document; OPT
 test-page: image  ## the page in Debian's Chromium, against real agents (as root); SHOTS=FOLDER keeps a picture of each view; QUICK=1: no long stories
 	@scripts/setup-browser.sh
 	@$(BIN)/pytest -q $(if $(QUICK),-m "not slow") tests/page </dev/null
+
+test-second-day: setup  ## a browser changes, clones, renames and restores a real Debian guest (as root)
+	@scripts/setup-browser.sh python3-guestfs
+	@$(BIN)/pytest -xv tests/page/second_day.py </dev/null
 
 test-examples: image  ## the manual's worked examples on the installed package, outside the checkout (as root)
 	@scripts/test-examples.sh

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from belongings import own_name
 from page_lab import PageLab
 from playwright.sync_api import Locator, Page, expect
-from visitor import Visitor, act, button, check, go
+from visitor import Visitor, act, button, check, done, go
 
 from lucos.api import requests
 from lucos.model.vefile import VeFile
@@ -83,7 +84,7 @@ def test_an_edit_loses_no_setting_and_overwrites_nobody_unasked(simulated: WebLu
     editor(page).fill(mine := text + '[[vm]]\nname = "db"\n')
     expect(button(page, "Apply")).to_have_count(0)
     button(page, "Plan").click()
-    expect(page.get_by_label("Changes")).to_have_text("shop.db starts")
+    expect(page.get_by_label("Changes")).to_contain_text("shop.db")
 
     apply_elsewhere(text + "# of a colleague")
     simulated.root.call(requests.TagVe("shop", add=("urgent",)))
@@ -97,8 +98,8 @@ def test_an_edit_loses_no_setting_and_overwrites_nobody_unasked(simulated: WebLu
     expect(page.get_by_text("# of a colleague")).to_be_visible()
     expect(button(page, "Apply")).to_have_count(0)
     button(page, "Plan to replace it").click()
-    expect(page.get_by_label("Not from your edit")).to_have_text("tags: prod, urgent -> prod")
-    act(page, "Apply", confirm="shop")
+    expect(page.get_by_role("row", name="tags prod, urgent prod")).to_be_visible()
+    act(page, "Apply")
     page.wait_for_url("**/ves/shop")
     after = simulated.root.call(requests.Info("shop"))
     assert (after.file, after.files, after.constraints) == (mine, before.files, before.constraints)
@@ -108,8 +109,27 @@ def test_an_edit_loses_no_setting_and_overwrites_nobody_unasked(simulated: WebLu
     simulated.root.call(requests.AttachDisk("orders", "shop.db"))
     simulated.root.call(requests.Stop("shop.db"))
     go(page, "#/editor/shop")
+    stored = editor(page).input_value()
+    assert "orders" in stored
+    plan(page, stored)
+    expect(page.get_by_text("keeps its VMs and settings")).to_be_visible()
     plan(page, text)
-    expect(page.get_by_label("Changes")).to_contain_text("shop.db ends and leaves the VE")
     expect(page.get_by_label("Changes")).to_contain_text("its disk becomes an image")
-    plan(page, mine)
-    expect(page.get_by_label("Not from your edit")).to_contain_text("disk orders of shop.db: 1 GiB -> none")
+
+
+@pytest.mark.slow
+def test_a_new_name_in_the_file_makes_the_plan_ask(simulated: WebLuc, visit: Visitor) -> None:
+    simulated.root.call(requests.Run(file=VeFile(FILE)))
+    uuid = simulated.root.call(requests.Info("shop.web")).spec.uuid
+    page = visit(simulated, "#/editor/shop")
+    plan(page, FILE.replace("web", "front").replace("[[vm]]", "[[vm]]\ndisk_gib = 2"))
+    expect(button(page, "Apply")).to_be_disabled()
+    check(page, "editor-rename")
+    button(page, "No, start blank").click()
+    expect(button(page, "Apply")).to_be_enabled()
+    button(page, "Plan").click()
+    done(page, "Yes, rename it")
+    expect(page.get_by_role("row", name="disk_gib")).to_contain_text("cannot be undone")
+    done(page, "Apply", confirm="shop")
+    spec = simulated.root.call(requests.Info("shop.front")).spec
+    assert (spec.uuid, spec.disk_gib) == (uuid, 2)

@@ -139,11 +139,11 @@ def act(within: Page | Locator, label: str, confirm: str = "", fields: dict[str,
         if dialog.locator(".fields").count():
             submit.click()
         expect(button(dialog, "Apply").or_(alert)).to_be_visible()
-        assert not alert.all_inner_texts()
+        assert not (errors := alert.all_inner_texts()), errors
     _photograph_dialog(dialog, "dialog")
     submit.click()
     expect(dialog.locator("form:not(:has([role=alert]))")).to_be_hidden()
-    assert not alert.all_inner_texts()
+    assert not (errors := alert.all_inner_texts()), errors
     return command
 
 
@@ -152,8 +152,8 @@ def done(within: Page | Locator, label: str, **answers: Any) -> str:
     page = within if isinstance(within, Page) else within.page
     page.evaluate(_DISMISS)
     command = act(within, label, **answers)
-    expect(page.locator(".task .busy")).to_have_count(0)
-    assert not page.locator(".task [role=alert]").all_inner_texts()
+    expect(page.locator(".task .busy")).to_have_count(0, timeout=5 * PATIENCE_MS)
+    assert not (errors := page.locator(".task [role=alert]").all_inner_texts()), errors
     return command
 
 

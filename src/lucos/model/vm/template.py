@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from hashlib import sha256
 
@@ -14,6 +15,8 @@ from lucos.model.vm.fields import Cpu, MemoryMib
 from lucos.model.vm.hardware import Hardware
 
 TEMPLATE, _ID = "template", "template_id"
+# Their cloud images name the default account after the distribution.
+_DISTRIBUTION = re.compile(r"(?<![a-z])(debian|ubuntu|fedora|rocky|almalinux|alpine)(?![a-z])")
 
 
 class Template(msgspec.Struct, frozen=True):
@@ -24,6 +27,7 @@ class Template(msgspec.Struct, frozen=True):
     cpu: Cpu
     memory_mib: MemoryMib
     hardware: Hardware
+    user: str = ""
 
     def about(self, of_disk: Mapping[str, str]) -> dict[str, str]:
         """The metadata to add to that of the VM's disk. A CPU topology would fit only some sizes."""
@@ -35,11 +39,20 @@ class Template(msgspec.Struct, frozen=True):
             "memory_mib": self.memory_mib,
         }
         origin = {TEMPLATE: self.vm, _ID: sha256(self.instance_id.encode()).hexdigest()[:8]}
+        origin |= {"user": self.user} if self.user else {}
         return {key: str(value).lower() for key, value in values.items()} | origin
 
 
+def account_of(vm: VmSpec) -> str:
+    """The account that has the VM's ssh keys; "" if unknown. Cloud images refuse root."""
+    if vm.cloud_init and vm.cloud_init.user:
+        return vm.cloud_init.user
+    found = _DISTRIBUTION.search(vm.image.lower())
+    return found[1] if found else ""
+
+
 def template_of(vm: VmSpec) -> Template:
-    return Template(vm.id, vm.instance_id, vm.cpu, vm.memory_mib, vm.hardware)
+    return Template(vm.id, vm.instance_id, vm.cpu, vm.memory_mib, vm.hardware, account_of(vm))
 
 
 def with_own_identity(vm: VmSpec, about: Mapping[str, str]) -> VmSpec:

@@ -25,11 +25,10 @@ export const tasks = new Store(/** @type {Task[]} */ ([]));
 /** @param {Task} task */
 export const dismiss = (task) => tasks.set(tasks.value.filter((each) => each !== task));
 
-/** A task stays while its user is in another tab, or points at the tray. @param {Task} task */
+/** A task stays while its user is in another tab. @param {Task} task */
 function dismissLater(task) {
-  const stays = () => document.hidden || document.querySelector(".task:hover");
   setTimeout(
-    () => (stays() ? dismissLater : dismiss)(task),
+    () => (document.hidden ? dismissLater : dismiss)(task),
     task.notes.length ? NOTES_SHOWN_MS : DONE_SHOWN_MS,
   );
 }

@@ -9,6 +9,7 @@ import {
   Loaded,
   Note,
   Page,
+  get,
   go,
   href,
   html,
@@ -19,11 +20,13 @@ import {
   useRef,
   useState,
 } from "../kit.js";
+import { Changes } from "../views/parts/changes.js";
+import { renaming } from "../views/settings/identity.js";
 import { loadDraft, useDraft } from "./drafts.js";
 import { CodeArea } from "./editor/code-area.js";
 import { NamedFiles } from "./editor/named-files.js";
-import { NEW_VE, changesOf, planEdit, sourceOf } from "./editor/planning.js";
-import { LongList, PlanSteps } from "./editor/proposal.js";
+import { NEW_VE, planEdit, sourceOf } from "./editor/planning.js";
+import { PlanSteps } from "./editor/proposal.js";
 import { saveFile, useAttempt } from "./forms.js";
 
 /** @import { Planned, Source } from "./editor/planning.js" */
@@ -93,6 +96,13 @@ function Workbench({ ve, base, onDiscard }) {
       setLatest(await planEdit(file, since));
     });
   const plan = planSince(draft.base);
+  /** The rename has changed the stored file, which is no conflict. */
+  const onRenamed = attempt(async () => {
+    setLatest(null);
+    const since = sourceOf(await get("info", { name: planned?.proposal.ve }));
+    change({ base: since });
+    setLatest(await planEdit(file, since));
+  });
   /** @param {string} text */
   function onText(text) {
     forget();
@@ -159,8 +169,10 @@ function Workbench({ ve, base, onDiscard }) {
       <div class="stack" aria-live="polite">
         ${!planned && html`<p class="muted">A plan checks the file. It shows where VMs start, what must move, and why. Press <kbd>Ctrl</kbd>+<kbd>Enter</kbd> for one.</p>`}
         ${planned?.other && html`<${Conflict} ve=${planned.proposal.ve} text=${planned.other.text} onReplace=${planSince(planned.other)} />`}
-        ${planned && !planned.other && html`<${Review} planned=${planned} onApplied=${onApplied} />`}
-        <${Command} line=${luc("plan", file.name, file.rules_for_all && "--rules-for-all")} />
+        ${planned && !planned.other && html`<${Review} key=${planned} planned=${planned} onRenamed=${onRenamed} onApplied=${onApplied} />`}
+        <${Command}
+          line=${luc("plan", file.name, Boolean(draft.base) && "--keep-stopped", file.rules_for_all && "--rules-for-all")}
+        />
       </div>
     <//>
   </div>`;
@@ -175,37 +187,64 @@ function Conflict({ ve, text, onReplace }) {
     <div class="row"><button onClick=${onReplace}>Plan to replace it</button></div>`;
 }
 
-/** @param {{planned: Planned, onApplied: (ve: string) => void}} props */
-function Review({ planned, onApplied }) {
-  const { file, proposal, warnings, undone } = planned;
-  const { ve, plan, revision, removed } = proposal;
-  const changes = changesOf(proposal);
-  const loses = removed.length > 0 || undone.length > 0;
+/** @param {{planned: Planned, onApplied: (ve: string) => void, onRenamed: () => void}} props */
+function Review({ planned, onApplied, onRenamed }) {
+  const { file, proposal, warnings, keep_stopped } = planned;
+  const { ve, plan, revision, diff, pending, renames } = proposal;
+  const [replaces, setReplaces] = useState(false);
+  const asks = renames.length > 0 && !replaces;
+  const loses = diff.some((change) => change.irreversible || (change.field === "vm" && !change.new));
   /** @type {Tools.Action} */
   const apply = {
     label: "Apply",
     title: `Apply the plan for ${ve}`,
-    text: `${loses ? "It removes VMs, or takes back what commands did. " : ""}If ${ve} has changed since the plan, nothing is done.`,
+    text: `${loses ? "It removes VMs, or cannot be undone. " : ""}If ${ve} has changed since the plan, nothing is done.`,
     danger: loses,
     confirm: loses ? ve : "",
-    command: () => luc("apply", file.name, "--revision", revision, file.rules_for_all && "--rules-for-all"),
-    run: (_, options) => post("apply", { file, plan }, { ...options, revision }),
+    command: () =>
+      luc(
+        "apply",
+        file.name,
+        "--revision",
+        revision,
+        keep_stopped && "--keep-stopped",
+        file.rules_for_all && "--rules-for-all",
+      ),
+    run: (_, options) => post("apply", { file, plan, keep_stopped }, { ...options, revision }),
     onDone: () => onApplied(ve),
   };
   return html`<p>
       <strong>${ve}</strong>
-      ${revision === NEW_VE ? " is a new VE." : changes.length ? " changes:" : " keeps its VMs and settings."}
+      ${revision === NEW_VE ? " is a new VE." : diff.some((change) => change.field !== "file") ? " changes:" : " keeps its VMs and settings."}
     </p>
-    <${LongList} label="Changes" items=${changes} />
     ${
-      undone.length > 0 &&
-      html`<${Note} tone="warn">
-        These are not from your edit. Commands have changed ${ve}, and its file takes that back:
-        <${LongList} label="Not from your edit" items=${undone} />
-      <//>`
+      asks &&
+      html`<${Note} tone="warn"
+        ><div class="stack">
+          ${renames.map(
+            ({ old, new: name }) =>
+              html`<p>Is ${name} the new name of ${old}? Otherwise it gets a blank disk.</p>
+                <div class="row">
+                  <${Action}
+                    primary
+                    ...${renaming(old, name)}
+                    label="Yes, rename it"
+                    onDone=${() => onRenamed()}
+                  />
+                </div>`,
+          )}
+          <div class="row"><button onClick=${() => setReplaces(true)}>No, start blank</button></div>
+        </div><//
+      >`
+    }
+    ${diff.length > 0 && html`<${Changes} changes=${diff} about=${ve} />`}
+    ${
+      pending.length > 0 &&
+      html`<p>Still pending:</p>
+        <${Changes} label="Pending changes" changes=${pending} />`
     }
     <${PlanSteps} proposal=${proposal} warnings=${warnings} />
-    <div class="row"><${Action} primary ...${apply} /></div>`;
+    <div class="row"><${Action} primary disabled=${asks} ...${apply} /></div>`;
 }
 
 /** The place that an error names as FILE:LINE or FILE:LINE:COLUMN. @param {Error | null} error @param {string} file */

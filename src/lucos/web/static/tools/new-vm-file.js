@@ -6,9 +6,10 @@ import { option, words } from "./forms.js";
 export const BLANK = {
   name: "",
   image: "",
-  cpu: "1",
+  cpu: "",
   memory_gib: "",
   disk_gib: "",
+  user: "",
   ssh_keys: "",
   restart: true,
   publish: "",
@@ -35,14 +36,17 @@ export function fileOf(vm) {
     ["[network]", ports.length || !lan ? { uplink: vm.uplink } : {}],
     ...ports.map((port) => published(port, name)),
     ["[reliability]", { restart: vm.restart ? "on-failure" : "" }],
-    ["[cloud-init]", cd ? {} : { ssh_keys, user_data: vm.password && firstPassword(vm.password) }],
+    [
+      "[cloud-init]",
+      cd ? {} : { user: vm.user, ssh_keys, user_data: vm.password && firstPassword(vm.password) },
+    ],
   ];
   return tables.map(tomlOf).filter(Boolean).join("\n");
 }
 
 /** @param {NewVm} vm */
 export function commandOf(vm) {
-  if (vm.cd || vm.password) return luc("run", `${vm.name}.luc`);
+  if (vm.cd || vm.password || vm.user) return luc("run", `${vm.name}.luc`);
   return luc(
     "launch",
     vm.image,

@@ -111,6 +111,8 @@ function Form({ images, storedAs, wanted, uplink }) {
     ...draft,
     name: draft.name || "NAME",
     image: image.name,
+    cpu: draft.cpu || image.about.cpu || "1",
+    user: draft.user || image.about.user || "",
     disk_gib,
     cd: Boolean(image.about.cd),
     uplink,
@@ -178,7 +180,7 @@ function Form({ images, storedAs, wanted, uplink }) {
         />
       </div>
       <div class="field-row">
-        <${Field} label="CPUs" type="number" min="1" required ...${bound("cpu")} />
+        <${Field} label="CPUs" type="number" min="1" placeholder=${vm.cpu} ...${bound("cpu")} />
         <${Field}
           label="Memory in GiB"
           type="number"
@@ -201,6 +203,11 @@ function Form({ images, storedAs, wanted, uplink }) {
               >The VM boots from this CD, with an empty disk. Install it in the graphical console.<//
             >`
           : html`<${Field}
+                label="Account"
+                placeholder=${vm.user || "the image's default, such as debian or ubuntu"}
+                ...${bound("user")}
+              />
+              <${Field}
                 label="Public ssh keys"
                 type="textarea"
                 rows="2"
@@ -214,7 +221,7 @@ function Form({ images, storedAs, wanted, uplink }) {
                 autocomplete="new-password"
                 value=${password}
                 onValue=${setPassword}
-                hint="For the image's user, such as debian or ubuntu. The VE file shows it, so the first login asks for a new one."
+                hint="The VE file shows it, so the first login asks for a new one."
               />`
       }
       <${Field}

@@ -43,7 +43,7 @@ export default function Host({ name, query }) {
       host?.status === "alive" &&
       !host.witness &&
       html`<div class="site-load">${cpuMeter(host)}${memoryMeter(host)}</div>
-        <${Drain} host=${host} />`
+        <${Drain} host=${host} /><${Action} ...${reboot(name)} />`
     }
   >
     ${host?.witness && html`<${Note}>This host is a witness: it votes in the registry, and runs no VMs.<//>`}
@@ -84,3 +84,26 @@ function Drain({ host: { name: node, draining } }) {
     run=${drain}
   />`;
 }
+
+/** @param {string} node @returns {Tools.Action} */
+const reboot = (node) => ({
+  needs: "govern",
+  label: "Reboot",
+  title: `Reboot the host ${node}`,
+  text: "Its VMs are live-migrated first. It takes VMs again once it is back and healthy.",
+  danger: true,
+  fields: [
+    {
+      name: "downtime",
+      label: "Accept downtime",
+      type: "checkbox",
+      hint: "Reboot even if VMs or the registry must wait for the host, as in a cluster of one or two hosts.",
+    },
+  ],
+  command: ({ downtime }) => luc("host", "reboot", node, downtime && "--downtime"),
+  run: async ({ downtime }, options) => ({
+    vm: node,
+    ok: true,
+    note: await post("restarthost", { node, downtime }, options),
+  }),
+});

@@ -25,6 +25,7 @@ import { PowerActions, TagAction } from "./parts/power.js";
 import { Rules } from "./parts/rules.js";
 import { Tabs } from "./parts/tabs.js";
 import { VmTable } from "./parts/vm-table.js";
+import { cloning, renaming } from "./settings/identity.js";
 
 const CRUMB = ["Environments", "#/ves"];
 
@@ -67,6 +68,8 @@ function Actions({ ve: { name, state, running }, vms }) {
       states=${[state, ...vms.map((vm) => vm.state)]}
       onDeleted=${() => route.value.name === name && go("#/ves")}
     >
+      <${Action} ...${renaming(name)} />
+      <${Action} ...${cloning(name)} />
       <${TagAction} ves=${[name]} />
       ${
         running > 0 &&

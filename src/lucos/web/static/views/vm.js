@@ -1,5 +1,6 @@
 import {
   Action,
+  Badge,
   Card,
   count,
   Facts,
@@ -30,6 +31,9 @@ import { LoadPlots } from "./parts/plots.js";
 import { PowerActions, UP } from "./parts/power.js";
 import { Rules } from "./parts/rules.js";
 import { Tabs } from "./parts/tabs.js";
+import { cloning, renaming, templating } from "./settings/identity.js";
+import { Drops, Pending } from "./settings/notices.js";
+import { Settings } from "./settings/settings.js";
 
 /** @param {import("../kit.js").ViewProps} props */
 export default function Vm({ name, query }) {
@@ -45,6 +49,7 @@ export default function Vm({ name, query }) {
       </div>
       ${data.spec && html`<${Addresses} spec=${data.spec} />`}
       <${LoadPlots} of=${{ vm: data.name }} span=${query.span} />`,
+    Settings: vm && html`<${Settings} vm=${vm} />`,
     Disks: html`<${Disks} vms=${[data.name]} />`,
     Snapshots:
       vm &&
@@ -59,10 +64,11 @@ export default function Vm({ name, query }) {
   return html`<${Page}
     title=${name}
     crumb=${["VMs", "#/vms"]}
-    subtitle=${vm && html`${vmState(vm)}<${Tags} tags=${vm.tags} />`}
+    subtitle=${vm && html`${vmState(vm)}${info.data?.spec?.protected && html`<${Badge}>protected<//>`}<${Tags} tags=${vm.tags} />`}
     actions=${vm && may("operate") && html`<${Actions} vm=${vm} drives=${info.data?.spec?.cdroms ?? []} />`}
   >
     ${vm && vmTroubles(vm).map((text) => html`<${Note} tone="warn">${text}<//>`)}
+    ${vm && html`<${Pending} vm=${vm} /><${Drops} info=${info.data} />`}
     <${Loaded} query=${info}>${(data) => html`<${Tabs} tabs=${tabs(data)} />`}<//>
   <//>`;
 }
@@ -92,6 +98,7 @@ function Actions({ vm, drives }) {
       onDeleted=${() => route.value.name === vm.id && go("#/vms")}
     >
       <a class="button" href=${href("editor", vm.ve)}>Edit the VE file</a>
+      ${[renaming, cloning, templating].map((action) => html`<${Action} ...${action(vm.id)} />`)}
       ${drives.map((image, index) => html`<${ChangeCd} vm=${vm.id} drive=${index + 1} inserted=${image} />`)}
     <//>`;
 }

@@ -32,9 +32,9 @@ export function Backups({ ve = "", target }) {
           target=${(all.find((each) => each.name === target) ?? all[0]).name}
           names=${all.map((each) => each.name)}
         />`
-      : html`<${Card} title="The cluster has no backup target yet">
+      : html`<${Card} title="You have no backup target yet">
           <p>
-            ${may("govern") ? html`<a href="#/backups?tab=targets">Add a folder or an S3 bucket.</a>` : "Ask an admin to add one."}
+            ${may("govern") ? html`<a href="#/backups?tab=targets">Add a folder or an S3 bucket.</a>` : "Ask an admin to add or grant one."}
           </p>
         <//>`;
   return html`<${Loaded} query=${targets}>${content}<//>`;

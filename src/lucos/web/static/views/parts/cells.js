@@ -17,6 +17,7 @@ export function vmState(vm) {
   return html`<span class="states" title=${troubles}>
     <${State} state=${vm.migrating_to ? "moving" : vm.state} />
     ${vm.doing && !vm.migrating_to && html`<${Badge} tone="busy">${vm.doing}<//>`}
+    ${Boolean(vm.pending?.length) && html`<${Badge} tone="busy">pending<//>`}
     ${troubles && html`<${Badge} tone="warn">${vm.trouble || vm.no_heartbeat ? "trouble" : "degraded"}<//>`}
   </span>`;
 }

@@ -23,7 +23,12 @@ const VERBS = [
     states: UP,
     text: 'Guests shut down, as by their power button. One that takes longer than its shutdown_timeout_s loses its power. Disks stay, unless the VE file says disk = "fresh".',
   },
-  { label: "Reboot", op: "reboot", states: ["running"], text: "Guests shut down cleanly, and boot again." },
+  {
+    label: "Reboot",
+    op: "reboot",
+    states: ["running"],
+    text: "Guests shut down cleanly, and boot again with their pending changes.",
+  },
   {
     label: "Pause",
     op: "pause",

@@ -163,6 +163,7 @@ def test_roles_see_only_what_they_may_use(lab: PageLab, visit: Visitor) -> None:
         follow(page, tab)
         expect(page.get_by_role("main")).to_contain_text(there)
         expect(page.locator("[aria-busy], [role=alert]")).to_have_count(0)
-    expect(page.get_by_role("link", name="Backups")).to_be_hidden()
+    follow(page, "Backups")
+    expect(page.get_by_text("no backup target")).to_be_visible()
     go(page, "#/hosts")
     expect(page.get_by_role("heading")).to_have_text("Your role does not allow this view")

@@ -27,7 +27,6 @@ def test_a_deleted_vm_returns_from_a_backup(lab: PageLab, visit: Visitor, tmp_pa
     done(page, "Add a target", fields={"Name": "nas", "Address": str(tmp_path)})
     key = lab.call(requests.ShowTargetKey("nas")).key
     assert outcome(page) == [key]
-    page.mouse.move(0, 0)
     expect(page.locator(".task")).to_contain_text("would be lost")
     check(page, "backup-targets")
     expect(page.locator(".task")).to_have_count(0)

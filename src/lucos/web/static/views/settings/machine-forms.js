@@ -1,0 +1,130 @@
+/** The forms for a VM's size, disks, availability and notes. */
+
+import { option } from "../../tools/forms.js";
+import { scheduleFields, scheduleOf } from "../storage/schedule.js";
+import { changed, keysText } from "./edit.js";
+
+/** @import { Form } from "./edit.js" */
+
+const NUMBER = { type: "number", min: 1, half: true };
+export const RESTARTS = {
+  never: "never",
+  "on-failure": "if it fails or its host is lost",
+  always: "also if its guest powers off",
+};
+
+/** @param {Luc.VmSettings} vm @returns {Form} */
+export function resize(vm) {
+  const edits = ({ cpu = "", memory = "", disk = "" }) =>
+    changed(vm, {
+      cpu: Number(cpu),
+      memory_mib: Math.round(Number(memory) * 1024),
+      disk_gib: Number(disk) || vm.disk_gib,
+    });
+  return {
+    label: "Resize",
+    fields: [
+      { ...NUMBER, name: "cpu", label: "CPUs", value: vm.cpu, required: true },
+      {
+        ...NUMBER,
+        name: "memory",
+        label: "Memory in GiB",
+        value: vm.memory_mib / 1024,
+        min: 0.01,
+        step: "any",
+        required: true,
+      },
+      {
+        ...NUMBER,
+        name: "disk",
+        label: "Boot disk in GiB",
+        value: vm.disk_gib || "",
+        min: vm.disk_gib || 1,
+        placeholder: "as the image",
+      },
+    ],
+    edits,
+    options(values) {
+      const { cpu, memory_mib, disk_gib } = edits(values);
+      return [
+        ...option("--cpus", cpu),
+        ...option("--memory", memory_mib && `${memory_mib}m`),
+        ...option("--disk", disk_gib && `${disk_gib}g`),
+      ];
+    },
+  };
+}
+
+/** @param {Luc.DataDisk} [disk] @returns {Form} */
+export const dataDisk = (disk) => ({
+  label: disk ? "Enlarge" : "Add a disk",
+  text: !disk && "The name of an unattached data disk attaches that disk. It needs no size.",
+  fields: [
+    { name: "name", label: "Name", value: disk?.name, disabled: Boolean(disk), required: true, half: true },
+    { ...NUMBER, name: "size", label: "Size in GiB", value: disk?.size_gib, min: disk?.size_gib || 1 },
+  ],
+  edits: ({ name, size }) => ({ disks: [{ name, size_gib: Number(size) || undefined }] }),
+  options: ({ name, size }) =>
+    size ? ["--disk", `${name || "NAME"}=${size}g`] : ["--attach-disk", name || "NAME"],
+});
+
+/** @param {Luc.DataDisk} disk @returns {Form} */
+export const detach = ({ name }) => ({
+  label: "Detach",
+  text: "Unmount the disk in the guest first. Its data stays.",
+  danger: true,
+  edits: () => ({ disks: [{ name, remove: true }] }),
+  options: () => ["--detach-disk", name],
+});
+
+/** @param {Luc.VeSettings} settings @returns {Form} */
+export const restarting = ({ ve, restart }) => ({
+  label: "Restart policy",
+  text: `It applies to all VMs of ${ve}.`,
+  fields: [{ name: "restart", label: "Restart a VM", options: Object.entries(RESTARTS), value: restart }],
+  edits: ({ restart }) => ({ restart }),
+  options: ({ restart }) => [`--restart=${restart}`],
+});
+
+/** @param {Luc.VeSettings} settings @param {Luc.TargetRow[]} targets @returns {Form} */
+export const backingUp = ({ ve, backup }, targets) => ({
+  label: "Backup schedule",
+  text: `It applies to all VMs of ${ve}. Without a number to keep, all backups stay.`,
+  fields: [
+    { name: "on", label: "Back up on a schedule", type: "checkbox", value: true },
+    ...scheduleFields(targets, backup ?? undefined).map((field) => ({
+      ...field,
+      shown: (values) => values.on,
+    })),
+  ],
+  edits: (values) => ({ backup: values.on ? scheduleOf(values) : null }),
+  options(values) {
+    const keys = Object.entries(scheduleOf(values)).filter(([key, value]) => value || backup?.[key]);
+    return ["--backup", values.on ? keysText(Object.fromEntries(keys)) : "off"];
+  },
+});
+
+/** @param {Luc.VmSettings} vm @returns {Form} */
+export const noting = (vm) => ({
+  label: "Edit notes",
+  fields: [
+    {
+      name: "notes",
+      label: "Notes",
+      type: "textarea",
+      rows: 5,
+      value: vm.notes,
+      hint: "Viewers can read them.",
+    },
+  ],
+  edits: ({ notes }) => ({ notes }),
+  options: ({ notes }) => (notes ? ["--notes", notes] : ["--notes="]),
+});
+
+/** @param {Luc.VmSettings} vm @returns {Form} */
+export const protecting = (vm) => ({
+  label: vm.protected ? "Unprotect" : "Protect",
+  text: "A protected VM and its disks cannot be deleted.",
+  edits: () => ({ protected: !vm.protected }),
+  options: () => [vm.protected ? "--no-protect" : "--protect"],
+});
