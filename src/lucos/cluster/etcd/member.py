@@ -52,6 +52,10 @@ def service(config: AgentConfig) -> Service:
     return Service(Path(config.agent.state_dir))
 
 
+def database(config: AgentConfig) -> Path:
+    return Path(service(config).variables()["ETCD_DATA_DIR"], "member", "snap", "db")
+
+
 def keeps(config: AgentConfig) -> bool:
     """Whether this host runs an etcd member."""
     return service(config).environment.exists()
@@ -109,7 +113,7 @@ def relocate(config: AgentConfig, proxy: str = "") -> None:
     if not keeps(config):
         return
     here, me = service(config), config.agent
-    variables = dict(line.split("=", 1) for line in here.environment.read_text().splitlines())
+    variables = here.variables()
     client, peer = client_url(me.listen), peer_url(me.listen)
     peers = variables["ETCD_INITIAL_CLUSTER"].replace(variables["ETCD_LISTEN_PEER_URLS"], peer)
     variables |= as_environment(

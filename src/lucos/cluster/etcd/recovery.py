@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import msgspec
@@ -11,6 +11,7 @@ import msgspec
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.actors.real.etcd.database import read_database
 from lucos.actors.real.etcd.registry import RECORD, unpacked
 from lucos.actors.records import Write
 from lucos.agent.config import AgentConfig
@@ -98,11 +99,17 @@ def _copy(config: AgentConfig) -> dict[str, bytes]:
     member.service(config).start()
     own = member.client_url(config.agent.listen)
     cluster = EtcdCluster([own], member.tls(config))
-    try:
+    with suppress(EtcdFailed):
         return retry(lambda: cluster.copy(own, RECORD), EtcdFailed, Attempts(0.1, ANSWER_TIMEOUT_S))
+    # A member that starts without a quorum applies its log to its file, but never answers.
+    try:
+        records = read_database(member.database(config), RECORD)
+        if identity.IDENTITY.prefix not in records:
+            raise EtcdFailed("its database has no records")
     except EtcdFailed as error:
         hint = "systemctl status luc-registry says why"
         raise OperationFailed(f"this host's member does not answer: {error}", hint=hint) from None
+    return records
 
 
 def _renew_long_leases(config: AgentConfig, hosts: set[str]) -> None:

@@ -85,14 +85,16 @@ class Service:
                 return True
         return False
 
+    def variables(self) -> dict[str, str]:
+        return dict(line.split("=", 1) for line in self.environment.read_text().splitlines())
+
     def _spawn(self) -> None:
-        variables = dict(line.split("=", 1) for line in self.environment.read_text().splitlines())
         # etcd holds the lock while it lives, so a reused pid is never mistaken for it.
         with self._lock.open("w") as lock, self._log.open("ab") as log:
             fcntl.flock(lock, fcntl.LOCK_EX)
             run_program(
                 *("setsid", "--fork", "sh", "-c", 'echo $$ >"$0"; exec etcd', str(self._lock)),
-                env={"PATH": os.environ.get("PATH", os.defpath)} | variables,
+                env={"PATH": os.environ.get("PATH", os.defpath)} | self.variables(),
                 stdout=log,
                 stderr=log,
                 pass_fds=[lock.fileno()],
