@@ -94,7 +94,8 @@ def tags_of(typed: list[str] | None) -> tuple[str, ...]:
 def mib_of(text: str, option: str) -> int:
     found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([mgt])(?:i?b)?", text.strip(), re.IGNORECASE)
     if found is None:
-        raise InputError(f"{option}: {text!r} is not a size", hint="write 512m or 2g")
+        hint = "write the new total, such as 20g" if text.startswith("+") else "write 512m or 2g"
+        raise InputError(f"{option}: {text!r} is not a size", hint=hint)
     return round(float(found[1]) * _MIB[found[2].lower()])
 
 

@@ -15,7 +15,7 @@ from lucos.access.quotas.fields import Reach
 from lucos.agent.operations.context import Context
 from lucos.agent.queries.trackers import survey_of
 from lucos.api.requests import Request
-from lucos.common.errors import Forbidden, InputError
+from lucos.common.errors import Forbidden, InputError, UnknownObject
 from lucos.environments.name_lookup import known_vms, resolve_target, resolve_vm, unknown, ve_of
 from lucos.model.names import spelled
 from lucos.model.tags import checked_tags
@@ -135,4 +135,7 @@ def _among(what: str, name: str, known: Collection[str]) -> str:
 
 def _reference(reference: str, known: Collection[str]) -> str:
     name, at, version = reference.partition("@")
+    if not known:
+        hint = f"an admin shares an image with luc image tag NAME --add {SHARED}; luc image import adds yours"
+        raise UnknownObject(f"no image is called {name}", hint=hint)
     return _among("image", name, known) + at + version

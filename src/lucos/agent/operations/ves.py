@@ -33,6 +33,8 @@ from lucos.agent.queries.trackers import (
 from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
+from lucos.backups.environments.records import TARGETS
+from lucos.backups.environments.schedules import schedule_in
 from lucos.cluster.lans.hosts import check_grants
 from lucos.cluster.sites.copies.approval import approve_standby, check_standby
 from lucos.cluster.sites.spans import files as spanning
@@ -228,7 +230,18 @@ async def tag_ve(context: Context, request: requests.TagVe) -> Outcome:
     return (await managed(context, question, {request.ve}))[0]
 
 
-async def _warn_of_cpus(context: Context, ve: VirtualEnvironment) -> None:
+async def missing_backup_target(context: Context, ve: VirtualEnvironment) -> str:
+    """Why the VE's schedule can make no backup, or ""."""
+    if schedule := schedule_in(ve.source):
+        names = [TARGETS.value(record).name for record in await TARGETS.records(context.whole_agent)]
+        if not names:
+            return "the cluster has no backup target"
+        if schedule.target and schedule.target not in names:
+            return f"no backup target is called {schedule.target}"
+    return ""
+
+
+async def warn_of_cpus(context: Context, ve: VirtualEnvironment) -> None:
     """Warn if a VM has more CPUs than any host. Such a VM runs, so its file stays valid."""
     largest = max(ve.vms, key=lambda vm: vm.cpu, default=None)
     if largest and largest.cpu > (context.agent.config.host.cpus or os.cpu_count() or 1):
@@ -273,7 +286,10 @@ async def checked(
         refuse_older_hosts(await context.whole_agent.roster.hosts(), "the keys first, notes and protected")
     await check_standby(context, ve)
     if warn:
-        await _warn_of_cpus(context, ve)
+        if not is_edit:
+            await warn_of_cpus(context, ve)
+        if why := await missing_backup_target(context, ve):
+            await context.warn(ve.name, f"{ve.name} gets no backups: {why}; luc backup target add adds one")
         await warn_of_older_hosts(context, ve)
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")

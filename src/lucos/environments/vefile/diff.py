@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from lucos.backups.environments.schedules import schedule_in
-from lucos.common.errors import Refused
+from lucos.common.errors import Refused, UnknownObject
 from lucos.common.plain import counted
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
@@ -213,6 +213,9 @@ def _of_data_disk(change: Change, disks: Mapping[str, DataDisk], vm: VmSpec) -> 
     if disk is None:
         return replace(change, note="the disk is detached, and keeps its data")
     if disk.name not in disks:
+        if not (disk.size_gib or disk.image or change.old):
+            hint = "luc disk ls lists all disks; a new disk needs a size"
+            raise UnknownObject(f"there is no disk {disk.name}", hint=hint)
         return replace(change, note=f"a new disk from {disk.image}" if disk.image else "a new, empty disk")
     had_gib = disks[disk.name].size_gib
     note = "" if change.old else f"the existing disk{f' of {had_gib} GiB' * bool(had_gib)} is attached"
@@ -271,7 +274,7 @@ def _same_size(old: VmSpec, new: VmSpec) -> None:
     if 0 < new.disk_gib < old.disk_gib and not new.fresh:
         raise Refused(
             f"{old.id} has a disk of {old.disk_gib} GiB, and the file says {new.disk_gib}: disks only grow",
-            hint=f"luc rm {old.id} deletes it, and luc apply then creates a new disk",
+            hint=f"give {old.disk_gib} GiB or more; for a smaller disk, copy the data to a new VM",
         )
 
 

@@ -167,6 +167,7 @@ def _check_port(entry: Publish, name: str, allow: Sequence[str] | None, index: i
     target = f"port {port_name(entry.at, entry.protocol)} of {name}"
     hint = f'add "{entry.protocol}/{entry.at}" to its allow'
     if allowed == ():
+        hint = f"the port is published: {hint} (luc set --allow), or unpublish it"
         raise places.error(f"nobody may reach {target}", "publish", index, "to", hint=hint)
     if entry.ipv6 and allowed is not None:
         why = f"nobody may reach {target} by IPv6: its rules name IPv4 callers only"

@@ -113,6 +113,8 @@ class Catalogue:
         names = [image.name for image in self.all() if "of" not in image.shown_about]
         more = f" and {len(names) - NAMED_MAX} more: luc image ls" if len(names) > NAMED_MAX else ""
         present = ", ".join(names[:NAMED_MAX]) + more
+        if sources := [it.name for it in BUILT_IN.values() if it.name.startswith(f"{name}:")]:
+            return f"{' or '.join(sources)} downloads the publisher's; images present: {present or 'none'}"
         if names:
             return f"images present: {present}"
         return "there is none yet: luc image import FILE makes one; luc image source ls lists downloads"

@@ -49,6 +49,7 @@ def test_a_vm_grows_after_a_question_and_a_reboot(sh):
     assert sh("info shop --file").strip() == SHOP.strip()
     assert "luc reboot shop.db" in sh(f"{grow} --yes")
     assert sh("info db --format json")["spec"]["memory_mib"] == 96
+    assert "96 -> 256" in sh("set db")
     sh("set db --reboot")
     spec = sh("info db --format json")["spec"]
     assert (spec["memory_mib"], spec["cpu"], spec["disk_gib"]) == (256, 2, 100)
@@ -124,11 +125,33 @@ def test_bad_values_name_the_allowed_values(sh):
         "--add-nic office,speed=1": "lan, address, gateway",
         "--add-nic office,address=x": "192.0.2.50/24",
         "--remove-nic 3": "has no NIC 3",
+        "--allow 22": "--allow must be",
+        "--disk +10g": "the new total",
+        "--add-nic office,tag=20": "luc lan add",
+        "--attach-disk dta --dry-run": "there is no disk dta",
         "--backup often": '"6 h"',
     }.items():
         assert text in sh(f"set db {options}", fails=True)
     for name in ("shop.db", "shop"):
         assert "--disk SIZE" in sh(f"disk resize {name} 3", fails=True)
+
+
+@pytest.mark.slow
+def test_a_schedule_without_its_target_does_not_pass_in_silence(sh):
+    assert "luc backup target ls" in sh("set db --backup target=nsa", fails=True)
+    assert "backup off" in sh("set db")
+    assert "shop gets no backups" in sh("set db --backup daily")
+    sh("info shop --file")
+    assert "shop gets no backups" in sh("plan now.luc")
+
+
+@pytest.mark.slow
+def test_the_name_of_a_launched_vm_shows_its_details(sh):
+    sh("launch mini wiki --disk 2g")
+    sh("set wiki --notes 'Ask Anna'")
+    assert all(text in sh("info wiki") for text in ("ve wiki", "mac address", "Ask Anna"))
+    assert sh("info wiki --format json")["kind"] == "ve"
+    assert "2 GiB or more" in sh("set wiki --disk 1g", fails=True)
 
 
 @pytest.mark.slow

@@ -80,6 +80,11 @@ async def edit(context: Context, request: requests.Edit) -> Edited:
         # A VE that its standby site has recovered takes no other change, and must stay removable.
         only_unprotects = request.edits == Edits(protected=False)
         warn = request.dry_run or not request.revision
+        if warn and request.edits.cpu:
+            await ves.warn_of_cpus(context, draft.ve)
+        names_target = request.edits.backup and request.edits.backup.target
+        if names_target and (why := await ves.missing_backup_target(context, draft.ve)):
+            raise UnknownObject(why, hint="luc backup target ls lists the targets")
         ve = draft.ve if only_unprotects else await ves.checked(context, draft.ve, warn=warn, is_edit=True)
         proposal = await ves.plan_checked(context, ve, keep_stopped=True)
         await _unchanged(context, request.target, subject.revision)

@@ -112,7 +112,8 @@ def restore(
         raise InputError(f"both checkpoint {number} and {checkpoint} are named", hint="give only one")
     checkpoint = number or checkpoint
     to = f"checkpoint {checkpoint}" if checkpoint else "its newest checkpoint"
-    confirm(f"take {ve} back to {to}? what its VMs wrote since goes to the trash, on data disks too", yes)
+    lost = "what its VMs wrote since goes to the trash, on data disks too; their settings go back as well"
+    confirm(f"take {ve} back to {to}? {lost}", yes)
     request = requests.Restore(ve, checkpoint or 0)
     report(act(request, f"restoring {ve}", watch, socket), output)
     print_undo(ve, output)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
@@ -13,6 +14,7 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.commands.vms.lifecycle import act, report
 from lucos.cli.commands.vms.plan_apply import PLANNING_TIMEOUT_S, proposal_lines
+from lucos.cli.commands.vms.status import pending_text
 from lucos.cli.options import Format, Output, Socket, WaitS, Yes, confirm, examples, gib_of, mib_of
 from lucos.cli.output.render import say, show, working
 from lucos.cli.restart_option import RestartCommand, Restarts
@@ -28,6 +30,9 @@ app = typer.Typer()
 ATTEMPTS_MAX = 8
 _PORT = re.compile(r"(?:(?P<address>\d+\.[\d.]+):)?(?P<port>\d+)(?::(?P<at>\d+))?(?:/(?P<protocol>\w+))?")
 _LISTS = ("extra_addresses", "vlans")
+_NIC_KEYS = ("lan", "address", "gateway", "mac", *_LISTS, "filter")
+_PERIODS = {"hourly": "1h", "daily": "1d", "weekly": "7d"}
+_OPTION_OF = {"cpu": "--cpus", "allow_add": "--allow", "allow_remove": "--disallow", "ports.port": "a port"}
 Many = list[str] | None
 
 
@@ -92,7 +97,7 @@ def set_(
         "nics": [
             *(_numbered_nic(text, "--nic") for text in nic or ()),
             *(_numbered_nic(text, "--remove-nic") | {"remove": True} for text in remove_nic or ()),
-            *(_keys(text, "--add-nic", "lan") for text in add_nic or ()),
+            *(_nic_keys(text, "--add-nic", "lan") for text in add_nic or ()),
         ],
         "ports": [
             *(_port(text, "--unpublish") | {"remove": True} for text in unpublish or ()),
@@ -112,9 +117,9 @@ def set_(
         if backup is not None:
             given["backup"] = _schedule(backup, settings)
         if not (given or reboot):
-            show(settings, output, _lines(settings).copy)
+            show(settings, output, partial(_lines, client, settings))
             return
-        edits = converted(given, Edits, strict=False)
+        edits = _edits(given)
         try:
             request = requests.Edit(target, edits, dry_run, settings.revision, timeout_s)
             result = _edit(client, request, yes, output)
@@ -129,6 +134,14 @@ def set_(
         report([*result.outcomes], output)
     elif output is not Format.TABLE:
         show(result, output, list)
+
+
+def _edits(given: dict[str, Any]) -> Edits:
+    try:
+        return converted(given, Edits, strict=False)
+    except InputError as error:
+        field, _, fault = error.message.partition(" ")
+        raise InputError(f"{_OPTION_OF.get(field, field)} {fault}", hint=error.hint) from None
 
 
 def _edit(client: Client, request: requests.Edit, yes: bool, output: Format) -> Edited:
@@ -183,11 +196,22 @@ def _keys(text: str, option: str, first: str) -> dict[str, Any]:
     return found
 
 
+def _nic_keys(text: str, option: str, first: str) -> dict[str, Any]:
+    keys = _keys(text, option, first)
+    for key in keys:
+        if key not in (first, *_NIC_KEYS):
+            hint = f"there are: {', '.join(_NIC_KEYS)}"
+            if key in ("vlan", "tag"):
+                hint = "a VLAN is a LAN of its own: luc lan add NAME --interface eth1 --vlan ID"
+            raise InputError(f"{option}: a NIC has no key {key!r}", hint=hint)
+    return keys
+
+
 def _numbered_nic(text: str, option: str) -> dict[str, Any]:
     if not re.match(r"[1-9]\d?(,|$)", text):
         hint = "NICs count from 1; luc set VM lists them, and --add-nic adds one"
         raise InputError(f"{option}: {text!r} does not begin with the number of a NIC", hint=hint)
-    return _keys(text, option, "number")
+    return _nic_keys(text, option, "number")
 
 
 def _port(text: str, option: str) -> dict[str, Any]:
@@ -202,12 +226,14 @@ def _schedule(text: str, settings: VeSettings) -> dict[str, Any] | None:
     if text == "off":
         return None
     keys = msgspec.to_builtins(settings.backup or {}) | _keys(text, "--backup", "every")
-    if found := re.fullmatch(r"(\d+)(min|h|d|days?)", keys.get("every", "")):
+    every = keys.get("every", "")
+    if found := re.fullmatch(r"(\d+)(min|h|d|days?)", _PERIODS.get(every, every)):
         keys["every"] = f"{found[1]} {'day' + 's' * (found[1] != '1') if found[2] == 'd' else found[2]}"
     return {key: value for key, value in keys.items() if value != ""}
 
 
-def _lines(settings: VeSettings) -> list[str]:
+def _lines(client: Client, settings: VeSettings) -> list[str]:
+    pending = {row.id: pending_text(row) for row in client.call(requests.Ps(settings.ve)) if row.pending}
     lines = [f"{settings.ve}: restart {settings.restart}; backup {settings.backup or 'off'}"]
     for vm in settings.vms:
         sizes = {"disk": vm.disk_gib, **{f"disk {disk.name}": disk.size_gib for disk in vm.disks}}
@@ -220,6 +246,8 @@ def _lines(settings: VeSettings) -> list[str]:
             ("allow", "everything" if vm.allow is None else ", ".join(vm.allow) or "nothing"),
             ("protected", "yes" if vm.protected else "no"),
             *(("notes", line) for line in vm.notes.splitlines()),
+            *([("pending", pending[vm.vm])] if vm.vm in pending else []),
         ]
-        lines += [vm.vm, *(f"  {name:<12} {one_line(value)}" for name, value in rows)]
+        width = max(12, *(len(name) + 1 for name, _ in rows))
+        lines += [vm.vm, *(f"  {name:<{width}} {one_line(value)}" for name, value in rows)]
     return lines

@@ -48,7 +48,7 @@ def _with_site_in_notes(row: VmRow) -> VmRow:
     )
 
 
-def _pending(row: VmRow) -> str:
+def pending_text(row: VmRow) -> str:
     changes = "; ".join(f"{change.field} {change.values}" for change in row.pending or ())
     return changes and f"{changes} (needs luc reboot)"
 
@@ -102,8 +102,8 @@ def ps(
             print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
         for why in sorted({row.at_risk for row in rows} - {""}):
             print(one_line(f"{named([r.id for r in rows if r.at_risk == why])} degraded: {why}"))
-        for what in sorted({*map(_pending, rows)} - {""}):
-            print(one_line(f"{named([r.id for r in rows if _pending(r) == what])} pending: {what}"))
+        for what in sorted({*map(pending_text, rows)} - {""}):
+            print(one_line(f"{named([r.id for r in rows if pending_text(r) == what])} pending: {what}"))
         for name, why in sorted({(row.ve, row.backup) for row in rows if row.backup}):
             print(one_line(f"{name}: {why}"))
 
@@ -114,7 +114,7 @@ def ps(
 def info(
     name: Annotated[str, typer.Argument(help="A VM, VE, vjob, host or data disk; @h1 is always a host.")],
     file: Annotated[
-        bool, typer.Option("--file", help="Print the VE file that a VE was started with.")
+        bool, typer.Option("--file", help="Print a VE's stored file, with all later changes.")
     ] = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -128,7 +128,13 @@ def info(
             )
         print(plain(found.file.rstrip("\n")))
         return
-    show(found, output, lambda: _info_lines(found))
+    only_vm = f"{found.name}.{found.name}"  # as luc launch names it
+    if output is Format.TABLE and found.kind == "ve" and [vm.id for vm in found.vms] == [only_vm]:
+        vm = Client(socket).call(requests.Info(only_vm))
+        ve = msgspec.structs.replace(found, vms=(), drops=msgspec.UNSET)
+        show(found, output, lambda: [*_info_lines(ve), "", *_info_lines(vm)])
+    else:
+        show(found, output, lambda: _info_lines(found))
 
 
 def find_info(noun: str, name: str, socket: str) -> Info:
@@ -162,7 +168,7 @@ def _info_lines(found: Info) -> list[str]:
     if isinstance(row, VmRow):
         pairs["owner"] = row.owner
         pairs["trouble"] = row.trouble
-        pairs["pending"] = _pending(row)
+        pairs["pending"] = pending_text(row)
         pairs["degraded"] = row.at_risk
         pairs["heartbeat"] = row.no_heartbeat and f"none: {row.no_heartbeat}"
     if found.spec:
@@ -199,7 +205,7 @@ def _info_lines(found: Info) -> list[str]:
         lines += ["", "constraints", *(f"  {constraint}" for constraint in found.constraints)]
     if found.vms:
         lines += ["", *rows_for_people(found.vms, VM_COLUMNS)]
-        lines += [one_line(f"{vm.id} pending: {_pending(vm)}") for vm in found.vms if vm.pending]
+        lines += [one_line(f"{vm.id} pending: {pending_text(vm)}") for vm in found.vms if vm.pending]
     return lines
 
 
