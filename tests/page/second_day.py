@@ -123,7 +123,7 @@ def day(tmp_path_factory):
         with pytest.MonkeyPatch.context() as patch:
             for variable, value in libguestfs_environment(folder).items():
                 patch.setenv(variable, value)
-            day = Day(PageLab(name, nodes=1, sites=1, cpus=4.0, memory_mib=4096), folder)
+            day = Day(PageLab(name, nodes=1, sites=1, cpus=2.0, memory_mib=4096), folder)
         day.prepare()
         yield day
     finally:
@@ -169,12 +169,13 @@ def test_a_new_vm_and_its_ssh_command(day, page):
 
 
 def test_a_data_disk(day, page):
+    disk = f"/dev/disk/by-id/virtio-{day.lab.name}-data"
     done(page, "Add a disk", fields={"Name": f"{day.lab.name}-data", "Size in GiB": "1"})
-    day.soon(f'[ "$(blockdev --getsize64 /dev/vdb)" = {1 << 30} ]')
+    day.soon(f'[ "$(blockdev --getsize64 {disk})" = {1 << 30} ]')
     done(page, "Enlarge", fields={"Size in GiB": "2"})
-    day.soon(f'[ "$(blockdev --getsize64 /dev/vdb)" = {2 << 30} ]')
+    day.soon(f'[ "$(blockdev --getsize64 {disk})" = {2 << 30} ]')
     done(page, "Detach")
-    day.soon("! test -e /dev/vdb")
+    day.soon(f"! test -e {disk}")
 
 
 def test_a_lan(day, page):
@@ -209,7 +210,7 @@ def test_the_firewall(day, page):
         return bool(day.client(f"ssh-keyscan -T 10 -t ed25519 {ADDRESS} || true"))
 
     assert is_open()
-    done(page, "Edit firewall", fields={"Rules": "tcp/443"})
+    done(page, "Edit firewall", fields={"Rules": "tcp/443\ntcp/22 from 198.51.100.0/24"})
     wait_until(lambda: not is_open(), 120, "the closing of port 22")
     expect(page.locator(".facts", has_text="tcp/443")).to_be_visible()
     done(page, "Edit firewall", fields={"Rules": "tcp/443\ntcp/22"})
@@ -218,15 +219,15 @@ def test_the_firewall(day, page):
 
 def test_more_memory_cpus_and_disk(day, page):
     def size():
-        line = "nproc; awk '/MemTotal/ {print $2}' /proc/meminfo; df --output=size / | tail -1"
-        cpus, memory_kib, disk_kib = map(int, day.guest(line).split())
-        return cpus, memory_kib > 384 << 10, disk_kib > 2 << 20
+        line = "nproc; awk '/MemTotal/ {print $2}' /proc/meminfo; blockdev --getsize64 /dev/vda"
+        cpus, memory_kib, disk_bytes = map(int, day.guest(line).split())
+        return cpus, memory_kib > 384 << 10, disk_bytes >> 30
 
     done(page, "Resize", fields={"CPUs": "2", "Memory in GiB": "0.5", "Boot disk in GiB": "3"})
-    assert size() == (1, False, False)
+    assert size()[:2] == (1, False)
     done(page, "Reboot to apply")
     expect(page.get_by_role("table", name="Pending changes")).to_be_hidden()
-    assert size() == (2, True, True)
+    assert size() == (2, True, 3)
     day.guest(f"{IDENTITY} | diff - /root/identity && ping -c 1 -w 30 -I {ADDRESS} {CLIENT}")
 
 
