@@ -6,6 +6,7 @@ The tests are the steps of one story, so they run in order.
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -26,6 +27,7 @@ from lucos.lab import lab_down
 from lucos.lab.host import STORE
 from lucos.lab.network import holder_pid
 from lucos.lab.processes import wait_until
+from lucos.lab.record import read_record
 from lucos.storage.library import Library
 
 BOOT_S = 900.0
@@ -327,6 +329,8 @@ def test_the_nic_and_its_lan_are_removed(day, page):
 
 
 def test_an_invitation(day, page):
+    host = read_record(day.lab.name).host("h1")
+    shutil.copy(host.cell_dir / "pki/ca.key", host.root_dir / "etc/luc")  # as luc init would
     go(page, "#/hosts")
     done(page, "Invite a host")
     assert outcome(page)[0].startswith(f"luc join {day.lab.state.hosts[0].address}")

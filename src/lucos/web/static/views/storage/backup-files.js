@@ -52,12 +52,7 @@ function DiskChoice({ row, target }) {
   const [source, setSource] = useState(/** @type {Source | null} */ (null));
   return html`<div class="row filter-row">
       <${Field} label="Disk" options=${disks} value=${disk} onValue=${setDisk} />
-      <${Field}
-        label="Volume"
-        placeholder="automatic, or such as sda2"
-        value=${volume}
-        onValue=${setVolume}
-      />
+      <${Field} label="Volume" placeholder="automatic" value=${volume} onValue=${setVolume} />
       <button class="primary" onClick=${() => setSource({ backup: row.id, target, disk, volume })}>
         Open
       </button>
