@@ -56,7 +56,7 @@ test-openapi: setup  ## schemathesis against the HTTPS API and its document; OPT
 	@SCHEMATHESIS=$(CURDIR)/build/schemathesis/bin/schemathesis $(BIN)/pytest -q -s tests/web/against_openapi.py </dev/null
 
 test-page: image  ## the page in Debian's Chromium, against real agents (as root); SHOTS=FOLDER keeps a picture of each view; QUICK=1: no long stories
-	@scripts/setup-browser.sh
+	@scripts/setup-browser.sh $(if $(QUICK),,python3-guestfs)
 	@$(BIN)/pytest -q $(if $(QUICK),-m "not slow") tests/page </dev/null
 
 test-second-day: setup  ## a browser changes, clones, renames and restores a real Debian guest (as root)

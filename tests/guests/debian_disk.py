@@ -20,11 +20,12 @@ def _sh(work: Path, script: str) -> str:
 
 
 def cached(build: Callable[[Path, Callable[..., str]], None]) -> Callable[[], Path]:
-    """`build` writes `made` in an empty folder. It runs again when its source has changed."""
+    """`build` writes `made` in an empty folder. It runs again when it or the Debian tree has changed."""
 
     @wraps(build)
     def made() -> Path:
-        path = CACHE / f"{build.__name__}-{sha256(getsource(build).encode()).hexdigest()[:12]}"
+        recipe = getsource(build) + getsource(tree)
+        path = CACHE / f"{build.__name__}-{sha256(recipe.encode()).hexdigest()[:12]}"
         if not path.exists():
             CACHE.mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryDirectory(dir=CACHE) as name:
@@ -108,6 +109,34 @@ def quick_disks(work: Path, sh: Callable[..., str]) -> None:
         mcopy -o -i made/bios@@1M quick syslinux.cfg ::
         mcopy -i made/uefi@@1M quick ::
         mcopy -o -i made/uefi@@1M grub.cfg ::EFI/debian""")
+
+
+@cached
+def lean_disk(work: Path, sh: Callable[..., str]) -> None:
+    """Debian with systemd, cloud-init and sshd, but without what only costs an emulated boot minutes."""
+    options = "console=ttyS0 quiet mitigations=off norandmaps tsc=reliable no_timer_check cryptomgr.notests"
+    (work / "syslinux.cfg").write_text(
+        f"DEFAULT vmlinuz initrd=initrd.img root=/dev/vda2 rw fastboot {options}\n"
+    )
+    (work / "lean.cfg").write_text(
+        "cloud_init_modules: [growpart, resizefs, set_hostname, update_hostname, users-groups, ssh, "
+        "scripts-user]\n"
+        "datasource_list: [NoCloud]\n"
+    )
+    (work / "lean.conf").write_text(
+        "[Service]\nExecStart=\nExecStart=udevadm trigger -c add -s virtio -s virtio-ports -s net -s block "
+        "-s input\nExecStart=modprobe -a button evdev\n"
+    )
+    sh(f"""cp {bios_disk()} made
+        mcopy -o -i made@@1M syslinux.cfg ::
+        mkdir root && mount -o loop,offset={97 << 20} made root
+        cp lean.cfg root/etc/cloud/cloud.cfg.d
+        install -Dm644 -t root/etc/systemd/system/systemd-udev-trigger.service.d lean.conf
+        chroot root systemctl -q --root / mask cloud-config cloud-final e2scrub_reap modprobe@.service \
+            timers.target systemd-binfmt systemd-sysusers systemd-resolved systemd-journal-flush \
+            systemd-update-utmp systemd-update-utmp-runlevel dev-hugepages.mount dev-mqueue.mount \
+            sys-kernel-debug.mount sys-kernel-tracing.mount getty.target
+        umount root""")
 
 
 @cached

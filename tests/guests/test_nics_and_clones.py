@@ -6,7 +6,7 @@ import json
 from copy import copy
 
 import pytest
-from debian_disk import bios_disk, cached
+from debian_disk import lean_disk
 from guest_lab import GuestLab
 
 pytestmark = pytest.mark.lab
@@ -21,32 +21,6 @@ echo ran >>/srv/once
 NIC = '[[vm.card]]\nlan = "lab"\naddress = "10.77.98.{}/16"\n'
 DISK = '[[disk]]\nname = "{}"\nvm = "web"\nsize_gib = 1\n'
 IDENTITY = "grep -h . /etc/hostname /etc/machine-id /etc/ssh/*_key.pub /sys/class/dmi/id/product_uuid"
-
-
-@cached
-def lean_disk(work, sh):
-    """Debian without the services and cloud-init modules that only cost an emulated boot minutes."""
-    options = "console=ttyS0 quiet mitigations=off norandmaps tsc=reliable no_timer_check cryptomgr.notests"
-    (work / "syslinux.cfg").write_text(
-        f"DEFAULT vmlinuz initrd=initrd.img root=/dev/vda2 rw fastboot {options}\n"
-    )
-    (work / "lean.cfg").write_text(
-        "cloud_init_modules: [set_hostname, update_hostname, ssh, scripts-user]\ndatasource_list: [NoCloud]\n"
-    )
-    (work / "lean.conf").write_text(
-        "[Service]\nExecStart=\nExecStart=udevadm trigger -c add -s virtio -s virtio-ports -s net -s block "
-        "-s input\nExecStart=modprobe -a button evdev\n"
-    )
-    sh(f"""cp {bios_disk()} made
-        mcopy -o -i made@@1M syslinux.cfg ::
-        mkdir root && mount -o loop,offset={97 << 20} made root
-        cp lean.cfg root/etc/cloud/cloud.cfg.d
-        install -Dm644 -t root/etc/systemd/system/systemd-udev-trigger.service.d lean.conf
-        chroot root systemctl -q --root / mask cloud-config cloud-final ssh e2scrub_reap modprobe@.service \
-            timers.target systemd-binfmt systemd-sysusers systemd-resolved systemd-journal-flush \
-            systemd-update-utmp systemd-update-utmp-runlevel dev-hugepages.mount dev-mqueue.mount \
-            sys-kernel-debug.mount sys-kernel-tracing.mount getty.target
-        umount root""")
 
 
 def edit(lab, old, new):

@@ -20,7 +20,7 @@ from playwright.sync_api import expect
 from visitor import button, check, done, follow, go, more, outcome
 
 import lucos
-from guests.debian_disk import bios_disk, cached
+from guests.debian_disk import lean_disk
 from lucos.api import requests
 from lucos.common.errors import LucError
 from lucos.lab import lab_down
@@ -35,33 +35,6 @@ CLIENT, ADDRESS, SECOND_ADDRESS = "192.0.2.1", "192.0.2.50", "192.0.2.99"
 IDENTITY = (
     "cat /etc/machine-id /etc/ssh/*ed25519_key.pub /sys/class/dmi/id/product_uuid /sys/class/net/eth0/address"
 )
-
-
-@cached
-def lean_ssh_disk(work, sh):
-    """Debian with systemd, cloud-init and sshd, but without what only costs an emulated boot minutes."""
-    options = "console=ttyS0 quiet mitigations=off norandmaps tsc=reliable no_timer_check cryptomgr.notests"
-    (work / "syslinux.cfg").write_text(
-        f"DEFAULT vmlinuz initrd=initrd.img root=/dev/vda2 rw fastboot {options}\n"
-    )
-    (work / "lean.cfg").write_text(
-        "cloud_init_modules: [growpart, resizefs, set_hostname, update_hostname, users-groups, ssh]\n"
-        "datasource_list: [NoCloud]\n"
-    )
-    (work / "lean.conf").write_text(
-        "[Service]\nExecStart=\nExecStart=udevadm trigger -c add -s virtio -s virtio-ports -s net -s block "
-        "-s input\nExecStart=modprobe -a button evdev\n"
-    )
-    sh(f"""cp {bios_disk()} made
-        mcopy -o -i made@@1M syslinux.cfg ::
-        mkdir root && mount -o loop,offset={97 << 20} made root
-        cp lean.cfg root/etc/cloud/cloud.cfg.d
-        install -Dm644 -t root/etc/systemd/system/systemd-udev-trigger.service.d lean.conf
-        chroot root systemctl -q --root / mask cloud-config cloud-final e2scrub_reap modprobe@.service \
-            timers.target systemd-binfmt systemd-sysusers systemd-resolved systemd-journal-flush \
-            systemd-update-utmp systemd-update-utmp-runlevel dev-hugepages.mount dev-mqueue.mount \
-            sys-kernel-debug.mount sys-kernel-tracing.mount getty.target
-        umount root""")
 
 
 class Day:
@@ -80,7 +53,7 @@ class Day:
             mkdir nas
             ip link add office up type veth peer name eth2 netns {holder_pid(self.lab.name, "h1")}
             ip address add {CLIENT}/24 dev office
-            luc image import {lean_ssh_disk()} --name {self.image}""")
+            luc image import {lean_disk()} --name {self.image}""")
 
     def client(self, script):
         environment = os.environ | {
@@ -166,7 +139,7 @@ def ssh_commands(page, count):
 
 def test_a_new_vm_and_its_ssh_command(day, page):
     create_vm(page, day, day.wiki, day.image, {"Memory in GiB": "0.375", "Disk in GiB": "2"})
-    day.guest(f"echo Monday >/root/diary; {IDENTITY} >/root/identity")
+    day.guest(f"echo Monday >/srv/diary; {IDENTITY} >/srv/identity")
     assert day.ssh(*ssh_commands(page, 1), "hostname") == day.wiki
 
 
@@ -230,24 +203,24 @@ def test_more_memory_cpus_and_disk(day, page):
     done(page, "Reboot to apply")
     expect(page.get_by_role("table", name="Pending changes")).to_be_hidden()
     assert size() == (2, True, 3)
-    day.guest(f"{IDENTITY} | diff - /root/identity && ping -c 1 -w 30 -I {ADDRESS} {CLIENT}")
+    day.guest(f"{IDENTITY} | diff - /srv/identity && ping -c 1 -w 30 -I {ADDRESS} {CLIENT}")
 
 
 def test_a_clone_has_the_data_and_its_own_identity(day, page):
     done(more(page), "Clone", fields={"Name of the clone": day.test, "LAN address": "192.0.2.51/24"})
     assert "2222" in str(outcome(page))
-    assert day.guest("hostname; cat /root/diary", day.test).split() == [day.test, "Monday"]
+    assert day.guest("hostname; cat /srv/diary", day.test).split() == [day.test, "Monday"]
     assert {*day.guest(IDENTITY, day.test).splitlines()}.isdisjoint(day.guest(IDENTITY).splitlines())
     day.soon("ping -c 1 -W 1 192.0.2.51")
 
 
 def test_a_renamed_vm_keeps_both(day, page):
-    before = day.guest(f"echo Tuesday >/root/diary; {IDENTITY} /root/diary", day.test)
+    before = day.guest(f"echo Tuesday >/srv/diary; {IDENTITY} /srv/diary", day.test)
     go(page, f"#/vms/{day.test}.{day.test}")
     expect(page.locator(".page h1")).to_contain_text(day.test)
     done(more(page), "Rename", fields={"New name": day.staging})
     expect(page.locator(".page h1")).to_contain_text(day.staging)
-    assert day.guest(f"{IDENTITY} /root/diary", day.staging) == before
+    assert day.guest(f"{IDENTITY} /srv/diary", day.staging) == before
     assert day.ssh(ssh_commands(page, 2)[0], "hostname") == day.staging
     day.remove(day.staging)
 
@@ -256,14 +229,14 @@ def test_a_vm_from_a_template(day, page):
     done(more(page), "Make a template")
     outcome(page)
     create_vm(page, day, day.fresh, f"{day.wiki}-base", {})
-    assert day.guest("cat /root/diary; nproc", day.fresh).split() == ["Monday", "2"]
+    assert day.guest("cat /srv/diary; nproc", day.fresh).split() == ["Monday", "2"]
     assert {*day.guest(IDENTITY, day.fresh).splitlines()}.isdisjoint(day.guest(IDENTITY).splitlines())
     assert day.ssh(*ssh_commands(page, 1), "hostname") == day.fresh
     day.remove(day.fresh)
 
 
 def test_a_scheduled_backup(day, page):
-    day.guest("head -c 1000001 /dev/urandom >/root/größe")
+    day.guest("head -c 1000001 /dev/urandom >/srv/größe")
     go(page, "#/backups?tab=targets")
     done(page, "Add a target", fields={"Name": "nas", "Address": str(day.folder / "nas")})
     outcome(page)
@@ -286,36 +259,36 @@ def test_one_file_from_the_backup(day, page):
     follow(page, "Backups")
     follow(page, "Files")
     button(page, "Open").click()
-    expect(button(page, "root/").or_(page.get_by_role("alert"))).to_have_text("root/", timeout=BOOT_S * 1000)
-    with tarfile.open(download("root/")) as archive:
+    expect(button(page, "srv/").or_(page.get_by_role("alert"))).to_have_text("srv/", timeout=BOOT_S * 1000)
+    with tarfile.open(download("srv/")) as archive:
         assert archive.extractfile("./diary").read() == b"Monday\n"
-    button(page, "root/").click()
-    assert day.client(f"sha256sum <{download('größe')}") == day.guest("sha256sum </root/größe")
+    button(page, "srv/").click()
+    assert day.client(f"sha256sum <{download('größe')}") == day.guest("sha256sum </srv/größe")
     check(page, "backup-files")
 
 
 def test_a_snapshot(day, page):
-    day.guest("echo Wednesday >/root/diary")
+    day.guest("echo Wednesday >/srv/diary")
     follow(page, "Snapshots")
     done(page, "Take a checkpoint", fields={"Note": "before the upgrade"})
-    day.guest("rm /root/diary; sync")
+    day.guest("rm /srv/diary; sync")
     done(page.get_by_role("row", name="before the upgrade"), "Restore", confirm=day.wiki)
-    assert day.guest("cat /root/diary") == "Wednesday"
+    assert day.guest("cat /srv/diary") == "Wednesday"
 
 
 def test_a_deleted_vm_from_the_trash(day, page):
-    day.guest("echo Thursday >/root/diary; sync")
+    day.guest("echo Thursday >/srv/diary; sync")
     done(more(page), "Delete", confirm=f"{day.wiki}.{day.wiki}")
     go(page, "#/storage?tab=trash")
     done(page.get_by_role("table", name="Deleted VMs").get_by_role("row", name=day.wiki), "Restore")
-    assert day.guest("cat /root/diary") == "Thursday"
+    assert day.guest("cat /srv/diary") == "Thursday"
 
 
 def test_a_deleted_vm_from_the_backup(day, page):
     day.remove(day.wiki)
     go(page, "#/backups")
     done(page.get_by_role("row", name=f"{day.wiki} deleted").last, "Restore")
-    assert day.guest(f"{IDENTITY} | diff - /root/identity && cat /root/diary") == "Monday"
+    assert day.guest(f"{IDENTITY} | diff - /srv/identity && cat /srv/diary") == "Monday"
     go(page, day.view)
     assert [day.ssh(each, "hostname") for each in ssh_commands(page, 3)] == [day.wiki] * 3
 
