@@ -27,7 +27,7 @@ DEPENDS = {
     "openssh-client": "ssh",
     "qemu-system-x86": "qemu-system-x86_64",
     "qemu-utils": "qemu-img",
-    "systemd": "systemctl systemd-run",
+    "systemd": "journalctl systemctl systemd-run",
     "wireguard-go": "wireguard-go wireguard",
     "wireguard-tools": "wg",
 }

@@ -98,9 +98,9 @@ async def run_fetch(
     return await _run(task, requests.FetchedImage, emit, None)
 
 
-async def run_file_session(config: AgentConfig, session: FileSession, connection: int) -> None:
+async def run_file_session(config: AgentConfig, session: FileSession, connection: int) -> tuple[int, int]:
     task = Task(config, "", _FILE_SESSION, msgspec.json.encode(session), connection)
-    await _run(task, type(None), None, None)
+    return await _run(task, tuple[int, int], None, None)
 
 
 async def _run(
@@ -213,8 +213,8 @@ def main() -> None:
     task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Task)
     try:
         if task.op == _FILE_SESSION:
-            run_session(msgspec.json.decode(task.args, type=FileSession), task.connection)
-            _report(Report())
+            sizes_bytes = run_session(msgspec.json.decode(task.args, type=FileSession), task.connection)
+            _report(Report(result=msgspec.Raw(msgspec.json.encode(sizes_bytes))))
             return
         if UNIT_VARIABLE in os.environ and (store := temporary_store(task.config)):
             raise Refused(

@@ -35,7 +35,8 @@ class _Question(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     download: bool = False
 
 
-def run_session(session: FileSession, descriptor: int) -> None:
+def run_session(session: FileSession, descriptor: int) -> tuple[int, int]:
+    """Returns the sizes of the disk and of its chunks."""
     # Imported here, so that other workers start faster.
     from lucos.backups.files import chunks_of, open_files
     from lucos.backups.repository import Repository
@@ -47,9 +48,10 @@ def run_session(session: FileSession, descriptor: int) -> None:
         disk = chunks_of(repository.pages, repository.backup(session.backup).disks[session.disk])
         if session.volume is None:
             _serve_chunks(disk, client)
-            return
-        with open_files(disk, session.volume) as files:
-            serve_files(files, client)
+        else:
+            with open_files(disk, session.volume) as files:
+                serve_files(files, client)
+        return disk.size_bytes, disk.chunk_bytes
 
 
 def _serve_chunks(disk: Chunks, client: socket.socket) -> None:

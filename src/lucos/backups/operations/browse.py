@@ -31,13 +31,13 @@ async def browse_backup(context: Context, request: requests.BrowseBackup) -> Non
     recorded=False,
     owners=rule("backup disk target", owners.read, owners.holders),
 )
-async def read_backup(context: Context, request: requests.ReadBackup) -> None:
-    await _serve(context, request, None)
+async def read_backup(context: Context, request: requests.ReadBackup) -> tuple[int, int]:
+    return await _serve(context, request, None)
 
 
 async def _serve(
     context: Context, request: requests.BrowseBackup | requests.ReadBackup, volume: str | None
-) -> None:
+) -> tuple[int, int]:
     target = (await registry.find_target(context.agent, request.target)).record
     try:
         await probe(target.access)
@@ -50,4 +50,4 @@ async def _serve(
     assert isinstance(context.stream, SocketStream)
     session = FileSession(target.access, row.id, row.stored_as(request.disk), volume)
     async with worker_slot(context, carries_bytes=True):
-        await run_file_session(context.agent.config, session, context.stream.lend())
+        return await run_file_session(context.agent.config, session, context.stream.lend())

@@ -246,7 +246,7 @@ def _of_running(
         elif field in ("hardware", "cpu_model") and not change.new:
             note, when = UNTIL_STOP, When.REBOOT
         elif field in ("lan", "cards", "interface") and change.new and running.spec.cloud_init:
-            note = "without qemu-guest-agent: at the next reboot"
+            note = "without qemu-guest-agent, the guest gets new addresses at its next reboot"
         runs_with = f"the VM runs with {now[key].old or 'none'}" if key in earlier and key in now else ""
         yield replace(change, when=when, note="; ".join(filter(None, (change.note, runs_with, note))))
     for key in (key for key in now if key not in edits and key not in later):
