@@ -30,7 +30,7 @@ from lucos.backups.environments import contents
 from lucos.backups.environments.records import TARGETS, TargetRecord
 from lucos.backups.environments.restore import CheckNewVe, CreateVe
 from lucos.backups.environments.retention import choose, describe, doubts
-from lucos.backups.environments.schedules import with_schedule_of
+from lucos.backups.environments.schedules import schedule_in, with_schedule_of
 from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, quiet, rows_at
 from lucos.backups.repository import Damaged
@@ -87,6 +87,8 @@ async def restore_backup(
         ve = await ve_in(target, row)
         for doubt in () if request.backup else doubts(rows, row):
             await context.warn(row.name, doubt)
+        if request.name not in ("", ve.name) and (left_out := _not_copied(ve)):
+            await context.warn(request.name, f"the copy has no {left_out}: luc set {request.name} adds them")
         if not request.force:
             await _check_room(context, row)
         newest = [each for each in rows if (each.name, each.luc) == (row.name, row.luc)][-1]
@@ -110,6 +112,15 @@ async def restore_backup(
         return [replace(each, note=f"{each.note}; {source}".removeprefix("; ")) for each in outcomes]
 
     return await at_target(context, request, request.target, work)
+
+
+def _not_copied(ve: VirtualEnvironment) -> str:
+    settings = {
+        "LAN connections": any(vm.links for vm in ve.vms),
+        "published ports": ve.publish or ve.publish_udp,
+        "scheduled backups": schedule_in(ve.source),
+    }
+    return " or ".join(name for name, present in settings.items() if present)
 
 
 def _later_ones(row: BackupRow, newest: BackupRow) -> str:

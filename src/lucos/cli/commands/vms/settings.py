@@ -52,7 +52,7 @@ def _option(metavar: str, text: str, *names: str) -> Any:
 )
 def set_(
     target: Annotated[str, typer.Argument(help="A VM, or a VE for all its VMs.")],
-    cpu: Annotated[int | None, _option("N", "Virtual CPUs.", "--cpus", "--cpu")] = None,
+    cpu: Annotated[int | None, _option("N", "Virtual CPUs.", "--cpus", "--cpu", "--cores")] = None,
     memory: Annotated[str | None, _option("SIZE", "Such as 512m or 8g.")] = None,
     disk: Annotated[Many, _option("[NAME=]SIZE", "Grow the boot disk, or add or grow a data disk.")] = None,
     attach_disk: Annotated[Many, _option("NAME", "Attach an existing data disk.")] = None,
