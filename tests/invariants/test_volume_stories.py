@@ -444,6 +444,16 @@ def test_a_host_stores_the_disk_of_a_stopped_vm_by_itself(of_ve: str, wait_s: fl
     assert is_stored(story)
 
 
+def test_a_stopped_replicated_disk_is_uploaded_only_after_the_loss_of_its_replica() -> None:
+    story = Story("", RESTART)
+    story.do(requests.Stop(VM))
+    story.pass_time(3 * REST_S)
+    assert not is_stored(story)
+    story.luc.crash_host(story.store.replicas[VM].host.name)
+    story.pass_time(REST_S + 2 * QUIET_S)
+    assert is_stored(story)
+
+
 def test_a_host_keeps_a_stored_disk_for_the_next_start() -> None:
     story = Story()
     story.do(requests.Migrate(VM, story.others[-1]))

@@ -79,6 +79,11 @@ class LocalDisk(msgspec.Struct, frozen=True):
     fetched: str = ""
 
     @property
+    def is_redundant(self) -> bool:
+        """Whether a replica is in sync on a host that stays."""
+        return bool(self.replica) and not (self.at_risk or self.replica_leaves)
+
+    @property
     def moved_bytes(self) -> int:
         """The bytes that a migration copies: all unsaved data, and other data that the guest has used."""
         return max(self.unsaved_bytes, self.local_bytes)
@@ -206,6 +211,8 @@ class Verb(StrEnum):
     the replica is out of sync or its host is unreachable. With `source` = `BEHIND`, an out-of-sync replica is
     accepted if it is consistent and newer than the store. For a journal of an earlier release, this acts as
     `recover`.
+    `probe`: change nothing. The reply's `images` names the host that has confirmed a replica in sync of the
+    disk `fence`, if any.
     `snapshot`: add a version with the same data to `image`, for one checkpoint.
     `publish`: create a user-visible image from `source`: `shop.db` becomes `shop-db`, or `shop-db-2`. The
     reply's `images` has its name, if `source` exists. `publish` and `snapshot` are refused while a host has
@@ -222,6 +229,7 @@ class Verb(StrEnum):
     FORGET = "forget"
     RECOVER = "recover"
     PROMOTE = "promote"
+    PROBE = "probe"
     SNAPSHOT = "snapshot"
     PUBLISH = "publish"
     UNPIN = "unpin"

@@ -21,10 +21,12 @@ from lucos.actors.keeping import (
     DisksListed,
     DiskStored,
     DropDisk,
+    ImageTask,
     ListDisks,
     LocalDisk,
     RelabelDisk,
     StoreDisk,
+    Verb,
 )
 from lucos.actors.ports import HYPERVISOR, Checkpoint, DomainChanged, Performed, Subscribe
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
@@ -48,7 +50,7 @@ from lucos.resources.messages import (
 from lucos.volumes.acquisition import Acquisition, sources_of
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
-from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up, read_lineages
+from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_lineages
 from lucos.volumes.renaming import name_of
 from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
 
@@ -57,6 +59,7 @@ SOON_S, QUIET_S = 5.0, 60.0
 # Interval for rereading the records of unchanged disks, in case a `CheckVolumes` was lost.
 REREAD_S = 900.0
 # Delay before a stopped VM's disk is uploaded to the store, in case the VM starts again.
+# A disk with a replica is not uploaded. Its replica is probed at this interval.
 REST_S = 600.0
 UNDER_WAY_S = 10.0
 VOLUMES_TAG = "volumes"
@@ -250,12 +253,26 @@ class VolumeManager(Actor):
         self._full = report.full
         everything = self._full or any(question.stopped for question in questions) or not self._may_rest()
         named = {name for question in questions for name in question.store}
-        for disk in idle:
-            if self._rest_s[disk.disk] and (
-                everything or disk.volume in named or now_s >= self._rest_s[disk.disk]
-            ):
-                self._rest_s[disk.disk] = 0.0
-                self._due.add(disk.volume)
+        for disk in (disk for disk in idle if self._rest_s[disk.disk]):
+            rested = now_s >= self._rest_s[disk.disk]
+            if everything or disk.volume in named or (rested and not disk.is_redundant):
+                self._end_rest(disk)
+            elif rested:
+                self._rest_s[disk.disk] = now_s + REST_S
+                perform(self._probe_replica(disk))
+
+    def _end_rest(self, disk: LocalDisk) -> None:
+        self._rest_s[disk.disk] = 0.0
+        self._due.add(disk.volume)
+
+    async def _probe_replica(self, disk: LocalDisk) -> None:
+        """A stopped disk sends no writes, so nothing else notices the loss of its replica."""
+        with suppress(LucError):
+            task = ImageTask(Verb.PROBE, disk.volume, fence=disk.disk)
+            if (await change_image(self._calls, task)).images:
+                return
+        self._end_rest(disk)
+        self._poll_in(0.0)
 
     async def _compare(self, disks: Iterable[LocalDisk]) -> None:
         now_s, by_name = self.world.now_s(), dict[str, list[LocalDisk]]()

@@ -65,6 +65,8 @@ class ImageTasks:
         published = ""
         if task.verb is Verb.UNPIN:  # needs no intent, which would be a write at each look
             return 0, release_removed(self._blobs, task.source)
+        if task.verb is Verb.PROBE:
+            return 0, self._probe(task.image, task.fence)
         with self._blobs.keeping(), suppress(Superseded):
             match task.verb:
                 case Verb.COPY:
@@ -91,6 +93,11 @@ class ImageTasks:
                     published = self._publish(task.source, task.owner)
         latest = self._latest(task.image) if task.image else None
         return latest.number if latest else 0, (published,) if published else ()
+
+    def _probe(self, volume: str, disk: str) -> tuple[str, ...]:
+        if self._generations.writer(volume) != disk:
+            return ()
+        return tuple(record.node for record in self._recovery.sealed(volume) if record.replica)
 
     def _copy(self, source: str, image: str, unless: str, *, held: bool) -> None:
         name, at, _ = source.partition("@")

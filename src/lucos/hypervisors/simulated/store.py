@@ -188,6 +188,10 @@ class Store:
         if task.verb is Verb.UNPIN:
             self.pinned.discard(task.source)
             return 0, tuple(sorted(self.pinned))
+        if task.verb is Verb.PROBE:
+            replica = self.replicas.get(task.image) if self.writer(task.image) == task.fence else None
+            found = replica and replica.in_step and self.connects(host, replica.host)
+            return 0, (replica.host.name,) if replica and found else ()
         self.changes += 1
         made: tuple[str, ...] = ()
         match task.verb:
