@@ -430,6 +430,8 @@ class BackUp(Request[Backup]):
     labels: dict[str, str] = {}
     time_s: float = 0.0
     id: str = ""
+    piece_bytes: int = 0
+    parent: str = ""
 
 
 @request("restore_disk")

@@ -228,8 +228,8 @@ class StorageHistory:
     def _check_backup(self, backup: Backup) -> None:
         def content() -> bytes:
             with Repository.open(self.target) as repository:
-                chunks = repository.pages.chunks(repository.backup(backup.id).disks["disk"])
-                return b"".join(sound(data) for *_, data in repository.pages.fetch(chunks, CHUNK))
+                chunks = repository.pages.chunks(disk := repository.backup(backup.id).disks["disk"])
+                return b"".join(sound(data) for *_, data in repository.pages.fetch(chunks, disk))
 
         self.counts["backups read back"] += 1
         try:
@@ -415,7 +415,12 @@ class StorageHistory:
                     self._note("checkpoint on a damaged base")
                 else:
                     self.data[version] = self.data[volume]
-            made = host.ask(protocol.BackUp(label, self.target, "ve", {"disk": version}))
+            parent = self.backups[-1].id if self.backups else ""
+            made = host.ask(
+                protocol.BackUp(
+                    label, self.target, "ve", {"disk": version}, piece_bytes=CHUNK // 4, parent=parent
+                )
+            )
             self.backups.append(Backup(label, made.id, self.data[volume], not self.target_rotten))
             if not self.target_rotten:
                 self._check_backup(self.backups[-1])

@@ -39,6 +39,7 @@ from lucos.cluster.sites.spans.routing import check_in_no_site
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount, listed
 from lucos.common.retries import Attempts
+from lucos.compat.host_records import hosts_up_to_0_3
 from lucos.compat.older_hosts import older_hosts
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS
@@ -177,7 +178,7 @@ async def restore(
             )
     await check_name(context, name)
     await managed(quiet(context), partial(CheckNewVe, ve=ve), {name})
-    lacking = [*await older_hosts(agent)] or [*await hosts_without(agent, target.name)]
+    lacking = await _hosts_unable_to_read(context, target, row)
     if lacking:
         text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
         await context.warn(name, text)
@@ -215,6 +216,15 @@ async def restore(
     for new, old in ((new.removesuffix(OF_DISK), old.removesuffix(OF_DISK)) for new, old in disks.items()):
         outcomes.append(Outcome(new, True, note=f"a copy of the disk {old}"))
     return outcomes
+
+
+async def _hosts_unable_to_read(context: Context, target: TargetRecord, row: BackupRow) -> list[str]:
+    agent = context.agent
+    if older := hosts_up_to_0_3(await agent.roster.hosts()):
+        backup = await in_repository(target.access, lambda it: it.backup(row.id))
+        if any(disk.pieces for disk in backup.disks.values()):
+            return [*older]
+    return await older_hosts(agent) or [*await hosts_without(agent, target.name)]
 
 
 async def _wait_for(target: TargetRecord) -> None:

@@ -28,10 +28,12 @@ from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, quiet, rows_at
 from lucos.backups.operations.upkeep import planned
 from lucos.backups.repository import Backup
+from lucos.backups.repository.streams import PIECE_BYTES
 from lucos.backups.rows import ACCOUNT, BOARDS, CHARGE, HOST, LAST_RENAME, LUC, NOTE, NUMBER, OWNER, target_of
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import amount
+from lucos.compat.host_records import hosts_up_to_0_3
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records import checkpoints, ves
@@ -78,12 +80,13 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
         try:
             if account and charge:
                 await _check_quota(context, target, account, name)
-            numbers = [
-                row.number for row in await rows_at(context, target) if name in (row.name, row.made_as)
-            ]
-            labels[NUMBER] = str(max(numbers, default=0) + 1)
+            rows = [row for row in await rows_at(context, target) if name in (row.name, row.made_as)]
+            labels[NUMBER] = str(max((row.number for row in rows), default=0) + 1)
+            parent = max(rows, key=lambda row: (not row.foreign, row.number)).id if rows else ""
             backup = await (
-                _of_ve(context, target, ve, labels, own) if ve else _of_cluster(context, target, labels)
+                _of_ve(context, target, ve, labels, own, parent)
+                if ve
+                else _of_cluster(context, target, labels)
             )
         except LucError as error:
             note(agent, EventKind.BACKUP_FAILED, name, f"to {target.name}: {error.message}", **by)
@@ -137,7 +140,12 @@ async def _of_cluster(context: Context, target: TargetRecord, labels: dict[str, 
 
 
 async def _of_ve(
-    context: Context, target: TargetRecord, ve: VirtualEnvironment, labels: dict[str, str], backup_id: str
+    context: Context,
+    target: TargetRecord,
+    ve: VirtualEnvironment,
+    labels: dict[str, str],
+    backup_id: str,
+    parent: str,
 ) -> Backup:
     for vm in (vm for vm in ve.vms if vm.adopted):
         hint = "luc import makes a VM of it whose disks the cluster manages"
@@ -158,9 +166,20 @@ async def _of_ve(
         documents = {DOCUMENT: to_json(checkpoint.ve)}
         marked = labels | {BOARDS: " ".join(boards_of(checkpoint.ve))}
         return protocol.BackUp(
-            name, target_of(target.access), ve.name, disks, documents, marked, time_s, backup_id
+            name,
+            target_of(target.access),
+            ve.name,
+            disks,
+            documents,
+            marked,
+            time_s,
+            backup_id,
+            piece_bytes,
+            parent if piece_bytes else "",
         )
 
+    # Any host must be able to restore the backup.
+    piece_bytes = 0 if hosts_up_to_0_3(await context.agent.roster.hosts()) else PIECE_BYTES
     time_s = checkpoint.time_s if checkpoint.ve.state is not VeState.SLEEPING else 0.0
     return await job(context.agent, ve.name, request)
 

@@ -115,7 +115,7 @@ def _keep(repository: Repository, name: str, disk: Disk) -> str:
 
 def _part(blobs: Blobs, pages: Pages, stream: Stream) -> str:
     def chunks() -> Iterator[tuple[int, bytes]]:
-        for index, _, data in pages.fetch(pages.chunks(stream), stream.chunk_bytes):
+        for index, _, data in pages.fetch(pages.chunks(stream), stream):
             yield index, sound(data)
 
     return blobs.create(stream.size_bytes, chunk_bytes=stream.chunk_bytes, chunks=chunks())

@@ -24,6 +24,7 @@ from lucos.backups.store.restores import restores_in
 from lucos.common.errors import LucError, OperationFailed
 from lucos.common.jsonlines import Failure, defect, encode_line
 from lucos.disks.service.control import Request
+from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.scrub import local_stores, scrub
 from lucos.images.formats.qemu import Progress
 from lucos.storage.backup_jobs import Follow, Report
@@ -72,6 +73,8 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
                     time_s=asked.time_s,
                     backup_id=asked.id,
                     progress=progress,
+                    piece_bytes=asked.piece_bytes,
+                    parent=asked.parent,
                 )
         case RestoreDisk():
             with closing(settings.open_blobs()) as blobs:
@@ -80,7 +83,8 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
         case CompareDisk():
             with Repository.open(asked.target) as repository, closing(settings.open_blobs()) as blobs:
                 disk = repository.disk(repository.backup(asked.backup), asked.disk)
-                snapshot = sources(blobs, {"": asked.image})[""].snapshot
+                with blobs.records.surely():
+                    snapshot = blobs.snapshot(Catalogue(blobs).resolve(asked.image).version)
                 return is_same(snapshot, repository.pages, disk) and is_readable(blobs, snapshot)
         case Follow():
             with closing(settings.open_blobs()) as blobs:
