@@ -118,7 +118,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         )
         stack.enter_context(closing(disks))
         server.opened()
-        handlers: dict[int, Handler] = {**disk_handlers(disks), **peers.handlers}
+        handlers: dict[int, Handler] = {**disk_handlers(disks.outgoing, disks.incoming), **peers.handlers}
         handlers |= {**disks.replication.journals.handlers, **disks.replication.secondaries.handlers}
         fetch = None
         if blobs.fetched:
@@ -198,7 +198,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             return repairer.sites() if storage_hosts else None
 
         operations = [
-            operation(protocol.Attach)(disks.attach),
+            control.request_operation(protocol.Attach, disks.attach),
             operation(protocol.Resize)(disks.resize),
             operation(protocol.End)(disks.end),
             operation(protocol.Detach)(disks.end),
@@ -225,15 +225,15 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operation(protocol.Forget)(disks.images.forget),
             operation(protocol.SaveNvram)(disks.save_nvram),
             operation(protocol.RestoreNvram)(disks.images.nvram.restore),
-            operation(protocol.Precopy)(disks.precopy),
-            operation(protocol.Send)(disks.send),
+            operation(protocol.Precopy)(disks.outgoing.precopy),
+            operation(protocol.Send)(disks.outgoing.send),
             operation(protocol.SendDisks)(crossings.send),
             operation(protocol.ReceiveDisks)(crossings.receive),
             operation(protocol.DiskBacklog)(crossings.backlog),
-            operation(protocol.Keep)(disks.keep),
-            operation(protocol.Gone)(disks.gone),
-            operation(protocol.Take)(disks.take),
-            operation(protocol.ElsewhereBytes)(disks.elsewhere_bytes),
+            operation(protocol.Keep)(disks.outgoing.keep),
+            operation(protocol.Gone)(disks.outgoing.gone),
+            operation(protocol.Take)(disks.incoming.take),
+            operation(protocol.ElsewhereBytes)(disks.incoming.elsewhere_bytes),
             operation(protocol.Describe)(disks.describe),
             operation(protocol.Make)(disks.images.make),
             operation(protocol.Revert)(disks.images.revert),

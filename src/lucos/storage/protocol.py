@@ -7,11 +7,11 @@ never change, and a new argument has a default, which is not sent.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from lucos.actors.keeping import ImageTask, LocalDisk, StoredImage
 from lucos.backups.repository import Backup, Pruned, Target, Verified
 from lucos.backups.store.restores import Following
+from lucos.disks.guest.attachment import Attach as Attach
 from lucos.disks.guest.folders import Label
 from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.tunnel import Way
@@ -21,36 +21,6 @@ from lucos.images.peers import Peer
 from lucos.model.vm.redundancy import StoreCopies
 
 # --- The life of a disk ---------------------------------------------------------------------------------
-
-
-@request("attach")
-class Attach(Request[dict[str, str]]):
-    """Make and serve the disk of `vm`. The answer is the metadata of `image`. See `GuestDisks.attach`."""
-
-    disk: str
-    image: str
-    vm: str
-    seed: Mapping[str, str] | None = None
-    again: bool = False
-    fresh: bool = False
-    size_bytes: int = 0
-    replicated: bool = False
-    former: str = ""
-    force: bool = False
-    least: int = 0
-    source: str = ""
-    other_site: bool = False
-    group: str = ""
-    source_address: str = ""
-
-    def arguments(self) -> dict[str, Any]:
-        # A service of 0.2.0 would choose by itself which data goes on `again`. `former` makes it refuse.
-        return super().arguments() | ({"former": self.former} if self.again else {})
-
-    @classmethod
-    def upgrade(cls, arguments: dict[str, Any]) -> dict[str, Any]:
-        again = arguments.get("again", False)  # a word in 0.2.0
-        return arguments | {"again": bool(again) if isinstance(again, str) else again}
 
 
 @request("resize")

@@ -13,6 +13,7 @@ import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import LucError, Refused
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
 from lucos.disks.guest.uploads import Uploads
@@ -76,7 +77,7 @@ class Host:
         stack.callback(server.close)
         stack.callback(self.disks.replication.secondaries.hang_up)
         handlers |= {
-            **disk_handlers(self.disks),
+            **disk_handlers(self.disks.outgoing, self.disks.incoming),
             **self.disks.replication.journals.handlers,
             **self.disks.replication.secondaries.handlers,
             **self.peers.handlers,
@@ -167,14 +168,16 @@ class VmHistory:
     def attach(self, vm: str, *, force: bool = False, former: str = "", source: str = "") -> None:
         name = f"disk{next(self._numbers)}"
         self.host.disks.attach(
-            name,
-            "base",
-            vm,
-            again=True,
-            force=force,
-            former=former,
-            source=source,
-            replicated=self.replicated,
+            Attach(
+                name,
+                "base",
+                vm,
+                again=True,
+                force=force,
+                former=former,
+                source=source,
+                replicated=self.replicated,
+            )
         )
         self.host.durability.replicate(name, vm, "base", self.replicated)
         self.names[vm], model = name, self.models[vm]
@@ -301,14 +304,14 @@ class VmHistory:
             self.medium.deleted(target.folder / "disks" / name)
             if self.chance.random() < 0.8:
                 self.precopy(name, target)
-            source.disks.send(name, target.address)
+            source.disks.outgoing.send(name, target.address)
         self.write()
         if self.chance.random() < 0.2:  # the copy breaks off
             target.disks.replication.secondaries.hang_up()
             self.write()
         self.host = target
         for name in self.names.values():
-            target.disks.take(name)
+            target.disks.incoming.take(name)
         self.write()
         for vm, name in self.names.items():
             self.wait_whole(name)
@@ -318,7 +321,7 @@ class VmHistory:
     def precopy(self, name: str, target: Host) -> None:
         def is_done() -> bool:
             self.write()
-            return self.host.disks.precopy(name, target.address) is None
+            return self.host.disks.outgoing.precopy(name, target.address) is None
 
         wait_until(is_done, 30.0, "the copy")
 

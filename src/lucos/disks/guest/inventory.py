@@ -20,7 +20,7 @@ from lucos.actors.boot import boot_id
 from lucos.actors.keeping import LocalDisk
 from lucos.common.errors import LucError, OperationFailed, UnknownObject
 from lucos.compat.disk_labels import Writers, guess_label
-from lucos.disks.guest.folders import BEGUN, ENDED, REPLICATED, DiskFolder, Label
+from lucos.disks.guest.folders import DiskFolder, Label
 from lucos.disks.guest.generations import Generations
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.incoming_disk import mirror_of
@@ -79,15 +79,15 @@ class Inventory:
         self._disks.resolve_handovers()
         labels, writers = msgspec.convert(machines or {}, dict[str, Label]), cache(self._writers)
         with self._lock:
-            for name in self._names()[0]:  # may wait for the store, so no rename waits for this
+            for name in self._names():  # may wait for the store, so no rename waits for this
                 self._label(name, labels.get(name), writers)
             with self._disks.renaming:
-                names, files = self._names()
+                names = self._names()
                 uploads, found = self._disks.locks.uploads(), []
                 for name in names:
                     with suppress(FileNotFoundError, UnknownObject):  # it is being made or deleted
                         label = self._label(name, labels.get(name), writers)
-                        found.append(self._describe(name, label, files, uploads.get(name)))
+                        found.append(self._describe(name, label, uploads.get(name)))
             self._labels = {name: self._labels[name] for name in names if name in self._labels}
             self._closed = {name: self._closed[name] for name in names if name in self._closed}
         self._disks.sweep_soon()
@@ -131,12 +131,10 @@ class Inventory:
         finally:
             self._refill_s = monotonic() + max(REPAIR_S, REST_FACTOR * (monotonic() - began_s))
 
-    def _names(self) -> tuple[tuple[str, ...], set[str]]:
-        """The names of the disk folders, and the names of all other files."""
+    def _names(self) -> Sequence[str]:
+        """The names of the disk folders."""
         with os.scandir(self._root) as found:
-            entries = {entry.name: entry.is_dir() for entry in found}
-        folders = sorted(name for name, is_folder in entries.items() if is_folder)
-        return tuple(folders), entries.keys() - folders
+            return sorted(entry.name for entry in found if entry.is_dir())
 
     def _label(self, name: str, labels: Label | None, writers: Writers) -> Label:
         folder = self._disks.folder(name)
@@ -158,9 +156,7 @@ class Inventory:
         except StoreFailed as error:
             return error
 
-    def _describe(
-        self, name: str, label: Label, files: set[str], uploading: bool | None
-    ) -> tuple[LocalDisk, Version | None]:
+    def _describe(self, name: str, label: Label, uploading: bool | None) -> tuple[LocalDisk, Version | None]:
         folder, served = self._disks.folder(name), self._disks.served(name)
         mirror, content = mirror_of(served), None
         if mirror:
@@ -169,12 +165,13 @@ class Inventory:
         elif served:
             content = _Content(served.size_bytes, 0, whole=False)
         content = content or self._closed_content(folder)
-        left, replicated = folder.left, name + REPLICATED in files
+        record = folder.record
+        left, replicated = record.state.handed_over, bool(record.owner)
         replica, at_risk, replica_leaves, progress = "", "", False, _progress(uploading, mirror)
         if not left and (primary := self._disks.replication.primaries.get(name)):
             replica, at_risk, replica_leaves = primary.replica, primary.risk, primary.replica_leaves
             progress = progress or (primary.progress if replica else "")
-        elif not left and replicated and name + ENDED in files and content.unsaved_bytes:
+        elif not left and replicated and record.state.stopped and content.unsaved_bytes:
             replica = state.in_step if (state := read_state(folder.path)) else ""
             at_risk = "" if replica else "it has had no replica since its VM ended"
             peer = next((it for it in self._disks.replication.nearest() if it.name == replica), None)
@@ -190,11 +187,11 @@ class Inventory:
             name,
             label.volume,
             fresh=label.fresh,
-            ended=name + ENDED in files,
+            ended=record.state.stopped,
             served=served is not None,
             arriving=served is not None and mirror is None,
             left=left,
-            untold=name + BEGUN in files,
+            untold=bool(record.unclaimed),
             replicated=replicated,
             replica=replica,
             at_risk=at_risk,

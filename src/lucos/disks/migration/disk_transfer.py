@@ -39,7 +39,7 @@ class Expected(msgspec.Struct, frozen=True):
 
     `seed` comes with it: the disk that the guest's cloud-init reads. `base` is the version it is based on.
     `meeting` names the socket at which QEMU will wait for the guest's memory. A replicated disk has an
-    `owner`: see `folders.REPLICATED`. `nvram` comes ahead, so libvirt makes no new TPM or UEFI variables.
+    `owner`: see `DiskRecord.owner`. `nvram` comes ahead, so libvirt makes no new TPM or UEFI variables.
     Hosts of earlier releases send none of the rest. `replica` is the one that was copied to the new host, and
     `used` are chunks of the base that the guest has used lately.
     """
@@ -78,15 +78,20 @@ class Frozen(msgspec.Struct, frozen=True):
 
 
 class DiskSource(Protocol):
-    """The disk requests that a host serves to other hosts. Methods raise `LucError`."""
+    """The requests that take a disk from a host. Methods raise `LucError`."""
 
-    def expect(self, disk: str, expected: Expected) -> None: ...
-    def cancel(self, disk: str, meeting: str) -> None: ...
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes: ...
     def freeze(self, disk: str, brief: bool, replica: str) -> Frozen: ...
     def release(self, disk: str, replica: str) -> None: ...
     def rename(self, former: str, disk: str, label: Label) -> dict[str, bytes]: ...
     def thaw(self, disk: str) -> None: ...
+
+
+class DiskDestination(Protocol):
+    """The requests that bring a disk to a host. Methods raise `LucError`."""
+
+    def expect(self, disk: str, expected: Expected) -> None: ...
+    def cancel(self, disk: str, meeting: str) -> None: ...
     def probe(self, replica: str, probe: Probe) -> None: ...
     def promote(self, replica: str, promotion: Promotion) -> None: ...
 
@@ -221,34 +226,34 @@ def _answering() -> Iterator[None]:
         raise StoreFailed(f"the disk service of the other host does not answer: {why}") from error
 
 
-def disk_handlers(host: DiskSource) -> Mapping[int, Handler]:
+def disk_handlers(source: DiskSource, destination: DiskDestination) -> Mapping[int, Handler]:
     def expect(frame: Frame, payload: bytearray) -> None:
-        host.expect(frame.key, msgspec.json.decode(payload, type=Expected))
+        destination.expect(frame.key, msgspec.json.decode(payload, type=Expected))
 
     def freeze(frame: Frame, _: bytearray) -> bytes:
-        return msgspec.json.encode(host.freeze(frame.key, frame.offset == _BRIEF, id_of(frame.size_bytes)))
+        return msgspec.json.encode(source.freeze(frame.key, frame.offset == _BRIEF, id_of(frame.size_bytes)))
 
     def rename(frame: Frame, payload: bytearray) -> bytes:
         disk, label = msgspec.msgpack.decode(payload, type=tuple[str, Label])
-        return msgspec.msgpack.encode(host.rename(frame.key, _checked(disk), label))
+        return msgspec.msgpack.encode(source.rename(frame.key, _checked(disk), label))
 
     def probe(frame: Frame, payload: bytearray) -> None:
         asked = msgspec.msgpack.decode(payload, type=Probe)
         _checked(asked.disk or "none")
-        host.probe(frame.key, asked)
+        destination.probe(frame.key, asked)
 
     def promote(frame: Frame, payload: bytearray) -> None:
         promotion = msgspec.msgpack.decode(payload, type=Promotion)
         _checked(promotion.disk)
-        host.promote(frame.key, promotion)
+        destination.promote(frame.key, promotion)
 
     return {
         Op.DISK_EXPECT: handler(expect),
-        Op.DISK_CANCEL: handler(lambda frame, meeting: host.cancel(frame.key, meeting.decode())),
-        Op.DISK_READ: handler(lambda frame, _: host.read(frame.key, frame.offset, frame.size_bytes)),
+        Op.DISK_CANCEL: handler(lambda frame, meeting: destination.cancel(frame.key, meeting.decode())),
+        Op.DISK_READ: handler(lambda frame, _: source.read(frame.key, frame.offset, frame.size_bytes)),
         Op.DISK_FREEZE: handler(freeze),
-        Op.DISK_RELEASE: handler(lambda frame, _: host.release(frame.key, id_of(frame.size_bytes))),
-        Op.DISK_THAW: handler(lambda frame, _: host.thaw(frame.key)),
+        Op.DISK_RELEASE: handler(lambda frame, _: source.release(frame.key, id_of(frame.size_bytes))),
+        Op.DISK_THAW: handler(lambda frame, _: source.thaw(frame.key)),
         Op.DISK_RENAME: handler(rename),
         Op.REPLICA_PROBE: handler(probe),
         Op.REPLICA_PROMOTE: handler(promote),

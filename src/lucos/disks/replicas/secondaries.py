@@ -16,7 +16,7 @@ import msgspec
 from lucos.common.atomic_files import rename_durably, sync_folder, write_durably
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import amount
-from lucos.disks.guest.folders import LEFT
+from lucos.compat.disk_markers import LEFT
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
