@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 from lucos.common.atomic_files import sync_folder
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.disks.guest.creation import DiskCreator
-from lucos.disks.guest.folders import Label, disk_names
+from lucos.disks.guest.folders import DiskFolder, Label, disk_names
 from lucos.disks.guest.generations import Generations, said
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.guest.vm_images import VmImages
@@ -128,7 +128,7 @@ class ServedDisks:
         if folder.exists or folder.served:
             raise AlreadyExists(f"there is a disk {folder.name} on this host already")
 
-    def check_over(self, folder: GuestDisk) -> None:
+    def check_over(self, folder: DiskFolder) -> None:
         """Raise unless the disk is here, and takes no more writes."""
         if not folder.exists:
             raise UnknownObject(f"no disk {folder.name} is on this host")
