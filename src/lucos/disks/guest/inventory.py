@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from array import array
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -27,7 +26,7 @@ from lucos.disks.migration.incoming_disk import mirror_of
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.mirrors.base import Base
-from lucos.disks.mirrors.local.copy import DISK
+from lucos.disks.mirrors.local.chain import DISK, allocated_bytes, flushed_masks
 from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.nbd.faults import cause_of
 from lucos.disks.replicas.state import read_state
@@ -197,7 +196,7 @@ class Inventory:
             at_risk=at_risk,
             replica_leaves=replica_leaves,
             progress=progress,
-            local_bytes=_allocated_bytes(folder) if mirror else 0,
+            local_bytes=allocated_bytes(folder.path) if mirror else 0,
             size_bytes=content.size_bytes,
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
@@ -221,7 +220,7 @@ class Inventory:
             if state.boot in ("", boot_id()):
                 clean = (path / "states").read_bytes().count(CLEAN)
             else:  # after a crash all that was flushed counts as modified
-                clean = array("Q", (path / "flushed").read_bytes()).count(0)
+                clean = flushed_masks(path, 0, chunks).count(0)
         except (OperationFailed, OSError, ValueError):  # damaged: assume that nothing is saved
             size_bytes = (path / DISK).stat().st_size
             return _Content(size_bytes, size_bytes)
@@ -229,12 +228,6 @@ class Inventory:
         return _Content(
             state.size_bytes, min(unsaved_bytes, state.size_bytes), not state.elsewhere, state.version
         )
-
-
-def _allocated_bytes(folder: DiskFolder) -> int:
-    with suppress(OSError):
-        return (folder.path / DISK).stat().st_blocks * 512
-    return 0
 
 
 def _progress(uploading: bool | None, mirror: Mirror | None) -> str:

@@ -73,6 +73,10 @@ class IncomingDisk:
         self.mirror.ready(offset, size_bytes)
         return None
 
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        assert self.mirror is not None  # until then, `ready` returns the data
+        return self.mirror.read_into(buffer, offset)
+
     def write(self, offset: int, data: memoryview) -> None:
         self._mine().write(offset, data)
 

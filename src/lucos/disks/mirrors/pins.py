@@ -13,6 +13,7 @@ import msgspec
 
 from lucos.common.errors import OperationFailed, UnknownObject
 from lucos.disks.mirrors.base import FILE, STRAY_PINS, Base, MirrorState
+from lucos.disks.mirrors.local.chain import CHAIN, Chain
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.blobs import pin_key
 from lucos.images.blobs.pins import REMOVED, all_named, release_removed
@@ -39,7 +40,7 @@ def pins_held(folder: Path, blobs: Blobs) -> list[str]:
             log.warning("this disk's pinned version is unknown, so the pin stays: %s", error)
         return _pins_by(holders, blobs)
     found = [pin_key(state.id, state.blob, state.number)] if state.own else []
-    if found and (state.boot or (folder / STRAY_PINS).exists()):
+    if found and (state.boot or (folder / STRAY_PINS).exists() or (folder / CHAIN).exists()):
         return sorted({*found, *_pins_by({state.id}, blobs)})
     return found
 
@@ -81,27 +82,33 @@ def _renew(blobs: Blobs, folder: Path) -> None:
     except FileNotFoundError:
         return
     try:
-        if (pin := _pin_in(fd)) is None:
-            return
-        try:
-            if blobs.records.home.get(pin_key(*pin)).decode() == blobs.node:
-                return
-        except NoObject:
-            blobs.pin(*pin)
-            blobs.records.delete([pin_key(*pin) + REMOVED])
-        else:  # `pin` would give it up if somebody tried to drop the version just now
-            blobs.records.put(pin_key(*pin), blobs.node.encode())
-        if _pin_in(fd) != pin:  # it was committed or deleted meanwhile
-            blobs.unpin(*pin)
+        for pin in _pins_in(fd):
+            try:
+                if blobs.records.home.get(pin_key(*pin)).decode() == blobs.node:
+                    continue
+            except NoObject:
+                blobs.pin(*pin)
+                blobs.records.delete([pin_key(*pin) + REMOVED])
+            else:  # `pin` would give it up if somebody tried to drop the version just now
+                blobs.records.put(pin_key(*pin), blobs.node.encode())
+            if pin not in _pins_in(fd):  # it was committed or deleted meanwhile
+                blobs.unpin(*pin)
     finally:
         os.close(fd)
 
 
-def _pin_in(folder_fd: int) -> tuple[str, str, int] | None:
-    """Holder, blob and number of the pin that a mirror needs."""
+def _pins_in(folder_fd: int) -> list[tuple[str, str, int]]:
+    """Holder, blob and number of the pins that a mirror needs: for its base, then for its seals."""
+
+    def read(name: str) -> bytes:
+        with open(name, "rb", opener=partial(os.open, dir_fd=folder_fd)) as file:
+            return file.read()
+
     try:
-        with open(FILE, "rb", opener=partial(os.open, dir_fd=folder_fd)) as file:
-            state = msgspec.json.decode(file.read(), type=MirrorState)
+        state = msgspec.json.decode(read(FILE), type=MirrorState)
     except FileNotFoundError:
-        return None
-    return (state.id, state.blob, state.number) if state.own else None
+        return []
+    bases = [(state.blob, state.number)]
+    with suppress(FileNotFoundError):
+        bases += msgspec.json.decode(read(CHAIN), type=Chain).bases - {*bases}
+    return [(state.id, *base) for base in bases] if state.own else []

@@ -132,7 +132,7 @@ class Transmission:
         """The hot loop. It uses locals, and avoids per-request allocations."""
         inbox, outbox = self._inbox, memoryview(bytearray(GATHERED * (wire.DATA.size + SMALL_BYTES)))
         disk, writable, structured = self._disk, not self.export.read_only, self._structured
-        size_bytes, fd, has, write, preadv = disk.size_bytes, disk.fd, disk.has, disk.write, os.preadv
+        size_bytes, has, write, read_into = disk.size_bytes, disk.has, disk.write, disk.read_into
         receive, unpack, request_bytes = self._receive, wire.REQUEST.unpack_from, wire.REQUEST.size
         pack_data, pack_simple = wire.DATA.pack_into, wire.SIMPLE.pack_into
         head_bytes = wire.DATA.size if structured else wire.SIMPLE.size
@@ -151,7 +151,7 @@ class Transmission:
                 if command == READ and inside and length < SMALL_BYTES and has(offset, length):
                     data = used + head_bytes
                     try:
-                        got = preadv(fd, (outbox[data : data + length],), offset)
+                        got = read_into(outbox[data : data + length], offset)
                     except OSError:
                         got = -1
                     if got != length:
@@ -352,7 +352,7 @@ class Transmission:
             piece[:begin] = head
             while length:
                 end = begin + min(length, PIECE_BYTES)
-                got = os.preadv(self._disk.fd, (piece[begin:end],), offset)
+                got = self._disk.read_into(piece[begin:end], offset)
                 if not got:
                     raise OSError(errno.EIO, "the file is shorter than its disk")
                 self._sock.sendall(piece[: begin + got])

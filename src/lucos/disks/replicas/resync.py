@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
@@ -116,7 +115,7 @@ class Resync(Thread):
         for chunk in chunks:
             offset, size_bytes = chunk * local.chunk_bytes, local.size(chunk)
             data = buffer[used + CHANGE.size :][:size_bytes]
-            if os.preadv(local.fd, [data], offset) != size_bytes or not local.masks.blocks.whole(
+            if local.layers.read_into(data, offset) != size_bytes or not local.masks.blocks.whole(
                 chunk, chunk
             ):
                 raise OSError(f"this host cannot read chunk {chunk} of the disk")

@@ -20,8 +20,8 @@ from lucos.images.peers.presence import Held
 class Holder(Protocol):
     """A mirror, as its peers use it."""
 
-    fd: int
-    """Its local file, laid out like the image."""
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        """Read its local copy, which is laid out like the image."""
 
     def fetch(self, chunk: int) -> None:
         """Return when this chunk is in the local file. Raises `OSError`."""
@@ -115,7 +115,7 @@ class Image:
         for holder in holders:
             try:
                 holder.fetch(chunk)  # it may have come a moment ago, and not be in the file yet
-                came = os.preadv(holder.fd, [into], chunk * self.chunk_bytes)
+                came = holder.read_into(into, chunk * self.chunk_bytes)
             except OSError:
                 came = 0
             if came == len(into) and digest(into) == hash_:

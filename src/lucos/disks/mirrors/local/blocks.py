@@ -101,5 +101,34 @@ class Blocks:
                     changed.append(number)
         return changed
 
+    def update(self, other: Blocks) -> None:
+        """Add the blocks of `other`."""
+        for number, page in other.filled():
+            if (own := self.pages[number]) is not _ALL:
+                if page is not _ALL and own is not _NONE:
+                    both = (int.from_bytes(own) | int.from_bytes(page)).to_bytes(PAGE_BYTES)
+                    self.pages[number] = _ALL if both == _ALL_BYTES else array("Q", both)
+                else:
+                    self.pages[number] = _ALL if page is _ALL else page[:]
+
+    def copy(self) -> Blocks:
+        (blocks := Blocks(self._chunks)).update(self)
+        return blocks
+
+    def count(self) -> int:
+        return sum(
+            PAGE_CHUNKS * BLOCKS if page is _ALL else int.from_bytes(page).bit_count()
+            for _, page in self.filled()
+        )
+
     def clear(self) -> None:
         self.pages[:] = [_NONE] * len(self.pages)
+
+
+def block_runs(mask: int) -> Iterator[tuple[int, int]]:
+    """The first block and the end of each run of set bits."""
+    while mask:
+        lowest = mask & -mask
+        carried = mask + lowest
+        yield lowest.bit_length() - 1, (carried & -carried).bit_length() - 1
+        mask &= carried
