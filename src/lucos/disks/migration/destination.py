@@ -84,7 +84,7 @@ class MigrationDestination:
         secondaries = self._disks.replication.secondaries
         replica = replica if replica and secondaries.has(replica) else ""
         frozen = there.freeze(replica)
-        folder.update(source=address, source_host=frozen.node)
+        folder.update(source=address, source_host=frozen.node, source_seals=frozen.seals)
         self._disks.follow(there, frozen.node, address)
         inherited, keep_as = self._disks.replication.inherit(frozen, address, folder.record.policy)
         there.keep_as = keep_as if folder.record.owner else ""
@@ -101,6 +101,7 @@ class MigrationDestination:
                 mirror = secondaries.promote(here, folder.path, base, epoch, own=own, lacking=lacking)
             except NoObject as error:
                 raise OperationFailed("the copy of the disk on this host has gone") from error
+            there.seals = frozen.seals & mirror.seals.lasting
             mirror.join(self._disks.peers, there, used or frozen.handover.present)
             return mirror, inherited
         if replica:

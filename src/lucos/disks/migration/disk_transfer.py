@@ -64,7 +64,7 @@ class Frozen(msgspec.Struct, frozen=True):
     `base` is its base version, and `own` says whether it has its own blob. `begun` names its VM if the store
     has not recorded this generation yet. `in_step`: the handover lists only the chunks that the destination's
     replica lacks. `replicas` are the other complete replicas. `node` is the source host, which can keep its
-    copy as a replica.
+    copy as a replica. `seals` are those that it keeps, unless the release lists them.
     """
 
     handover: Handover
@@ -75,6 +75,7 @@ class Frozen(msgspec.Struct, frozen=True):
     in_step: bool = False
     replicas: State = State()
     node: str = ""
+    seals: frozenset[str] = frozenset()
 
 
 class DiskSource(Protocol):
@@ -82,7 +83,7 @@ class DiskSource(Protocol):
 
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes: ...
     def freeze(self, disk: str, brief: bool, replica: str) -> Frozen: ...
-    def release(self, disk: str, replica: str) -> None: ...
+    def release(self, disk: str, replica: str, seals: frozenset[str]) -> None: ...
     def rename(self, former: str, disk: str, label: Label) -> dict[str, bytes]: ...
     def thaw(self, disk: str) -> None: ...
 
@@ -127,6 +128,8 @@ class RemoteDisk:
         self._chunk_bytes = chunk_bytes
         self.keep_as = ""
         """The replica id under which the source keeps its copy after release; "" deletes the copy."""
+        self.seals: frozenset[str] = frozenset()
+        """The seals that came with the disk. A source that has others keeps its copy."""
 
     def expect(self, expected: Expected) -> None:
         """Announce the disk to the destination host."""
@@ -199,7 +202,8 @@ class RemoteDisk:
         self._ask(Op.DISK_THAW)
 
     def release(self) -> None:
-        self._ask(Op.DISK_RELEASE, 0, number_of(self.keep_as))
+        seals = msgspec.json.encode(self.seals) if self.seals else b""  # earlier releases take no payload
+        self._ask(Op.DISK_RELEASE, 0, number_of(self.keep_as), seals)
 
     @contextmanager
     def _dialling(self) -> Iterator[None]:
@@ -233,6 +237,10 @@ def disk_handlers(source: DiskSource, destination: DiskDestination) -> Mapping[i
     def freeze(frame: Frame, _: bytearray) -> bytes:
         return msgspec.json.encode(source.freeze(frame.key, frame.offset == _BRIEF, id_of(frame.size_bytes)))
 
+    def release(frame: Frame, payload: bytearray) -> None:
+        seals = msgspec.json.decode(payload or b"[]", type=frozenset[str])
+        source.release(frame.key, id_of(frame.size_bytes), seals)
+
     def rename(frame: Frame, payload: bytearray) -> bytes:
         disk, label = msgspec.msgpack.decode(payload, type=tuple[str, Label])
         return msgspec.msgpack.encode(source.rename(frame.key, _checked(disk), label))
@@ -252,7 +260,7 @@ def disk_handlers(source: DiskSource, destination: DiskDestination) -> Mapping[i
         Op.DISK_CANCEL: handler(lambda frame, meeting: destination.cancel(frame.key, meeting.decode())),
         Op.DISK_READ: handler(lambda frame, _: source.read(frame.key, frame.offset, frame.size_bytes)),
         Op.DISK_FREEZE: handler(freeze),
-        Op.DISK_RELEASE: handler(lambda frame, _: source.release(frame.key, id_of(frame.size_bytes))),
+        Op.DISK_RELEASE: handler(release),
         Op.DISK_THAW: handler(lambda frame, _: source.thaw(frame.key)),
         Op.DISK_RENAME: handler(rename),
         Op.REPLICA_PROBE: handler(probe),

@@ -9,6 +9,7 @@ from lucos.disks.guest.folders import Label
 from lucos.disks.guest.nvram import Files
 from lucos.disks.migration.disk_transfer import Expected, Frozen, RemoteDisk
 from lucos.disks.mirrors.handover import listing
+from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.state.guest_disk import Departure
 from lucos.disks.state.record import DiskState
 from lucos.disks.state.served_disks import ServedDisks
@@ -106,11 +107,14 @@ class MigrationSource:
             handover = listing(handover, lacking) if in_step else mirror.freeze(brief=brief)
             self._disks.handovers.record(folder)
             base, begun, node = mirror.known_base, folder.record.unclaimed, self._disks.replication.node
-            return Frozen(handover, mirror.epoch, base, mirror.own, begun, in_step, replicas, node)
+            return Frozen(
+                handover, mirror.epoch, base, mirror.own, begun, in_step, replicas, node, mirror.seals.lasting
+            )
 
-    def release(self, disk: str, replica: str = "") -> None:
+    def release(self, disk: str, replica: str = "", seals: frozenset[str] = frozenset()) -> None:
         """Delete a disk that the destination has copied completely, or keep it as `replica`.
 
+        It stays as it is if the destination, which has `seals`, lacks one of its seals.
         The source QEMU must exit first. It flushes its disk, and would long retry a missing one, blocking
         libvirt and its clients.
         """
@@ -119,6 +123,8 @@ class MigrationSource:
             return
         self._disks.exports.wait_left(disk, LEAVING_S)
         with suppress(Refused), self._disks.locks.held(disk):  # refused: it has come back meanwhile
+            if read_chain(folder.path).lasting - seals:
+                return
             if replica and folder.left and self._disks.is_whole(folder):
                 self._disks.stop(disk)
                 self._disks.replication.secondaries.demote(folder.path, replica)

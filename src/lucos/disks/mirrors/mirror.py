@@ -278,14 +278,6 @@ class Mirror(LazyDisk):
     def _modified_bitmap(self) -> bytes:
         return pack(self._states[:].ljust(self.base.chunks, b"\0"))  # the blob may have grown
 
-    def check_movable(self) -> None:
-        """Raise `Refused` if a migration would lose a seal."""
-        if self.seals.lasting:
-            raise Refused(
-                "its disk has checkpoints that are not in the image store yet",
-                hint="try again when they are uploaded, or delete them: luc checkpoint rm",
-            )
-
     def refill_store(self) -> None:
         """Store the chunks of the base of which only this mirror has a readable copy.
 
@@ -382,7 +374,6 @@ class Mirror(LazyDisk):
         where the list would be long. Hosts of earlier releases cannot read that.
         """
         with self._changing:
-            self.check_movable()
             self._bring_modified()
             self._gate.end()
             state, flags = self._base.state, self._masks.flags(DIRTY, LOST)
@@ -405,7 +396,6 @@ class Mirror(LazyDisk):
     def freeze_unlisted(self) -> Handover:
         """Like `freeze` in constant time, without chunk lists, for a host that has all the data."""
         with self._changing:
-            self.check_movable()
             self._bring_modified()
             self._gate.end()
             state = self._base.state

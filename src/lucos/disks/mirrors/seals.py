@@ -62,8 +62,7 @@ class Seals:
 
     @property
     def lasting(self) -> frozenset[str]:
-        """The ids of the seals that are not temporary."""
-        return frozenset(seal.id for seal in self._layers.chain.seals if not seal.temporary)
+        return self._layers.chain.lasting
 
     def add(
         self, seal: Seal, modified: Callable[[], bytes], sealed: Callable[[Seal, bytes], object] | None = None

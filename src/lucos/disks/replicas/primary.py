@@ -22,14 +22,16 @@ from lucos.common.plain import amount
 from lucos.disks.guest.generations import Superseded
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import HOT, UNSURE
+from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
 from lucos.disks.replicas.bitmap import DIFFERS, SUSPECT
 from lucos.disks.replicas.choice import Policy, Rank, candidates, rank
-from lucos.disks.replicas.follower import FAILURES, Follower
+from lucos.disks.replicas.follower import FAILURES, Follower, Receipt
 from lucos.disks.replicas.link import PIECE_BYTES, Link
 from lucos.disks.replicas.protocol import After, Kind, Probe, RemoteReplica, Unheard, new_id
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.resync import Resync
+from lucos.disks.replicas.seal_copy import begin_replay
 from lucos.disks.replicas.state import Known, State, read_state, write_state
 from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.images.peers import Peer
@@ -99,7 +101,7 @@ class Primary:
         self._replicas: tuple[Follower, ...] = ()  # those of them that are not only for a move
         self._destination: Follower | None = None
         self._destination_address, self._wanted_s = "", 0.0
-        self._resyncs: list[Resync] = []
+        self._resyncs: list[Thread] = []
         self._polling = RLock()  # for changes of these
         self._recording = Lock()  # for changes of records
         self._reading = Lock()  # so that a block which was read later is sent later
@@ -256,6 +258,50 @@ class Primary:
                 self._strays, self._exposed_s, self.holder = True, monotonic(), holder
             self.policy, self._search_s = policy, -inf
         self._notify()
+
+    # --- Seals ------------------------------------------------------------------------------------------
+
+    def seal(self, seal: str) -> str:
+        """Seal the disk and its copies between the same two writes. Returns the `replica`, if that has it."""
+        receipts: list[Receipt] = []
+
+        def in_step() -> list[tuple[Follower, Link]]:
+            links = ((each, each.link) for each in self._followers)
+            return [
+                (each, link)
+                for each, link in links
+                if link and link.in_step and link.opened.seals is not None
+            ]
+
+        def send(made: Seal, modified: bytes) -> None:
+            receipts.extend(follower.send_seals(link, made, modified) for follower, link in in_step())
+
+        if self.holder:
+            self.wait_in_step()
+        for follower, link in in_step():  # or the guest's writes would wait for this flush
+            follower.request(link, After.FLUSH, patient=True)()
+        try:
+            self.mirror.seal(seal, sealed=send)
+        finally:
+            for receipt in receipts:
+                receipt()
+        return next((it.node for it in self._replicas if it.in_step and it.noted and seal in it.seals), "")
+
+    @property
+    def replicated_seals(self) -> frozenset[str]:
+        """The seals of the replica that is in sync, or that flushes still wait for."""
+        waiting = self._patience_s() > 0.0
+        found = (it.seals for it in self._replicas if it.record and (waiting or (it.in_step and it.noted)))
+        return next(found, frozenset())
+
+    @property
+    def seals_under_way(self) -> bool:
+        """Whether a replica that gets the seals is about to be in sync."""
+        links = ((it, it.link) for it in self._replicas if not it.noted and not it.failures)
+        return any(
+            link.opened.seals is not None if link else it.awaited and self._patience_s() > 0.0
+            for it, link in links
+        )
 
     # --- Moves ------------------------------------------------------------------------------------------
 
@@ -446,6 +492,8 @@ class Primary:
         if follower.request(link, After.ANSWER)():
             with suppress(LucError):  # the base of a mirror of an earlier release is known only to the store
                 follower.rebase(link)
+            if follower.seals - self.mirror.seals.lasting:
+                follower.send_seals(link)()
             if follower.noted:
                 self._exposed_s = monotonic()
 
@@ -476,7 +524,10 @@ class Primary:
         with follower.lock:
             follower.behind.load(flags)
         try:
-            link = follower.connect(min(follower.left_bytes, self.mirror.local.allocated_bytes()))
+            size_bytes = self.mirror.local.allocated_bytes()
+            link = follower.connect(
+                size_bytes if self.mirror.seals.lasting else min(follower.left_bytes, size_bytes)
+            )
         except BaseException:
             self._followers = tuple(each for each in self._followers if each is not follower)
             raise
@@ -497,8 +548,17 @@ class Primary:
             follower.awaited = False
 
     def _resync(self, follower: Follower, link: Link, rate_bytes_s: float) -> None:
-        self._resyncs.append(resync := Resync(follower, link, rate_bytes_s, self._notify))
-        resync.start()
+        try:
+            # A replica on record may be promoted at any time, so it never goes back to a seal.
+            if not follower.record and begin_replay(follower, link):
+                self._saved = None
+                self._save()
+        except FAILURES as error:
+            follower.lose(link, error)
+            return
+        resync = Resync(follower, link, rate_bytes_s, self._notify)
+        self._resyncs.append(thread := Thread(target=resync.run, name="resync", daemon=True))
+        thread.start()
 
     def _follower_at(self, address: str, rate_bytes_s: float) -> Follower:
         there = next((each for each in self._replicas if self._is_at(each, address)), None)
@@ -569,6 +629,7 @@ class Primary:
             follower = self._new(known.id, known.node, known.address)
             follower.record, follower.noted = known.record, known.noted and inherited
             follower.worth_keeping, follower.awaited = known.worth_keeping, known.awaited
+            follower.seals = known.seals
             follower.behind.restore(known.behind, DIFFERS if state.closed else SUSPECT)
             for chunks in doubted:
                 follower.behind.mark(chunks.start, chunks.stop, SUSPECT)
@@ -581,7 +642,7 @@ class Primary:
 
     def _save(self, *, closed: bool = False) -> None:
         def gist() -> object:
-            return self._strays, [(it, it.record, it.noted, it.in_step) for it in self._replicas]
+            return self._strays, [(it, it.record, it.noted, it.in_step, it.seals) for it in self._replicas]
 
         if self.holder and ((now := gist()) != self._saved or closed):
             known = tuple(self._known(follower, behind=True) for follower in self._replicas)
@@ -595,7 +656,8 @@ class Primary:
         for chunk in pending:
             lacking.mark(chunk, chunk + 1)
         marks = it.noted, it.worth_keeping, it.awaited
-        return Known(it.remote.id, it.node, it.address, it.record, *marks, lacking.saved() if behind else {})
+        pages = lacking.saved() if behind else {}
+        return Known(it.remote.id, it.node, it.address, it.record, *marks, pages, it.seals)
 
 
 def _not_copied(error: BaseException | None) -> LucError:

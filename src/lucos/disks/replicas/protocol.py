@@ -11,6 +11,7 @@ from struct import Struct
 import msgspec
 
 from lucos.disks.guest.folders import Label
+from lucos.disks.mirrors.local.chain import Seal
 from lucos.images.blobs import Version
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Connection, Dialler, Op
@@ -22,17 +23,20 @@ STALLED_S, FLUSH_MAX_S = 20.0, 600.0
 """How long a guest waits for the other host's drive, and how long any other flush may take."""
 DEAD_S = 8.0
 """Timeout after which a silent replica host counts as dead."""
+OPENED = b"replica with seals\0"
+"""Precedes an `Opened`, to tell it from a root."""
 RECOVERED_NOTE = "as the VM flushed it on a lost host"
 """The note of a version that was made of a replica or a journal."""
 
 
 class Kind(IntEnum):
-    """The type of a change. `DATA` has a payload, and `REBASE` has a `Rebase` in MessagePack."""
+    """The type of a change. `DATA` has a payload; `REBASE` a `Rebase`, and `SEALS` a `Sealing`."""
 
     DATA = 0
     ZEROS = 1
     HOLE = 2
     REBASE = 3
+    SEALS = 4
 
 
 class After(IntEnum):
@@ -53,13 +57,32 @@ class After(IntEnum):
 class Opening(msgspec.Struct, frozen=True):
     """Starts a session, ending the previous one.
 
-    `new_bytes` creates the replica, and is the space it needs.
+    `new_bytes` creates the replica, and is the space it needs. With `seals`, the replica drops all other
+    seals, and answers with `Opened`. Earlier releases ignore that, and answer with the root alone.
     """
 
     session: str
     base: Version
     size_bytes: int
     new_bytes: int | None = None
+    seals: frozenset[str] | None = None
+
+
+@ready
+class Opened(msgspec.Struct, frozen=True):
+    """The root of the replica's base, and its seals; None if its host runs a release without them."""
+
+    root: bytes
+    seals: frozenset[str] | None = None
+
+
+@ready
+class Sealing(msgspec.Struct, frozen=True):
+    """Drops the seals that are not `kept`. Then adds `seal`, with the bitmap of its `modified` chunks."""
+
+    kept: frozenset[str]
+    seal: Seal | None = None
+    modified: bytes = b""
 
 
 @ready
@@ -90,6 +113,11 @@ class Promotion(msgspec.Struct, frozen=True):
     base: Version
 
 
+def encode_change(message: Rebase | Sealing) -> bytes:
+    data = msgspec.msgpack.encode(message)
+    return CHANGE.pack(Kind.REBASE if isinstance(message, Rebase) else Kind.SEALS, 0, len(data)) + data
+
+
 def new_id() -> str:
     """A random replica or session id. As a number it fits a frame's header, and is not 0."""
     return id_of(1 + secrets.randbelow(2**64 - 1))
@@ -116,9 +144,11 @@ class RemoteReplica:
         connection.watch(True, DEAD_S)
         return connection
 
-    def open(self, connection: Connection, opening: Opening) -> bytes:
-        """Returns the root of the replica's base."""
-        return self._ask(connection, Op.REPLICA_OPEN, opening)
+    def open(self, connection: Connection, opening: Opening) -> Opened:
+        answer = self._ask(connection, Op.REPLICA_OPEN, opening)
+        if not answer.startswith(OPENED):
+            return Opened(answer)
+        return msgspec.msgpack.decode(answer.removeprefix(OPENED), type=Opened)
 
     def probe(self, probe: Probe) -> None:
         with closing(self.connect()) as connection:

@@ -24,7 +24,18 @@ from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import Handover, unpack
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
-from lucos.disks.replicas.protocol import CHANGE, RECOVERED_NOTE, STALLED_S, After, Kind, Opening, Rebase
+from lucos.disks.replicas.protocol import (
+    CHANGE,
+    OPENED,
+    RECOVERED_NOTE,
+    STALLED_S,
+    After,
+    Kind,
+    Opened,
+    Opening,
+    Rebase,
+    Sealing,
+)
 from lucos.disks.replicas.state import forget_state
 from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.images.blobs import Blobs, Version
@@ -35,7 +46,7 @@ from lucos.images.stores.wire import Answer, Connection, Frame, Op
 
 PARTIAL = "partial"
 """An empty file in a replica's folder: a resync has begun and not ended."""
-SEALED = "sealed"
+FENCED = "sealed"
 """Marker file: the replica was committed after its primary was lost, and refuses that primary's writes."""
 COUNTED = "counted"
 """Marker file: the replica was recorded as in sync, so it may have the only copy of some writes."""
@@ -46,7 +57,7 @@ PARTIAL_S = 600.0
 BUFFER_BYTES = 1 << 20
 _SETTINGS = MirrorSettings(learn=False)
 _ID = re.compile(r"[0-9a-f]{16}")
-_DATA, _HOLE, _REBASE = int(Kind.DATA), int(Kind.HOLE), int(Kind.REBASE)
+_DATA, _HOLE, _REBASE, _SEALS = int(Kind.DATA), int(Kind.HOLE), int(Kind.REBASE), int(Kind.SEALS)
 
 
 def lie_apart(replicas: Path, disks: Path) -> bool:
@@ -79,7 +90,7 @@ class Session:
                 if self._first_copy and measure_drive(self.mirror.local.folder).room_bytes < len(changes):
                     raise OSError(errno.ENOSPC, "the rest is reserved for guests")
                 self._apply(changes)
-            except (OSError, ValueError, msgspec.MsgspecError) as error:
+            except (OSError, LucError, ValueError, msgspec.MsgspecError) as error:
                 self.fail(_cause(error))
                 self._check()
             self._applied = number
@@ -138,6 +149,8 @@ class Session:
             if kind == _REBASE:
                 rebase = msgspec.msgpack.decode(changes[at : at + size_bytes], type=Rebase)
                 mirror.follow(rebase.base, unpack(rebase.modified, mirror.local.chunks))
+            elif kind == _SEALS:
+                self._seal(msgspec.msgpack.decode(changes[at : at + size_bytes], type=Sealing))
             elif offset % block_bytes or not (until == disk_bytes or not until % block_bytes):
                 raise ValueError("a change is not of whole blocks")
             elif not offset < until <= disk_bytes or (kind == _DATA and at + size_bytes > end):
@@ -150,6 +163,11 @@ class Session:
                 mirror.clear(offset, size_bytes, punch=kind == _HOLE)
                 continue
             at += size_bytes
+
+    def _seal(self, sealing: Sealing) -> None:
+        self.mirror.seals.keep_only(sealing.kept)
+        if sealing.seal:
+            self.mirror.seals.add(sealing.seal, lambda: sealing.modified)
 
 
 class Secondaries:
@@ -216,7 +234,7 @@ class Secondaries:
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
             del self._mirrors[replica]
             self.gone = True
-            for mark in (PARTIAL, SEALED, COUNTED):
+            for mark in (PARTIAL, FENCED, COUNTED):
                 (folder / mark).unlink(missing_ok=True)
             return mirror
 
@@ -279,12 +297,15 @@ class Secondaries:
         if opening.new_bytes is not None:
             self._create(replica, opening.base, opening.new_bytes)
         with self._alone(replica, opening.size_bytes) as mirror:
-            if (mirror.local.folder / SEALED).exists():
+            if (mirror.local.folder / FENCED).exists():
                 raise NoObject("the replica takes no more writes")
             if not (mirror.local.folder / PARTIAL).exists():
                 write_durably(mirror.local.folder / PARTIAL, b"")
             self._sessions[replica] = Session(opening.session, mirror)
-            return mirror.base.root
+            if opening.seals is None:
+                return mirror.base.root
+            mirror.seals.keep_only(opening.seals)
+            return OPENED + msgspec.msgpack.encode(Opened(mirror.base.root, mirror.seals.lasting))
 
     def _create(self, replica: str, base: Version, size_bytes: int) -> None:
         if self.leaves:
@@ -331,7 +352,7 @@ class Secondaries:
         latest = msgspec.msgpack.decode(payload, type=Version)
         with self._alone(frame.key, latest.size_bytes) as mirror:
             mirror.flush()
-            write_durably(mirror.local.folder / SEALED, b"")
+            write_durably(mirror.local.folder / FENCED, b"")
             changes = mirror.changes(self._blobs.snapshot(latest))
             version = self._blobs.commit(
                 latest.blob, changes, base=latest.number, epoch=latest.epoch, note=RECOVERED_NOTE

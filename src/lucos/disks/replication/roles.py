@@ -13,6 +13,7 @@ from lucos.disks.guest.generations import Generations, Journal
 from lucos.disks.migration.disk_transfer import Frozen, Hosts
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import UNSURE
+from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.replicas.choice import Policy, Rank, rank
 from lucos.disks.replicas.primary import HandoverResult, Primary
 from lucos.disks.replicas.protocol import new_id
@@ -104,6 +105,24 @@ class Replication:
         if holder is None:
             self._end_if_idle(disk)
             forget_state(mirror.local.folder)
+
+    def seal(self, disk: str, mirror: Mirror, seal: str, *, temporary: bool = False) -> str:
+        """See `Mirror.seal`. Returns the host whose replica is in sync and durably has the seal, or ""."""
+        if not temporary and (primary := self.primaries.get(disk)):
+            return primary.seal(seal)
+        mirror.seal(seal, temporary=temporary)
+        return ""
+
+    def replicated_seals(self, disk: str, folder: Path) -> frozenset[str]:
+        """The seals of an open or closed disk that a failover would keep."""
+        primary = self.primaries.get(disk)
+        there = primary.replicated_seals if primary else (read_state(folder) or State()).seals
+        return there & read_chain(folder).lasting
+
+    def seals_under_way(self, disk: str) -> bool:
+        """Whether a new replica is being copied, which is expected to get the disk's seals."""
+        primary = self.primaries.get(disk)
+        return primary is not None and primary.seals_under_way
 
     def mover(self, disk: str, mirror: Mirror) -> Primary:
         """The primary of a disk that is to move."""

@@ -76,6 +76,8 @@ class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The address of the host that the disk migrated from."""
     source_host: str = ""
     """The name of that host, whose address may change."""
+    source_seals: frozenset[str] = frozenset()
+    """The seals that the disk had on that host."""
     offer: str = ""
     """The token of a migration to another host; see `migration.handovers`."""
     handover_in_store: bool = False

@@ -25,6 +25,7 @@ from lucos.disks.migration.handovers import Handovers
 from lucos.disks.migration.incoming_disk import IncomingDisk
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.mirrors.base import Base
+from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.nbd.exports import Exports
 from lucos.disks.nbd.server import NbdServer
 from lucos.disks.replicas.records import Holder
@@ -175,6 +176,7 @@ class ServedDisks:
             # A mirror releases its source. That host may have had the disk again, and be needed by the next.
             if state.elsewhere or not folder.left:
                 there = RemoteDisk(self.reach(source), folder.name, state.chunk_bytes)
+                there.seals = _seals_received(folder)
                 self.follow(there, folder.record.source_host, source)
         return Mirror.open(folder.path, self.blobs, self.mirror_settings, there, self.peers)
 
@@ -355,10 +357,13 @@ class ServedDisks:
     def release_source(self, folder: GuestDisk) -> None:
         """Tell the host that a closed disk came from that nothing more is needed of it."""
         if source := folder.record.source:
+            seals = _seals_received(folder)
 
             def release() -> None:
                 with suppress(LucError):  # its own agent finds out, too
-                    RemoteDisk(self.reach(source), folder.name).release()
+                    there = RemoteDisk(self.reach(source), folder.name)
+                    there.seals = seals
+                    there.release()
 
             self._background.submit(release)
 
@@ -434,3 +439,9 @@ class ServedDisks:
             if folder.retry == "delete":
                 folder.retry = None
                 self._delete_if_fresh(folder)
+
+
+def _seals_received(folder: GuestDisk) -> frozenset[str]:
+    with suppress(LucError, OSError):  # then the source keeps its seals
+        return folder.record.source_seals & read_chain(folder.path).lasting
+    return frozenset()

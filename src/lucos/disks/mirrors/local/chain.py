@@ -67,6 +67,11 @@ class Chain(msgspec.Struct, frozen=True):
         return [entry.seal for entry in self.entries if entry.seal and entry.bitmap]
 
     @property
+    def lasting(self) -> frozenset[str]:
+        """The ids of the seals that are not temporary."""
+        return frozenset(seal.id for seal in self.seals if not seal.temporary)
+
+    @property
     def bases(self) -> set[tuple[str, int]]:
         """The blob and number of each version that the seals need."""
         return {(seal.base.blob, seal.base.number) for seal in self.seals}

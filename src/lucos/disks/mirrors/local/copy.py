@@ -137,10 +137,8 @@ class LocalCopy:
         with self.lock(chunk):
             if not (mask := self.masks.blocks[chunk]):
                 return ABSENT
-            hasher = blake3(mask.to_bytes(8))
-            for begin, end in self.runs(chunk, mask):
-                hasher.update(self.read(chunk * self.chunk_bytes + begin, end - begin))
-            return hasher.digest(len(ABSENT))
+            start = chunk * self.chunk_bytes
+            return blocks_digest(mask, (self.read(start + at, to - at) for at, to in self.runs(chunk, mask)))
 
     def fill(self, chunk: int, data: memoryview | None) -> None:
         """Fill a chunk's missing blocks from `data`, or with zeros for None. The caller holds its lock."""
@@ -213,3 +211,10 @@ class LocalCopy:
         self.masks.close()
         self.activity.close()
         self.layers.close()
+
+
+def blocks_digest(mask: int, runs: Iterable[bytes | memoryview]) -> bytes:
+    hasher = blake3(mask.to_bytes(8))
+    for run in runs:
+        hasher.update(run)
+    return hasher.digest(len(ABSENT))
