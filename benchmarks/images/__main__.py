@@ -8,6 +8,7 @@ from __future__ import annotations
 from benchmarks.images import (
     checkpoint,
     deploy,
+    drive,
     durability,
     mounted,
     moves,
@@ -29,6 +30,8 @@ PARTS: dict[str, Part] = {
     "deploy": deploy.show_deploy,
     "fuse": mounted.show_fuse,
     "nbd": nbd.show_nbd,
+    "drive": drive.show_drive,
+    "busy": drive.show_busy,
     "streams": streams.show_streams,
     "moves": moves.show_moves,
     "durability": durability.show_durability,

@@ -209,6 +209,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operation(protocol.Relabel)(inventory.relabel),
             operation(protocol.ListDisks)(inventory.list),
             operation(protocol.Health)(server.health),
+            operation(protocol.Core)(server.missing_core),
             operation(protocol.Transfers)(disks.transfers),
             operation(protocol.Share)(server.shares.set),
             operation(protocol.Save)(durability.save),

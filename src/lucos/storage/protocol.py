@@ -15,6 +15,7 @@ from lucos.disks.guest.attachment import Attach as Attach
 from lucos.disks.guest.folders import Label
 from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.tunnel import Way
+from lucos.disks.nbd.core.library import Unavailable
 from lucos.disks.nbd.faults import ExportHealth
 from lucos.disks.service.control import Request, request
 from lucos.images.peers import Peer
@@ -92,6 +93,11 @@ class ListDisks(Request[tuple[tuple[LocalDisk, ...], bool, int]]):
 @request("health")
 class Health(Request[dict[str, ExportHealth]]):
     """The last error of each disk, and how long its guest has been waiting."""
+
+
+@request("core")
+class Core(Request[Unavailable | None]):
+    """Why the service runs without the compiled core; None if it uses it."""
 
 
 @request("transfers")

@@ -16,6 +16,7 @@ from threading import Lock
 from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.copy import DISK
+from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.images.disk import Extent
 
 Read = Callable[[int, int], bytes]
@@ -56,6 +57,10 @@ class IncomingDisk:
             if self.mirror is None:
                 self.mirror = self._take_over()
             return self.mirror
+
+    @property
+    def block_map(self) -> BlockMap | None:
+        return self.mirror.block_map if self.mirror else None
 
     def has(self, offset: int, size_bytes: int) -> bool:
         return self.mirror is not None and self.mirror.has(offset, size_bytes)

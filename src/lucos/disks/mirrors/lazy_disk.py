@@ -6,7 +6,7 @@ import errno
 import logging
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import groupby
@@ -22,9 +22,11 @@ from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, WHOLE
 from lucos.disks.mirrors.local.unflushed import NOTES_MAX, Unflushed
 from lucos.disks.mirrors.write_gate import Gate
+from lucos.disks.nbd.core import library as core
+from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.images.disk import Extent
 from lucos.images.drive import unreserved_bytes
-from lucos.images.plain_file import splice_all, write_all, zero_range
+from lucos.images.plain_file import drop_cached, splice_all, write_all, zero_range
 from lucos.images.stores import StoreAway
 
 AHEAD_BYTES = 8 << 20
@@ -33,6 +35,8 @@ AHEAD_S = 1.0
 """Neighbouring chunks first read within this time of each other belong to one sequential read."""
 AWAY_S = 30.0
 """How long a read waits for an unreachable store before it fails."""
+CACHED_S = 2.0
+"""Minimum interval at which flushes evict the disk from the page cache. The guest has its own cache."""
 
 log = logging.getLogger(__name__)
 
@@ -97,15 +101,18 @@ class LazyDisk(ABC):
         self._watchers: list[Callable[[int, int], None]] = []
         self._shift = local.chunk_bytes.bit_length() - 1
         self._run_max = 2 * max(1, AHEAD_BYTES // local.chunk_bytes)
-        self._gate = Gate()
+        self.block_map = BlockMap(self, local.chunk_bytes)
+        self._layers.on_moved = self.block_map.clear
+        self._gate = Gate(self.block_map.revoke_writes)
         self._visitors = Gate()
         """Guards calls on behalf of other hosts, which may race with closing the disk."""
-        self._unflushed = Unflushed(local, self._gate)
+        self._unflushed = Unflushed(local, self._gate, self.block_map)
         self._notes = self._unflushed.notes
         self._note = self._notes.append
         self._fetcher = Fetcher(self._fetch, local.chunk_bytes, self._has_space)
         self._instant: Instant | None = None
         self._closing = Event()
+        self._evicted_s = monotonic()
         self._expected: Container[int] = ()
         """The chunks of the boot profile. Read-ahead from one of them stays within the profile."""
 
@@ -145,6 +152,25 @@ class LazyDisk(ABC):
 
     def read_into(self, buffer: memoryview, offset: int) -> int:
         return self._layers.read_into(buffer, offset)
+
+    def places(self, chunk: int) -> Iterable[tuple[int, int]]:
+        present = self._blocks[chunk]  # first: a block reaches the top layer before it is present
+        return [(fd, mask & present) for fd, mask in self._layers.locate(chunk)]
+
+    def overwritable(self, chunk: int, begin: int, end: int) -> bool:
+        if self._gate.shut or self._tap or self._states[chunk] != DIRTY or chunk in self._local.failed:
+            return False
+        missing = self._local.touched(chunk, begin, end) & ~self._layers.top.blocks[chunk]
+        return not missing and bool(self._used[chunk >> self._region_shift])
+
+    def access_times(self) -> memoryview[float]:
+        return self._touched
+
+    def note_writes(self, ranges: Iterable[tuple[int, int]]) -> None:
+        self._notes.extend(ranges)
+
+    def shorten_notes(self) -> None:
+        self._unflushed.shorten()
 
     def read_surely(self, offset: int, size_bytes: int) -> bytes:
         """Read for another host. Raises `OSError` if the kernel has lost writes, even just now."""
@@ -250,12 +276,20 @@ class LazyDisk(ABC):
     def flush(self) -> None:
         rested = self._rested() if monotonic() >= self._activity.due_s else []
         if (tap := self._tap) is None:
-            self._unflushed.flush()
-        elif not tap.flush(self._unflushed.flush):
+            self._flush_here()
+        elif not tap.flush(self._flush_here):
             return
         if rested and self._masks.sync():
             with suppress(OSError):  # then they stay hot
                 self._activity.cool(rested)
+
+    def _flush_here(self) -> None:
+        self._unflushed.flush()
+        # Only now: eviction starts the write-back of dirty pages, which must not fail before they are copied.
+        # The Python loop reads one block at a time, so it needs the cache.
+        if monotonic() - self._evicted_s >= CACHED_S and not core.unavailable():
+            self._evicted_s = monotonic()
+            drop_cached(self.fd)
 
     def tap(self, tap: Tap | None) -> None:
         """Tell `tap` of all changes from now on."""
@@ -383,7 +417,10 @@ class LazyDisk(ABC):
             local.copy_up(chunk, partly)
         change.apply(begin, end)
         self._note((begin, end))
-        if (covered | partly) & ~on_top or self._blocks[chunk] != WHOLE:
+        if (covered | partly) & ~on_top & self._blocks[chunk]:
+            with self.block_map.moving(chunk):
+                local.add(chunk, covered | partly)
+        elif self._blocks[chunk] != WHOLE:
             local.add(chunk, covered | partly)
 
     def _tap_partial_write(self, begin: int, end: int) -> None:

@@ -446,6 +446,7 @@ class Mirror(LazyDisk):
                 thread.join()
         self._visitors.end()
         self.seals.pause()
+        self.block_map.close()
         self._fetcher.close()
         if self._watch is not None:
             self._watch.end()

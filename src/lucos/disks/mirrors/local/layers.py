@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from itertools import groupby
 from pathlib import Path
@@ -46,6 +46,7 @@ class Layers:
         self._chunk_bytes, self._block_bytes = chunk_bytes, chunk_bytes // BLOCKS
         self.lock = RLock()
         self.moves = 0
+        self.on_moved: Callable[[], None] = lambda: None
         with ExitStack() as files:
             self._locked = reserved(folder / DISK, 0)
             files.callback(os.close, self._locked)
@@ -149,6 +150,7 @@ class Layers:
     def moved(self) -> None:
         """Call when the masks no longer lead to some data, before its file is punched or closed."""
         self.moves += 1
+        self.on_moved()
 
     def revert(self) -> None:
         """After a host crash, keep only the flushed blocks."""

@@ -25,6 +25,7 @@ from lucos.disks.mirrors.local.layer import Words
 from lucos.disks.mirrors.local.masks import WHOLE
 from lucos.disks.mirrors.local.write_copies import WRITES_MAX, Kept
 from lucos.disks.mirrors.write_gate import Gate
+from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.images import plain_file
 
 NOTES_MAX = 2 * WRITES_MAX
@@ -36,7 +37,8 @@ log = logging.getLogger(__name__)
 class Unflushed:
     """A disk's unflushed writes. Writers append to `notes` after each write, inside the gate."""
 
-    def __init__(self, local: LocalCopy, gate: Gate) -> None:
+    def __init__(self, local: LocalCopy, gate: Gate, block_map: BlockMap) -> None:
+        self._block_map = block_map
         self._local = local
         self._gate = gate
         self.notes: deque[tuple[int, int]] = deque()
@@ -109,6 +111,7 @@ class Unflushed:
         return words
 
     def _bring_once(self) -> None:
+        self._block_map.collect_notes()
         notes, fetched = len(self.notes), len(self._local.fetched)
         if not self._older and not self._unknown:
             self._kept.copy(self.notes, notes)
@@ -189,6 +192,7 @@ class Unflushed:
             self._fold()
             self.notes.extend(safe)
             self._lose(again)
+            self._block_map.clear()
             local.rewritten = set(again)
             local.failed |= again.keys()
             self.failures += 1
