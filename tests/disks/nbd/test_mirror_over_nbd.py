@@ -216,6 +216,25 @@ def test_contested_requests_each_wait_for_a_turn(guest: Guest, monkeypatch: pyte
     assert begin.call_count == end.call_count == 15
 
 
+@pytest.mark.parametrize("before", ["a read", "a long write", "many writes"])
+def test_a_slow_flush_holds_up_no_read(guest: Guest, monkeypatch: pytest.MonkeyPatch, before: str) -> None:
+    begun, done = Event(), Event()
+    monkeypatch.setattr(os, "fdatasync", lambda _: None)
+    for _ in range(3):
+        assert guest.flush() == 0
+        guest.warm()
+    if before == "a read":
+        guest.read(0)
+    for data in {"a long write": [BASE], "many writes": [bytes(BLOCK)] * 20}.get(before, ()):
+        guest.write(0, data)
+    monkeypatch.setattr(os, "fdatasync", lambda _: begun.set() or done.wait(600))
+    guest.client.send(wire.FLUSH, cookie=1)
+    assert begun.wait(600)
+    assert len(guest.read(0)) == BLOCK
+    done.set()
+    assert guest.client.answer() == (1, 0, b"")
+
+
 def test_a_flood_of_reads_is_answered_before_a_disconnect(guest: Guest) -> None:
     assert (guest.read(0, len(BASE)), guest.flush()) == (BASE, 0)
     drop_cached(guest.mirror.fd)

@@ -9,6 +9,7 @@
 #include <sched.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
 #include <time.h>
 #include <unistd.h>
@@ -29,6 +30,9 @@ enum { SERVED = 100, INCOMPLETE, NO_SLOT };
 #define SOCKET_READY UINT64_MAX /* the tag of a completion that is no read */
 /* Waking a thread takes as long as a read from NVMe. So the loop polls, if its last wait was this short. */
 #define POLL_S 100e-6
+/* It stops for a while if other threads took its CPU this often within a sample of waits. */
+enum { SAMPLE_WAITS = 32, PREEMPTIONS_MAX = 8 };
+#define CROWDED_S 0.05
 #define BIT(index) (UINT32_C(1) << (index))
 
 struct __attribute__((packed)) request {
@@ -60,9 +64,11 @@ struct connection {
     bool structured, writable;
     bool ended;      /* the client sends no more */
     bool watching;   /* the ring will report when the socket is readable */
-    bool polling[2]; /* without and with reads in flight */
+    bool polling[3]; /* when it waits for the client, for the drive, and for another thread */
     bool buffers_used;
-    double received_s;
+    unsigned sampled_waits;
+    long preemptions;
+    double received_s, crowded_until_s;
     pthread_mutex_t sending;
     struct ring ring;
     uint32_t reading, answered, failed; /* sets of slots */
@@ -167,7 +173,7 @@ static int start_read(struct connection *c, struct request request)
     struct slot *slot = &c->slots[index];
     *slot = (struct slot){.request = request, .generation = map_generation(map), .began_s = c->received_s};
     c->reading |= BIT(index);
-    c->buffers_used = true;
+    c->buffers_used = c->cursor->mixed = true;
     for (uint32_t at = 0, done = 0; at < count; done += segments[at++].size_bytes) {
         uint8_t *into = buffer_of(c, index) + done;
         uint64_t offset = request.offset + done, size_bytes = segments[at].size_bytes;
@@ -231,6 +237,7 @@ static int overwrite(struct connection *c, struct request request, const uint8_t
         return EVENT_NOTES_FULL;
     if (!map_write(c->cursor->map, request.offset, data, request.length, c->received_s))
         return EVENT_MISS;
+    c->cursor->writes++;
     queue_reply(c, request, NULL);
     return SERVED;
 }
@@ -295,7 +302,7 @@ static int receive(struct connection *c)
     if (received < 0)
         return errno == EAGAIN || errno == EINTR ? 0 : -errno;
     cursor->end += received;
-    cursor->header_only = false;
+    cursor->header_only = cursor->aside = false;
     c->ended = !received;
     c->received_s = now_s();
     return 1;
@@ -324,18 +331,39 @@ static int sleep_reading(struct connection *c)
     return ring_collect(&c->ring, true);
 }
 
+static long preemptions(void)
+{
+    struct rusage usage;
+    return getrusage(RUSAGE_THREAD, &usage) ? 0 : usage.ru_nivcsw;
+}
+
+static bool has_spare_cpu(struct connection *c, double time_s)
+{
+    if (time_s < c->crowded_until_s)
+        return false;
+    if (c->sampled_waits == 0)
+        c->preemptions = preemptions();
+    c->sampled_waits = (c->sampled_waits + 1) % SAMPLE_WAITS;
+    if (c->sampled_waits == 0 && preemptions() - c->preemptions > PREEMPTIONS_MAX)
+        c->crowded_until_s = time_s + CROWDED_S;
+    return true;
+}
+
 /* Waits for more from the client, or for a completion. */
 static int await_work(struct connection *c)
 {
-    bool *polling = &c->polling[c->reading != 0];
+    bool *polling = &c->polling[c->reading ? 1 : c->cursor->aside ? 2 : 0];
     double until_s = now_s() + POLL_S;
     int result = receive(c);
     if (result)
         return result;
-    while (!result && !(c->reading && ring_ready(&c->ring))) {
+    *polling = *polling && has_spare_cpu(c, until_s);
+    while (!result) {
         if (*polling && now_s() < until_s)
             sched_yield();
         else if ((result = c->reading ? sleep_reading(c) : sleep_idle(c)))
+            break;
+        if (c->reading && ring_ready(&c->ring))
             break;
         result = receive(c);
     }
@@ -356,6 +384,7 @@ int connection_run(struct connection *c)
 {
     if (c->cursor->begin > c->cursor->end || c->cursor->end > INBOX_BYTES)
         return -EINVAL;
+    c->cursor->mixed |= c->reading != 0;
     for (;;) {
         publish_oldest(c, true);
         if (c->failed)

@@ -59,7 +59,10 @@ struct cursor {
         uint64_t cookie, offset, length;
     } failed;
     uint32_t begin, end; /* of the unserved bytes in the inbox */
+    uint32_t writes;     /* counts those that the core has served */
+    bool mixed;          /* gets set by reads */
     bool retry, draining;
+    bool aside;       /* another thread serves the last request */
     bool header_only; /* the next receive takes one header: a long write may follow */
 };
 

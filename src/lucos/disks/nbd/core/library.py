@@ -42,8 +42,11 @@ class Cursor(ctypes.Structure):
         ("failed", c_uint64 * 3),
         ("begin", c_uint32),
         ("end", c_uint32),
+        ("writes", c_uint32),
+        ("mixed", c_bool),
         ("retry", c_bool),
         ("draining", c_bool),
+        ("aside", c_bool),
         ("header_only", c_bool),
     )
 

@@ -17,6 +17,8 @@ from lucos.disks.nbd.protocol import READ, REQUEST_MAGIC, SIMPLE_MAGIC, WRITE
 from lucos.disks.nbd.transmission import GATHERED, SMALL_BYTES, Malformed, Transmission
 from lucos.images.disk import Disk
 
+LOG_WRITES_MAX, LOG_FLUSH_S = 8, 0.02
+"""Limits on the writes before a flush, and on the duration of the last flush: see `_flush`."""
 _REQUEST_BYTES = wire.REQUEST.size
 
 log = logging.getLogger(__name__)
@@ -30,6 +32,7 @@ def loop_for(disk: Disk) -> type[Transmission]:
 class CoreTransmission(Transmission):
     _connection: int | None = None
     _map: BlockMap | None = None
+    _flush_s = inf
 
     def run(self, shares: Shares) -> None:
         self._core, self._cursor = core.library(), core.Cursor()
@@ -92,11 +95,16 @@ class CoreTransmission(Transmission):
         magic, command, cookie, offset, length = wire.REQUEST.unpack_from(self._inbox, cursor.begin)
         if magic != REQUEST_MAGIC:
             raise Malformed("not a request")
+        if command == wire.FLUSH:
+            cursor.begin += _REQUEST_BYTES
+            self._flush(cookie)
+            return True
+        if missed and command == WRITE and missed.allow_write(offset, offset + length):
+            cursor.retry = True
+            return True
+        cursor.mixed = True
         if missed and command == WRITE:
-            if missed.allow_write(offset, offset + length):
-                cursor.retry = True
-            else:
-                self._write_batch(cookie, offset, length)
+            self._write_batch(cookie, offset, length)
         elif missed and self._disk.has(offset, length):
             missed.allow_read(offset, offset + length)
             cursor.retry = True
@@ -108,8 +116,26 @@ class CoreTransmission(Transmission):
             return False
         else:
             cursor.begin += _REQUEST_BYTES
+            cursor.aside = True
             self._handle(command, cookie, offset, length)
         return True
+
+    def _flush(self, cookie: int) -> None:
+        """A guest that only commits to a log waits for each flush, so waking a thread would only delay it."""
+        cursor = self._cursor
+        alone = not cursor.mixed and cursor.begin == cursor.end and not self._slow.is_busy
+        cursor.aside = not (alone and 0 < cursor.writes <= LOG_WRITES_MAX and self._flush_s < LOG_FLUSH_S)
+        cursor.writes, cursor.mixed = 0, False
+        if cursor.aside:
+            self._do_aside(self._do, wire.FLUSH, cookie, 0, 0)
+        else:
+            self._do(wire.FLUSH, cookie, 0, 0)
+
+    def _do(self, command: int, cookie: int, offset: int, length: int) -> None:
+        began_s = monotonic()
+        super()._do(command, cookie, offset, length)
+        if command == wire.FLUSH:
+            self._flush_s = monotonic() - began_s
 
     def _write_batch(self, cookie: int, offset: int, length: int) -> None:
         """Serve the small write at the cursor, and those right after it: they would probably miss too."""
