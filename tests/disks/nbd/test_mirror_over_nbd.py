@@ -16,7 +16,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from lucos.disks.mirrors import Mirror, lazy_disk
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.local import eviction
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.nbd.core import library
 from lucos.disks.nbd.server import Export, NbdServer
@@ -261,8 +262,9 @@ def test_guest_data_leaves_the_page_cache(guest: Guest, monkeypatch: pytest.Monk
 
     if ask("stat", "-fc", "%T") in ("tmpfs", "overlayfs"):
         pytest.skip("needs TMPDIR on a drive")
-    monkeypatch.setattr(lazy_disk, "CACHED_S", 0.0)
+    monkeypatch.setattr(eviction, "INTERVAL_S", 0.0)
     assert guest.write(0, BASE) == guest.flush() == 0
+    guest.mirror._eviction.close()
     assert guest.read(0, len(BASE)) == BASE
     assert int(ask("fincore", "-nbo", "RES")) < len(BASE) // 4
 

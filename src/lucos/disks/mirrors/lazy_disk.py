@@ -19,14 +19,14 @@ from lucos.disks.mirrors.commit_instant import Instant
 from lucos.disks.mirrors.fetcher import RETRY_S, Fetcher
 from lucos.disks.mirrors.local.blocks import PAGE_CHUNKS, PAGE_SHIFT
 from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.eviction import Eviction
 from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, WHOLE
 from lucos.disks.mirrors.local.unflushed import NOTES_MAX, Unflushed
 from lucos.disks.mirrors.write_gate import Gate
-from lucos.disks.nbd.core import library as core
 from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.images.disk import Extent
 from lucos.images.drive import unreserved_bytes
-from lucos.images.plain_file import drop_cached, splice_all, write_all, zero_range
+from lucos.images.plain_file import splice_all, write_all, zero_range
 from lucos.images.stores import StoreAway
 
 AHEAD_BYTES = 8 << 20
@@ -35,8 +35,6 @@ AHEAD_S = 1.0
 """Neighbouring chunks first read within this time of each other belong to one sequential read."""
 AWAY_S = 30.0
 """How long a read waits for an unreachable store before it fails."""
-CACHED_S = 2.0
-"""Minimum interval at which flushes evict the disk from the page cache. The guest has its own cache."""
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +110,7 @@ class LazyDisk(ABC):
         self._fetcher = Fetcher(self._fetch, local.chunk_bytes, self._has_space)
         self._instant: Instant | None = None
         self._closing = Event()
-        self._evicted_s = monotonic()
+        self._eviction = Eviction(self.fd)
         self._expected: Container[int] = ()
         """The chunks of the boot profile. Read-ahead from one of them stays within the profile."""
 
@@ -285,11 +283,7 @@ class LazyDisk(ABC):
 
     def _flush_here(self) -> None:
         self._unflushed.flush()
-        # Only now: eviction starts the write-back of dirty pages, which must not fail before they are copied.
-        # The Python loop reads one block at a time, so it needs the cache.
-        if monotonic() - self._evicted_s >= CACHED_S and not core.unavailable():
-            self._evicted_s = monotonic()
-            drop_cached(self.fd)
+        self._eviction.flushed()
 
     def tap(self, tap: Tap | None) -> None:
         """Tell `tap` of all changes from now on."""

@@ -447,6 +447,7 @@ class Mirror(LazyDisk):
         self._visitors.end()
         self.seals.pause()
         self.block_map.close()
+        self._eviction.close()
         self._fetcher.close()
         if self._watch is not None:
             self._watch.end()
