@@ -26,6 +26,7 @@ PARTS: dict[str, Part] = {
     "versions": store.show_versions,
     "clone": store.show_clone,
     "checkpoint": checkpoint.show_checkpoint,
+    "seal": checkpoint.show_seal,
     "checkpoints": store.show_checkpoints,
     "deploy": deploy.show_deploy,
     "fuse": mounted.show_fuse,

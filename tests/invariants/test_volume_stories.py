@@ -23,30 +23,10 @@ from lucos.volumes.lineage import Lineage
 from lucos.volumes.manager import QUIET_S, REST_S
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.reports import Duty, duty, reported
-from support.volume_history import KINDS, RESTART, History, described
+from support.storage.volume_story import VM, Story
+from support.volume_history import KINDS, RESTART, described
 
-VM = "a.x"
 TIB = 1 << 20
-
-
-class Story(History):
-    """The VE `a` runs on four hosts, and its guests have written much."""
-
-    def __init__(self, of_ve: str = "", reliability: str = "", vms: str = "x", disk: str = "") -> None:
-        super().__init__(0, 4, calm=True)
-        self.fleet.disks.late_share = 1.0
-        self.ve = described("a", vms, KINDS.index((of_ve, reliability)), disk)
-        self.pass_time(1.0)
-        self.do(requests.Run(self.ve))
-        for _ in range(20):
-            self.write()
-        self.home = self.fleet.where(VM)
-        self.others = [host for host in self.members if host != self.home]
-
-    def do(self, request: requests.Request[Any], *back: str, host: str = "") -> Any:
-        answer = self.type(request.op, request, back, host)
-        assert answer.ok, answer.error
-        return answer.result
 
 
 def test_a_removed_host_keeps_the_part_that_a_move_left_on_it() -> None:

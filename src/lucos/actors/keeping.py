@@ -54,6 +54,9 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `progress`: a text for users on the progress of `StoreDisk`.
     `local_bytes`: the drive space of a served disk, which is the data that its guest has written or read.
     `fetched`: a text for users: "whole" if the disk can be read without the store, or the progress to that.
+    `seals`: the ids of its seals, oldest first. `replicated_seals`: those that the `replica` has, too.
+    `sealed_bytes`: the drive space of all its layers, if it has seals.
+    `resyncing`: it has seals, and is being copied to a replica.
     """
 
     disk: str
@@ -77,6 +80,10 @@ class LocalDisk(msgspec.Struct, frozen=True):
     at_risk: str = ""
     replica_leaves: bool = False
     fetched: str = ""
+    seals: tuple[str, ...] = ()
+    replicated_seals: tuple[str, ...] = ()
+    sealed_bytes: int = 0
+    resyncing: bool = False
 
     @property
     def is_redundant(self) -> bool:
@@ -129,6 +136,17 @@ class DiskStored(Message, frozen=True):
     error: str = ""
 
 
+class ReleaseSeal(Message, frozen=True):
+    """Upload a seal if its image exists and is empty, then drop it from the disk; answered by `Performed`.
+
+    The port sends `UnderWay` while it works. The request is idempotent.
+    """
+
+    call_id: int
+    disk: str
+    seal: str
+
+
 class CloseDisk(Message, frozen=True):
     """Mark an unused disk `ended`, abort its `StoreDisk`, and stop serving it; answered by `Performed`.
 
@@ -150,7 +168,7 @@ class RelabelDisk(Message, frozen=True):
 class DropDisk(Message, frozen=True):
     """Delete a disk that is `ended`, `left` or `arriving`; answered by `Performed`. Idempotent.
 
-    With `left`, the disk is deleted only if another host has taken it over.
+    With `left`, the disk is deleted only if another host has taken it over. A disk with seals is refused.
     """
 
     call_id: int
@@ -203,7 +221,9 @@ class Verb(StrEnum):
     `source` is fenced. `unless` is its writer: after another volume has got that name, the task does nothing.
     `revert`: make `source` the latest version of `image`, which is created if needed. Earlier disks are
     fenced.
-    `remove`: delete the image of a volume in the trash, with its saved memory.
+    `remove`: delete the image of a volume in the trash, with its saved memory, or the image of a seal.
+    `seal`: create the empty `image` of a seal of the volume `source`, unless that volume has no image.
+    A temporary seal has no `source`.
     `forget`: delete the store's writer records for `image`, unless that image exists.
     `recover`: commit another host's replica of `image`. Fails if the replica cannot be read.
     `promote`: turn the replica of `image` into an `ended` disk named `fence` on its host, and make that disk
@@ -230,6 +250,7 @@ class Verb(StrEnum):
     RECOVER = "recover"
     PROMOTE = "promote"
     PROBE = "probe"
+    SEAL = "seal"
     SNAPSHOT = "snapshot"
     PUBLISH = "publish"
     UNPIN = "unpin"

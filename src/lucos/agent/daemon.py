@@ -123,7 +123,7 @@ from lucos.resources.host.symptoms import Probed, Space
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.storage.jobfiles import JobFiles
-from lucos.volumes.manager import VOLUMES_TAG, VolumeManager
+from lucos.volumes.manager import VOLUMES_FORMAT, VOLUMES_TAG, VolumeManager
 
 log = logging.getLogger("lucos.agent")
 
@@ -488,7 +488,7 @@ class Agent:
     def _make_membership(self, world: World) -> Membership:
         me = self.config.agent
         mtu = self._encryption.link_mtu()
-        tags = {VOLUMES_TAG: "1"} | ({} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)})
+        tags = {VOLUMES_TAG: VOLUMES_FORMAT} | ({} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)})
         if self.config.registry.managed and (etcd := installed_release()):
             tags[ETCD_TAG] = etcd
         tags |= self._encryption.keys.me.tags

@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import msgspec
 
-from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage
+from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage, Verb
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Unreachable
 from lucos.disks.guest.folders import Label
@@ -21,6 +21,7 @@ from lucos.disks.service import control
 from lucos.hypervisors.timeouts import Step
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.volume import SEAL_SUFFIX
 from lucos.storage import protocol
 
 T = TypeVar("T")
@@ -194,6 +195,10 @@ class Disks:
 
     def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
         """Returns the latest version of the task's image, and the images that it published."""
+        # The service of an earlier release makes no image for a seal, and refuses to remove one.
+        of_seal = task.verb is Verb.REMOVE and task.image.endswith(SEAL_SUFFIX)
+        if of_seal and not self.look_up([task.image])[0][task.image].version:
+            return 0, ()
         return self._ask(protocol.Change(task))
 
     def step(self, names: Collection[str]) -> Step | None:
@@ -226,6 +231,16 @@ class Disks:
     def mark(self, disk: str, note: str) -> None:
         """Take a checkpoint of the disk as it is now. The guest may resume when this returns."""
         self._ask(protocol.Mark(disk=disk, note=note))
+
+    def seal(self, disk: str, seal: str, *, temporary: bool) -> bool:
+        """Seal the disk as it is now. Returns False if it needs `mark` instead."""
+        try:
+            return self._ask(protocol.Seal(disk, seal, temporary))
+        except control.Unsupported:
+            return False
+
+    def release_seal(self, disk: str, seal: str) -> None:
+        self._ask(protocol.ReleaseSeal(disk, seal))
 
     def kept(self, disk: str) -> int:
         """Wait until the disk's checkpoint is in the store, and return its version number."""

@@ -20,6 +20,7 @@ from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.memory_images import Memories
+from lucos.disks.guest.seals import Seals
 from lucos.disks.guest.uploads import Uploads
 from lucos.disks.migration.crossing import DiskCrossings
 from lucos.disks.migration.disk_transfer import disk_handlers
@@ -147,6 +148,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             handlers |= store_handlers(offered)
         durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
         uploads, crossings = Uploads(disks, blobs), DiskCrossings(disks.mirror, disks.borrowed)
+        seals = stack.enter_context(closing(Seals(disks, blobs)))
         inventory = Inventory(settings.folder, disks, blobs, counter, fetch.status if fetch else None)
         memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
         backups = stack.enter_context(
@@ -218,6 +220,8 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operation(protocol.Replicas)(durability.replicas),
             operation(protocol.Prepare)(disks.prepare_checkpoint),
             operation(protocol.Mark)(disks.mark),
+            operation(protocol.Seal)(seals.seal),
+            operation(protocol.ReleaseSeal)(seals.release),
             operation(protocol.Kept)(disks.kept),
             operation(protocol.Remember)(disks.images.remember),
             operation(protocol.Recall)(disks.images.recall),

@@ -34,7 +34,7 @@ from lucos.images.salvage import DiskExport
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
-from lucos.model.vm.volume import may_be_volume
+from lucos.model.vm.volume import may_be_on_host, seal_of
 from lucos.storage.library import Library, Source
 from lucos.storage.settings import TARGETS
 
@@ -71,17 +71,25 @@ class ImageOperations:
         return result
 
     def bring_up_to_date(self, reference: str, *, older_will_do: bool = False) -> None:
-        """If it is the disk of a stopped VM, wait until the store has all that the VM wrote."""
-        if not (self.images.blobs.node and may_be_volume(reference)):
+        """If it is a seal or the disk of a stopped VM, wait until the store has all that the VM wrote."""
+        if not (self.images.blobs.node and may_be_on_host(reference)):
+            return
+        store = requests.Store(reference)
+        if seal_of(reference):
+            Client().call(store, on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
             return
         generations = Generations(self.images.blobs)
         try:
-            Client().call(requests.Store(reference), on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
+            Client().call(store, on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
         except LucError as error:
             if not older_will_do and (isinstance(error, Refused) or generations.has_newer(reference)):
                 raise
         if generations.has_newer(reference):
             self._warn(reference, "is as it was last stored, without what its VM has written since")
+
+    def _upload_seal(self, reference: str) -> None:
+        if seal_of(reference):
+            self.bring_up_to_date(reference)
 
     def _warn(self, name: str, text: str) -> None:
         self.emit(Event(time.time(), self.images.blobs.node, EventKind.WARNING, name, f"{name} {text}"))
@@ -188,8 +196,11 @@ class ImageOperations:
     @_answer.register
     def _find(self, request: requests.FindImage) -> ImageVersion:
         name, at, which = request.reference.partition("@")
-        if not request.to_delete:
+        if request.to_delete:
+            _check_no_seal(request.reference)
+        else:
             self.bring_up_to_date(name)
+            self._upload_seal(request.reference)
         found = self.images.catalogue.resolve(request.reference)
         if request.to_delete and not at:
             self.images.check_unused(found.image)
@@ -219,7 +230,7 @@ class ImageOperations:
         def fixed(reference: str) -> str:
             self.bring_up_to_date(reference)
             image, version = self.images.catalogue.resolve(reference)
-            return f"{image.name}@{version.number}"
+            return reference if seal_of(reference) else f"{image.name}@{version.number}"
 
         before, after = fixed(request.before), fixed(request.after)
         found = (answers.ByteRange(*each) for each in self.images.diff(before, after))
@@ -241,11 +252,13 @@ class ImageOperations:
     @_answer.register
     def _revert(self, request: requests.RevertImage) -> ImageVersion:
         self.bring_up_to_date(request.reference.partition("@")[0])
-        image = self.images.catalogue.resolve(request.reference).image
+        self._upload_seal(request.reference)
+        image = self.images.catalogue.get(request.reference.partition("@")[0])
         return self._version_answer(image, self.images.revert(request.reference))
 
     @_answer.register
     def _tag_version(self, request: requests.TagVersion) -> ImageVersion:
+        _check_no_seal(request.reference)
         self.bring_up_to_date(request.reference)
         found = self.images.catalogue.resolve(request.reference)
         self.images.catalogue.tag(request.reference, request.tag)
@@ -261,6 +274,7 @@ class ImageOperations:
 
     @_answer.register
     def _delete(self, request: requests.DeleteImage) -> ImageVersion:
+        _check_no_seal(request.reference)
         name, at, which = request.reference.partition("@")
         found = self.images.catalogue.resolve(request.reference)
         answer = self._version_answer(*found)
@@ -383,3 +397,9 @@ class StreamedSource:
                 at += len(part)
         if chunk:
             yield index, chunk
+
+
+def _check_no_seal(reference: str) -> None:
+    if seal_of(reference):
+        hint = f"luc image clone {reference} NAME makes an image of it; luc checkpoint rm deletes it"
+        raise Refused(f"{reference} belongs to a checkpoint", hint=hint)

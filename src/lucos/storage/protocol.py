@@ -170,6 +170,23 @@ class Mark(Request[None]):
     note: str = ""
 
 
+@request("seal")
+class Seal(Request[bool]):
+    """Seal the disk and its replica. The answer is False if the disk needs `Mark` instead."""
+
+    disk: str
+    seal: str
+    temporary: bool = False
+
+
+@request("release_seal")
+class ReleaseSeal(Request[None]):
+    """Upload a seal if its image is empty, then drop it."""
+
+    disk: str
+    seal: str
+
+
 @request("kept")
 class Kept(Request[int]):
     """Wait until the disk's checkpoint is in the store. The answer is its version."""

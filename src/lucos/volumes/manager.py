@@ -53,6 +53,7 @@ from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, Volum
 from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_lineages
 from lucos.volumes.renaming import name_of
 from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
+from lucos.volumes.seal_releases import SealReleases
 
 # Intervals between disk scans: while work is in progress, and when idle.
 SOON_S, QUIET_S = 5.0, 60.0
@@ -64,6 +65,8 @@ REST_S = 600.0
 UNDER_WAY_S = 10.0
 VOLUMES_TAG = "volumes"
 """The membership tag of hosts that run a volume manager."""
+VOLUMES_FORMAT = "2"
+"""The value of that tag. Hosts with 1 know no seals."""
 _CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
 
 
@@ -93,6 +96,7 @@ class VolumeManager(Actor):
         self._may_rest = may_rest
         self._rest_s: dict[str, float] = {}  # unused disk -> time of its upload; 0: due
         self._calls = Calls(world)
+        self._releases = SealReleases(world, self._calls, self._look_again)
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
         self._slept: dict[str, dict[str, str]] = {}  # VM -> `Acquisition.slept`
@@ -211,6 +215,10 @@ class VolumeManager(Actor):
                 self._timer.cancel()
             self._timer = self.world.after(delay_s, _Poll())
 
+    def _look_again(self, name: str) -> None:
+        self._due.add(name)
+        self._poll_in(0.0)
+
     async def _poll(self) -> None:
         self._polling = True
         asking, self._asking = self._asking, []
@@ -225,17 +233,21 @@ class VolumeManager(Actor):
         self.world.send(HOST, self._drive)
         if report and not error:
             self._schedule_uploads(report, [question for _, question in asking])
+            self._releases.listed(disks, {seal for _, question in asking for seal in question.seals})
         for _, question in asking:
             self._due.update(question.names, (disk.volume for disk in disks if question.evacuate))
             self._wanted.update({*question.store} - {*question.names})
             self._evacuating.update(disk.disk for disk in disks if question.evacuate)
         if not error:
             await self._compare(disks)
+        unreleased = self._releases.failed
         for sender, question in (each for each in asking if each[1].call_id):
             mine = tuple(disk for disk in disks if question.everything or disk.volume in question.names)
             names = {*question.names, *(disk.volume for disk in mine)}
             names -= {disk.volume for disk in mine if disk.disk in self._storing}  # this try may succeed
             failed = {name: why for name, why in self._failed.items() if name in names}
+            for disk, seal in ((it, seal) for it in mine for seal in it.seals if seal in unreleased):
+                failed |= dict.fromkeys((seal, disk.volume), unreleased[seal])
             self._answer(sender, VolumesChecked(question.call_id, mine, failed, error))
         if report and report.full and self._undoable:
             self.world.send(ENVIRONMENTS, TendVolumes(self.world.node))
@@ -302,7 +314,7 @@ class VolumeManager(Actor):
         lasting = {disk.disk for disk in disks if self._doubts.get(disk.disk, (0, inf))[1] <= since_s}
         try:
             lineage = await self._report(name, disks, lasting)
-            if lineage.tasks and any(disk.ended or disk.left for disk in disks):
+            if lineage.tasks and any(disk.ended or disk.left or disk.seals for disk in disks):
                 await self._try_tasks(lineage)
             for disk in disks:
                 await self._act(lineage, disk, lasting=disk.disk in lasting)
@@ -405,6 +417,12 @@ class VolumeManager(Actor):
                 perform(self._store_arrival(disk.vm))
             self._arrivals[disk.vm][name] = volume.id
         task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
+        leaves = task in (Duty.STORE, Duty.DROP, Duty.RELEASE)
+        if disk.seals and self._releases.tend(lineage, disk, leaves=leaves or self._full):
+            self._due.add(name)
+            task = Duty.NOTHING if leaves else task
+        if task is Duty.CLOSE and disk.ended and self._releases.is_reading(lineage, disk):
+            task = Duty.NOTHING
         if task is not Duty.STORE:
             self._again_s.pop(disk.disk, None)
         if task in (Duty.CLOSE, Duty.DROP) and disk.disk in self._storing:
@@ -510,7 +528,12 @@ class VolumeManager(Actor):
 def _state(disk: LocalDisk) -> object:
     """The part of a disk's state that affects its volume record."""
     return replace(
-        disk, progress="", at_risk="", unsaved_bytes=disk.unsaved_bytes.bit_length(), local_bytes=0
+        disk,
+        progress="",
+        at_risk="",
+        unsaved_bytes=disk.unsaved_bytes.bit_length(),
+        local_bytes=0,
+        sealed_bytes=0,
     )
 
 

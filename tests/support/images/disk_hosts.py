@@ -16,6 +16,7 @@ from lucos.common.errors import LucError, Refused
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
+from lucos.disks.guest.seals import Seals
 from lucos.disks.guest.uploads import Uploads
 from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.nbd.server import NbdServer
@@ -84,6 +85,7 @@ class Host:
         }
         self.durability = Durability(self.disks, self.blobs)
         self.store = Uploads(self.disks, self.blobs).store
+        self.seals = stack.enter_context(closing(Seals(self.disks, self.blobs)))
         self.tasks = ImageTasks(self.blobs, self.disks.replication)
 
     def stop(self) -> None:

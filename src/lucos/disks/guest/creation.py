@@ -204,7 +204,8 @@ class DiskCreator:
         with self._blobs.keeping():
             with self._blobs.records.surely():
                 found = self._catalogue.resolve(image)
-            grown = found.image.name == vm or found.image.name.endswith(TRASH_SUFFIX)
+            name = image.partition("@")[0]
+            grown = name == vm or name.endswith(TRASH_SUFFIX)
             if 0 < size_bytes < found.version.size_bytes and not grown:
                 wanted, least = (f"{size / 2**30:.3g} GiB" for size in (size_bytes, found.version.size_bytes))
                 raise Refused(

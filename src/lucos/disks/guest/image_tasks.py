@@ -23,7 +23,7 @@ from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
 from lucos.images.blobs.pins import release_removed
 from lucos.images.blobs.tree import place
 from lucos.images.stores import NoObject, StoreFailed
-from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_move, published_names
+from lucos.model.vm.volume import SEAL_SUFFIX, TRASH_SUFFIX, is_later, may_move, published_names
 
 FULL_BYTES = 2 << 30
 """A store with less free space is nearly full. Stores do not report their total size."""
@@ -87,6 +87,8 @@ class ImageTasks:
                     self._recovery.recover(task.image, task.fence)
                 case Verb.PROMOTE:
                     published = self._recovery.promote(task.image, task.fence, behind=task.source == BEHIND)
+                case Verb.SEAL:
+                    self._seal(task.source, task.image)
                 case Verb.SNAPSHOT:
                     return self._snapshot(task.image), ()
                 case Verb.PUBLISH:
@@ -233,11 +235,16 @@ class ImageTasks:
         self._generations.end(image, fence)
 
     def _remove(self, image: str) -> None:
-        if not image.endswith(TRASH_SUFFIX):
+        if not image.endswith((TRASH_SUFFIX, SEAL_SUFFIX)):
             raise Refused(f"{image} is not in the trash", hint=f"luc image rm {image}")
         for named in (*self._memories(image).values(), self._named(image)):
             if named:
                 self._unname(named)
+
+    def _seal(self, source: str, image: str) -> None:
+        volume = self._named(source) if source else None
+        if volume or not source:
+            self._add(image, self._blobs.create(), {"of": "seal", "volume": volume.blob if volume else ""})
 
     def _snapshot(self, image: str) -> int:
         self._check_stored(image)

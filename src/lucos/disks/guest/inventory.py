@@ -201,9 +201,28 @@ class Inventory:
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
         )
+        if seals := tuple(folder.seals):
+            disk = self._with_seals(disk, seals)
         if self._fetched and content.base and content.whole and not (label.fresh or left):
             disk = replace(disk, fetched=self._fetched(name, content.base))
         return disk, content.base
+
+    def _with_seals(self, disk: LocalDisk, seals: tuple[str, ...]) -> LocalDisk:
+        folder, replication = self._disks.folder(disk.disk), self._disks.replication
+        reachable = disk.replica and any(peer.name == disk.replica for peer in replication.nearest())
+        copied = replication.replicated_seals(disk.disk, folder.path) if reachable else frozenset()
+        if upload := folder.seal_upload:
+            disk = replace(
+                disk, progress=f"storing a checkpoint: {100 * upload[0] // upload[1]} % of {_size(upload[1])}"
+            )
+        replicated = tuple(seal for seal in seals if seal in copied)
+        return replace(
+            disk,
+            seals=seals,
+            replicated_seals=replicated,
+            sealed_bytes=allocated_bytes(folder.path),
+            resyncing=replication.seals_under_way(disk.disk),
+        )
 
     def _closed_content(self, folder: DiskFolder) -> _Content:
         found = (folder.path / MIRROR_STATE).stat()

@@ -130,7 +130,7 @@ class MigrationSource:
                 self._disks.replication.secondaries.demote(folder.path, replica)
                 self._disks.forget(folder)
             else:
-                self._disks.drop(disk, left=True)
+                self._disks.drop(disk, left=True, copied=seals)
 
     def rename(self, former: str, disk: str, label: Label) -> Files:
         """Rename a stopped disk that another host will take over.

@@ -8,10 +8,12 @@ from pathlib import Path
 from threading import Event
 from typing import Literal
 
+from lucos.common.errors import OperationFailed
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.nvram import Files
 from lucos.disks.migration.incoming_disk import IncomingDisk, mirror_of
 from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.local.chain import Seal, read_seals
 from lucos.disks.replicas.primary import HandoverResult
 from lucos.images.blobs import Version
 
@@ -39,8 +41,18 @@ class GuestDisk(DiskFolder):
         self.retry: Literal["open", "delete"] | None = None
         """What failed for lack of the store or of a writable drive."""
         self.checkpoint: tuple[Future[Version], Files] | None = None
+        self.seal_upload: tuple[int, int] | None = None
+        """Of the seal that is being uploaded: bytes sent, and in all."""
         self.awaited_by: tuple[str, int] | None = None
         """The VM whose start waits for this disk, and the bytes that were still on the migration source."""
+
+    @property
+    def seals(self) -> dict[str, Seal]:
+        """By id, oldest first. A disk whose list of layers is damaged has none that can be read."""
+        try:
+            return {seal.id: seal for seal in read_seals(self.path)} if self.exists else {}
+        except OperationFailed:
+            return {}
 
     @property
     def mirror(self) -> Mirror | None:

@@ -300,13 +300,19 @@ class ServedDisks:
                 self.stop(disk)
                 self.release_source(folder)
 
-    def drop(self, disk: str, left: bool = False) -> None:
-        """Delete a stopped, handed-over or incoming disk; with `left`, only a handed-over disk."""
+    def drop(self, disk: str, left: bool = False, *, copied: frozenset[str] = frozenset()) -> None:
+        """Delete a stopped, handed-over or incoming disk; with `left`, only a handed-over disk.
+
+        It must have no lasting seals, except those `copied` to another host.
+        """
         folder = self.folder(disk)
 
         def check() -> None:
             if left and not folder.left and (folder.exists or folder.served):
                 raise Refused(f"no other host has taken over the disk {disk}")
+            if any(not (seal.temporary or seal.id in copied) for seal in folder.seals.values()):
+                hint = "its host uploads them; luc checkpoint rm deletes one"
+                raise Refused(f"the disk {disk} has checkpoints", hint=hint)
 
         check()  # before its upload is aborted
         with self.locks.held(disk):

@@ -29,6 +29,7 @@ from lucos.actors.keeping import (
     ListDisks,
     LookUpImages,
     RelabelDisk,
+    ReleaseSeal,
     Revert,
     StoreDisk,
 )
@@ -356,6 +357,7 @@ class Adapter(ABC, Generic[M]):
                 | CloseDisk()
                 | DropDisk()
                 | RelabelDisk()
+                | ReleaseSeal()
                 | LookUpImages()
                 | ChangeImage()
             ):
