@@ -11,6 +11,7 @@ from enum import StrEnum
 import msgspec
 
 from lucos.actors.message import Message
+from lucos.model.vm.pools import DEFAULT_POOL
 
 # --- Disks on this host -------------------------------------------------------------------------
 
@@ -57,6 +58,8 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `seals`: the ids of its seals, oldest first. `replicated_seals`: those that the `replica` has, too.
     `sealed_bytes`: the drive space of all its layers, if it has seals.
     `resyncing`: it has seals, and is being copied to a replica.
+    `pool`: the pool that the disk belongs in.
+    `unavailable`: why the pool that holds it cannot be used, or "". Its content is then unknown.
     """
 
     disk: str
@@ -84,6 +87,8 @@ class LocalDisk(msgspec.Struct, frozen=True):
     replicated_seals: tuple[str, ...] = ()
     sealed_bytes: int = 0
     resyncing: bool = False
+    pool: str = DEFAULT_POOL
+    unavailable: str = ""
 
     @property
     def is_redundant(self) -> bool:

@@ -72,6 +72,7 @@ from lucos.cluster.join.server import JoinServer
 from lucos.cluster.key_exchange import KeyExchange
 from lucos.cluster.lans.sync import LanSync
 from lucos.cluster.pki import read_keyring
+from lucos.cluster.pools.monitor import PoolMonitor
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.sites.admission import Admissions
@@ -323,6 +324,7 @@ class Agent:
         config = self.config
         yield MemberSync(self, self._links)
         yield self._lans
+        yield PoolMonitor(self)
         if self._encryption.enabled:
             yield self._site_networks
         yield self._recorder

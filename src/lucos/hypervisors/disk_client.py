@@ -90,6 +90,11 @@ class Disks:
         for name, (vm, image) in lasting(disk, spec).items():
             self._ask(protocol.Replicate(name, vm, image, on, spec.other_site, group=spec.id))
 
+    def place(self, disk: str, spec: VmSpec) -> None:
+        """Have the VM's disks move to their pools in the background. `disk` is the domain's UUID."""
+        pools = {disk: spec.pool_of()} | {data.life: spec.pool_of(data) for data in spec.disks}
+        self._ask(protocol.Place(pools))
+
     def replicas(self, disks: list[str]) -> str:
         """A text for users: which hosts have copies of the writes to these disks, or why none has."""
         return self._ask(protocol.Replicas(disks))
@@ -127,7 +132,13 @@ class Disks:
             # `extend` records each disk as it is attached, so that the cleanup sees it.
             data.extend(self.plug(each, volumes[each.kept], spec) for each in spec.disks)
             boot = protocol.Attach(
-                disk, image, spec.id, seed, fresh=spec.fresh, size_bytes=spec.disk_gib << 30
+                disk,
+                image,
+                spec.id,
+                seed,
+                fresh=spec.fresh,
+                size_bytes=spec.disk_gib << 30,
+                pool=spec.pool_of(),
             )
             about = self.attach(_as_durable_as(spec, _again(boot, how) if own else boot))
             attached, hardware = disk, spec.hardware.settled(about)
@@ -160,7 +171,9 @@ class Disks:
         size, version = disk.size_gib << 30, disk.life if disk.life.find("@") > 0 else ""
         if version or not how.former:
             self._ask(protocol.Make(disk=disk.kept, size_bytes=size, image=version or disk.image))
-        data = protocol.Attach(how.disk, version or disk.kept, disk.kept, size_bytes=size)
+        data = protocol.Attach(
+            how.disk, version or disk.kept, disk.kept, size_bytes=size, pool=spec.pool_of(disk)
+        )
         self.attach(_as_durable_as(spec, data if version else _again(data, how)))
         return msgspec.structs.replace(disk, life=how.disk)
 

@@ -27,6 +27,8 @@ from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.migration.tunnel import Tunnel
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.layout import in_all_pools
+from lucos.disks.pools.mover import PoolMover
 from lucos.disks.replication.copy_counter import (
     COPY_COUNT,
     ConfiguredHosts,
@@ -92,7 +94,8 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         user = known_user(settings.folder)
         queued = None
         if predecessor:
-            write_out(settings.folder)
+            for root in in_all_pools(settings.folder):
+                write_out(root)
             queued = succeed(predecessor, settings.socket, user)
         offered = None
         if settings.offered:
@@ -119,6 +122,8 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         )
         stack.enter_context(closing(disks))
         server.opened()
+        mover = stack.enter_context(closing(PoolMover(disks)))
+        mover.start()
         handlers: dict[int, Handler] = {**disk_handlers(disks.outgoing, disks.incoming), **peers.handlers}
         handlers |= {**disks.replication.journals.handlers, **disks.replication.secondaries.handlers}
         fetch = None
@@ -201,6 +206,8 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
 
         operations = [
             control.request_operation(protocol.Attach, disks.attach),
+            operation(protocol.Pools)(mover.pools),
+            operation(protocol.Place)(mover.place),
             operation(protocol.Resize)(disks.resize),
             operation(protocol.End)(disks.end),
             operation(protocol.Detach)(disks.end),

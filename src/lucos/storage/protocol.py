@@ -17,11 +17,27 @@ from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.tunnel import Way
 from lucos.disks.nbd.core.library import Unavailable
 from lucos.disks.nbd.faults import ExportHealth
+from lucos.disks.pools.table import PoolChange
 from lucos.disks.service.control import Request, request
 from lucos.images.peers import Peer
+from lucos.model.vm.pools import PoolRow
 from lucos.model.vm.redundancy import StoreCopies
 
 # --- The life of a disk ---------------------------------------------------------------------------------
+
+
+@request("pools")
+class Pools(Request[tuple[PoolRow, ...]]):
+    """This host's pools, after the `change`."""
+
+    change: PoolChange | None = None
+
+
+@request("place")
+class Place(Request[None]):
+    """Record the pool that each disk belongs in. Disks move there in the background."""
+
+    pools: dict[str, str]
 
 
 @request("resize")

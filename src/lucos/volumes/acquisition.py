@@ -196,6 +196,9 @@ class Acquisition:
             if disk is None:
                 await change(self._calls, name, partial(_left_by, here))
                 return None
+            if disk.unavailable and disk.ended and not disk.left:
+                why = f"{said(name)} is on {here}, where {disk.unavailable}"
+                return await self._without_hosts(lineage, source, why)
             if disk.ended and not (disk.left or disk.whole) and volume.removed and source in (LEFT, LAST):
                 return await self._without_hosts(lineage, source)  # its former host had the rest
             if disk.ended and not disk.left:
@@ -310,7 +313,8 @@ class Acquisition:
         with suppress(Unreachable):
             image = (await look_up(self._calls, [lineage.name])).images[lineage.name]
             same = (image.writer, image.version, image.open) == (spare.disk, volume.version, False)
-            return same and await self._local_disk(spare) is not None
+            disk = await self._local_disk(spare) if same else None
+            return disk is not None and not disk.unavailable
         return False
 
     async def _local_disk(self, volume: Volume) -> LocalDisk | None:

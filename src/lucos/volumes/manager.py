@@ -32,6 +32,7 @@ from lucos.actors.ports import HYPERVISOR, Checkpoint, DomainChanged, Performed,
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.redundancy import is_temporary
 from lucos.model.vm.volume import token_of
 from lucos.resources.leases import end_here
@@ -550,6 +551,7 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
     replica_mib: dict[str, dict[str, int]] = {}
     at_risk: dict[str, str] = {}
     coming_bytes = 0
+    pool_mib: dict[str, dict[str, int]] = {}
     for disk in report.disks:
         if disk.vm and not (disk.arriving or disk.left):
             disk_mib[disk.vm] = disk_mib.get(disk.vm, 0) + (disk.moved_bytes >> 20)
@@ -558,12 +560,23 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
                 there[disk.replica] = there.get(disk.replica, 0) + (disk.moved_bytes >> 20)
             if disk.at_risk and not is_temporary(at_risk.get(disk.vm, "")):
                 at_risk[disk.vm] = disk.at_risk
-            coming_bytes += 0 if disk.whole else disk.moved_bytes - disk.local_bytes
+            if disk.pool != DEFAULT_POOL:
+                pools = pool_mib.setdefault(disk.vm, {})
+                pools[disk.pool] = pools.get(disk.pool, 0) + (disk.moved_bytes >> 20)
+            elif not disk.whole:
+                coming_bytes += disk.moved_bytes - disk.local_bytes
     room_mib = None if report.room_bytes is None else max(report.room_bytes - coming_bytes, 0) >> 20
     stopped = {
         it.volume: it.at_risk for it in report.disks if it.at_risk and it.disk in current and not it.vm
     }
-    return DriveMeasured(disk_mib, room_mib, replica_mib, at_risk, stopped)
+    return DriveMeasured(disk_mib, room_mib, replica_mib, at_risk, stopped, pool_mib, _failing_over(report))
+
+
+def _failing_over(report: DisksListed) -> dict[str, str]:
+    """The VMs with `restart` that have lost a pool, but no data. The promotion checks the replica again."""
+    failed = [it for it in report.disks if it.unavailable and it.vm and not (it.left or it.arriving)]
+    unsafe = {it.vm for it in failed if not (it.fresh or it.replica or (it.replicated and not it.served))}
+    return {it.vm: it.unavailable for it in failed if it.leased and not it.asleep and it.vm not in unsafe}
 
 
 def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:

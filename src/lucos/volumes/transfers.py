@@ -105,7 +105,8 @@ async def wait_stored(
             if (volume := next(wanted, None)) is None or not volume.hosts:
                 continue
             answer = answers.get(volume.hosts[0])
-            if or_closed and volume.is_closed and answer and _disk_of(volume, answer.disks):
+            disk = _disk_of(volume, answer.disks) if answer else None
+            if or_closed and volume.is_closed and disk and not disk.unavailable:
                 continue
             if obstacle := _obstacle(name, volume, answers, silent, tell):
                 obstacles[name] = obstacle
@@ -161,6 +162,8 @@ def _obstacle(
         disk = _disk_of(volume, answer.disks)
         if disk and disk.vm and not disk.left:
             return Obstacle(f"{disk.vm} has {said(name)}, on {host}", (host,), vm=disk.vm)
+        if disk and disk.unavailable and disk.ended and not disk.left:
+            return Obstacle(f"{said(name)} is on {host}, where {disk.unavailable}", (host,))
         if why := answer.error or answer.failed.get(name):
             return Obstacle(f"{said(name)} is only on {host}, which cannot store it now: {why}", (host,))
         # A disk that is not closed waits for confirmation from its possible migration destination.

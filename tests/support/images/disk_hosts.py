@@ -20,6 +20,8 @@ from lucos.disks.guest.seals import Seals
 from lucos.disks.guest.uploads import Uploads
 from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.layout import in_all_pools
+from lucos.disks.pools.mover import PoolMover
 from lucos.disks.replicas import link, primary, secondaries
 from lucos.disks.replication.durability import Durability
 from lucos.images.blobs import Blobs
@@ -83,6 +85,7 @@ class Host:
             **self.disks.replication.secondaries.handlers,
             **self.peers.handlers,
         }
+        self.mover = PoolMover(self.disks)
         self.durability = Durability(self.disks, self.blobs)
         self.store = Uploads(self.disks, self.blobs).store
         self.seals = stack.enter_context(closing(Seals(self.disks, self.blobs)))
@@ -133,6 +136,8 @@ class Model:
 class VmHistory:
     """`names` has the disks that the VM has now on `host`."""
 
+    actions, pool = ACTIONS, "default"
+
     def __init__(self, chance: Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.chance, self.patch, self.medium = chance, patch, Medium(patch, chance)
         hurry(patch)
@@ -151,7 +156,7 @@ class VmHistory:
             self.attach(vm)
 
     def run(self) -> None:
-        for action in self.chance.choices([*ACTIONS], [*ACTIONS.values()], k=30):
+        for action in self.chance.choices([*self.actions], [*self.actions.values()], k=30):
             getattr(self, action)()
         self.lose_host()
 
@@ -179,6 +184,7 @@ class VmHistory:
                 former=former,
                 source=source,
                 replicated=self.replicated,
+                pool=self.pool,
             )
         )
         self.host.durability.replicate(name, vm, "base", self.replicated)
@@ -189,7 +195,7 @@ class VmHistory:
         self.protect()
 
     def wait_whole(self, name: str) -> None:
-        others = [host.folder / "disks" / name for host in self.hosts if host is not self.host]
+        others = [host.disks.folder(name).path for host in self.hosts if host is not self.host]
         wait_until(lambda: not any(folder.exists() for folder in others), 30.0, "the release")
 
     def protect(self) -> None:
@@ -303,7 +309,8 @@ class VmHistory:
     def migrate(self, target: Host | None = None) -> None:
         source, target = self.host, target or self.other()
         for name in self.names.values():
-            self.medium.deleted(target.folder / "disks" / name)
+            for root in in_all_pools(target.disks_dir):
+                self.medium.deleted(root.resolve() / name)
             if self.chance.random() < 0.8:
                 self.precopy(name, target)
             source.disks.outgoing.send(name, target.address)
@@ -347,14 +354,18 @@ class VmHistory:
         with ExitStack() as still:
             for each in host.disks.replication.primaries.values():
                 still.enter_context(each._polling)
-            folders = [path.parent for path in host.folder.glob("*/*/state.json")]
+            folders = [
+                path.parent.resolve()
+                for it in ("*", "pools/*/*")
+                for path in host.folder.glob(f"{it}/*/state.json")
+            ]
             for number, folder in enumerate(folders):
-                self.medium.crash(folder, host.folder / f"crashed{number}")
+                self.medium.crash(folder, folder.parents[1] / f"crashed{number}")
         host.stop()
         for number, folder in enumerate(folders):
             if folder.exists():
-                self.medium.replace(folder, host.folder / f"crashed{number}")
-            shutil.rmtree(host.folder / f"crashed{number}", ignore_errors=True)
+                self.medium.replace(folder, folder.parents[1] / f"crashed{number}")
+            shutil.rmtree(folder.parents[1] / f"crashed{number}", ignore_errors=True)
             with suppress(FileNotFoundError):
                 state = json.loads((folder / "state.json").read_text())
                 (folder / "state.json").write_text(json.dumps(state | {"boot": state["boot"] and "earlier"}))

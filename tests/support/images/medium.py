@@ -85,6 +85,7 @@ class Medium:
     def _rename(self, folder: Path, to: Path) -> None:
         with self._one_at_a_time:
             self._os_rename(folder, to)
+            folder, to = Path(folder).resolve(), Path(to).resolve()
             for path in self._files(Path(folder)) if os.path.isdir(to) else ():
                 self._kept[Path(to, path.name)] = self._kept.pop(path, bytearray())
                 self._unwritten[Path(to, path.name)] = self._unwritten.pop(path, set())

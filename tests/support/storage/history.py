@@ -21,7 +21,7 @@ from lucos.backups.repository.pages import sound
 from lucos.common.errors import LucError
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors import Mirror
-from lucos.disks.replication.roles import REPLICAS
+from lucos.disks.pools.layout import REPLICAS
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect

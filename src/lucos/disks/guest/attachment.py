@@ -19,6 +19,7 @@ from lucos.disks.service.control import Request, request
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.disks.state.served_disks import ServedDisks
 from lucos.images.stores import StoreAway
+from lucos.model.vm.pools import DEFAULT_POOL
 
 
 @request("attach")
@@ -46,6 +47,7 @@ class Attach(Request[dict[str, str]]):
     other_site: bool = False
     group: str = ""
     source_address: str = ""
+    pool: str = DEFAULT_POOL
 
     def arguments(self) -> dict[str, Any]:
         # A service of 0.2.0 would choose by itself which data goes on `again`. `former` makes it refuse.
@@ -65,10 +67,12 @@ class Attacher:
     def attach(self, request: Attach) -> dict[str, str]:
         seed = seed_disk(request.seed, self._disks.root) if request.seed else b""
         folder, label = self._disks.folder(request.disk), Label(request.vm, request.image, request.fresh)
-        record = label.record()
+        revived = request.again and request.former and not request.source  # it starts where it lies
+        key = "" if revived else self._disks.pools.choose(request.pool)
+        record = label.record(pool=key, policy=Policy(pool=request.pool))
         if request.replicated:
-            policy = Policy(request.other_site, request.group)
-            record = label.record(owner=f"{request.vm}\n{request.image}", policy=policy)
+            policy = Policy(request.other_site, request.group, request.pool)
+            record = label.record(owner=f"{request.vm}\n{request.image}", policy=policy, pool=key)
         self._disks.check_new(folder)  # before the lock aborts that disk's upload
         with self._disks.creating(folder, record):
             try:

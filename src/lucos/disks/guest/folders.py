@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
 from contextlib import suppress
 from pathlib import Path
 from threading import RLock
@@ -16,6 +17,7 @@ from lucos.common.errors import Refused
 from lucos.compat.disk_markers import MARKERS, delete_markers, read_markers, write_markers
 from lucos.disks.guest.cloud_init_seeds import SEED
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
+from lucos.disks.pools.layout import MOVING, in_all_pools, in_pool, is_mounted
 from lucos.disks.state.record import DiskEvent, DiskRecord, DiskState, next_state
 from lucos.disks.state.record_file import read_record, write_record
 from lucos.model.ready import ready
@@ -42,7 +44,7 @@ class Label(msgspec.Struct, frozen=True):
 def disk_names(root: Path) -> set[str]:
     """The disks of which `root` has any file."""
     ours = (path for path in root.iterdir() if path.is_dir() or path.suffix in (RECORD, SEED, *MARKERS))
-    return {path.name if path.is_dir() else path.stem for path in ours}
+    return {path.name if path.is_dir() else path.stem for path in ours} - {MOVING}
 
 
 class DiskFolder:
@@ -53,15 +55,31 @@ class DiskFolder:
 
     def __init__(self, root: Path, name: str) -> None:
         self.name = name
-        self.path = root / name
+        self.root = root
+        self._home = root / name
         self.record_path = root / f"{name}{RECORD}"
         self._lock = RLock()
         self._record: DiskRecord | None = None
         self._written: DiskRecord | None = None
 
     @property
+    def path(self) -> Path:
+        """Changes with the disk's pool, while the disk is locked and closed."""
+        return in_pool(self.root, key) / self.name if (key := self.record.pool) else self._home
+
+    @property
     def exists(self) -> bool:
-        return (self.path / MIRROR_STATE).exists()
+        """False only if the disk is surely missing. In an unavailable pool it counts as existing."""
+        key = self.record.pool
+        mounted = is_mounted(self.root, key)
+        try:
+            (self.path / MIRROR_STATE).stat()
+        except (FileNotFoundError, NotADirectoryError):
+            return not (mounted and is_mounted(self.root, key)) or (key != self.record.pool and self.exists)
+        except OSError:
+            if not key:
+                raise
+        return True
 
     @property
     def record(self) -> DiskRecord:
@@ -142,13 +160,13 @@ class DiskFolder:
 
     def delete_record(self) -> None:
         with self._lock:
-            delete_markers(self.path)
+            delete_markers(self._home)
             self.record_path.unlink(missing_ok=True)
             self._record = self._written = None
 
     def _read(self) -> DiskRecord:
         if not self.record_path.exists():
-            marked = read_markers(self.path)
+            marked = read_markers(self._home)
             if not self.record_path.exists():  # else the service has converted them meanwhile
                 return marked
         try:
@@ -157,7 +175,8 @@ class DiskFolder:
             return DiskRecord()
         except msgspec.MsgspecError:
             log.error("%s is damaged, so the disk counts as stopped", self.record_path)
-            return DiskRecord(DiskState.STOPPED)
+            found = (it.parent.name for it in in_all_pools(self.root)[1:] if os.path.isdir(it / self.name))
+            return DiskRecord(DiskState.STOPPED, pool=next(found, ""))
         return self._written
 
     def _write(self, record: DiskRecord) -> None:
@@ -166,12 +185,12 @@ class DiskFolder:
         self._record = self._written = record
         if first:
             with suppress(OSError):  # the record overrides them
-                delete_markers(self.path)
+                delete_markers(self._home)
 
     def _write_or_mark(self, record: DiskRecord) -> None:
         try:
             self._write(record)
         except OSError as error:
-            full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-            if not full or self.record_path.exists() or not write_markers(self.path, record):
+            full = error.errno in (errno.ENOSPC, errno.EDQUOT) and record.stray_pool is None
+            if not full or self.record_path.exists() or not write_markers(self._home, record):
                 raise

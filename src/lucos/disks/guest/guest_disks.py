@@ -11,6 +11,8 @@ from functools import partial
 from pathlib import Path
 from threading import Event
 
+from msgspec.structs import replace
+
 from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.guest.attachment import Attacher
 from lucos.disks.guest.commits import Committer
@@ -62,7 +64,8 @@ class GuestDisks(ServedDisks):
                 self.creator.claim(folder, owner.partition("\n")[0])
             elif not owner:
                 self.replication.replicate(disk, mirror, None, policy)
-            folder.update(owner=owner, policy=policy if owner else Policy())
+            policy = replace(policy if owner else Policy(), pool=folder.record.policy.pool)
+            folder.update(owner=owner, policy=policy)
             self.apply_replication(folder, mirror)
 
     def resize(self, disk: str, size_bytes: int) -> None:

@@ -29,6 +29,7 @@ from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.local.chain import DISK, allocated_bytes, flushed_masks
 from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.nbd.faults import cause_of
+from lucos.disks.pools.layout import MOVING, is_mounted, name_of
 from lucos.disks.replicas.state import read_state
 from lucos.disks.replication.copy_counter import (
     NO_COPY,
@@ -48,6 +49,9 @@ class _Content(NamedTuple):
     unsaved_bytes: int
     whole: bool = True
     base: Version | None = None
+
+
+_UNKNOWN = _Content(0, 0, whole=False)
 
 
 class Inventory:
@@ -133,7 +137,8 @@ class Inventory:
     def _names(self) -> Sequence[str]:
         """The names of the disk folders."""
         with os.scandir(self._root) as found:
-            return sorted(entry.name for entry in found if entry.is_dir())
+            names = {entry.name for entry in found if entry.is_dir()} - {MOVING}
+        return sorted(names | {disk.name for disk in self._disks.all() if disk.record.pool})
 
     def _label(self, name: str, labels: Label | None, writers: Writers) -> Label:
         folder = self._disks.folder(name)
@@ -163,15 +168,24 @@ class Inventory:
                 content = _Content(mirror.size_bytes, mirror.unsaved_bytes, mirror.whole, mirror.known_base)
         elif served:
             content = _Content(served.size_bytes, 0, whole=False)
-        content = content or self._closed_content(folder)
         record = folder.record
+        unavailable = self._disks.pools.problem(record.pool)
+        try:
+            content = content or (_UNKNOWN if unavailable else self._closed_content(folder))
+            state = read_state(folder.path) if record.owner and folder.ended and not unavailable else None
+        except OSError as error:
+            missing = isinstance(error, FileNotFoundError) and is_mounted(self._root, record.pool)
+            if missing or not record.pool:
+                raise
+            content, state = _UNKNOWN, None
+            unavailable = f"the pool {name_of(record.pool)} has failed: {error.strerror}"
         left, replicated = record.state.handed_over, bool(record.owner)
         replica, at_risk, replica_leaves, progress = "", "", False, _progress(uploading, mirror)
         if not left and (primary := self._disks.replication.primaries.get(name)):
             replica, at_risk, replica_leaves = primary.replica, primary.risk, primary.replica_leaves
             progress = progress or (primary.progress if replica else "")
         elif not left and replicated and record.state.stopped and content.unsaved_bytes:
-            replica = state.in_step if (state := read_state(folder.path)) else ""
+            replica = state.in_step if state else ""
             at_risk = "" if replica else "it has had no replica since its VM ended"
             peer = next((it for it in self._disks.replication.nearest() if it.name == replica), None)
             replica_leaves = bool(peer and peer.leaves)
@@ -180,7 +194,7 @@ class Inventory:
         elif not left and replicated and content.unsaved_bytes:
             at_risk = "it has no replica yet"
         # Last: the copy that a move left would look like the VM's disk if it was deleted meanwhile.
-        if (mirror or not served) and not folder.exists:
+        if (mirror or not served) and not unavailable and not folder.exists:
             raise UnknownObject(f"no disk {name} is on this host")
         disk = LocalDisk(
             name,
@@ -193,10 +207,12 @@ class Inventory:
             untold=bool(record.unclaimed),
             replicated=replicated,
             replica=replica,
-            at_risk=at_risk,
+            at_risk=unavailable or at_risk,
+            pool=record.policy.pool,
+            unavailable=unavailable,
             replica_leaves=replica_leaves,
             progress=progress,
-            local_bytes=allocated_bytes(folder.path) if mirror else 0,
+            local_bytes=allocated_bytes(folder.path) if mirror and not unavailable else 0,
             size_bytes=content.size_bytes,
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,

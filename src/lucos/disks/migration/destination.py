@@ -37,20 +37,24 @@ class MigrationDestination:
             there = RemoteDisk(self._disks.reach(expected.source), disk)
 
             def take_over() -> Mirror:
-                self._disks.check_writable()  # before the source stops taking writes
+                self._disks.check_writable(folder)  # before the source stops taking writes
                 mirror, inherited = self.take_over(folder, there, expected.source, replica, expected.used)
                 self._disks.apply_replication(folder, mirror, inherited)
                 return mirror
 
             shutil.rmtree(folder.path, ignore_errors=True)  # left by a try during which the drive failed
             replica, file = "", None
+            secondaries = self._disks.replication.secondaries
             with suppress(NoObject):
-                file = (
-                    self._disks.replication.secondaries.file(expected.replica) if expected.replica else None
-                )
+                if expected.replica:
+                    key, file = secondaries.pin(expected.replica).pool, secondaries.file(expected.replica)
                 replica = expected.replica
-            label = expected.label or Label("")
-            with self._disks.creating(folder, label.record(owner=expected.owner, policy=expected.policy)):
+            if not replica:
+                key = self._disks.pools.choose(expected.policy.pool)
+            record = (expected.label or Label("")).record(
+                owner=expected.owner, policy=expected.policy, pool=key
+            )
+            with self._disks.creating(folder, record):
                 self._disks.nvram.write(disk, expected.nvram)
                 arriving = IncomingDisk(
                     folder.path, expected.size_bytes, there.read, take_over, expected.meeting, file
@@ -97,6 +101,7 @@ class MigrationDestination:
             base, epoch, own = self._disks.creator.succeed(folder, frozen)
             (folder.path / DISK).unlink(missing_ok=True)
             try:
+                folder.update(pool=secondaries.pin(here).pool)
                 lacking = frozen.handover if frozen.in_step else None
                 mirror = secondaries.promote(here, folder.path, base, epoch, own=own, lacking=lacking)
             except NoObject as error:
@@ -127,6 +132,8 @@ class MigrationDestination:
     def probe(self, replica: str, probe: Probe) -> None:
         if not (probe.disk and self._disks.folder(probe.disk).exists):
             self._disks.replication.secondaries.probe(replica, probe.over)
+        if probe.pool:
+            self._disks.replication.secondaries.place(replica, probe.pool)
 
     def promote(self, replica: str, promotion: Promotion) -> None:
         """Promote a replica to a stopped disk of this host."""
@@ -135,6 +142,7 @@ class MigrationDestination:
             if folder.exists:
                 return
             record = label.record(state=DiskState.STOPPED, owner=f"{label.volume}\n{label.origin}")
+            record = self._disks.replication.secondaries.in_place(replica, record)
             try:
                 with self._disks.creating(folder, record):
                     self._disks.replication.secondaries.promote(

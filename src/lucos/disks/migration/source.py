@@ -26,9 +26,11 @@ class MigrationSource:
 
     def precopy(self, disk: str, address: str, rate_bytes_s: float = 0.0) -> int | None:
         """Copy the disk to the host at `address`, ahead of its VM; see `Primary.precopy`."""
-        self._disks.check_writable()
+        self._disks.check_writable(self._disks.folder(disk))
         with self._disks.locks.held(disk):
-            primary = self._disks.replication.mover(disk, self._disks.mirror(disk))
+            primary = self._disks.replication.mover(
+                disk, self._disks.mirror(disk), self._disks.folder(disk).record.policy
+            )
         return primary.precopy(address, rate_bytes_s)
 
     def send(self, disk: str, address: str, meeting: str = "") -> None:
@@ -36,7 +38,7 @@ class MigrationSource:
 
         Its memory will arrive at the socket called `meeting`.
         """
-        self._disks.check_writable()
+        self._disks.check_writable(self._disks.folder(disk))
         mirror = self._disks.mirror(disk)
         folder, primary = self._disks.folder(disk), self._disks.replication.primaries.get(disk)
         replica = primary.announce(address) if primary else ""
@@ -127,7 +129,7 @@ class MigrationSource:
                 return
             if replica and folder.left and self._disks.is_whole(folder):
                 self._disks.stop(disk)
-                self._disks.replication.secondaries.demote(folder.path, replica)
+                self._disks.replication.secondaries.demote(folder, replica)
                 self._disks.forget(folder)
             else:
                 self._disks.drop(disk, left=True, copied=seals)
@@ -142,6 +144,7 @@ class MigrationSource:
             if not folder.exists or old.exists:  # else it asks again
                 self._disks.check_new(folder)
                 self._disks.check_over(old)
+                self._disks.pools.check(old.record.pool)
                 if not self._disks.is_whole(old):
                     raise Refused(f"a part of the disk of {label.volume} is still on the host it came from")
                 self._disks.check_latest(old, disk, label.volume)

@@ -17,7 +17,7 @@ from threading import Event, Thread
 
 import msgspec
 
-from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.service.qemu_user import QemuUser, reserve
 from lucos.disks.service.streams import relay
@@ -127,7 +127,7 @@ class Tunnel:
 
         def memory(connection: Connection, frame: Frame) -> None:
             place, done = self._meeting / self._disks.incoming.meeting(frame.key), Event()
-            self._disks.check_writable()
+            self._disks.check_writable(self._disks.folder(frame.key))
             with _let_in(connection, place, "QEMU") as qemu:
                 watch = Thread(target=self._watch_drive, args=(frame.key, qemu, done), daemon=True)
                 watch.start()
@@ -143,8 +143,8 @@ class Tunnel:
         """Abort an incoming migration when the drive turns read-only. The VM keeps running on its source."""
         try:
             while not done.wait(DRIVE_CHECK_S):
-                self._disks.check_writable()
-        except OperationFailed as error:
+                self._disks.check_writable(self._disks.folder(disk))
+        except LucError as error:
             with suppress(Refused, OSError):
                 self._disks.incoming.meeting(disk)  # refused in post-copy, where the guest needs the rest
                 log.error("the migration of the VM with disk %s is aborted: %s", disk, error)

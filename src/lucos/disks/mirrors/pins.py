@@ -14,6 +14,7 @@ import msgspec
 from lucos.common.errors import OperationFailed, UnknownObject
 from lucos.disks.mirrors.base import FILE, STRAY_PINS, Base, MirrorState
 from lucos.disks.mirrors.local.chain import CHAIN, Chain
+from lucos.disks.pools.layout import in_all_pools
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.blobs import pin_key
 from lucos.images.blobs.pins import REMOVED, all_named, release_removed
@@ -54,9 +55,11 @@ def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
     """Renew the pins of all mirrors below `roots`. Idempotent. Raises `LucError` or `OSError`.
 
     A pin lacks its host's name after an upgrade, and is marked or deleted after its host was removed.
+    The first root is that of the guests' disks, which pools extend.
     """
     seen: set[Path] = set()
-    whole = pinned = True
+    pooled = in_all_pools(roots[0])[1:] if roots else []
+    roots, whole, pinned = [*roots, *pooled], all(map(_is_readable, pooled)), True
     # Twice: a folder that is renamed meanwhile may be missed once.
     for _ in range(2):
         found = {Path(folder) for root in roots for folder, _, files in os.walk(root) if FILE in files}
@@ -70,10 +73,18 @@ def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
                 log.error("%s is damaged, so its pin gets no name: %s", folder / FILE, error)
                 whole = False
         seen |= found
-    if whole:
+    if whole := whole and all(map(_is_readable, pooled)):
         all_named(blobs)
     if whole and pinned:
         release_removed(blobs, blobs.node)  # of mirrors that have gone, or went on from another version
+
+
+def _is_readable(root: Path) -> bool:
+    try:
+        os.listdir(root)
+    except OSError:
+        return False
+    return True
 
 
 def _renew(blobs: Blobs, folder: Path) -> None:

@@ -94,7 +94,14 @@ class Follower:
         """Start a session. The replica is in sync only after a `Resync`. Raises one of `FAILURES`."""
         try:
             mirror = self.mirror
-            opening = Opening(new_id(), mirror.base, mirror.size_bytes, new_bytes, seals=mirror.seals.lasting)
+            opening = Opening(
+                new_id(),
+                mirror.base,
+                mirror.size_bytes,
+                new_bytes,
+                seals=mirror.seals.lasting,
+                pool=self.remote.pool,
+            )
             link = Link(self.remote, opening)
         except FAILURES as error:
             self.error = error

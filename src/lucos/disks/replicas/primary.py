@@ -37,6 +37,7 @@ from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.images.peers import Peer
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
+from lucos.model.vm.pools import DEFAULT_POOL
 
 POLL_S, SOON_S = 2.0, 0.05
 PATIENCE_S = 8.0
@@ -47,6 +48,8 @@ FAILURES_MAX = 3
 HOSTS_TRIED, SEARCH_S = 4, 10.0
 FLUSH_S, PENDING_MAX = 30.0, 65536
 """The time and the number of pending chunks after which a replica is flushed without the guest."""
+PLACE_S = 30.0
+"""Interval for checking that the replica's host still has the disk's pool."""
 RECHECK_S = 300.0
 """Interval for re-reading the replica's record, as the registry may have been restored from a backup."""
 UNASKED_S, ANNOUNCED_S = 600.0, 86_400.0
@@ -109,9 +112,10 @@ class Primary:
         self._wake, self._closing = Event(), Event()
         self._strays = holder is not None
         self._exposed_s = monotonic()
-        self._search_s = self._checked_s = -inf
+        self._search_s = self._checked_s = self._place_s = -inf
         self._trouble = ""
         self._saved: object = None
+        self._without_pool: set[str] = set()  # hosts of replicas
         self._superseded_s = -inf
         if holder and (state := inherited or read_state(mirror.local.folder)):
             self._resume(state, inherited=inherited is not None)
@@ -213,6 +217,10 @@ class Primary:
         return self.holder is None and self._destination is None
 
     @property
+    def is_migrating(self) -> bool:
+        return self._destination is not None
+
+    @property
     def replica_leaves(self) -> bool:
         return bool(node := self.replica) and self._rank(node) is Rank.LEAVING
 
@@ -229,6 +237,8 @@ class Primary:
         if self.holder is None:
             return ""
         node = self.replica
+        if node in self._without_pool:
+            return self.progress or f"its replica is on {node}, which lacks the pool {self.policy.pool}"
         peer = self._peer(node)
         if node and not (self.policy.other_site and peer and peer.site == self._neighbours.site):
             return ""
@@ -413,6 +423,7 @@ class Primary:
                     self._strays |= bool(follower.record)
                     self._remove(follower)
         ready = [follower for follower in self._replicas if follower.in_step]
+        self._place(ready)
         if ready and (self.mirror.whole or ready[0].noted):
             self._settle(holder, min(ready, key=lambda each: (self._rank(each.node), not each.noted)))
         live = [follower for follower in self._replicas if not self._is_overdue(follower)]
@@ -420,6 +431,21 @@ class Primary:
         if best is not Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
             self._search(holder, best, {follower.node for follower in live})
         self._save()
+
+    def _place(self, ready: Sequence[Follower]) -> None:
+        """Have replicas follow the disk's pool. A host without it cannot run the VM, so it is replaced."""
+        pool = self.policy.pool
+        lacking = self._without_pool & {it.node for it in self._replicas}
+        due = pool != DEFAULT_POOL and monotonic() >= self._place_s
+        for follower in (it for it in ready if due or it.remote.pool != pool):
+            with suppress(OSError, LucError):
+                try:
+                    follower.remote.probe(Probe(pool=pool))
+                    lacking.discard(follower.node)
+                except NoObject:
+                    lacking.add(follower.node)
+                follower.remote.pool, self._place_s = pool, monotonic() + PLACE_S
+        self._without_pool = lacking
 
     def _settle(self, holder: Holder, best: Follower) -> None:
         """Record `best` as the in-sync replica, and drop the replicas that are no better."""
@@ -463,13 +489,18 @@ class Primary:
         why = "no other host is there"
         if found:
             holder.check()
-        for peer in found[:HOSTS_TRIED]:
+        tried = 0
+        for peer in found:
             try:
                 self._create(peer.name, peer.address, self._neighbours.copy_bytes_s, replica=True)
                 self._trouble = ""
                 return
+            except NoObject:  # a quick answer, and few hosts may have the pool
+                why = why if tried else f"no other host has the pool {self.policy.pool}"
             except FAILURES as error:
                 why = f"{peer.name} {_failure(error)}"
+                if (tried := tried + 1) == HOSTS_TRIED:
+                    break
         self._search_s = monotonic() + SEARCH_S * bool(found)
         if better_than is Rank.NONE:
             self._trouble = why
@@ -513,7 +544,7 @@ class Primary:
     # --- Followers --------------------------------------------------------------------------------------
 
     def _new(self, replica: str, node: str, address: str) -> Follower:
-        remote = RemoteReplica(self._neighbours.reach(address), replica)
+        remote = RemoteReplica(self._neighbours.reach(address), replica, self.policy.pool)
         return Follower(self.mirror, node, address, remote, self._wake.set)
 
     def _create(self, node: str, address: str, rate_bytes_s: float, *, replica: bool) -> Follower:
@@ -542,7 +573,8 @@ class Primary:
             return
         if peer := self._peer(follower.node) if follower.error else None:
             follower.address = peer.address
-            follower.remote = RemoteReplica(self._neighbours.reach(follower.address), follower.remote.id)
+            dialler = self._neighbours.reach(follower.address)
+            follower.remote = RemoteReplica(dialler, follower.remote.id, follower.remote.pool)
         with suppress(*FAILURES):
             self._resync(follower, follower.connect(), rate_bytes_s)
             follower.awaited = False
@@ -596,6 +628,8 @@ class Primary:
         return next((peer for peer in self._neighbours.nearest() if peer.name == node), None)
 
     def _rank(self, node: str) -> Rank:
+        if node in self._without_pool:
+            return Rank.LEAVING
         return rank(self._peer(node), self._neighbours.site, self.policy)
 
     def _patience_s(self) -> float:

@@ -16,6 +16,7 @@ from lucos.images.blobs import Version
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Connection, Dialler, Op
 from lucos.model.ready import ready
+from lucos.model.vm.pools import DEFAULT_POOL
 
 CHANGE = Struct(">BQI")
 """Begins each change in a batch: its `Kind`, an offset and a size. Both are whole blocks."""
@@ -59,6 +60,7 @@ class Opening(msgspec.Struct, frozen=True):
 
     `new_bytes` creates the replica, and is the space it needs. With `seals`, the replica drops all other
     seals, and answers with `Opened`. Earlier releases ignore that, and answer with the root alone.
+    A host that lacks the `pool` for a new replica raises `NoObject`.
     """
 
     session: str
@@ -66,6 +68,7 @@ class Opening(msgspec.Struct, frozen=True):
     size_bytes: int
     new_bytes: int | None = None
     seals: frozenset[str] | None = None
+    pool: str = DEFAULT_POOL
 
 
 @ready
@@ -98,10 +101,12 @@ class Probe(msgspec.Struct, frozen=True):
     """Asks whether the replica exists, or was promoted to `disk`.
 
     With `over`, also whether it is crash-consistent and newer than that version.
+    With `pool`, the replica moves there. A host without that pool raises `NoObject`.
     """
 
     disk: str = ""
     over: Version | None = None
+    pool: str = ""
 
 
 @ready
@@ -134,8 +139,9 @@ def number_of(replica: str) -> int:
 class RemoteReplica:
     """A replica on another host. Calls raise `OSError`, `LucError`, and `NoObject` if it is not there."""
 
-    def __init__(self, dialler: Dialler, replica: str) -> None:
+    def __init__(self, dialler: Dialler, replica: str, pool: str = DEFAULT_POOL) -> None:
         self._dialler = dialler
+        self.pool = pool
         self.id = replica
 
     def connect(self) -> Connection:

@@ -12,18 +12,23 @@ from threading import Condition, local
 from time import monotonic
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.common.atomic_files import rename_durably, sync_folder, write_durably
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import amount
 from lucos.compat.disk_markers import LEFT
+from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.mirrors import Mirror, MirrorSettings
-from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import Handover, unpack
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
+from lucos.disks.pools.layout import in_pool
+from lucos.disks.pools.switch import drop_stray, recover
+from lucos.disks.pools.table import PoolTable
+from lucos.disks.replicas.choice import Policy
 from lucos.disks.replicas.protocol import (
     CHANGE,
     OPENED,
@@ -38,6 +43,7 @@ from lucos.disks.replicas.protocol import (
 )
 from lucos.disks.replicas.state import forget_state
 from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
+from lucos.disks.state.record import DiskRecord
 from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
 from lucos.images.stores.base import NoObject, StoreFailed
@@ -54,6 +60,8 @@ SILENT_S = 60.0
 """Idle timeout of a session."""
 PARTIAL_S = 600.0
 """How long an unfinished first copy is kept without a session, as the primary may resume it."""
+PINNED_S = 60.0
+"""How long a replica stays in its pool for a promotion that has been announced."""
 BUFFER_BYTES = 1 << 20
 _SETTINGS = MirrorSettings(learn=False)
 _ID = re.compile(r"[0-9a-f]{16}")
@@ -174,14 +182,21 @@ class Secondaries:
     """Replicas by id, each in a folder below `folder`. Calls raise `NoObject` for one that is not there.
 
     A replica becomes a disk below `disks` by a rename, which Linux does only within one file system.
+    Like a disk, a replica in another pool has its record in `folder`.
     """
 
-    def __init__(self, folder: Path, disks: Path, blobs: Blobs) -> None:
+    def __init__(self, folder: Path, disks: Path, blobs: Blobs, pools: PoolTable) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
-        self._root = folder
+        self.root = folder
         self._disks = disks
         self._blobs = blobs
-        self._locks = DiskLocks()
+        self._pools = pools
+        self._known = {name: DiskFolder(folder, name) for name in disk_names(folder) if _ID.fullmatch(name)}
+        self._pinned_s: dict[str, float] = {}
+        for known in self._known.values():
+            if pools.problem(known.record.pool):
+                known.update(pool_was_lost=True, best_effort=True)
+        self.locks = DiskLocks()
         self._mirrors: dict[str, Secondary] = {}
         self._sessions: dict[str, Session] = {}
         self._unwanted_s: dict[str, float] = {}
@@ -208,10 +223,52 @@ class Secondaries:
             raise Refused("the store has newer data")
 
     def has(self, replica: str) -> bool:
-        return (self._folder(replica) / MIRROR_STATE).exists()
+        entry = self._entry(replica)
+        return not self._pools.problem(entry.record.pool) and entry.exists
 
     def ids(self) -> set[str]:
-        return {path.name for path in self._root.iterdir() if _ID.fullmatch(path.name)}
+        return set(filter(_ID.fullmatch, disk_names(self.root)))
+
+    def place(self, replica: str, pool: str) -> None:
+        """Record the pool that a replica belongs in. Raises `NoObject` if this host lacks that pool."""
+        self._entry(replica).update(policy=Policy(pool=pool), best_effort=True)
+        self._choose(pool)
+
+    def pin(self, replica: str) -> DiskRecord:
+        """Keep a replica in its pool, as it is about to become a disk. Returns its record."""
+        with self.locks.held(replica):
+            self._existing(replica)
+            self._pinned_s[replica] = monotonic() + PINNED_S
+            return self._entry(replica).record
+
+    def in_place(self, replica: str, record: DiskRecord) -> DiskRecord:
+        """`pin` a replica, and give its pool to the `record` of the disk that it becomes."""
+        mine = self.pin(replica)
+        return replace(record, pool=mine.pool, policy=mine.policy)
+
+    def folders(self) -> list[DiskFolder]:
+        """This and the next four methods are those of `Residents`."""
+        return [*self._known.values()]
+
+    def open_mirror(self, name: str) -> Mirror | None:
+        return self._mirrors.get(name)
+
+    def busy(self, name: str) -> str:
+        folder = self._folder(name)
+        if monotonic() < self._pinned_s.get(name, 0.0) or any(
+            it.stat().st_nlink > 1 for it in folder.glob(f"{DISK}*")
+        ):
+            return "a migration"
+        return "" if (folder / COUNTED).exists() else "its first sync"
+
+    @contextmanager
+    def closed(self, name: str) -> Iterator[None]:
+        self._close(name)  # the primary opens another session
+        yield
+
+    def let_go(self, name: str) -> None:
+        with self.locks.held(name):
+            self._close(name)
 
     def base(self, replica: str) -> Version:
         return Base(self._existing(replica), self._blobs).snapshot().version
@@ -233,27 +290,35 @@ class Secondaries:
         with self._alone(replica, base.size_bytes) as mirror:
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
             del self._mirrors[replica]
+            self._forget(replica)
             self.gone = True
             for mark in (PARTIAL, FENCED, COUNTED):
                 (folder / mark).unlink(missing_ok=True)
             return mirror
 
-    def demote(self, folder: Path, replica: str) -> None:
+    def demote(self, folder: DiskFolder, replica: str) -> None:
         """Make the closed mirror in `folder` a replica."""
         with _failing():
-            rename_durably(folder, self._folder(replica))
+            rename_durably(
+                folder.path, self._register(replica, folder.record.pool, folder.record.policy.pool)
+            )
 
     def drop(self, replica: str) -> None:
-        folder = self._folder(replica)
-        with self._locks.held(replica):
+        with self.locks.held(replica):
+            entry = self._entry(replica)
+            folder, key = entry.path, entry.record.pool
             self._close(replica)
+            if self._pools.problem(key) and not self._pools.is_removed(key):
+                return  # a sweep deletes it when the pool is back
+            drop_stray(entry)
             with suppress(UnknownObject):
                 Mirror.delete(folder, self._blobs)
             shutil.rmtree(folder, ignore_errors=True)
+            self._forget(replica)
         self.gone = True
 
     def drop_idle(self, replica: str) -> None:
-        with self._locks.held(replica):
+        with self.locks.held(replica):
             if replica not in self._mirrors:
                 self.drop(replica)
 
@@ -265,15 +330,17 @@ class Secondaries:
         now_s = monotonic()
         for replica in [*self._mirrors]:
             if self._is_silent(replica):
-                with self._locks.held(replica):
+                with self.locks.held(replica):
                     if self._is_silent(replica):
                         self._close(replica)
-        idle = self.ids() - self._mirrors.keys()
+        idle = {*self.ids(), *self._known} - self._mirrors.keys()
         before, unwanted = self._unwanted_s, idle.difference(wanted()) if idle else set()
         self._unwanted_s = {replica: before.get(replica, now_s) for replica in unwanted}
         counted = []
         for replica in sorted(unwanted & before.keys()):
-            folder = self._root / replica
+            folder, key = self._folder(replica), self._entry(replica).record.pool
+            if self._pools.problem(key) and not self._pools.is_removed(key):
+                continue
             if now_s - before[replica] < PARTIAL_S and (folder / PARTIAL).exists():
                 continue
             if (folder / COUNTED).exists() and self.has(replica):
@@ -284,7 +351,7 @@ class Secondaries:
 
     def close(self) -> None:
         for replica in [*self._mirrors]:
-            with self._locks.held(replica):
+            with self.locks.held(replica):
                 self._close(replica)
 
     def hang_up(self) -> None:
@@ -295,34 +362,57 @@ class Secondaries:
     def _open_session(self, frame: Frame, payload: bytearray) -> bytes:
         replica, opening = frame.key, msgspec.msgpack.decode(payload, type=Opening)
         if opening.new_bytes is not None:
-            self._create(replica, opening.base, opening.new_bytes)
+            self._create(replica, opening.base, opening.new_bytes, opening.pool)
         with self._alone(replica, opening.size_bytes) as mirror:
             if (mirror.local.folder / FENCED).exists():
                 raise NoObject("the replica takes no more writes")
             if not (mirror.local.folder / PARTIAL).exists():
                 write_durably(mirror.local.folder / PARTIAL, b"")
+            self._entry(replica).update(policy=Policy(pool=opening.pool), best_effort=True)
             self._sessions[replica] = Session(opening.session, mirror)
             if opening.seals is None:
                 return mirror.base.root
             mirror.seals.keep_only(opening.seals)
             return OPENED + msgspec.msgpack.encode(Opened(mirror.base.root, mirror.seals.lasting))
 
-    def _create(self, replica: str, base: Version, size_bytes: int) -> None:
+    def _create(self, replica: str, base: Version, size_bytes: int, pool: str) -> None:
         if self.leaves:
             raise Refused("it leaves the cluster")
-        if lie_apart(self._root, self._disks):
-            raise Refused(f"its {self._root} and {self._disks} are on two file systems")
+        root = in_pool(self.root, key := self._choose(pool))
+        if not key and lie_apart(self.root, self._disks):
+            raise Refused(f"its {self.root} and {self._disks} are on two file systems")
         fetched = self._blobs.fetched
-        free_bytes = measure_drive(
-            self._root, fetched.reclaimable_bytes(self._root) if fetched else 0
-        ).room_bytes
+        free_bytes = measure_drive(root, fetched.reclaimable_bytes(root) if fetched else 0).room_bytes
         if size_bytes >= free_bytes:
             raise Refused(f"its drive has space for {amount(free_bytes)}, not for {amount(size_bytes)}")
-        with self._locks.held(replica), _failing():
+        with self.locks.held(replica), _failing():
             snapshot = self._blobs.snapshot(base)
-            mirror = Secondary.create(self._folder(replica), self._blobs, snapshot, _SETTINGS, own=False)
+            folder = self._register(replica, key, pool)
+            mirror = Secondary.create(folder, self._blobs, snapshot, _SETTINGS, own=False)
             self._mirrors[replica] = mirror
-            sync_folder(self._root)
+            sync_folder(root)
+
+    def _choose(self, pool: str) -> str:
+        try:
+            return self._pools.choose(pool)
+        except UnknownObject as error:
+            raise NoObject(error.message) from None
+
+    def _register(self, replica: str, key: str, pool: str) -> Path:
+        entry, record = self._entry(replica), DiskRecord(pool=key, policy=Policy(pool=pool))
+        if entry.exists:
+            raise Refused("it has that replica already")
+        if record != entry.record:
+            entry.create(record)
+        self._known[replica] = entry
+        self._pools.check(key)
+        return entry.path
+
+    def _forget(self, replica: str) -> None:
+        with suppress(OSError):  # a sweep does it
+            self._entry(replica).delete_record()
+        self._known.pop(replica, None)
+        self._pinned_s.pop(replica, None)
 
     def _write(self, connection: Connection, frame: Frame) -> None:
         """Apply a batch. The frame's `offset` is the batch number, and its `size_bytes` an `After` value."""
@@ -373,7 +463,7 @@ class Secondaries:
     @contextmanager
     def _alone(self, replica: str, size_bytes: int) -> Iterator[Secondary]:
         """Lock and open a replica, end its session, and grow it to at least `size_bytes`."""
-        with self._locks.held(replica), _failing():
+        with self.locks.held(replica), _failing():
             folder = self._existing(replica)
             if session := self._sessions.pop(replica, None):
                 session.end()
@@ -382,6 +472,7 @@ class Secondaries:
             if replica not in self._mirrors:
                 # It may have been a disk of this host, or have been about to become one.
                 (folder / LEFT).unlink(missing_ok=True)
+                recover(self._entry(replica), self._blobs)
                 forget_state(folder)
                 Mirror.disown(folder, self._blobs, size_bytes)
                 self._mirrors[replica] = Secondary.open(folder, self._blobs, _SETTINGS)
@@ -395,14 +486,17 @@ class Secondaries:
                 mirror.close()
 
     def _folder(self, replica: str) -> Path:
+        return self._entry(replica).path
+
+    def _entry(self, replica: str) -> DiskFolder:
         if not _ID.fullmatch(replica):
             raise StoreFailed(f"{replica!r} is not the id of a replica")
-        return self._root / replica
+        return self._known.get(replica) or DiskFolder(self.root, replica)
 
     def _existing(self, replica: str) -> Path:
         if not self.has(replica):
             raise NoObject("it has no such replica")
-        return self._root / replica
+        return self._folder(replica)
 
 
 @contextmanager

@@ -14,6 +14,8 @@ from lucos.disks.migration.disk_transfer import Frozen, Hosts
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import UNSURE
 from lucos.disks.mirrors.local.chain import read_chain
+from lucos.disks.pools.layout import REPLICAS
+from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.choice import Policy, Rank, rank
 from lucos.disks.replicas.primary import HandoverResult, Primary
 from lucos.disks.replicas.protocol import new_id
@@ -26,8 +28,8 @@ from lucos.images.peers import Peer, Peers
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
 
-JOURNALS, REPLICAS = "journals", "replicas"
-"""The folders, beside that of the disks, for the journals and the replicas of other hosts' disks."""
+JOURNALS = "journals"
+"""The folder, beside that of the disks, for the journals of other hosts' disks."""
 REPLAYS = "replays"
 """The folder, beside that of the disks, in which journals are applied."""
 SWEEP_S = 60.0
@@ -50,9 +52,10 @@ class Replication:
         peers: Peers | None,
         copy_bytes_s: float,
         set_aside: Callable[[str], None],
+        pools: PoolTable,
     ) -> None:
         self.journals = Journals(folder.with_name(JOURNALS))
-        self.secondaries = Secondaries(folder.with_name(REPLICAS), folder, blobs)
+        self.secondaries = Secondaries(folder.with_name(REPLICAS), folder, blobs, pools)
         self.recovery = Recovery(blobs, self._reach_record, folder.with_name(REPLAYS))
         self.lives = Generations(blobs)
         self.primaries: dict[str, Primary] = {}
@@ -124,10 +127,10 @@ class Replication:
         primary = self.primaries.get(disk)
         return primary is not None and primary.seals_under_way
 
-    def mover(self, disk: str, mirror: Mirror) -> Primary:
+    def mover(self, disk: str, mirror: Mirror, policy: Policy) -> Primary:
         """The primary of a disk that is to move."""
         if disk not in self.primaries:
-            self.primaries[disk] = Primary(mirror, self, None, Policy())
+            self.primaries[disk] = Primary(mirror, self, None, policy)
         return self.primaries[disk]
 
     def stay(self, disk: str) -> None:

@@ -81,3 +81,9 @@ class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     offer: str = ""
     """The token of a migration to another host; see `migration.handovers`."""
     handover_in_store: bool = False
+    pool: str = ""
+    """The key of the pool that holds the disk's folder. `policy` names the pool that it belongs in."""
+    stray_pool: str | None = None
+    """The key of a pool in which a move may have left another copy."""
+    pool_was_lost: bool = False
+    """The pool has been unavailable since the disk was last opened."""

@@ -28,6 +28,8 @@ from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.nbd.exports import Exports
 from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.switch import drop_stray, recover
+from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State
 from lucos.disks.replication.roles import Replication
@@ -62,13 +64,14 @@ class ServedDisks:
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.root = folder
+        self.pools = PoolTable(folder)
         self.blobs = blobs
         self.generations = Generations(blobs)
         self.handovers = Handovers(blobs)
         self._hosts = Hosts(dial)
         self.reach = self._hosts.reach
         self.replication = Replication(
-            folder, blobs, self._hosts, address, peers, copy_bytes_s, self._set_aside
+            folder, blobs, self._hosts, address, peers, copy_bytes_s, self._set_aside, self.pools
         )
         self.images = VmImages(blobs, self.generations)
         self.nvram = self.images.nvram
@@ -136,12 +139,14 @@ class ServedDisks:
         if not folder.ended and not folder.left:
             raise Refused(f"the disk {folder.name} is in use", hint="luc disk ls shows which VM has it")
 
-    def check_writable(self) -> None:
-        """Raise `OperationFailed` if the drive is read-only, so that no migration from or to it begins."""
+    def check_writable(self, folder: GuestDisk) -> None:
+        """Raise `LucError` if the disk's drive is read-only, so that no migration from or to it begins."""
+        self.pools.check(folder.record.pool)
         try:
-            tempfile.TemporaryFile(dir=self.root).close()
+            for root in {self.root, folder.path.parent}:
+                tempfile.TemporaryFile(dir=root).close()
         except OSError as error:
-            why = f"its disk cannot be handed over, as {self.root} takes no writes ({error.strerror})"
+            why = f"its disk cannot be handed over, as {root} takes no writes ({error.strerror})"
             raise OperationFailed(why, hint="luc doctor --all says what to do") from error
 
     def check_latest(self, former: GuestDisk, disk: str, vm: str) -> None:
@@ -160,6 +165,7 @@ class ServedDisks:
             self._known[folder.name], folder.retry = folder, None
             try:
                 folder.create(record)
+                self.pools.check(record.pool)
                 yield
             finally:
                 self.forget_if_gone(folder)
@@ -170,6 +176,8 @@ class ServedDisks:
                 self.forget(folder)
 
     def open(self, folder: GuestDisk) -> Mirror:
+        self.pools.check(folder.record.pool)
+        recover(folder, self.blobs, in_use=not (folder.ended or folder.left))
         there = None
         if source := folder.record.source:
             state = Base(folder.path, self.blobs).state
@@ -257,6 +265,7 @@ class ServedDisks:
             self.check_over(former)
             if former.left:
                 raise Refused(f"another host has taken over the disk {former.name} of {vm}")
+            self.pools.check(former.record.pool)
             if not self.is_whole(former):
                 self._gather(vm, former)  # its former host knows only its old name
             if former.record.source and not self.is_whole(former):
@@ -266,6 +275,8 @@ class ServedDisks:
             self.release_source(former)
             self.nvram.write(folder.name, self.nvram.read(former.name))
             folder.mark_untold(label)
+            recover(former, self.blobs)
+            folder.update(pool=former.record.pool)
             with self.renaming:
                 former.path.rename(folder.path)
             sync_folder(folder.path.parent)
@@ -334,13 +345,15 @@ class ServedDisks:
             with self.locks.held(disk):
                 if is_meant():
                     self.stop(disk)
-                    shutil.rmtree(self.folder(disk).path)
+                    shutil.rmtree(self.folder(disk).path, ignore_errors=bool(self.folder(disk).record.pool))
                     self.forget(self.folder(disk))
 
     def delete(self, folder: GuestDisk) -> None:
         label, left = folder.label, folder.left
         self.stop(folder.name)
-        if folder.exists:
+        if folder.exists and not self.pools.is_removed(folder.record.pool):
+            self.pools.check(folder.record.pool)
+            drop_stray(folder)
             # The former host may have the disk again, and still be needed by the next one.
             if not left and (folder.fresh or self.is_whole(folder)):
                 self.release_source(folder)
@@ -387,7 +400,8 @@ class ServedDisks:
         """Turn a replica into a stopped disk without a VM, which then appears in this host's inventory."""
         folder, secondaries = self.folder(f"replica-{replica}"), self.replication.secondaries
         with self.locks.held(folder.name):
-            with self.creating(folder, Label(NAMELESS).record(state=DiskState.STOPPED)):
+            record = secondaries.in_place(replica, Label(NAMELESS).record(state=DiskState.STOPPED))
+            with self.creating(folder, record):
                 base = secondaries.base(replica)
                 mirror = secondaries.promote(replica, folder.path, base, base.epoch, own=False)
             with closing(mirror), suppress(UnknownObject):  # the registry has lost its base, too
@@ -396,15 +410,23 @@ class ServedDisks:
     def _recover_at_start(self, folder: GuestDisk) -> None:
         """At startup, recover a disk from the state that the previous process left."""
         folder.departure.in_doubt = bool(folder.record.offer) and not folder.left
+        if self.pools.problem(folder.record.pool):
+            folder.update(pool_was_lost=True, best_effort=True)
+        else:
+            with suppress(OSError):  # it is done before the disk is opened
+                drop_stray(folder)
         if folder.ended and folder.fresh and not folder.left:
             folder.retry = "delete"
         elif not folder.exists:  # it never came, or is gone
             with suppress(OSError):  # a read-only drive
                 self.forget(folder)
         elif not folder.ended or folder.left or not self.is_whole(folder):
-            self._reopen(folder)
+            self.reopen(folder)
 
-    def _reopen(self, folder: GuestDisk) -> None:
+    def reopen(self, folder: GuestDisk) -> None:
+        folder.retry = "open" if self.pools.problem(folder.record.pool) else None
+        if folder.retry:
+            return
         try:
             self.opened(folder.name)
         except (LucError, OSError) as error:
@@ -430,8 +452,7 @@ class ServedDisks:
                     log.error("a disk cannot be kept: its image was removed: %s", error)
         for folder in self.all():
             if folder.retry == "open":
-                folder.retry = None
-                self._reopen(folder)
+                self.reopen(folder)
         self._retry_deletions()
 
     def sweep_soon(self) -> None:

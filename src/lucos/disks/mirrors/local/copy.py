@@ -53,6 +53,8 @@ class LocalCopy:
         self._locks = [Lock() for _ in range(LOCKS)]
         self.fetched: deque[tuple[int, int, bool]] = deque()
         """Fetched since the last flush: chunk, block mask, and whether from the migration source."""
+        self.filled: set[int] | None = None
+        """While the folder is copied: the chunks whose files were written, other than by the guest."""
         self.lost: dict[int, int] = {}
         """By chunk, the blocks that the guest wrote and the drive lost."""
         self.failed: set[int] = set()
@@ -128,6 +130,7 @@ class LocalCopy:
         start = chunk * self.chunk_bytes
         for begin, end in self.runs(chunk, blocks):
             write_all(self.fd, start + begin, memoryview(self.read(start + begin, end - begin)))
+            self.note_filled(chunk)
 
     def allocated_bytes(self) -> int:
         return allocated_bytes(self.folder)
@@ -153,6 +156,11 @@ class LocalCopy:
                 write_all(self.fd, start + begin, data[begin:end])
         self.add(chunk, missing)
         self.fetched.append((chunk, missing, elsewhere))
+        self.note_filled(chunk)
+
+    def note_filled(self, chunk: int) -> None:
+        if (filled := self.filled) is not None:
+            filled.add(chunk)
 
     def add(self, chunk: int, blocks: int) -> None:
         """Mark blocks as present in the file. The caller holds the chunk's lock."""

@@ -152,6 +152,7 @@ class Merge:
             self._punch(lower, chunk, holes)
             for begin, end in local.runs(chunk, mask & ~holes):
                 write_all(lower.fd, start + begin, buffer[begin:end])
+            local.note_filled(chunk)
             lower.add(chunk, mask)  # even if it has them: a killed merge may not have synced its masks
         os.fdatasync(lower.fd)
         lower.record(lower.unrecorded())

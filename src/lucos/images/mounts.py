@@ -24,6 +24,12 @@ def unmounted(folder: Path) -> Path | None:
     return next((point for point in above if point not in mounted), None)
 
 
+def file_system(folder: Path) -> str:
+    """The type of the file system of a resolved path, such as ext4."""
+    kinds = dict(_table(MOUNTED))
+    return next((kinds[each] for each in (folder, *folder.parents) if each in kinds), "")
+
+
 def _expected() -> Iterator[Path]:
     points = [point for point, _ in _table(FSTAB)]
     for unit in UNITS.glob("*.mount"):
