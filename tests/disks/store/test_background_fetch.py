@@ -312,9 +312,9 @@ def test_a_replica_may_take_the_space_of_the_cache(clones, monkeypatch):
     with closing(
         Secondaries(clones.folder / "replicas", guests, clones.blobs, PoolTable(guests))
     ) as replicas:
-        replicas._create("a" * 16, clones.base.version, len(CHUNKS) * CHUNK)
+        replicas._create("a" * 16, clones.base.version, len(CHUNKS) * CHUNK, "default")
         with pytest.raises(Refused, match="has space for"):
-            replicas._create("b" * 16, clones.base.version, 2 * len(CHUNKS) * CHUNK)
+            replicas._create("b" * 16, clones.base.version, 2 * len(CHUNKS) * CHUNK, "default")
 
 
 @pytest.mark.slow
