@@ -84,6 +84,8 @@ def reported(
 
 def _located(node: str, disks: Sequence[LocalDisk], seal: Seal) -> Seal:
     mine = [disk for disk in disks if seal.id in disk.seals]
+    if not mine and any(disk.unavailable for disk in disks):
+        return seal
     if not mine:
         seal = replace(seal, replica="") if seal.hosts == (node,) else seal
         return replace(seal, hosts=tuple(host for host in seal.hosts if host != node))

@@ -217,7 +217,7 @@ class Inventory:
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
         )
-        if seals := tuple(folder.seals):
+        if not unavailable and (seals := tuple(folder.seals)):
             disk = self._with_seals(disk, seals)
         if self._fetched and content.base and content.whole and not (label.fresh or left):
             disk = replace(disk, fetched=self._fetched(name, content.base))

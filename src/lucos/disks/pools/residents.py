@@ -10,7 +10,6 @@ from typing import Protocol
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.mirrors import Mirror
-from lucos.disks.mirrors.local.chain import read_seals
 from lucos.disks.state.served_disks import ServedDisks
 
 
@@ -47,9 +46,9 @@ class DiskResidents:
         offered = folder.record.offer and not (folder.state.withdrawn or folder.ended)
         if offered or folder.left or (primary and primary.is_migrating) or not self._disks.is_whole(folder):
             return "a migration"
-        if name in self.locks.uploads() or (folder.mirror and folder.mirror.upload):
+        if name in self.locks.uploads() or folder.seal_upload or (folder.mirror and folder.mirror.upload):
             return "an upload"
-        return "a backup" if any(seal.temporary for seal in read_seals(folder.path)) else ""
+        return "a backup" if any(seal.temporary for seal in folder.seals.values()) else ""
 
     @contextmanager
     def closed(self, name: str) -> Iterator[None]:
