@@ -60,6 +60,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `resyncing`: it has seals, and is being copied to a replica.
     `pool`: the pool that the disk belongs in.
     `unavailable`: why the pool that holds it cannot be used, or "". Its content is then unknown.
+    `shared`: that pool is shared, so a `replica` on the same export is diskless.
     """
 
     disk: str
@@ -89,6 +90,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     resyncing: bool = False
     pool: str = DEFAULT_POOL
     unavailable: str = ""
+    shared: bool = False
 
     @property
     def is_redundant(self) -> bool:
@@ -98,7 +100,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     @property
     def moved_bytes(self) -> int:
         """The bytes that a migration copies: all unsaved data, and other data that the guest has used."""
-        return max(self.unsaved_bytes, self.local_bytes)
+        return 0 if self.shared else max(self.unsaved_bytes, self.local_bytes)
 
 
 class ListDisks(Message, frozen=True):

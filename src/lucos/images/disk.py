@@ -21,8 +21,6 @@ class Disk(Protocol):
     """
 
     size_bytes: int
-    fd: int
-    """The local file that takes the writes."""
 
     def has(self, offset: int, size_bytes: int) -> bool:
         """Whether `ready` would return at once. Asked before each read: it has to be cheap."""

@@ -27,7 +27,7 @@ from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.migration.tunnel import Tunnel
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.disks.nbd.server import NbdServer
-from lucos.disks.pools.layout import in_all_pools
+from lucos.disks.pools.layout import in_all_pools, is_shared
 from lucos.disks.pools.mover import PoolMover
 from lucos.disks.replication.copy_counter import (
     COPY_COUNT,
@@ -94,7 +94,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         user = known_user(settings.folder)
         queued = None
         if predecessor:
-            for root in in_all_pools(settings.folder):
+            for root in (it for it in in_all_pools(settings.folder) if not is_shared(it.parent.name)):
                 write_out(root)
             queued = succeed(predecessor, settings.socket, user)
         offered = None

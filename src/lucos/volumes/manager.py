@@ -576,6 +576,7 @@ def _failing_over(report: DisksListed) -> dict[str, str]:
     """The VMs with `restart` that have lost a pool, but no data. The promotion checks the replica again."""
     failed = [it for it in report.disks if it.unavailable and it.vm and not (it.left or it.arriving)]
     unsafe = {it.vm for it in failed if not (it.fresh or it.replica or (it.replicated and not it.served))}
+    unsafe |= {it.vm for it in failed if it.shared}  # the server may be down for all hosts
     return {it.vm: it.unavailable for it in failed if it.leased and not it.asleep and it.vm not in unsafe}
 
 

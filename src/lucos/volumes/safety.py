@@ -65,6 +65,8 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
         return disk.progress
     if disk and (single := [s for s in volume.seals if _is_single(s, disk)]):
         risk = f"; {counted(len(single), 'checkpoint')} only on {host}{risk}"
+    if disk and disk.shared and disk.replica and not volume.why:
+        return f"in a shared pool; {disk.replica} can take it over{risk}"
     if disk and disk.replica and not volume.why:
         return f"replicated to {disk.replica}{risk}"
     unsaved_bytes = disk.unsaved_bytes if disk else volume.unsaved_bytes

@@ -71,11 +71,12 @@ class DiskFolder:
     def exists(self) -> bool:
         """False only if the disk is surely missing. In an unavailable pool it counts as existing."""
         key = self.record.pool
-        mounted = is_mounted(self.root, key)
+        if not is_mounted(self.root, key):
+            return True
         try:
             (self.path / MIRROR_STATE).stat()
         except (FileNotFoundError, NotADirectoryError):
-            return not (mounted and is_mounted(self.root, key)) or (key != self.record.pool and self.exists)
+            return not is_mounted(self.root, key) or (key != self.record.pool and self.exists)
         except OSError:
             if not key:
                 raise

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from math import inf
 from pathlib import Path
 from threading import Lock, Thread
@@ -29,7 +29,8 @@ from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.local.chain import DISK, allocated_bytes, flushed_masks
 from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.nbd.faults import cause_of
-from lucos.disks.pools.layout import MOVING, is_mounted, name_of
+from lucos.disks.pools.layout import MOVING, is_mounted, is_shared, name_of, shared_pool_of
+from lucos.disks.pools.watchdog import SILENT, bounded
 from lucos.disks.replicas.state import read_state
 from lucos.disks.replication.copy_counter import (
     NO_COPY,
@@ -90,7 +91,7 @@ class Inventory:
                 for name in names:
                     with suppress(FileNotFoundError, UnknownObject):  # it is being made or deleted
                         label = self._label(name, labels.get(name), writers)
-                        found.append(self._describe(name, label, uploads.get(name)))
+                        found.append(self._describe_in_time(name, label, uploads.get(name)))
             self._labels = {name: self._labels[name] for name in names if name in self._labels}
             self._closed = {name: self._closed[name] for name in names if name in self._closed}
         self._disks.sweep_soon()
@@ -160,7 +161,21 @@ class Inventory:
         except StoreFailed as error:
             return error
 
-    def _describe(self, name: str, label: Label, uploading: bool | None) -> tuple[LocalDisk, Version | None]:
+    def _describe_in_time(
+        self, name: str, label: Label, uploading: bool | None
+    ) -> tuple[LocalDisk, Version | None]:
+        """An unreachable NFS server must not block the list of the other disks."""
+        describe = partial(self._describe, name, label, uploading)
+        if pool := shared_pool_of(self._disks.folder(name).path):
+            try:
+                return bounded(pool, describe)
+            except TimeoutError:
+                return describe(f"the pool {name_of(pool.name)} {SILENT}")
+        return describe()
+
+    def _describe(
+        self, name: str, label: Label, uploading: bool | None, unavailable: str = ""
+    ) -> tuple[LocalDisk, Version | None]:
         folder, served = self._disks.folder(name), self._disks.served(name)
         mirror, content = mirror_of(served), None
         if mirror:
@@ -169,7 +184,7 @@ class Inventory:
         elif served:
             content = _Content(served.size_bytes, 0, whole=False)
         record = folder.record
-        unavailable = self._disks.pools.problem(record.pool)
+        unavailable = unavailable or self._disks.pools.problem(record.pool)
         try:
             content = content or (_UNKNOWN if unavailable else self._closed_content(folder))
             state = read_state(folder.path) if record.owner and folder.ended and not unavailable else None
@@ -210,6 +225,7 @@ class Inventory:
             at_risk=unavailable or at_risk,
             pool=record.policy.pool,
             unavailable=unavailable,
+            shared=is_shared(record.pool),
             replica_leaves=replica_leaves,
             progress=progress,
             local_bytes=allocated_bytes(folder.path) if mirror and not unavailable else 0,

@@ -97,6 +97,13 @@ class MigrationDestination:
             here = next(
                 (it.id for it in frozen.replicas.replicas if it.node == self._disks.replication.node), ""
             )
+        if (
+            frozen.shared
+            and frozen.base
+            and not folder.path.exists()
+            and not (here and secondaries.has(here))
+        ):
+            here = secondaries.create_diskless(frozen.shared, frozen.base, folder.record.policy.pool)
         if here and secondaries.has(here):
             base, epoch, own = self._disks.creator.succeed(folder, frozen)
             (folder.path / DISK).unlink(missing_ok=True)

@@ -14,6 +14,7 @@ import msgspec
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest.folders import Label
 from lucos.disks.mirrors.handover import LISTED_MAX, Handover
+from lucos.disks.pools.shared import Location
 from lucos.disks.replicas.choice import Policy
 from lucos.disks.replicas.protocol import Probe, Promotion, id_of, number_of
 from lucos.disks.replicas.state import State
@@ -76,6 +77,8 @@ class Frozen(msgspec.Struct, frozen=True):
     replicas: State = State()
     node: str = ""
     seals: frozenset[str] = frozenset()
+    shared: Location | None = None
+    """For a stopped disk in a shared pool. Its new name is the proof."""
 
 
 class DiskSource(Protocol):

@@ -8,7 +8,6 @@ prevents split brain.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from threading import Lock
@@ -44,8 +43,6 @@ class IncomingDisk:
             (folder / DISK).hardlink_to(replica)
         self.meeting = meeting
         self.size_bytes = size_bytes
-        self.fd = os.open(folder / DISK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        os.ftruncate(self.fd, size_bytes)
         self.mirror: Mirror | None = None
         self._read = read
         self._take_over = take_over
@@ -103,7 +100,6 @@ class IncomingDisk:
     def close(self) -> None:
         if self.mirror is not None:
             self.mirror.close()
-        os.close(self.fd)
 
     def _mine(self) -> Mirror:
         try:

@@ -8,14 +8,26 @@ from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.guest.folders import Label
 from lucos.disks.guest.nvram import Files
 from lucos.disks.migration.disk_transfer import Expected, Frozen, RemoteDisk
+from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.handover import listing
 from lucos.disks.mirrors.local.chain import read_chain
+from lucos.disks.pools.layout import is_shared
+from lucos.disks.pools.shared import locate
 from lucos.disks.state.guest_disk import Departure
 from lucos.disks.state.record import DiskState
 from lucos.disks.state.served_disks import ServedDisks
 
 LEAVING_S = 4.0
 """Timeout for the source QEMU to exit after a live migration."""
+
+
+def _flush_for_clone(mirror: Mirror) -> bool:
+    """Whether the share has all of a frozen disk. If not, the destination fetches it from this host."""
+    try:
+        mirror.flush_at_rest()
+    except OSError:
+        return False
+    return True
 
 
 class MigrationSource:
@@ -102,15 +114,18 @@ class MigrationSource:
             mirror = self._disks.opened(disk)
             folder.departure.freezing.set()  # its guest would wait for a save
             handover = mirror.freeze_unlisted()
+            cloneable = is_shared(folder.record.pool) and _flush_for_clone(mirror)
             if folder.departure.result is None:
                 folder.departure.result = self._disks.replication.hand_over(disk, mirror, replica)
             replicas, known, lacking = folder.departure.result
-            in_step = bool(replica) and replica == known
+            in_step = bool(replica) and replica == known and (cloneable or not is_shared(folder.record.pool))
             handover = listing(handover, lacking) if in_step else mirror.freeze(brief=brief)
             self._disks.handovers.record(folder)
             base, begun, node = mirror.known_base, folder.record.unclaimed, self._disks.replication.node
+            shared = locate(folder.path, proof=disk) if cloneable and folder.ended else None
+            seals = mirror.seals.lasting
             return Frozen(
-                handover, mirror.epoch, base, mirror.own, begun, in_step, replicas, node, mirror.seals.lasting
+                handover, mirror.epoch, base, mirror.own, begun, in_step, replicas, node, seals, shared
             )
 
     def release(self, disk: str, replica: str = "", seals: frozenset[str] = frozenset()) -> None:

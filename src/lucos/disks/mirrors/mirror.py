@@ -186,7 +186,7 @@ class Mirror(LazyDisk):
             if pins:
                 blobs.records.delete(pins)
             (folder / FILE).unlink()  # first, so that nobody takes the rest for a mirror
-            shutil.rmtree(folder)
+        shutil.rmtree(folder)  # NFS cannot delete a folder with an open file
         if pins:
             with suppress(StoreFailed):  # `renew_pins` may have come between
                 blobs.records.delete(pins)
@@ -403,6 +403,11 @@ class Mirror(LazyDisk):
             return Handover(
                 blob=state.blob, number=state.number, modified=[], present=[], bitmap=b"", **sizes
             )
+
+    def flush_at_rest(self) -> None:
+        """Stop merging, and flush a frozen disk's own files, so that they can be cloned. Raises `OSError`."""
+        self.seals.end_merging()
+        self._unflushed.flush()
 
     def refuse_writes(self) -> None:
         """Make all further writes fail with ESHUTDOWN."""

@@ -58,7 +58,7 @@ class Seals:
         self._merging = Lock()
         self._merger: Thread | None = None
         self._wake = Event()
-        self._paused = True
+        self._paused = self._may_merge = True
 
     @property
     def lasting(self) -> frozenset[str]:
@@ -151,6 +151,12 @@ class Seals:
             self._paused = False
             self._merge_soon()
 
+    def end_merging(self) -> None:
+        """Merge no more in the background. The seals stay readable."""
+        self._may_merge = False
+        self.pause()
+        self.resume()
+
     def pause(self) -> None:
         """Stop merging, and wait for the current step."""
         with self._layers.lock:
@@ -210,7 +216,11 @@ class Seals:
 
     def _has_work(self) -> bool:
         chain = self._layers.chain
-        return not self._paused and bool(chain.released or len(chain.seals) < len(chain.entries) - 1)
+        return (
+            self._may_merge
+            and not self._paused
+            and bool(chain.released or len(chain.seals) < len(chain.entries) - 1)
+        )
 
     def _merge_soon(self) -> None:
         """The caller holds the lock of the layers."""

@@ -18,10 +18,12 @@ from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.mirrors.base import FILE, Base
 from lucos.disks.mirrors.local.chain import allocated_bytes
 from lucos.disks.pools.folder_copy import FolderCopy
-from lucos.disks.pools.layout import MOVING, in_pool, name_of
+from lucos.disks.pools.layout import MOVING, in_pool, is_shared, name_of
 from lucos.disks.pools.residents import DiskResidents, Residents
 from lucos.disks.pools.switch import scratch_path, switch
 from lucos.disks.pools.table import PoolChange
+from lucos.disks.replicas.diskless import is_diskless
+from lucos.disks.replicas.state import forget_state
 from lucos.disks.state.served_disks import ServedDisks
 from lucos.images.drive import unreserved_bytes
 from lucos.model.vm.pools import PoolDisk, PoolRow
@@ -80,7 +82,7 @@ class PoolMover:
         for kind, folder in self._all():
             if self._table.problem(folder.record.pool):
                 folder.update(pool_was_lost=True, best_effort=True)
-                if kind.open_mirror(folder.name):
+                if kind.open_mirror(folder.name) and not is_shared(folder.record.pool):  # that would block
                     kind.let_go(folder.name)
             elif folder.record.pool_was_lost and kind.open_mirror(folder.name):
                 folder.update(pool_was_lost=False, best_effort=True)  # open files have kept the page cache
@@ -143,6 +145,9 @@ class PoolMover:
         self._table.check(folder.record.pool)
         if not to or self._waits(kind, name):
             return
+        if kind is not self._kinds[0] and is_diskless(source):  # the disk's host then makes another replica
+            self._disks.replication.secondaries.drop(name)
+            return
         key, stamp, mirror = self._table.choose(to), _stamp(source), kind.open_mirror(name)
         total_bytes = allocated_bytes(source)
         if total_bytes >= (free_bytes := unreserved_bytes(in_pool(kind.root, key))):
@@ -184,6 +189,8 @@ class PoolMover:
                 with kind.closed(name):
                     if mirror and Base(source, self._disks.blobs).state.boot:
                         raise OperationFailed("its drive has failed to write")
+                    if folder.ended and is_shared(folder.record.pool):
+                        forget_state(source)  # its replica cannot reach it any more
                     copy.finish()
                     with self._changing, self._disks.renaming:
                         self._table.check(key)

@@ -18,10 +18,13 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.common.atomic_files import sync_folder, write_durably
+from lucos.common.child_processes import avoid_vfork
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import counted
-from lucos.disks.pools.layout import MARKER, POOLS, REPLICAS, is_mounted, name_of
-from lucos.images.mounts import file_system, unmounted
+from lucos.disks.pools.layout import MARKER, POOLS, REPLICAS, SHARED, folder_name, is_mounted, name_of
+from lucos.disks.pools.shared import PROOF, check_share
+from lucos.disks.pools.watchdog import SILENT, is_silent
+from lucos.images.mounts import file_system, mount_options, unmounted
 from lucos.model.ready import ready
 from lucos.model.vm.pools import DEFAULT_POOL, PoolName, PoolRow
 
@@ -29,7 +32,8 @@ POOLS_MAX = 32
 HUNG_S, PROBE_WAIT_S = 120.0, 2.0
 NOT_MOUNTED = "is not mounted"
 _NOT_THE_DRIVE = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_NETWORK = ("nfs", "ceph", "cifs", "smb", "9p", "fuse.")
+_SHARED = ("nfs", "nfs4")
+_NETWORK = ("ceph", "cifs", "smb", "9p", "fuse.")
 _HIDDEN = ("/home", "/root", "/run/user")
 """By `ProtectHome` in luc-disks.service."""
 
@@ -50,7 +54,7 @@ class PoolRecord(msgspec.Struct, frozen=True):
     """A release that does not know the `kind` leaves the pool alone."""
 
     path: str
-    kind: Literal["local"] = "local"
+    kind: Literal["local", "shared"] = "local"
     drain_to: str = ""
 
 
@@ -59,6 +63,9 @@ class _Pool:
 
     def __init__(self, link: Path, record: PoolRecord) -> None:
         self.link, self.record = link, record
+        self._has_old_proofs = record.kind == "shared"
+        if record.kind == "shared":
+            avoid_vfork()
         self.size_bytes = self.free_bytes = 0
         self._problem = "does not answer"
         self._thread, self._began_s = Thread(), 0.0
@@ -81,6 +88,10 @@ class _Pool:
                 self.size_bytes, self.free_bytes = usage.used + usage.free, usage.free
                 file.write(self.link.name.encode())
                 os.fdatasync(file.fileno())
+            if self._has_old_proofs:  # of a service that was killed
+                self._has_old_proofs = False
+                for proof in filter(Path.is_file, [*self.link.glob(f"*/{PROOF}*")]):
+                    proof.unlink()
         except (FileNotFoundError, NotADirectoryError):
             self._problem = NOT_MOUNTED
         except OSError as error:
@@ -129,6 +140,7 @@ class PoolTable:
             return ""
         if pool := self._pools.get(key):
             why = pool.problem or ("" if is_mounted(self._disks, key) else NOT_MOUNTED)
+            why = SILENT if why and is_silent(pool.link) else why
         else:
             why = "was removed" if self.is_removed(key) else "has an unreadable record"
         return why and f"the pool {name_of(key)} {why}"
@@ -187,16 +199,18 @@ class PoolTable:
         if len(self._pools) >= POOLS_MAX:
             raise Refused(f"a host has at most {POOLS_MAX} pools", hint="luc pool rm removes one")
         self._check_path(path)
+        if shared := file_system(path) in _SHARED:
+            check_share(path, mount_options(path))
         if change.dry_run:
             return
-        key = f"{name}.{secrets.token_hex(6)}"
-        folder = path / f"luc-{key}"
+        key = f"{name}.{SHARED * shared}{secrets.token_hex(6)}"
+        folder = path / folder_name(key)
         for each in (folder, folder / self._disks.name, folder / REPLICAS, self._folder):
             each.mkdir(mode=0o700, exist_ok=True)
         write_durably(folder / MARKER, key.encode())
         sync_folder(path)
         sync_folder(self._folder.parent)
-        pool = _Pool(self._folder / key, PoolRecord(str(path)))
+        pool = _Pool(self._folder / key, PoolRecord(str(path), "shared" if shared else "local"))
         pool.link.symlink_to(folder)
         self._save(pool, pool.record)
         pool.probe(PROBE_WAIT_S)
@@ -211,7 +225,7 @@ class PoolTable:
         if not path.is_dir():
             raise Refused(f"there is no folder {path}", hint=mount)
         if (kind := file_system(path)).startswith(_NETWORK):
-            raise Refused(f"{path} is on {kind}, and a pool needs a local file system")
+            raise Refused(f"{path} is on {kind}, and a pool needs a local file system or NFS")
         taken = {f"the pool {name_of(key)}": it.link for key, it in self._pools.items() if not it.problem}
         for what, other in (taken | {f"the pool {DEFAULT_POOL}": self._disks, "/": Path("/")}).items():
             if path.stat().st_dev == other.stat().st_dev:

@@ -7,10 +7,13 @@ from collections.abc import Callable
 from threading import Lock, Thread
 from time import monotonic
 
+from msgspec.structs import replace
+
 from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.handover import pack
 from lucos.disks.mirrors.local.chain import Seal
+from lucos.disks.pools.shared import proven
 from lucos.disks.replicas.bitmap import Bitmap
 from lucos.disks.replicas.link import Link
 from lucos.disks.replicas.protocol import (
@@ -56,6 +59,8 @@ class Follower:
         self.noted = False
         self.worth_keeping = False
         """The replica was in sync once, so it is better than none."""
+        self.diskless = False
+        """The replica is known to need no data."""
         self.awaited = False
         """The migration source's copy, which becomes a replica once this host has the whole disk."""
         self.error: BaseException | None = None
@@ -75,6 +80,8 @@ class Follower:
         return (link.replay_bytes if link else 0) or self.behind.count << self._shift
 
     def change(self, kind: int, offset: int, size_bytes: int, data: Data = b"") -> None:
+        if self.diskless:
+            return
         first, last = offset >> self._shift, (offset + size_bytes - 1) >> self._shift
         with self.lock:
             link = self.link
@@ -102,12 +109,16 @@ class Follower:
                 seals=mirror.seals.lasting,
                 pool=self.remote.pool,
             )
-            link = Link(self.remote, opening)
+            with proven(mirror.local.folder) as shared:
+                link = Link(self.remote, replace(opening, shared=shared))
         except FAILURES as error:
             self.error = error
             raise
         with self.lock:
             self.link, self.error, self.seals = link, None, link.opened.seals or frozenset()
+            if link.opened.diskless:
+                self.diskless, self.behind = True, Bitmap(mirror.local.chunks)
+                self.seals = mirror.seals.lasting
         return link
 
     def confirm(self, after: After = After.FLUSH) -> bool:
@@ -190,7 +201,7 @@ class Follower:
         dropped = self.seals - self.mirror.seals.lasting
 
         def change() -> bytes:
-            return encode_change(Sealing(self.mirror.seals.lasting, seal, modified))
+            return b"" if self.diskless else encode_change(Sealing(self.mirror.seals.lasting, seal, modified))
 
         def wait() -> bool:
             if answered := receipt():

@@ -24,6 +24,7 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import HOT, UNSURE
 from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
+from lucos.disks.pools.layout import shared_pool_of
 from lucos.disks.replicas.bitmap import DIFFERS, SUSPECT
 from lucos.disks.replicas.choice import Policy, Rank, candidates, rank
 from lucos.disks.replicas.follower import FAILURES, Follower, Receipt
@@ -98,6 +99,7 @@ class Primary:
     ) -> None:
         self.mirror, self.holder, self.policy = mirror, holder, policy
         self._neighbours = neighbours
+        self._shared = bool(shared_pool_of(mirror.local.folder))
         self._block_bytes = mirror.local.block_bytes
         self._write_back = WriteBack(mirror.fd)
         self._followers: tuple[Follower, ...] = ()
@@ -158,10 +160,13 @@ class Primary:
         if self.holder is None:
             local()
             return True
+        if self._shared:  # a diskless replica may clone the disk as soon as it has answered
+            local()
         replicas, strays = self._replicas, self._strays
         receipts = [follower.begin_flush() for follower in replicas if follower.record]
         try:
-            local()
+            if not self._shared:
+                local()
         finally:
             answered = [receipt() for receipt in receipts]
         if answered and all(answered) and not strays:
@@ -239,6 +244,8 @@ class Primary:
         node = self.replica
         if node in self._without_pool:
             return self.progress or f"its replica is on {node}, which lacks the pool {self.policy.pool}"
+        if self.policy.other_site and any(it.diskless and it.node == node for it in self._replicas):
+            return f"{node} mounts the same shared pool, so no other site has a copy"
         peer = self._peer(node)
         if node and not (self.policy.other_site and peer and peer.site == self._neighbours.site):
             return ""
@@ -582,7 +589,7 @@ class Primary:
     def _resync(self, follower: Follower, link: Link, rate_bytes_s: float) -> None:
         try:
             # A replica on record may be promoted at any time, so it never goes back to a seal.
-            if not follower.record and begin_replay(follower, link):
+            if not (follower.record or follower.diskless) and begin_replay(follower, link):
                 self._saved = None
                 self._save()
         except FAILURES as error:

@@ -12,6 +12,7 @@ import msgspec
 
 from lucos.disks.guest.folders import Label
 from lucos.disks.mirrors.local.chain import Seal
+from lucos.disks.pools.shared import Location
 from lucos.images.blobs import Version
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Connection, Dialler, Op
@@ -69,6 +70,8 @@ class Opening(msgspec.Struct, frozen=True):
     new_bytes: int | None = None
     seals: frozenset[str] | None = None
     pool: str = DEFAULT_POOL
+    shared: Location | None = None
+    """A host that sees the disk there keeps a diskless replica."""
 
 
 @ready
@@ -77,6 +80,7 @@ class Opened(msgspec.Struct, frozen=True):
 
     root: bytes
     seals: frozenset[str] | None = None
+    diskless: bool = False
 
 
 @ready

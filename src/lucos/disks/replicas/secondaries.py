@@ -25,10 +25,12 @@ from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import Handover, unpack
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
-from lucos.disks.pools.layout import in_pool
+from lucos.disks.pools.layout import in_pool, is_shared
+from lucos.disks.pools.shared import Location
 from lucos.disks.pools.switch import drop_stray, recover
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.choice import Policy
+from lucos.disks.replicas.diskless import DISKLESS, fill_diskless, find_disk, is_diskless, make_diskless
 from lucos.disks.replicas.protocol import (
     CHANGE,
     OPENED,
@@ -40,6 +42,7 @@ from lucos.disks.replicas.protocol import (
     Opening,
     Rebase,
     Sealing,
+    new_id,
 )
 from lucos.disks.replicas.state import forget_state
 from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
@@ -216,6 +219,9 @@ class Secondaries:
     def probe(self, replica: str, over: Version | None) -> None:
         """See `Probe`."""
         folder = self._existing(replica)
+        if self._is_diskless(replica):
+            with _failing():
+                find_disk(folder, self._disks_beside(replica))
         state = Base(folder, self._blobs).state
         if state.elsewhere or (over and (folder / PARTIAL).exists()):
             raise Refused("it was catching up, so it is not the disk as it was at any one time")
@@ -255,6 +261,8 @@ class Secondaries:
 
     def busy(self, name: str) -> str:
         folder = self._folder(name)
+        if self._is_diskless(name) and self._is_silent(name):  # nothing would replace it
+            return "its disk to start, or to be stored"
         if monotonic() < self._pinned_s.get(name, 0.0) or any(
             it.stat().st_nlink > 1 for it in folder.glob(f"{DISK}*")
         ):
@@ -287,14 +295,23 @@ class Secondaries:
         lacking: Handover | None = None,
     ) -> Secondary:
         """Make a replica the mirror in `folder`; see `Secondary.promote`."""
-        with self._alone(replica, base.size_bytes) as mirror:
+        with self._with_data(replica, base.size_bytes) as mirror:
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
             del self._mirrors[replica]
             self._forget(replica)
             self.gone = True
-            for mark in (PARTIAL, FENCED, COUNTED):
+            for mark in (DISKLESS, PARTIAL, FENCED, COUNTED):
                 (folder / mark).unlink(missing_ok=True)
             return mirror
+
+    def create_diskless(self, location: Location, base: Version, pool: str) -> str:
+        """Create a diskless replica, and return its id; "" if this host does not see the disk."""
+        if not self._shared_key(location, pool):
+            return ""
+        self._create(replica := new_id(), base, 0, pool)
+        with self.locks.held(replica), _failing():
+            self._make_diskless(replica, location, base)
+        return replica
 
     def demote(self, folder: DiskFolder, replica: str) -> None:
         """Make the closed mirror in `folder` a replica."""
@@ -343,7 +360,7 @@ class Secondaries:
                 continue
             if now_s - before[replica] < PARTIAL_S and (folder / PARTIAL).exists():
                 continue
-            if (folder / COUNTED).exists() and self.has(replica):
+            if (folder / COUNTED).exists() and self.has(replica) and not self._is_orphan(replica):
                 counted.append(replica)
             else:
                 self.drop_idle(replica)
@@ -361,11 +378,24 @@ class Secondaries:
 
     def _open_session(self, frame: Frame, payload: bytearray) -> bytes:
         replica, opening = frame.key, msgspec.msgpack.decode(payload, type=Opening)
+        shared = self._shared_key(opening.shared, opening.pool)
         if opening.new_bytes is not None:
-            self._create(replica, opening.base, opening.new_bytes, opening.pool)
-        with self._alone(replica, opening.size_bytes) as mirror:
-            if (mirror.local.folder / FENCED).exists():
+            self._create(replica, opening.base, 0 if shared else opening.new_bytes, opening.pool)
+        with self.locks.held(replica), _failing():
+            if (self._existing(replica) / FENCED).exists():
                 raise NoObject("the replica takes no more writes")
+            if opening.shared and shared and shared == self._entry(replica).record.pool:
+                self._make_diskless(replica, opening.shared, opening.base)
+                self._begin_session(replica, opening)
+                return OPENED + msgspec.msgpack.encode(
+                    Opened(opening.base.root, opening.seals, diskless=True)
+                )
+            if shared or self._is_diskless(replica):
+                raise NoObject("the disk has moved into or out of a shared pool")
+            return self._begin_session(replica, opening)
+
+    def _begin_session(self, replica: str, opening: Opening) -> bytes:
+        with self._alone(replica, opening.size_bytes) as mirror:
             if not (mirror.local.folder / PARTIAL).exists():
                 write_durably(mirror.local.folder / PARTIAL, b"")
             self._entry(replica).update(policy=Policy(pool=opening.pool), best_effort=True)
@@ -391,6 +421,47 @@ class Secondaries:
             mirror = Secondary.create(folder, self._blobs, snapshot, _SETTINGS, own=False)
             self._mirrors[replica] = mirror
             sync_folder(root)
+
+    def _shared_key(self, location: Location | None, pool: str) -> str:
+        """The key of `pool`, if that is on the same export as `location`; else ""."""
+        with suppress(UnknownObject):
+            if location and is_shared(key := self._pools.choose(pool)):
+                return key if location.is_visible(in_pool(self._disks, key)) else ""
+        return ""
+
+    def _is_diskless(self, replica: str) -> bool:
+        return is_shared(self._entry(replica).record.pool) and is_diskless(self._folder(replica))
+
+    def _is_orphan(self, replica: str) -> bool:
+        """Whether it is a diskless replica whose disk has left the share."""
+        try:
+            if self._is_diskless(replica):
+                find_disk(self._folder(replica), self._disks_beside(replica))
+        except OSError as error:
+            return isinstance(error, FileNotFoundError) and self.has(replica)
+        return False
+
+    def _disks_beside(self, replica: str) -> Path:
+        return in_pool(self._disks, self._entry(replica).record.pool)
+
+    def _make_diskless(self, replica: str, location: Location, base: Version) -> None:
+        self._close(replica)
+        Mirror.disown(folder := self._folder(replica), self._blobs, 0)
+        make_diskless(Base(folder, self._blobs), location, base)
+
+    @contextmanager
+    def _with_data(self, replica: str, size_bytes: int) -> Iterator[Secondary]:
+        """Like `_alone`. A diskless replica ends its session, and only then clones its disk."""
+        with self.locks.held(replica), _failing():
+            folder = self._existing(replica)
+            if diskless := self._is_diskless(replica):
+                self._close(replica)
+                Mirror.disown(folder, self._blobs, 0)
+                fill_diskless(Base(folder, self._blobs), self._disks_beside(replica))
+            with self._alone(replica, size_bytes) as mirror:
+                if diskless:
+                    mirror.seals.keep_only(mirror.seals.lasting)
+                yield mirror
 
     def _choose(self, pool: str) -> str:
         try:
@@ -440,7 +511,7 @@ class Secondaries:
 
     def _commit(self, frame: Frame, payload: bytearray) -> bytes:
         latest = msgspec.msgpack.decode(payload, type=Version)
-        with self._alone(frame.key, latest.size_bytes) as mirror:
+        with self._with_data(frame.key, latest.size_bytes) as mirror:
             mirror.flush()
             write_durably(mirror.local.folder / FENCED, b"")
             changes = mirror.changes(self._blobs.snapshot(latest))

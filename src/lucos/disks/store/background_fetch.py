@@ -18,7 +18,7 @@ from lucos.common.errors import LucError
 from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.base_fetch import BaseFetch
-from lucos.disks.pools.layout import REPLICAS
+from lucos.disks.pools.layout import REPLICAS, is_mounted
 from lucos.disks.replicas.secondaries import COUNTED
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.chunks import ChunkRef
@@ -148,6 +148,8 @@ class BackgroundFetch:
     def _folders(self) -> Iterator[Path]:
         for root in filter(Path.is_dir, (self._root, self._root.with_name(REPLICAS))):
             for folder in (DiskFolder(root, name) for name in disk_names(root)):
+                if not is_mounted(root, folder.record.pool):
+                    continue
                 if (root is self._root and not (folder.fresh or folder.left)) or os.path.exists(
                     folder.path / COUNTED
                 ):
