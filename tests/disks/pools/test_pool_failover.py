@@ -75,6 +75,7 @@ def test_a_replicated_vm_restarts_from_its_replica(shop):
     assert shop.disk.written == written
 
 
+@pytest.mark.slow
 def test_a_stopped_vm_starts_from_its_replica(shop):
     host, written = shop.run('durability = "replicated"')
     shop.call(requests.Kill("shop.db"))
@@ -84,6 +85,16 @@ def test_a_stopped_vm_starts_from_its_replica(shop):
     assert shop.disk.written == written
 
 
+def test_metrics_and_the_loss_analysis_know_an_unavailable_pool(shop):
+    host, _ = shop.run()
+    for each in shop.agent.luc.names:
+        shop.set_pool(each, "has failed")
+    assert 'luc_pool_available{pool="fast"} 0' in shop.call(requests.Metrics())
+    banned = {rule.nodes[0] for rule in shop.call(requests.Exposure()).moving}
+    assert banned == {*shop.agent.luc.names} - {host}
+
+
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("returns", [True, False])
 def test_a_vm_without_a_replica_waits_for_its_pool(shop, returns):
     host, written = shop.run()

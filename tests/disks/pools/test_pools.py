@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import subprocess
 from contextlib import ExitStack, closing
 from itertools import count
 from random import Random
@@ -21,6 +22,8 @@ from lucos.disks.pools.table import PoolChange
 from lucos.disks.replicas import primary
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.lab.processes import wait_until
+from lucos.resources.host.symptoms import judge_pools
 from support.images.disk_hosts import Host, hurry
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import read
@@ -119,6 +122,7 @@ def test_an_unmounted_pool_is_not_written_and_its_disks_return_with_it(cluster):
     assert listed(host)["d"].unavailable == "the pool fast is not mounted"
     with pytest.raises(LucError, match="not mounted"):
         host.disks.attach(Attach("new", "base", "shop.web", pool="fast"))
+    assert judge_pools("h1", host.mover.pools()).text == "the pool fast is not mounted"
     with pytest.raises(OSError):
         host.disks.folder("d").path.mkdir(parents=True, exist_ok=True)
     with pytest.raises(Refused, match="holds 1 disk"):
@@ -281,6 +285,26 @@ def test_a_move_keeps_what_is_sealed_and_merged_meanwhile(cluster, monkeypatch):
         for at in range(0, SIZE, CHUNK):
             disk.read_chunk(at // CHUNK, data[at : at + CHUNK])
         assert data == sealed[name]
+
+
+@pytest.mark.slow
+def test_qemu_overwrites_its_disk_through_moves(cluster):
+    host = cluster.add()
+    cluster.start("default")
+    cluster.disk.write(0, memoryview(cluster.content))  # so that the compiled core takes the writes
+    commands = []
+    for at in cluster.chance.sample(range(0, SIZE, 4096), SIZE // 4096):
+        cluster.content[at : at + 4096] = bytes([at % 251]) * 4096
+        commands += ["-c", f"write -q -P {at % 251} {at} 4k", "-c", "sleep 1"]
+    options = f"driver=nbd,server.type=unix,server.path={host.folder}/nbd,export=d,reconnect-delay=60"
+    with subprocess.Popen(["qemu-io", "-t", "writeback", "--image-opts", options, *commands]) as qemu:
+        for pool in ("fast", "default", "fast"):
+            before = read(cluster.disk)
+            wait_until(lambda it=before: qemu.poll() is not None or read(cluster.disk) != it, 60.0, "a write")
+            host.mover.place({"d": pool})
+            host.mover.move_all()
+    assert (qemu.returncode, copies(host)) == (0, (0, 1))
+    assert read(cluster.disk) == cluster.content
 
 
 @pytest.mark.slow

@@ -87,7 +87,11 @@ class PoolMover:
             elif folder.record.pool_was_lost and kind.open_mirror(folder.name):
                 folder.update(pool_was_lost=False, best_effort=True)  # open files have kept the page cache
         for disk in self._disks.all():
-            if disk.retry == "open" and disk.record.pool and not self._table.problem(disk.record.pool):
+            if disk.record.pool_was_lost and not (disk.exists or disk.served):  # its creation had failed
+                with self._disks.locks.held(disk.name):
+                    if not (disk.exists or disk.served):
+                        self._disks.forget(disk)
+            elif disk.retry == "open" and disk.record.pool and not self._table.problem(disk.record.pool):
                 self._disks.reopen(disk)
 
     def move_all(self) -> None:
@@ -194,6 +198,8 @@ class PoolMover:
                     copy.finish()
                     with self._changing, self._disks.renaming:
                         self._table.check(key)
+                        if key == folder.record.pool:  # a drain began as the move did
+                            raise _Outdated
                         switch(folder, target, key)
         log.info("%s has moved to the pool %s", name, to)
 

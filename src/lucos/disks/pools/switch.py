@@ -24,6 +24,7 @@ def switch(folder: DiskFolder, copy: Path, key: str) -> None:
     """Make the complete `copy` in the pool `key` the disk. At each step, the record names a whole copy."""
     drop_stray(folder)
     folder.update(stray_pool=key)
+    _discard(folder, key)  # left by an earlier move, while that pool was unavailable
     rename_durably(copy, in_pool(folder.root, key) / folder.name)
     folder.update(pool=key, stray_pool=folder.record.pool)
     drop_stray(folder)
@@ -34,10 +35,15 @@ def drop_stray(folder: DiskFolder) -> None:
         return
     folder.create(folder.record)  # a write that failed may have named the other copy
     with suppress(OSError):  # its pool is unavailable, so the next call does it
-        if (stray := in_pool(folder.root, key) / folder.name).exists():
-            stray.rename(scratch_path(folder.root, key))
-        sync_folder(stray.parent)
+        _discard(folder, key)
         folder.update(stray_pool=None)
+
+
+def _discard(folder: DiskFolder, key: str) -> None:
+    assert key != folder.record.pool
+    if (stray := in_pool(folder.root, key) / folder.name).exists():
+        stray.rename(scratch_path(folder.root, key))
+    sync_folder(stray.parent)
 
 
 def recover(folder: DiskFolder, blobs: Blobs, *, in_use: bool = False) -> None:

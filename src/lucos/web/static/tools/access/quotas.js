@@ -164,7 +164,8 @@ function requestOf(values) {
 
 /** @param {Record<string, any>} values */
 function commandOf(values) {
-  const { owner, ports, lans, pools, uplink, inherit, backups, backup_targets, ...limits } = requestOf(values);
+  const { owner, ports, lans, pools, uplink, inherit, backups, backup_targets, ...limits } =
+    requestOf(values);
   /** @type {(name: string, all: string[]) => string[]} */
   const exactly = (name, all) => (all.length ? option(name, ...all) : [`${name}=`]);
   return luc(
