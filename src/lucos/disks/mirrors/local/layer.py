@@ -31,6 +31,8 @@ class Layer:
         self.blocks = Blocks(chunks)
         self.trimmed = Blocks(chunks)
         """Blocks whose space was freed, as higher layers hide them from all readers."""
+        self.saved = top
+        """Whether the file of masks agrees with `blocks`, as that of the top layer must."""
         self._changed: set[int] = set()
         self._failed = False
         disk, masks, flushed = (layer_file(folder, kind, number) for kind in (DISK, MASKS, FLUSHED))
@@ -46,7 +48,7 @@ class Layer:
                 os.ftruncate(self.fd, size_bytes)
             self._masks, self._flushed = opened(masks, 8 * chunks), opened(flushed, 8 * chunks)
             if not self.new:
-                self.blocks.load(self._masks if top else self._flushed)
+                self.blocks.load(self._masks if top else self._flushed, sparse=not top)
             self.close = files.pop_all().close
 
     def distrust(self) -> None:
@@ -70,6 +72,7 @@ class Layer:
         """Write the masks in memory to their file. Writers must be blocked."""
         drop_cached(self._masks)
         self._save_blocks(range(len(self.blocks.pages)))
+        self.saved = True
 
     def revert(self) -> None:
         """Keep only the flushed blocks."""

@@ -118,7 +118,8 @@ class Merge:
         """Returns False if the layer is too large."""
         if self._size_bytes(top) > PAUSED_BYTES:
             return False
-        lower.save()
+        if not lower.saved:
+            lower.save()
         with self._layers.lock, self._unflushed.quiesced():
             if self._size_bytes(top) > 2 * PAUSED_BYTES:
                 return False
