@@ -48,7 +48,7 @@ def disk(tmp_path: Path, blobs: Blobs) -> Iterator[Mirror]:
         yield disk
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", [*range(60), 69, 319, 719])
 @pytest.mark.sample(3)
 def test_seals_survive_crashes_and_failed_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
