@@ -112,17 +112,24 @@ def compare(console: Console, cases: dict[str, Case], disks: int) -> None:
                 kit = file.parent.with_suffix(".kit")
                 peer.pids.append(servers.enter_context(serving(kit, "nbdkit", "-f", "-U", kit, "file", file)))
                 peer.images.append([f"nbd+unix:///?socket={kit}"])
-        targets = {name: peer, "ours": ours}
-        shown = Table("", *targets, title="requests per second, and CPU for each: medians")
-        for title, case in cases.items():
-            turns = [
-                {each: measure(targets[each], case, files) for each in by_turns(targets, turn)}
-                for turn in range(rounds(7 if disks == 1 else 3))
-            ]
-            runs = (Run(*map(median, zip(*(turn[each] for turn in turns), strict=True))) for each in targets)
-            shown.add_row(title, *(f"{run.requests_s:9,.0f} {run.cpu_us:4.0f} µs" for run in runs))
-            ratio = median(turn["ours"].requests_s / turn[name].requests_s for turn in turns)
-            verdict(console, f"{title}: {ratio:.2f} of {name} (at least {case.bar})", ratio >= case.bar)
+        alternate(console, cases, {name: peer, "ours": ours}, files)
+
+
+def alternate(
+    console: Console, cases: dict[str, Case], targets: dict[str, Target], files: list[Path]
+) -> None:
+    """Compare the second target with the first."""
+    name, ours = targets
+    shown = Table("", *targets, title="requests per second, and CPU for each: medians")
+    for title, case in cases.items():
+        turns = [
+            {each: measure(targets[each], case, files) for each in by_turns(targets, turn)}
+            for turn in range(rounds(7 if len(targets[name].images) == 1 else 3))
+        ]
+        runs = (Run(*map(median, zip(*(turn[each] for turn in turns), strict=True))) for each in targets)
+        shown.add_row(title, *(f"{run.requests_s:9,.0f} {run.cpu_us:4.0f} µs" for run in runs))
+        ratio = median(turn[ours].requests_s / turn[name].requests_s for turn in turns)
+        verdict(console, f"{title}: {ratio:.2f} of {name} (at least {case.bar})", ratio >= case.bar)
     console.print(shown)
 
 

@@ -21,7 +21,7 @@ from lucos.images.stores.base import keys_in
 from lucos.lab.processes import wait_until
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import QUIET, read, read_seal, run
-from support.images.seal_history import SealHistory
+from support.storage.seal_history import SealHistory
 
 BLOCK, CHUNK, SIZE = 4096, 256 << 10, 4 << 20
 
@@ -145,6 +145,7 @@ def test_a_disk_that_lacks_a_file_is_not_served(tmp_path: Path, blobs: Blobs, na
         Mirror.open(tmp_path, blobs)
 
 
+@pytest.mark.slow
 def test_guests_read_their_writes_amid_seals_and_merges(disk: Mirror) -> None:
     done, model = Event(), bytearray(b"a" * SIZE)
 

@@ -14,10 +14,12 @@ from msgspec.structs import replace
 
 from lucos.disks.mirrors.local.chain import read_seals
 from lucos.disks.replicas.protocol import RemoteReplica
+from lucos.disks.replicas.resync import Resync
 from lucos.disks.replicas.seal_copy import SealCopy
+from lucos.lab.processes import wait_until
 from support.images.disk_hosts import CELL, CELLS, ROOT
 from support.images.mirrors import read_seal, run
-from support.images.sealed_vm import SealedVm
+from support.storage.sealed_vm import SealedVm
 
 
 @pytest.fixture
@@ -39,6 +41,7 @@ def test_seals_follow_their_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         vm.run()
 
 
+@pytest.mark.slow
 def test_both_hosts_seal_between_the_same_writes(vm: SealedVm) -> None:
     done, mirror = Event(), vm.mirror
 
@@ -87,6 +90,28 @@ def test_the_copy_of_seals_goes_on_after_a_broken_session(vm: SealedVm, broken: 
         vm.protect()
     assert next(calls) == 3
     vm.flush()
+    vm.fail_over()
+
+
+def test_a_replica_that_stands_at_a_seal_catches_up_after_a_power_cut(vm: SealedVm) -> None:
+    """Neither the chunk states nor the activity log list the writes since that seal."""
+    vm.checkpoint()
+    for _ in range(3):
+        vm.flush()
+    replayed = Event()
+
+    def stalled(self: Resync, _) -> None:
+        replayed.set()
+        wait_until(lambda: self._link.broken, 30.0, "the power cut")
+
+    with vm.patch.context() as patch:
+        patch.setattr(Resync, "_copy", stalled)
+        vm.burn(vm.hosts[1])
+        wait_until(lambda: vm.primary.poll() or replayed.is_set(), 30.0, "the seals")
+        assert vm.host.disks.replication.seals_under_way(vm.name)
+        vm.cut_power(vm.host)
+    vm.host.start()
+    vm.introduce()
     vm.fail_over()
 
 

@@ -105,6 +105,7 @@ class Merge:
         for step in self._steps(upper):
             self._check()
             self._copy(lower, upper, step)
+            drop_cached(lower.fd)  # or a large merge would fill the page cache
             for chunk, _ in step:
                 upper.remove(chunk)
             upper.record(upper.unrecorded())
