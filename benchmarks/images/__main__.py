@@ -35,7 +35,7 @@ PARTS: dict[str, Part] = {
     "drive": drive.show_drive,
     "busy": drive.show_busy,
     "layers": layers.show_layers,
-    "seal": layers.show_seal,
+    "localseal": layers.show_seal,
     "streams": streams.show_streams,
     "moves": moves.show_moves,
     "durability": durability.show_durability,
