@@ -60,7 +60,7 @@ def story(folder):
         condition = 'luc_host_condition{kind="pool"} 1'
         wait_until(lambda: condition in Client().call(requests.Metrics()), PATIENCE_S, "the condition", 0.5)
         assert "the pool fast has failed" in luc("host ls")
-        assert "the pool fast has failed" in luc("disk ls")
+        assert "on h1, where the pool fast has failed" in luc("disk ls")
         assert "has failed" in luc("pool drain fast", fails=True)
         assert "shop.db" in luc("pool rm fast --host h1 --force", fails=True)
         luc("pool rm fast --host h1 --force --yes")

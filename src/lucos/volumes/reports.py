@@ -132,7 +132,9 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
         return replace(volume, hosts=hosts)
     if disk.unavailable:  # the record knows more
         replica = disk.replica if disk.served and not disk.ended else volume.replica
-        disk = replace(disk, unsaved_bytes=volume.unsaved_bytes, replica=replica)
+        disk = replace(
+            disk, unsaved_bytes=volume.unsaved_bytes, replica=replica, asleep=disk.asleep and volume.asleep
+        )
     partial = not disk.whole and (volume.partial or node not in volume.hosts)
     if node in volume.removed and node not in volume.hosts:  # retention restarts when its host returns
         volume = replace(volume, kept_s=0.0, warned=False)

@@ -55,9 +55,10 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
     *former, host = volume.hosts
     if volume.fresh:
         return "fresh: deleted when its VM stops"
-    if host in absent:
+    if host in absent or (disk and disk.unavailable):
+        why = f"where {disk.unavailable}" if disk and disk.unavailable else "which does not answer"
         copy = f"; it has a replica on {volume.replica}" if volume.replica and not volume.why else ""
-        return f"on {host}, which does not answer{copy}"
+        return f"on {host}, {why}{copy}"
     if former and not (disk and disk.whole and not disk.arriving):
         way = f"on its way from {listed(former)} to {host}"
         return f"{way}; {disk.progress}" if disk and disk.progress else way

@@ -74,7 +74,7 @@ async def held_disks(calls: Calls, lineages: Iterable[Lineage], gone: Container[
     for volume in (each.current for each in asked if each.current):
         answer = answers.get(volume.hosts[-1])
         disk = _disk_of(volume, answer.disks) if answer else None
-        if disk and disk.whole and not (disk.vm or disk.left):
+        if disk and disk.whole and not (disk.vm or disk.left or disk.unavailable):
             held.add(volume.disk)
     return held
 

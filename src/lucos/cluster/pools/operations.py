@@ -53,7 +53,7 @@ async def drain_pool(context: Context, request: requests.DrainPool) -> list[Pool
     agent, name = context.agent, request.name
     hosts = await _holders(agent, name, request.hosts)
     answers, told = await _change(agent, hosts, PoolChange("drain", name, to=request.to)), ""
-    hint = "the drain continues: luc pool show NAME follows it, and luc pool undrain ends it"
+    hint = f"the drain continues: luc pool show {name} follows it, and luc pool undrain ends it"
     while left := [(row, disk) for row in _rows(answers, name) for disk in row.disks]:
         row, disk = min(left, key=lambda each: (bool(each[1].error), not each[1].progress))
         if not row.drain_to:
