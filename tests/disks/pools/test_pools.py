@@ -231,6 +231,26 @@ def test_a_replica_follows_its_disk_into_a_pool_and_leaves_a_drained_one(cluster
     assert cluster.promoted(other) == cluster.content
 
 
+@pytest.mark.slow
+def test_a_drive_that_fails_between_two_sessions_leaves_a_replica_to_fail_over_to(cluster):
+    host, other = cluster.add(), cluster.add()
+    cluster.start(replicated=True)
+    host.replica("d")
+    cluster.write()
+    found = host.disks.replication.primaries["d"]
+    with found._polling:
+        cluster.disk.flush()
+        cluster.disk.write(0, memoryview(cluster.content[:CHUNK]))
+        other.disks.replication.secondaries.hang_up()
+        host.drive.fail()
+    host.mover.watch()
+    wait_until(lambda: found.poll() or not found.replica, 60.0, "the end of the session")
+    assert listed(host)["d"].replica == "h2"
+    host.disks.end("d")
+    host.mover.watch()
+    assert cluster.promoted(other) == cluster.content
+
+
 def during_passes(monkeypatch, *acts):
     """Run one of `acts` after each pre-copy pass."""
     left, real = [*acts], FolderCopy.converge

@@ -89,7 +89,7 @@ def test_a_guest_outlives_moves_and_a_failed_drive(tmp_path):
         luc.assert_one_life(vm)
 
         drives[second].fail()
-        wait_until(lambda: len(luc.boots()[vm]) == 2, PATIENCE_S, "the failover", poll_s=1.0)
+        wait_until(lambda: len(luc.boots()[vm]) == 2, PATIENCE_S / 3, "the failover", poll_s=1.0)
         assert luc.where()[vm] == first
         assert [luc.ask(vm, f"read {it}") for it in ("first", "second", "third")] == ["one", "two", "three"]
         assert "has failed" in sh("pool ls")

@@ -199,6 +199,8 @@ class Inventory:
         if not left and (primary := self._disks.replication.primaries.get(name)):
             replica, at_risk, replica_leaves = primary.replica, primary.risk, primary.replica_leaves
             progress = progress or (primary.progress if replica else "")
+            if unavailable:  # no resync can read the disk
+                replica = replica or primary.recorded_replica
         elif not left and replicated and record.state.stopped and content.unsaved_bytes:
             replica = state.in_step if state else ""
             at_risk = "" if replica else "it has had no replica since its VM ended"

@@ -222,6 +222,11 @@ class Primary:
         return self.holder is None and self._destination is None
 
     @property
+    def recorded_replica(self) -> str:
+        """The host whose replica has missed no flush, even if it has no session now; "" for none."""
+        return next((each.node for each in self._replicas if each.record and each.worth_keeping), "")
+
+    @property
     def is_migrating(self) -> bool:
         return self._destination is not None
 
