@@ -53,7 +53,7 @@ def test_a_guest_comes_back_with_its_data():
     write("shop.db", "third")
     first, second = json.loads(sh("luc backup ls shop -o json"))
     assert second["sent_bytes"] < first["sent_bytes"]
-    assert len(json.loads(sh("luc checkpoints shop -o json"))) == 1
+    assert not json.loads(sh("luc checkpoints shop -o json"))
     assert "exists already" in sh("luc backup restore shop", 2)
     sh("luc backup restore shop --as shop-test")
     wait_for("shop-test.db")

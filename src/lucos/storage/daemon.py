@@ -15,6 +15,7 @@ import msgspec
 
 from lucos.actors.process import set_up_process, termination_event
 from lucos.backups.store.restores import with_restores
+from lucos.backups.store.sealed_disks import seal_handlers
 from lucos.disks.guest.cds import Cds
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
@@ -154,6 +155,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
         uploads, crossings = Uploads(disks, blobs), DiskCrossings(disks.mirror, disks.borrowed)
         seals = stack.enter_context(closing(Seals(disks, blobs)))
+        handlers |= seal_handlers(seals)
         inventory = Inventory(settings.folder, disks, blobs, counter, fetch.status if fetch else None)
         memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
         backups = stack.enter_context(

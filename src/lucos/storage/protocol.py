@@ -429,7 +429,10 @@ class Hold(Request[None]):
 
 @request("back_up")
 class BackUp(Request[Backup]):
-    """Back up versions (`NAME@NUMBER`) with their UEFI variables and TPM, by the names in `disks`."""
+    """Back up versions (`NAME@NUMBER`) with their UEFI variables and TPM, by the names in `disks`.
+
+    The disks in `hosts` are seals (`NAME@seal-ID`) on those hosts.
+    """
 
     job: str
     target: Target
@@ -441,6 +444,7 @@ class BackUp(Request[Backup]):
     id: str = ""
     piece_bytes: int = 0
     parent: str = ""
+    hosts: dict[str, Peer] = {}
 
 
 @request("restore_disk")

@@ -37,12 +37,14 @@ class Tracked(StoredContent):
         self.site, self.sure, self.seal, self.reads = site, sure, str(self.snapshot.number), set()
 
     def changed(self, since):
+        if not (since and self.sure):
+            return None
         flags = bytearray(-(-self.size_bytes // CHUNK))
         for first, count in self.snapshot.tree.differences(
             self.site.blobs.open(self.site.blob, int(since)).tree
         ):
             flags[first : first + count] = b"\1" * count
-        return flags if self.sure else None
+        return flags
 
     def hashes(self, leaf):
         return dict.fromkeys(super().hashes(leaf))

@@ -12,6 +12,7 @@ from random import Random
 import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
+from lucos.backups.store.sealed_disks import seal_handlers
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
@@ -89,6 +90,7 @@ class Host:
         self.durability = Durability(self.disks, self.blobs)
         self.store = Uploads(self.disks, self.blobs).store
         self.seals = stack.enter_context(closing(Seals(self.disks, self.blobs)))
+        handlers |= seal_handlers(self.seals)
         self.tasks = ImageTasks(self.blobs, self.disks.replication)
 
     def stop(self) -> None:

@@ -18,7 +18,7 @@ class Content(Protocol):
     seal: str
 
     def changed(self, since: str, /) -> bytes | None:
-        """A byte for each chunk: 0 if it is as at the seal `since`. None in any doubt."""
+        """A byte for each chunk: 0 if it is as at the seal `since`. None in any doubt, or without a seal."""
 
     def hashes(self, leaf: int) -> dict[int, bytes | None]:
         """The hashes of a leaf's chunks by position. Omits known zeros, and has None where it would read."""

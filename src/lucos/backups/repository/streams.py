@@ -84,8 +84,7 @@ class StreamWriter:
         self._changed: bytes | None = None
         if parent and parent.chunk_bytes == content.chunk_bytes and parent.split_in in (1, self._split_in):
             self._parent = Parent(writer.pages, parent, writer.index, writer.avoided)
-            if parent.seal and parent.size_bytes == content.size_bytes:
-                self._changed = content.changed(parent.seal)
+            self._changed = content.changed(parent.seal if parent.size_bytes == content.size_bytes else "")
 
     def run(self, progress: Callable[[int], None] = lambda _: None) -> Stream:
         """`progress` gets the offset that is reached."""

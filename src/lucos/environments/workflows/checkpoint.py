@@ -60,7 +60,7 @@ T = TypeVar("T")
 
 
 class SnapshotVms(Reminder, frozen=True):
-    """Record a void checkpoint of these VMs, from which disks can be cloned; answered by `Managed`.
+    """Record a void checkpoint of these VMs, or of all, for a clone or a backup; answered by `Managed`.
 
     With `temporary`, running VMs' disks are only sealed on their hosts. `ForgetSnapshot` must follow.
     """
@@ -90,18 +90,18 @@ async def forget_snapshot(ctx: TrackerContext, request: ForgetSnapshot) -> tuple
 
 async def snapshot_vms(ctx: TrackerContext, request: SnapshotVms) -> tuple[Outcome, ...]:
     whole = CheckpointVe(0, request.ve, request.note, time_s=request.time_s, seal=request.temporary)
-    return await make_checkpoint(ctx, whole, request.vms)
+    return await make_checkpoint(ctx, whole, request.vms, void=True)
 
 
 async def make_checkpoint(
-    ctx: TrackerContext, request: CheckpointVe, only: Sequence[str] = ()
+    ctx: TrackerContext, request: CheckpointVe, only: Sequence[str] = (), *, void: bool = False
 ) -> tuple[Outcome, ...]:
-    """A checkpoint of `only` some VMs is void, so that no restore or failover uses it.
+    """No restore or failover uses a `void` checkpoint, so that may have `only` some VMs.
 
     Its seals are temporary.
     """
     name = request.ve
-    async with ctx.lock(name) as lock, Sealing(ctx, temporary=bool(only)) as sealing:
+    async with ctx.lock(name) as lock, Sealing(ctx, temporary=void) as sealing:
         stored: set[str] = set()
         # More VMs may stop while the disks of the first ones are uploaded.
         while (ve := await ves.read(ctx.calls, name)) and (ve.on or request.time_s):
@@ -149,7 +149,7 @@ async def make_checkpoint(
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
         here, pending = instances_of(survey, name), pending_in(survey, name)
         booted = tuple(as_booted(here[vm.id].spec, vm) for vm in running.vms if vm.id in pending)
-        checkpoint = await with_ids(ctx.calls, replace(checkpoint, booted=booted or UNSET, void=bool(only)))
+        checkpoint = await with_ids(ctx.calls, replace(checkpoint, booted=booted or UNSET, void=void))
         current = await ves.read(ctx.calls, name)
         if current is None or await located(ctx.calls, checkpoint) != disks:
             why = f"{name} or one of its disks was removed meanwhile"
@@ -162,7 +162,7 @@ async def make_checkpoint(
             await check(ctx.calls, (await read_named(ctx.calls, disks)).values(), ctx.gone)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
         text = f"checkpoint {number}: {counted(len(running.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
-        if not only:
+        if not void:
             ctx.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
             await forget(ctx.calls, surplus((*found, checkpoint), current))
