@@ -14,7 +14,7 @@ from lucos.actors.keeping import ImageTask, Verb
 from lucos.backups.repository import Repository, Target, new_key
 from lucos.backups.store import sealed_disks
 from lucos.backups.store.images import sealed_source
-from lucos.common.errors import OperationFailed, UnknownObject
+from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.model.vm.volume import seal_image
 from support.images.disk_hosts import ACTIONS, CHUNK, ROOT, VmHistory
 from support.images.mirrors import read
@@ -48,10 +48,14 @@ class Story(VmHistory):
     ) -> set[int]:
         """Checks the backup, and returns the chunks that it has read."""
         host, disk, seal = self.host, self.names[ROOT], secrets.token_hex(8)
-        expected = read(host.served(disk))
+        expected = read(host.disks.opened(disk))
         host.tasks.change(ImageTask(Verb.SEAL, seal_image(seal)))
-        host.disks.prepare_checkpoint(disk, ROOT, "base")
-        assert host.seals.seal(disk, seal, temporary=True)
+        if host.disks.folder(disk).ended:
+            host.disks.shut(disk)
+            host.seals.seal_stopped(disk, seal)
+        else:
+            host.disks.prepare_checkpoint(disk, ROOT, "base")
+            assert host.seals.seal(disk, seal, temporary=True)
         with (
             closing(Counting(ROOT, seal, host.peer, None, remote=remote)) as self.content,
             Repository.open(self.targets[target]) as repository,
@@ -104,6 +108,18 @@ def test_a_migration_ends_a_backup_and_a_restart_of_the_vm_does_not(story: Story
     assert story.back_up() == ALL
     with pytest.raises(OperationFailed, match="only 3 chunks"):
         story.back_up(0, lambda: story.content.read(3))
+
+
+def test_a_stopped_disk_keeps_its_tracked_changes_and_its_replica(story: Story) -> None:
+    disk = story.names[ROOT]
+    story.put(*ALL)
+    story.back_up()
+    story.put(2)
+    with pytest.raises(Refused, match="in use"):
+        story.host.seals.seal_stopped(disk, "0" * 16)
+    story.host.disks.end(disk, ROOT, "base")
+    assert [story.back_up(), story.back_up()] == [{2}, set()]
+    assert story.host.tasks.change(ImageTask(Verb.PROBE, ROOT, fence=disk))[1]
 
 
 @pytest.mark.slow

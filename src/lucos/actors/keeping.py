@@ -143,6 +143,14 @@ class DiskStored(Message, frozen=True):
     error: str = ""
 
 
+class SealDisk(Message, frozen=True):
+    """Give an `ended` disk a temporary seal; answered by `Performed`. Other hosts ask the volume manager."""
+
+    call_id: int
+    disk: str
+    seal: str
+
+
 class ReleaseSeal(Message, frozen=True):
     """Upload a seal if its image exists and is empty, then drop it from the disk; answered by `Performed`.
 

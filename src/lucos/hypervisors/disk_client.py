@@ -252,6 +252,9 @@ class Disks:
         except control.Unsupported:
             return False
 
+    def seal_stopped(self, disk: str, seal: str) -> None:
+        self._ask(protocol.SealStopped(disk, seal))
+
     def release_seal(self, disk: str, seal: str) -> None:
         self._ask(protocol.ReleaseSeal(disk, seal))
 

@@ -230,6 +230,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operation(protocol.Prepare)(disks.prepare_checkpoint),
             operation(protocol.Mark)(disks.mark),
             operation(protocol.Seal)(seals.seal),
+            operation(protocol.SealStopped)(seals.seal_stopped),
             operation(protocol.ReleaseSeal)(seals.release),
             operation(protocol.Kept)(disks.kept),
             operation(protocol.Remember)(disks.images.remember),

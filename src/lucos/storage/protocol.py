@@ -195,6 +195,14 @@ class Seal(Request[bool]):
     temporary: bool = False
 
 
+@request("seal_stopped")
+class SealStopped(Request[None]):
+    """Give a stopped VM's disk a temporary seal."""
+
+    disk: str
+    seal: str
+
+
 @request("release_seal")
 class ReleaseSeal(Request[None]):
     """Upload a seal if its image is empty, then drop it."""

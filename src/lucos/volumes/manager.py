@@ -25,6 +25,7 @@ from lucos.actors.keeping import (
     ListDisks,
     LocalDisk,
     RelabelDisk,
+    SealDisk,
     StoreDisk,
     Verb,
 )
@@ -126,7 +127,9 @@ class VolumeManager(Actor):
 
     def receive(self, message: Message, sender: str) -> None:
         # An acquisition may send a request to this same actor. Do not mistake that request for its answer.
-        if self._stopped or (not isinstance(message, CheckVolumes) and self._calls.settle(message)):
+        if self._stopped or (
+            not isinstance(message, CheckVolumes | SealDisk) and self._calls.settle(message)
+        ):
             return
         match message:
             case _Poll():
@@ -146,6 +149,8 @@ class VolumeManager(Actor):
                 if message.call_id:
                     self._keep_waiting(_StillAtWork(sender, message.call_id))
                 self._poll_in(0.0)
+            case SealDisk():
+                perform(self._seal(message, sender))
             case PrepareVolumes():
                 perform(self._prepare(message, sender))
             case _StillAtWork() if message in self._at_work:
@@ -156,6 +161,11 @@ class VolumeManager(Actor):
                     perform(self._done(each, failed=message.failed))
             case _:
                 pass
+
+    async def _seal(self, request: SealDisk, sender: str) -> None:
+        order = partial(SealDisk, disk=request.disk, seal=request.seal)
+        if answer := await self._calls.reply(HYPERVISOR, order, STORE_S):
+            self.world.send(sender, replace(answer, call_id=request.call_id))
 
     def _keep_waiting(self, asker: _StillAtWork) -> None:
         self._at_work[asker] = self.world.after(UNDER_WAY_S, asker)

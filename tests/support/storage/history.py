@@ -408,9 +408,9 @@ class StorageHistory:
         host = guest.host if guest else self._some_host()
         with self._background(), self._refusable("back up", volume, "as", label), ExitStack() as stack:
             hosts = {}
-            if guest and self.random.random() < 0.7:
+            if guest and len(self.backups) % 3 != 2:
                 version = stack.enter_context(self._sealed_for_backup(volume))
-                hosts, host = {"disk": Peer(host.name, host.settings.listen, PORT)}, self._some_host()
+                hosts, host = {"disk": Peer(host.name, host.settings.listen, PORT)}, self.hosts[-1]
             elif guest:
                 host.ask(protocol.Prepare(guest.disk, volume, volume))
                 damaged = self._has_damaged_base(volume)
@@ -444,6 +444,7 @@ class StorageHistory:
         try:
             assert guest.host.ask(protocol.Seal(guest.disk, seal, temporary=True))
             yield sealed(volume, seal)
+            self.counts["backups of a seal"] += 1
         finally:
             guest.host.ask(protocol.Change(ImageTask(Verb.REMOVE, seal_image(seal))))
             guest.host.ask(protocol.ReleaseSeal(guest.disk, seal))

@@ -207,7 +207,7 @@ async def _send(
 ) -> Backup:
     checkpoint, ve = taken.checkpoint, taken.checkpoint.ve
     disks = await volume_versions(context, checkpoint)
-    hosts = {name: await _peer(context, taken.hosts[name]) for name in disks if seal_of(disks[name])}
+    hosts = {name: await _peer(context, taken, name) for name in disks if seal_of(disks[name])}
     for image in needed_images(checkpoint.ve, disks):
         try:
             await context.agent.check_image(image)
@@ -241,9 +241,10 @@ async def _send(
         raise (_SealLost(error.message) if hosts else error) from None
 
 
-async def _peer(context: Context, node: str) -> Peer:
-    if not (member := await member_of(context.whole_agent, node)):
-        raise OperationFailed(f"{node} has left the cluster", hint="try again")
+async def _peer(context: Context, taken: Snapshot, volume: str) -> Peer:
+    node = taken.hosts.get(volume, "")
+    if not (node and (member := await member_of(context.whole_agent, node))):
+        raise _SealLost(f"{lineage.said(volume)} has left its host")
     return Peer(node, storage_address(member), context.agent.config.images.port)
 
 

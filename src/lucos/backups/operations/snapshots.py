@@ -10,7 +10,7 @@ from typing import NamedTuple
 from lucos.actors import Message
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.trackers import managed
-from lucos.agent.queries.trackers import documents_of
+from lucos.agent.queries.trackers import documents_of, lineages_of
 from lucos.backups.control import registry
 from lucos.backups.operations.relay import quiet
 from lucos.common.clock import unix_s
@@ -24,7 +24,7 @@ from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
 
 
 class Snapshot(NamedTuple):
-    """`hosts` has the host of each running VM's volumes."""
+    """`hosts` has the host of each disk, by volume."""
 
     checkpoint: VeCheckpoint
     hosts: dict[str, str]
@@ -69,7 +69,7 @@ async def forget_abandoned(context: Context) -> None:
     await _forget(context, (each for each in sealed if (each.ve.name, each.note) not in running))
 
 
-async def _checkpoints(context: Context, ve: VirtualEnvironment) -> list[VeCheckpoint]:
+async def _checkpoints(context: Context, ve: VirtualEnvironment) -> tuple[VeCheckpoint, ...]:
     return await documents_of(context.agent, CHECKPOINTS, f"{ve.name}/")
 
 
@@ -85,8 +85,13 @@ async def _take(
             await context.warn(outcome.vm, text)
     if not (made := [it for it in await _checkpoints(context, ve) if it.note == mark and it.number > before]):
         raise Refused(f"the checkpoint of {ve.name} was removed meanwhile", hint="try again")
-    nodes = {outcome.vm: outcome.node for outcome in outcomes}
-    return Snapshot(made[-1], {name: nodes[vm.id] for vm in made[-1].ve.on for name in volumes_of([vm])})
+    # A running VM's record may already name the destination of a migration.
+    nodes, lineages = {it.vm: it.node for it in outcomes}, await lineages_of(context.whole_agent)
+    volumes = {name: lineages[name].current for name in made[-1].disks if name in lineages}
+    hosts = {name: volume.hosts[0] for name, volume in volumes.items() if volume and volume.hosts}
+    return Snapshot(
+        made[-1], hosts | {name: nodes[vm.id] for vm in made[-1].ve.on for name in volumes_of([vm])}
+    )
 
 
 async def _forget(context: Context, snapshots: Iterable[VeCheckpoint]) -> None:

@@ -120,7 +120,8 @@ def _answer(seals: Seals, seal: str, mirror: Mirror, disk: SealedDisk, request: 
         case _Bookmark(name):
             mirror.seals.bookmark(seal, name)
             return b""
-    raise InputError(f"the sealed disk has only {chunks} chunks")
+        case _:
+            raise InputError(f"the sealed disk has only {chunks} chunks")
 
 
 def _chunk(disk: SealedDisk, index: int) -> memoryview:

@@ -52,6 +52,11 @@ class Seals:
         mirror.seals.drop(seal)
         return False
 
+    def seal_stopped(self, disk: str, seal: str) -> None:
+        with self._disks.borrowed(disk):
+            if self._disks.folder(disk).left or not self.seal(disk, seal, temporary=True):
+                raise Refused(f"the disk {disk} cannot be sealed on this host")
+
     def open(self, seal: str) -> tuple[Mirror, SealedDisk]:
         for folder in self._disks.all():
             if not self._disks.pools.problem(folder.record.pool) and seal in folder.seals:

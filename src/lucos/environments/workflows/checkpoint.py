@@ -39,11 +39,12 @@ from lucos.environments.records.checkpoints import (
     write,
 )
 from lucos.environments.vefile.pending import as_booted
-from lucos.environments.workflows.disks.sealing import Sealing
+from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing
 from lucos.environments.workflows.terminate import unstored
-from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment
+from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import REPLICATED
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
 from lucos.volumes.records import change_image, finish_tasks, given_away, read_named
@@ -62,7 +63,7 @@ T = TypeVar("T")
 class SnapshotVms(Reminder, frozen=True):
     """Record a void checkpoint of these VMs, or of all, for a clone or a backup; answered by `Managed`.
 
-    With `temporary`, running VMs' disks are only sealed on their hosts. `ForgetSnapshot` must follow.
+    With `temporary`, running and replicated disks are only sealed. `ForgetSnapshot` must follow.
     """
 
     call_id: int
@@ -90,16 +91,27 @@ async def forget_snapshot(ctx: TrackerContext, request: ForgetSnapshot) -> tuple
 
 async def snapshot_vms(ctx: TrackerContext, request: SnapshotVms) -> tuple[Outcome, ...]:
     whole = CheckpointVe(0, request.ve, request.note, time_s=request.time_s, seal=request.temporary)
+    with suppress(NeedsUpload):
+        return await make_checkpoint(ctx, whole, request.vms, void=True, seal_stopped=request.temporary)
     return await make_checkpoint(ctx, whole, request.vms, void=True)
 
 
 async def make_checkpoint(
-    ctx: TrackerContext, request: CheckpointVe, only: Sequence[str] = (), *, void: bool = False
+    ctx: TrackerContext,
+    request: CheckpointVe,
+    only: Sequence[str] = (),
+    *,
+    void: bool = False,
+    seal_stopped: bool = False,
 ) -> tuple[Outcome, ...]:
     """No restore or failover uses a `void` checkpoint, so that may have `only` some VMs.
 
     Its seals are temporary.
     """
+
+    def stays_local(vm: VmSpec) -> bool:
+        return seal_stopped and vm.durability == REPLICATED
+
     name = request.ve
     async with ctx.lock(name) as lock, Sealing(ctx, temporary=void) as sealing:
         stored: set[str] = set()
@@ -107,7 +119,8 @@ async def make_checkpoint(
         while (ve := await ves.read(ctx.calls, name)) and (ve.on or request.time_s):
             if (wanted := {vm for vm in (*ve.off, *ve.stopping) if not only or vm in only}) <= stored:
                 break
-            await lock.during_copy(unstored(ctx, [vm for vm in ve.vms if vm.id in wanted]))
+            uploads = [vm for vm in ve.vms if vm.id in wanted and not stays_local(vm)]
+            await lock.during_copy(unstored(ctx, uploads))
             stored = wanted
         # Choose the number first. A restart of VMs takes the same number, which fails this checkpoint.
         found = await read(ctx.calls, name)
@@ -139,7 +152,11 @@ async def make_checkpoint(
         lineages = await read_named(ctx.calls, volumes_of(vms))
         ids = {volume: each.current.id for volume, each in lineages.items() if each.current}
         unused = [volume for vm in off for volume in volumes_of([vm]) if volume != vm.id or not vm.fresh]
-        disks = await _keep_unused(ctx, unused + _pending_disks(survey, running))
+        local = [each for each in volumes_of(filter(stays_local, off)) if each in unused]
+        disks = await sealing.seal_stopped(local, lineages) if local else {}
+        disks |= await _keep_unused(
+            ctx, [it for it in unused + _pending_disks(survey, running) if it not in disks]
+        )
         if request.seal and not request.memory:
             await sealing.prepare(running, where)
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))

@@ -31,6 +31,7 @@ from lucos.actors.keeping import (
     RelabelDisk,
     ReleaseSeal,
     Revert,
+    SealDisk,
     StoreDisk,
 )
 from lucos.actors.ports import (
@@ -358,6 +359,7 @@ class Adapter(ABC, Generic[M]):
                 | DropDisk()
                 | RelabelDisk()
                 | ReleaseSeal()
+                | SealDisk()
                 | LookUpImages()
                 | ChangeImage()
             ):

@@ -29,6 +29,7 @@ from lucos.actors.keeping import (
     LookUpImages,
     RelabelDisk,
     ReleaseSeal,
+    SealDisk,
     StoreDisk,
 )
 from lucos.actors.ports import Performed
@@ -45,7 +46,15 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Request = (
-    ListDisks | StoreDisk | CloseDisk | DropDisk | RelabelDisk | ReleaseSeal | LookUpImages | ChangeImage
+    ListDisks
+    | StoreDisk
+    | CloseDisk
+    | DropDisk
+    | RelabelDisk
+    | ReleaseSeal
+    | SealDisk
+    | LookUpImages
+    | ChangeImage
 )
 
 
@@ -112,6 +121,8 @@ class Storage:
                 await self._ask(CloseDisk, partial(disks.shut, disk))
             case RelabelDisk():
                 await self._ask(RelabelDisk, partial(disks.relabel, request.disk, request.volume))
+            case SealDisk():
+                await self._ask(SealDisk, partial(disks.seal_stopped, request.disk, request.seal))
             case ReleaseSeal():  # one for each disk at most
                 await _in_thread(partial(disks.release_seal, request.disk, request.seal))
             case DropDisk():

@@ -462,6 +462,11 @@ class Disks:
         self._store.changes += 1
         return True
 
+    def seal_stopped(self, host: Host, name: str, seal: str, now_s: float) -> None:
+        disk = self._find(host, name)
+        if disk.left or not (disk.ended and self.seal(disk, seal, Instant(now_s, now_s), temporary=True)):
+            raise Refused(f"the disk {name} cannot be sealed on {host.name}")
+
     def release_seal(self, host: Host, name: str, seal: str, tell: OnProgress, then: Then) -> None:
         """Handle a `ReleaseSeal`."""
         disk, store = self.on.get(host, {}).get(name), self._store

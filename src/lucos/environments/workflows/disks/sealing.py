@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Self
 
 from msgspec.structs import replace
 
+from lucos.actors import address
 from lucos.actors.conversation import together
+from lucos.actors.keeping import SealDisk
 from lucos.common.errors import LucError, OperationFailed
 from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
@@ -18,9 +20,11 @@ from lucos.environments.records.undo_log import PARKED
 from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.vm.durability import REPLICATED
-from lucos.volumes.lineage import Lineage, Seal, said
+from lucos.model.vm.volume import sealed
+from lucos.resources.messages import KEEPER
+from lucos.volumes.lineage import Lineage, Seal, Volume, said
 from lucos.volumes.manager import VOLUMES_TAG
-from lucos.volumes.records import AT_ONCE, read_named
+from lucos.volumes.records import AT_ONCE, STORE_S, read_named
 from lucos.volumes.seals import add_seal, change_seals, delete_seals, local_seals, store_seals
 from lucos.volumes.transfers import notify
 
@@ -38,6 +42,10 @@ async def upload_for_unreplicated(
     names = volumes_of(vm for vm in before.vms if vm.id in plain and vm.durability == REPLICATED)
     local = await local_seals(ctx.calls, (await read_named(ctx.calls, names)).values())
     return bool(local and local - (await upload_seals(ctx, names)).keys())
+
+
+class NeedsUpload(OperationFailed):
+    """A stopped disk cannot be sealed on its host."""
 
 
 class Sealing:
@@ -59,20 +67,49 @@ class Sealing:
 
     async def prepare(self, ve: VirtualEnvironment, where: Mapping[str, str]) -> None:
         """Record a seal for each disk that may get one."""
-        ctx = self._ctx
-        if ve.state is VeState.SLEEPING or len({member.tags.get(VOLUMES_TAG) for member in ctx.members}) > 1:
+        if ve.state is VeState.SLEEPING or self._has_older_hosts():
             return  # memory needs numbered versions, and so do hosts of earlier releases
         # These VMs leave their disks behind at a failover, or when they migrate to another site.
         lasting = not (ve.span or ve.reliability.restart_from is RestartFrom.IMAGE)
         vms = [vm for vm in ve.vms if self.temporary or (lasting and vm.durability == REPLICATED)]
 
         async def add(vm: str, name: str) -> None:
-            seal = self._unused[name] = f"{ctx.world.random.randrange(2**64):016x}"
-            with suppress(LucError):  # the disk is uploaded instead
-                if await add_seal(ctx.calls, name, Seal(seal, (where[vm],), "", True, self.temporary)):
-                    self.ready.setdefault(vm, {})[name] = seal
+            if seal := await self._add(name, where[vm]):
+                self.ready.setdefault(vm, {})[name] = seal
 
         await together([partial(add, vm.id, name) for vm in vms for name in volumes_of([vm])], AT_ONCE)
+
+    async def seal_stopped(self, names: Sequence[str], lineages: Mapping[str, Lineage]) -> dict[str, str]:
+        """Seal those stopped disks that are on hosts, and return their references. Raises `NeedsUpload`."""
+        ctx, found = self._ctx, {}
+        current = {name: lineages[name].current for name in names if name in lineages}
+        volumes = {name: volume for name, volume in current.items() if volume and volume.hosts}
+
+        async def one(name: str, volume: Volume) -> None:
+            if not (volume.is_closed and volume.replica) or volume.hosts[0] in ctx.gone:
+                return
+            if not lineages[name].busy and (seal := await self._add(name, volume.hosts[0])):
+                order = partial(SealDisk, disk=volume.disk, seal=seal)
+                answer = await ctx.calls.reply(address(volume.hosts[0], KEEPER), order, STORE_S)
+                if answer and answer.ok:
+                    found[name] = sealed(name, seal)
+
+        if not self._has_older_hosts():
+            await together([partial(one, *each) for each in volumes.items()], AT_ONCE)
+        if failed := volumes.keys() - found.keys():
+            raise NeedsUpload(f"{said(min(failed))} cannot be sealed")
+        return found
+
+    async def _add(self, name: str, host: str) -> str:
+        """Record a new seal. Returns its id, or "" if the disk must be uploaded instead."""
+        seal = self._unused[name] = f"{self._ctx.world.random.randrange(2**64):016x}"
+        with suppress(LucError):
+            if await add_seal(self._ctx.calls, name, Seal(seal, (host,), "", True, self.temporary)):
+                return seal
+        return ""
+
+    def _has_older_hosts(self) -> bool:
+        return len({member.tags.get(VOLUMES_TAG) for member in self._ctx.members}) > 1
 
     async def hand_over(self, checkpoint: VeCheckpoint) -> None:
         """Call this before the checkpoint is written, as a failed write may still take effect."""
