@@ -283,7 +283,8 @@ class Acquisition:
                     hosts = (await change_image(self._calls, task)).images
                 except LucError as error:
                     if source == LEFT:
-                        raise Refused(error.message, hint=from_store_hint(name, self._spec.id)) from None
+                        text = f"{why}; {error.message}" if why else error.message
+                        raise Refused(text, hint=from_store_hint(name, self._spec.id)) from None
                 else:
                     return await self._promoted(name, volume, hosts, behind=bool(how))
         if source == LEFT and volume:
