@@ -20,7 +20,7 @@ from lucos.api.client import Client, OnEvent
 from lucos.api.diskstream import IncomingDisk
 from lucos.backups.store.known_targets import KnownTargets
 from lucos.backups.store.recovery import Recovery
-from lucos.common.errors import InputError, LucError, Refused
+from lucos.common.errors import InputError, LucError, Refused, UnknownObject
 from lucos.disks.guest.generations import Generations
 from lucos.images.blobs import Version
 from lucos.images.blobs.catalogue import Named
@@ -34,7 +34,7 @@ from lucos.images.salvage import DiskExport
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
-from lucos.model.vm.volume import may_be_on_host, seal_of
+from lucos.model.vm.volume import may_be_volume, seal_of
 from lucos.storage.library import Library, Source
 from lucos.storage.settings import TARGETS
 
@@ -72,15 +72,12 @@ class ImageOperations:
 
     def bring_up_to_date(self, reference: str, *, older_will_do: bool = False) -> None:
         """If it is a seal or the disk of a stopped VM, wait until the store has all that the VM wrote."""
-        if not (self.images.blobs.node and may_be_on_host(reference)):
-            return
-        store = requests.Store(reference)
-        if seal_of(reference):
-            Client().call(store, on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
+        self._upload_seal(reference)
+        if not (self.images.blobs.node and may_be_volume(reference)):
             return
         generations = Generations(self.images.blobs)
         try:
-            Client().call(store, on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
+            Client().call(requests.Store(reference), on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
         except LucError as error:
             if not older_will_do and (isinstance(error, Refused) or generations.has_newer(reference)):
                 raise
@@ -88,8 +85,12 @@ class ImageOperations:
             self._warn(reference, "is as it was last stored, without what its VM has written since")
 
     def _upload_seal(self, reference: str) -> None:
-        if seal_of(reference):
-            self.bring_up_to_date(reference)
+        if not seal_of(reference):
+            return
+        try:
+            self.images.catalogue.resolve(reference)
+        except UnknownObject:
+            Client().call(requests.Store(reference), on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
 
     def _warn(self, name: str, text: str) -> None:
         self.emit(Event(time.time(), self.images.blobs.node, EventKind.WARNING, name, f"{name} {text}"))

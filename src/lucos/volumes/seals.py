@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls, address
 from lucos.actors.conversation import together
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused
 from lucos.common.plain import listed
@@ -92,8 +92,9 @@ async def _store(
     calls: Calls, lineage: Lineage, wanted: list[str], tell: Callable[[str], None], silent: set[str]
 ) -> dict[str, str]:
     name, pause_s, searched = lineage.name, 0.0, None
+    failed: set[str] = set()
     while left := tuple(filter((await local_seals(calls, [lineage])).__contains__, wanted)):
-        if searched == lineage and not await promote_replica(calls, lineage, silent):
+        if searched == lineage and not await promote_replica(calls, lineage, silent | failed):
             return {seal: _unavailable(lineage, seal, silent) for seal in left}
         await calls.pause(pause_s)
         pause_s = _POLLS.after(pause_s)
@@ -106,11 +107,22 @@ async def _store(
             if why := answer.error or next(filter(None, map(answer.failed.get, left)), ""):
                 text = f"{host} cannot upload a checkpoint of {said(name)}: {why}"
                 raise Refused(text, hint="luc doctor --all says what is wrong")
+            if _has_lost_its_pool(lineage, host, answer.disks):
+                failed.add(host)
             for disk in (disk for disk in answer.disks if {*disk.seals} & {*left}):
                 tell(disk.progress or "storing a checkpoint")
                 searched = None
         lineage = await change(calls, name, lambda unchanged: unchanged)
     return {}
+
+
+def _has_lost_its_pool(lineage: Lineage, host: str, disks: Iterable[LocalDisk]) -> bool:
+    """Whether the current disk is unavailable. Raises `Refused` while its VM prevents a promotion."""
+    lost = [it for it in disks if it.unavailable and lineage.of_disk(it.disk, host) is lineage.current]
+    for disk in (disk for disk in lost if disk.vm):
+        why = f"the checkpoints of {said(lineage.name)} are on {host}, where {disk.unavailable}"
+        raise Refused(why, hint=f"luc kill {disk.vm}, then repeat this to use its replica")
+    return bool(lost)
 
 
 def _hosts(lineage: Lineage) -> set[str]:

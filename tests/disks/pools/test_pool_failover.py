@@ -24,6 +24,7 @@ class Shop:
 
         def report(host):
             unknown = {"unavailable": self._problems.get(host.name), "whole": False, "unsaved_bytes": 0}
+            unknown |= {"seals": (), "replicated_seals": ()}
             return tuple(replace(it, **unknown) if unknown["unavailable"] else it for it in real(host))
 
         patch.setattr(disks, "report", report)
@@ -107,3 +108,15 @@ def test_a_vm_without_a_replica_waits_for_its_pool(shop, returns):
     assert not shop.start(from_store=not returns)
     assert (shop.disk.written == written) == returns
     assert len(shop.call(requests.Disks(set_aside=True))) == (not returns)
+
+
+def test_a_checkpoint_is_restored_from_its_replica(shop):
+    host, written = shop.run('durability = "replicated"')
+    shop.call(requests.Checkpoint("shop"))
+    shop.disk.written += 1
+    shop.set_pool(host, "has failed")
+    with pytest.raises(LucError, match="the pool fast has failed"):
+        shop.call(requests.Restore("shop"))
+    shop.call(requests.Kill("shop.db"))
+    shop.call(requests.Restore("shop"))
+    assert shop.disk.written == written

@@ -127,6 +127,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             await amend(ctx.calls, name, lambda _: goal)
         ctx.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
         await kill_vms(ctx, ending, "its VE is restored")
+        await upload_seals(ctx, {*seals.values()})  # a replica can be promoted only once its VM has ended
         undo = max((await undo_key_of(ctx.calls, name, versions, Why.RESTORE)).values(), default="")
         held = await held_disks(ctx.calls, (await read_named(ctx.calls, versions)).values(), ctx.gone)
         await together([partial(_revert, ctx, *each, undo, held) for each in versions.items()], AT_ONCE)
