@@ -120,8 +120,9 @@ def test_backups_follow_a_replicated_guest_and_store_nothing():
     write("shop.db", "stopped")
     sh("luc stop shop")
     assert back_up("stopped") == "h1"
-    sh("luc start shop && luc backup restore shop --as copy && luc start copy")
-    wait_for("copy.db")
-    assert read("copy.db") == ["stopped", DISK, "stopped-orders"]
+    copy = f"copy{os.getpid()}"
+    sh(f"luc start shop && luc backup restore shop --as {copy} && luc start {copy}")
+    wait_for(f"{copy}.db")
+    assert read(f"{copy}.db") == ["stopped", DISK, "stopped-orders"]
     sh(f"luc image export {DISK}+disk stored.raw && cmp -n 4096 stored.raw /dev/zero")
-    delete_all("shop copy", f"{DISK} {DISK}-2")
+    delete_all(f"shop {copy}", f"{DISK} {DISK}-2")
