@@ -65,7 +65,6 @@ SECTIONS: dict[str, dict[str, str]] = {
     },
     "Storage": {
         "disk": "storage.disk",
-        "pool": "storage.pool",
         "cdrom": "storage.cdrom",
         "image": "storage.image",
         "checkpoint": "vms.checkpoints",

@@ -27,7 +27,6 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
     uplink: bool = False
     backups: int = 0
     backup_targets: tuple[str, ...] = ()
-    pools: tuple[str, ...] = ()
 
     @property
     def limits(self) -> tuple[int | None, ...]:

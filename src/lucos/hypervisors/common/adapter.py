@@ -29,9 +29,7 @@ from lucos.actors.keeping import (
     ListDisks,
     LookUpImages,
     RelabelDisk,
-    ReleaseSeal,
     Revert,
-    SealDisk,
     StoreDisk,
 )
 from lucos.actors.ports import (
@@ -358,8 +356,6 @@ class Adapter(ABC, Generic[M]):
                 | CloseDisk()
                 | DropDisk()
                 | RelabelDisk()
-                | ReleaseSeal()
-                | SealDisk()
                 | LookUpImages()
                 | ChangeImage()
             ):

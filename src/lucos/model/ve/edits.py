@@ -16,7 +16,6 @@ from lucos.model.ve.network import TCP, LanLink, Protocol, Publish, TcpPort
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.data_disk import DataDisk, DiskGib, DiskName
 from lucos.model.vm.fields import Cpu, MemoryMib, Notes
-from lucos.model.vm.pools import DEFAULT_POOL, PoolName
 
 
 class _Edit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -29,7 +28,6 @@ class DiskEdit(_Edit, frozen=True):
     name: DiskName
     size_gib: DiskGib | UnsetType = UNSET
     remove: bool = False
-    pool: PoolName | UnsetType = UNSET
 
 
 class NicEdit(_Edit, frozen=True):
@@ -83,7 +81,6 @@ class Edits(_Edit, frozen=True):
     backup: Schedule | UnsetType | None = UNSET
     notes: Notes | UnsetType = UNSET
     protected: bool | UnsetType = UNSET
-    pool: PoolName | UnsetType = UNSET
 
 
 class VmSettings(msgspec.Struct, frozen=True):
@@ -99,7 +96,6 @@ class VmSettings(msgspec.Struct, frozen=True):
     allow: tuple[Allow, ...] | None
     notes: str
     protected: bool
-    pool: str = DEFAULT_POOL
 
 
 class VeSettings(msgspec.Struct, frozen=True):

@@ -6,7 +6,6 @@ from msgspec import UNSET
 
 from lucos.actors import Message, Reminder
 from lucos.actors.ports import VmSample
-from lucos.model.vm.pools import PoolRow
 from lucos.resources.host.actions_in_flight import Flights
 from lucos.resources.host.boots import Boots
 from lucos.resources.host.guest_heartbeat import Heartbeats
@@ -45,7 +44,6 @@ class LastSample(Reminder, frozen=True):
     vms: tuple[VmSample, ...]
     age_s: float
     drives: tuple[Space, ...]
-    pools: tuple[PoolRow, ...] = ()
 
 
 class Snapshots:
@@ -72,9 +70,7 @@ class Snapshots:
 
     def last_sample(self, call_id: int, now_s: float, sampled_s: float) -> LastSample:
         vms = tuple(self._inventory.present())
-        return LastSample(
-            call_id, self.take(0, now_s, ""), vms, now_s - sampled_s, self.drives, self._inventory.drive.pools
-        )
+        return LastSample(call_id, self.take(0, now_s, ""), vms, now_s - sampled_s, self.drives)
 
     def room(self, call_id: int, now_s: float) -> Room:
         inventory = self._inventory

@@ -11,7 +11,6 @@ const FIRST_QUOTA = {
   memory_mib: 8192,
   disk_gib: 100,
   lans: [],
-  pools: [],
   ports: [],
   uplink: false,
   backups: 0,
@@ -129,7 +128,6 @@ const fieldsOf = (quota) => [
     value: quota.ports.join(", "),
   },
   { name: "lans", label: "LANs to join", placeholder: "none", value: quota.lans.join(", ") },
-  { name: "pools", label: "Storage pools", placeholder: "only default", value: quota.pools.join(", ") },
   { name: "backups", label: "Backups on each target", type: "number", min: 0, value: quota.backups },
   {
     name: "backup_targets",
@@ -156,7 +154,6 @@ function requestOf(values) {
     ...Object.fromEntries(limits),
     ports: words(values.ports),
     lans: words(values.lans),
-    pools: words(values.pools),
     backups: Number(values.backups),
     backup_targets: words(values.backup_targets),
   };
@@ -164,8 +161,7 @@ function requestOf(values) {
 
 /** @param {Record<string, any>} values */
 function commandOf(values) {
-  const { owner, ports, lans, pools, uplink, inherit, backups, backup_targets, ...limits } =
-    requestOf(values);
+  const { owner, ports, lans, uplink, inherit, backups, backup_targets, ...limits } = requestOf(values);
   /** @type {(name: string, all: string[]) => string[]} */
   const exactly = (name, all) => (all.length ? option(name, ...all) : [`${name}=`]);
   return luc(
@@ -175,7 +171,6 @@ function commandOf(values) {
     ...Object.keys(LIMITS).map((name) => `--${name.replace("_", "-")}=${limits[name]}`),
     ...exactly("--port", ports),
     ...exactly("--lan", lans),
-    ...exactly("--pool", pools),
     `--backups=${backups}`,
     ...exactly("--backup-target", backup_targets),
     uplink ? "--uplink" : "--no-uplink",

@@ -1,1 +1,0 @@
-"""The compiled core: the NBD loop in C, for reads and overwrites of local blocks."""

@@ -1,1 +1,0 @@
-"""The state of the disks on a host, on its drive and in the disk service."""
