@@ -15,6 +15,7 @@ import re
 import stat
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from ctypes.util import find_library
 from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
@@ -65,6 +66,8 @@ def mount(
     """
     if not Path("/dev/fuse").exists():
         raise EnvironmentMissing("this kernel has no FUSE: /dev/fuse is absent", hint="modprobe fuse")
+    if find_library("fuse3"):  # mfusepy prefers libfuse 2, which cannot report holes
+        os.environ.setdefault("FUSE_LIBRARY_NAME", "fuse3")
     try:
         from lucos.disks.fuse.libfuse import Session
     except (ImportError, OSError) as error:
