@@ -565,7 +565,8 @@ class Mirror(LazyDisk):
         state, boot = self._base.state, boot_id()
         if state.boot:
             note_stray_pins(self._folder)
-        logged = state.logged and self._activity.found and state.boot != UNSURE
+        # Void states are rebuilt below, and a crash may lose them again in any region.
+        logged = state.logged and self._activity.found and state.boot != UNSURE and not self._masks.void
         if state.boot and not logged:
             self._activity.heat(0, self._local.chunks - 1)
         if state.boot:

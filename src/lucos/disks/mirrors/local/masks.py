@@ -217,6 +217,7 @@ class Masks:
 
     def discredit(self) -> None:
         """Mark files that cannot be updated as invalid, so that the next process ignores their content."""
+        self._unsynced = True
         with suppress(OSError):  # of a file system that takes no more changes
             os.ftruncate(self._states, 0)
         nowhere = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
