@@ -208,22 +208,24 @@ def _report(report: Report) -> None:
     sys.stdout.buffer.flush()
 
 
+def _perform(task: Task) -> object:
+    if task.op == _FILE_SESSION:
+        return run_session(msgspec.json.decode(task.args, type=FileSession), task.connection)
+    if UNIT_VARIABLE in os.environ and (store := temporary_store(task.config)):
+        raise Refused(
+            f"the agent has temporary folders of its own, so it does not see the store {store}",
+            hint="luc image works with it; for other programs move it out of /tmp and /var/tmp",
+        )
+    with closing(operations_of(task.config, task.user)) as operations:
+        operations.emit = lambda event: _report(Report(event=event))
+        return _work(operations, task)
+
+
 def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Task)
     try:
-        if task.op == _FILE_SESSION:
-            sizes_bytes = run_session(msgspec.json.decode(task.args, type=FileSession), task.connection)
-            _report(Report(result=msgspec.Raw(msgspec.json.encode(sizes_bytes))))
-            return
-        if UNIT_VARIABLE in os.environ and (store := temporary_store(task.config)):
-            raise Refused(
-                f"the agent has temporary folders of its own, so it does not see the store {store}",
-                hint="luc image works with it; for other programs move it out of /tmp and /var/tmp",
-            )
-        with closing(operations_of(task.config, task.user)) as operations:
-            operations.emit = lambda event: _report(Report(event=event))
-            result = _work(operations, task)
+        result = _perform(task)
     except LucError as error:
         _report(Report(error=Failure.of(error)))
     else:
