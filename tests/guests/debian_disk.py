@@ -11,6 +11,7 @@ from inspect import getsource
 from pathlib import Path
 
 CACHE = Path("/var/cache/luc-lab/guests")
+FAST_BOOT = "console=ttyS0 quiet mitigations=off norandmaps tsc=reliable no_timer_check cryptomgr.notests"
 
 
 def _sh(work: Path, script: str) -> str:
@@ -20,11 +21,11 @@ def _sh(work: Path, script: str) -> str:
 
 
 def cached(build: Callable[[Path, Callable[..., str]], None]) -> Callable[[], Path]:
-    """`build` writes `made` in an empty folder. It runs again when it or the Debian tree has changed."""
+    """`build` writes `made` in an empty folder. It runs again when its source or this module has changed."""
 
     @wraps(build)
     def made() -> Path:
-        recipe = getsource(build) + getsource(tree)
+        recipe = getsource(build) + Path(__file__).read_text()
         path = CACHE / f"{build.__name__}-{sha256(recipe.encode()).hexdigest()[:12]}"
         if not path.exists():
             CACHE.mkdir(parents=True, exist_ok=True)
@@ -94,9 +95,8 @@ def quick_disks(work: Path, sh: Callable[..., str]) -> None:
         exec <>$(echo /dev/vport*p1) >&0
         until [ "$order" = poweroff ]; do read -r order && echo ok || sleep 1; done
         poweroff -f""")
-    options = "console=ttyS0 quiet mitigations=off norandmaps tsc=reliable no_timer_check cryptomgr.notests"
-    (work / "syslinux.cfg").write_text(f"DEFAULT vmlinuz initrd=quick {options}\n")
-    (work / "grub.cfg").write_text(f"linux /vmlinuz {options}\ninitrd /quick\nboot\n")
+    (work / "syslinux.cfg").write_text(f"DEFAULT vmlinuz initrd=quick {FAST_BOOT}\n")
+    (work / "grub.cfg").write_text(f"linux /vmlinuz {FAST_BOOT}\ninitrd /quick\nboot\n")
     sh(f"""modprobe -d {tree()} -S $(ls {tree()}/lib/modules) -aD crc32c_generic ext4 efivarfs virtio_pci \
             virtio_blk virtio_scsi virtio_console virtio_rng sd_mod sr_mod ahci |
             awk '$1 == "insmod" && !seen[$2]++ {{ print $2, 100 + NR ".ko" }}' | xargs -L 1 cp
@@ -114,9 +114,8 @@ def quick_disks(work: Path, sh: Callable[..., str]) -> None:
 @cached
 def lean_disk(work: Path, sh: Callable[..., str]) -> None:
     """Debian with systemd, cloud-init and sshd, but without what only costs an emulated boot minutes."""
-    options = "console=ttyS0 quiet mitigations=off norandmaps tsc=reliable no_timer_check cryptomgr.notests"
     (work / "syslinux.cfg").write_text(
-        f"DEFAULT vmlinuz initrd=initrd.img root=/dev/vda2 rw fastboot {options}\n"
+        f"DEFAULT vmlinuz initrd=initrd.img root=/dev/vda2 rw fastboot {FAST_BOOT}\n"
     )
     (work / "lean.cfg").write_text(
         "cloud_init_modules: [growpart, resizefs, set_hostname, update_hostname, users-groups, ssh, "
