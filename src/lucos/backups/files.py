@@ -73,7 +73,7 @@ def chunks_of(pages: Pages, stream: Stream) -> Chunks:
 
 
 @contextmanager
-def open_files(chunks: Chunks, volume: str = "") -> Iterator[DiskFiles]:
+def open_files(chunks: Chunks, volume: str = "", *, kvm: bool = False) -> Iterator[DiskFiles]:
     """Open the files of `volume`. The default is the only file system, or the guest OS's own mounts."""
     try:
         import guestfs
@@ -92,6 +92,8 @@ def open_files(chunks: Chunks, volume: str = "") -> Iterator[DiskFiles]:
         files = DiskFiles(vm, disk, work)
         with files.failures("libguestfs cannot start its VM", "libguestfs-test-tool says why"):
             vm.set_backend("direct")
+            if not kvm:  # libguestfs uses any /dev/kvm that opens, and waits forever if its VM then hangs
+                vm.set_backend_setting("force_tcg", "1")
             vm.add_drive_opts(overlay, format="qcow2", cachemode="unsafe")
             vm.launch()
         with files.failures("the disk cannot be read", _WHOLE):

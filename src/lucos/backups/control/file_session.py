@@ -41,6 +41,7 @@ def run_session(session: FileSession, descriptor: int) -> tuple[int, int]:
     from lucos.backups.files import chunks_of, open_files
     from lucos.backups.repository import Repository
     from lucos.backups.rows import target_of
+    from lucos.hypervisors.common.kvm_probe import kvm_works
 
     with socket.socket(fileno=descriptor) as client, Repository.open(target_of(session.access)) as repository:
         client.set_inheritable(False)
@@ -49,7 +50,7 @@ def run_session(session: FileSession, descriptor: int) -> tuple[int, int]:
         if session.volume is None:
             _serve_chunks(disk, client)
         else:
-            with open_files(disk, session.volume) as files:
+            with open_files(disk, session.volume, kvm=kvm_works()) as files:
                 serve_files(files, client)
         return disk.size_bytes, disk.chunk_bytes
 

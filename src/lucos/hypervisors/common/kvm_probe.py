@@ -4,9 +4,11 @@ fail. So the test runs a tiny guest with a few instructions that every kernel ne
 
 from __future__ import annotations
 
+import asyncio
 import os
 import platform
 import pwd
+import shutil
 from base64 import b64decode
 from contextlib import suppress
 from pathlib import Path
@@ -72,6 +74,13 @@ async def decide(wanted: str, cache: Path, user: QemuUser) -> Verdict:
         cache.parent.mkdir(parents=True, exist_ok=True)
         write_durably(cache, msgspec.json.encode(verdict))
     return verdict
+
+
+def kvm_works() -> bool:
+    """Test KVM for the current user, in a program without an event loop."""
+    if not (KVM_DEVICE.exists() and shutil.which(QEMU)):
+        return False
+    return not asyncio.run(run_firmware("kvm", QemuUser(os.geteuid(), os.getegid())))
 
 
 def _read(cache: Path) -> Verdict | None:

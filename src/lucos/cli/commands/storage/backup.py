@@ -283,10 +283,14 @@ def files(
     libguestfs reads them in a small VM, so this host's kernel mounts nothing.
     """
     from lucos.backups.files import check_new, open_files
+    from lucos.hypervisors.common.kvm_probe import kvm_works
 
     if to:
         check_new(to)
-    with _chunks(disk, backup_id, target, key_file, socket) as chunks, open_files(chunks, volume) as found:
+    with (
+        _chunks(disk, backup_id, target, key_file, socket) as chunks,
+        open_files(chunks, volume, kvm=kvm_works()) as found,
+    ):
         if others := [str(each) for each in found.volumes if each.name not in found.mounted.values()]:
             say(one_line(f"not shown: {listed(others, 20)}; --volume names one"))
         if to:
