@@ -7,7 +7,7 @@ export TMPDIR ?= /var/tmp
 # Container images set this. Each of the tests' many processes would then compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-split test-witness test-host-changes test-backups histories-servers test-kvm test-kvm-sites test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-second-day test-integrations test-network-boot clean
+.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-core test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-split test-witness test-host-changes test-backups test-nfs histories-servers test-kvm test-kvm-sites test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-second-day test-integrations test-network-boot clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -46,6 +46,9 @@ test-invariants: setup  ## the invariants with many more seeds than make test-al
 fuzz: setup  ## random input for what reads other hosts' data and for the solver, FUZZ_S=60 seconds a test; SEED=N ONLY=TEST repeats a case
 	@FUZZ_S=$(or $(FUZZ_S),60) SEED=$(SEED) $(BIN)/pytest -q -n auto --maxprocesses 8 $(if $(ONLY),-k $(ONLY)) \
 		tests/fuzz </dev/null
+
+test-core: setup  ## the compiled core under ASan and UBSan: the NBD tests, then FUZZ_S=60 seconds of libFuzzer
+	@scripts/test-core.sh
 
 deb: setup  ## dist/luc_VERSION_amd64.deb, for servers with Debian 12 or 13
 	@scripts/build-deb.sh
@@ -87,6 +90,9 @@ test-servers-readme: deb  ## the README's commands on three stock servers, with 
 
 test-servers-mixed: deb  ## stock servers with Debian 12 and 13 in one LUC (as root)
 	@$(BIN)/pytest -q tests/servers/release/both_releases.py </dev/null
+
+test-nfs: setup  ## shared pools and a backup target on a real NFS server, in User-Mode Linux (as root); SEEDS=4 random histories
+	@$(BIN)/python tests/support/storage/nfs.py -q tests/nfs/test_*.py
 
 test-backups: deb image  ## backups of real guests to a folder and to S3, and the loss of all servers (as root; needs minio and mc)
 	@$(BIN)/pytest -q tests/backups/repository/real_targets.py </dev/null

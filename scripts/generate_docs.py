@@ -28,6 +28,7 @@ from lucos.cli.main import app, sections
 from lucos.common import errors
 from lucos.compat.command_line import RENAMED, RESHAPED
 from lucos.compat.moved_modules import MOVED
+from lucos.disks.state.record import DISK_LIFE
 from lucos.hypervisors.adapters import Driver
 from lucos.hypervisors.command import protocol as program
 from lucos.model import VE_LIFE, VM_LIFE, Event
@@ -243,7 +244,7 @@ def moved_modules() -> str:
     return table([["deprecated path", "its names are in"], *rows])
 
 
-def transitions(life: dict[tuple[Any, str], Any]) -> str:
+def transitions(life: dict[tuple[Any, Any], Any]) -> str:
     starts: dict[tuple[str, str], list[str]] = {}
     for (start, event), end in life.items():
         starts.setdefault((event, end), []).append(f"`{start}`")
@@ -349,6 +350,7 @@ def blocks() -> dict[str, str]:
         "budget": parse_doc(Budget)[0] + "\n",
         "vm-life": transitions(VM_LIFE),
         "ve-life": transitions(VE_LIFE),
+        "disk-life": transitions(DISK_LIFE),
         "volume-life": transitions(VOLUME_LIFE),
         "agent-config": agent_config(),
         "commands": commands(),

@@ -14,6 +14,7 @@ if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
     say "error: Python 3.11 or later is needed, and '$python' is not one; set PYTHON to one" >&2
     exit 1
 fi
+"$python" src/lucos/disks/nbd/core/build.py || say "disks will be served by the slower Python loop"
 extras=dev
 if pkg-config --exists libvirt 2>/dev/null; then
     extras=libvirt,dev

@@ -26,6 +26,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from lucos.backups.repository import Repository, Target, new_key
+from lucos.backups.repository.streams import PIECE_BYTES
 from lucos.disks.service import control
 from lucos.images.blobs import CHUNK_BYTES
 from lucos.images.blobs.catalogue import Catalogue
@@ -132,15 +133,19 @@ def measure(folder: Path, chunks: int, s3: str) -> None:
         with blobs.keeping():
             blob = blobs.create(chunks * CHUNK_BYTES)
             Catalogue(blobs).add("db", blob)
+        parent = ""
         changed = sorted(random.Random(1).sample(range(chunks), chunks // 100))
         for what, indexes in (("first backup", [*range(chunks)]), ("after 1 % has changed", changed)):
             version = blobs.commit(blob, change(indexes), base=blobs.latest(blob).number)
-            request = protocol.BackUp(what, target, "shop", {"db": f"db@{version.number}"})
+            request = protocol.BackUp(
+                what, target, "shop", {"db": f"db@{version.number}"}, piece_bytes=PIECE_BYTES, parent=parent
+            )
             with closing(host.open_blobs()) as reader:  # the store leaves nothing in the page cache
                 for offset in range(0, version.size_bytes if len(indexes) == chunks else 0, 8 << 20):
                     reader.read(blob, version.number, offset, 8 << 20)
             ours, backup = timed(lambda: control.ask(host.folder, request))  # noqa: B023
             row(what, ours, restic("backup", raw.name))
+            parent = backup.id
     subprocess.run(["rm", "-r", folder / "old"], check=True)
 
     copy = folder / "copy.raw"
@@ -180,8 +185,9 @@ def scale(folder: Path, chunks: int) -> None:
             with blobs.keeping():
                 data = ((index, numbers.bytes(4096)) for index in range(count))
                 Catalogue(blobs).add(name, blobs.create(count * 4096, chunk_bytes=4096, chunks=data))
-            request = protocol.BackUp(name, target, name, {"db": name})
+            request = protocol.BackUp(name, target, name, {"db": name}, piece_bytes=1024)
             backup = control.ask(host.folder, request)
+            request.parent = backup.id
             with service(folder / name) as new, closing(new.open_blobs()) as restored:
                 began_s = time.monotonic()
                 control.ask(new.folder, protocol.RestoreDisk(name, target, backup.id, "db", "db"))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -16,7 +17,9 @@ from benchmarks.sim.runs import verdict
 from rich.console import Console
 from rich.table import Table
 
-from lucos.model.vm.durability import HOST
+from lucos.actors.keeping import ImageTask, Verb
+from lucos.model.vm.durability import HOST, REPLICATED
+from lucos.model.vm.volume import seal_image
 
 ROUNDS = 3
 
@@ -66,3 +69,32 @@ def show_checkpoint(console: Console) -> None:
         table.add_row(f"{copy_s:.2f}", f"{ours_s:.2f}", f"{ratios[-1]:.2f}")
     console.print(table)
     verdict(console, f"at least 0.50 of the speed of the copies: {median(ratios):.2f}", median(ratios) >= 0.5)
+
+
+def _seal(host: Host, seal: str) -> None:
+    host.disks.change(ImageTask(Verb.SEAL, seal_image(seal), "disk"))
+    host.disks.prepare("disk", "disk", "disk")
+    if not host.disks.seal("disk", seal, temporary=False):
+        raise RuntimeError("the replica has not confirmed the seal")
+
+
+def show_seal(console: Console) -> None:
+    """Checkpoints of a replicated disk with much and with little new data, which its guest has flushed."""
+    much_mib = int(os.environ.get("LUC_BENCH_MIB", "8192"))
+    took_s: dict[int, list[float]] = {80: [], much_mib: []}
+    for at in range(ROUNDS):
+        with three_hosts() as hosts:
+            uri = hosts[0].attach("disk", "disk", max(took_s) * MIB, REPLICATED)
+            hosts[0].protected("disk", hosts)
+            _seal(hosts[0], "0" * 16)  # the first seal converts the disk's folder
+            for size_mib in sorted(took_s, reverse=at % 2 == 1):
+                write = f"qemu-img bench -w -f raw -s 1M -d 4 --pattern 7 -c {size_mib} {uri}"
+                subprocess.run(write.split(), check=True, capture_output=True)
+                hosts[0].protected("disk", hosts)
+                took_s[size_mib].append(timed(partial(_seal, hosts[0], f"{size_mib:016x}")))
+    table = Table("new data, MiB", "checkpoints, ms", title="seals on a host and its replica")
+    for size_mib, times_s in took_s.items():
+        table.add_row(str(size_mib), ", ".join(f"{1000 * each:.0f}" for each in times_s))
+    console.print(table)
+    ratio = median(took_s[much_mib]) / median(took_s[80])
+    verdict(console, f"at most twice as long with much new data: {ratio:.2f}", ratio <= 2.0)

@@ -107,13 +107,13 @@ def copy_as_tree(folder: Path, everybody: list[Host]) -> float:
     return time.monotonic() - began_s
 
 
-def serve_image(folder: Path) -> str:
+def serve_image(folder: Path, size_mib: int = IMAGE_MIB) -> str:
     """Make an image, as a blob and as a file, and serve the blob's store; the blob's id."""
     store = FileStore(folder / "store")
     blobs = Blobs([store])
     blob = blobs.create()
     with (folder / "image").open("wb") as file:
-        for _ in range(IMAGE_MIB):
+        for _ in range(size_mib):
             data = os.urandom(1024**2)
             file.write(data)
         file.flush()
@@ -176,7 +176,7 @@ def shut_down() -> None:
     mirror.close()
 
 
-def working_set() -> list[int]:
+def working_set(size_mib: int = IMAGE_MIB) -> list[int]:
     """Where a boot reads, in order: runs of 1 MiB all over the disk."""
-    runs = random.Random(1).sample(range(IMAGE_MIB), READ_MIB)
+    runs = random.Random(1).sample(range(size_mib), READ_MIB)
     return [run * 1024**2 + part * 64 * 1024 for run in runs for part in range(16)]

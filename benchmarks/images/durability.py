@@ -32,7 +32,7 @@ from lucos.actors.keeping import ImageTask, Verb
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import Refused
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
-from lucos.disks.replication.roles import REPLICAS
+from lucos.disks.pools.layout import REPLICAS
 from lucos.disks.service import control
 from lucos.disks.store.upkeep import POLL_S
 from lucos.hypervisors.disk_client import Disks

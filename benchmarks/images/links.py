@@ -66,7 +66,7 @@ def hosts(count: int, rate_mib_s: int) -> Iterator[list[Host]]:
             name = f"{PREFIX}{number}"
             _run("ip", "netns", "add", name)
             links += [
-                f"link add port{number} type veth peer name eth0 netns {name}",
+                f"link add port{number} type veth peer name eth0 address {_mac(number)} netns {name}",
                 f"link set port{number} master bridge up",
             ]
             caps.append(f"qdisc add dev port{number} root {cap}")
@@ -74,6 +74,8 @@ def hosts(count: int, rate_mib_s: int) -> Iterator[list[Host]]:
         _run("tc", "-n", PREFIX, "-batch", "-", lines=caps)
         for number in range(count):
             up = [f"address add {address(number)}/16 dev eth0", "link set eth0 up", "link set lo up"]
+            # All namespaces share one ARP table, which holds only 1,024 learnt entries.
+            up += [f"neighbour add {address(other)} lladdr {_mac(other)} dev eth0" for other in range(count)]
             _run("ip", "-n", f"{PREFIX}{number}", "-batch", "-", lines=up)
             _run("tc", "-n", f"{PREFIX}{number}", "-batch", "-", lines=[f"qdisc add dev eth0 root {cap}"])
         started += [Host(number) for number in range(count)]
@@ -87,6 +89,10 @@ def hosts(count: int, rate_mib_s: int) -> Iterator[list[Host]]:
 
 def address(number: int) -> str:
     return f"10.77.{(number + 1) // 256}.{(number + 1) % 256}"
+
+
+def _mac(number: int) -> str:
+    return "02:00:00:00:" + number.to_bytes(2).hex(":")
 
 
 def _run(*command: str, lines: list[str] | None = None) -> None:

@@ -64,18 +64,23 @@ def main() -> None:
     parser.add_argument("how", choices=ways)
     parser.add_argument("hosts", type=int)
     parser.add_argument("read", choices=("boot", "all"))
+    parser.add_argument("--link-mib-s", type=int, default=deploy.LINK_MIB_S)
+    parser.add_argument("--image-mib", type=int, default=deploy.IMAGE_MIB)
     asked = parser.parse_args()
     if os.geteuid():
         parser.error("only root can make hosts with links of their own")
-    offsets = deploy.working_set() if asked.read == "boot" else list(range(0, deploy.IMAGE_MIB << 20, BLOCK))
+    size_mib = asked.image_mib
+    offsets = deploy.working_set(size_mib) if asked.read == "boot" else list(range(0, size_mib << 20, BLOCK))
     with (
         tempfile.TemporaryDirectory() as name,
-        hosts(asked.hosts + 1, deploy.LINK_MIB_S) as (origin, *others),
+        hosts(asked.hosts + 1, asked.link_mib_s) as (origin, *others),
     ):
-        blob = origin.run(deploy.serve_image, Path(name))
+        blob = origin.run(deploy.serve_image, Path(name), size_mib)
         duration_s = ways[asked.how](Path(name), blob, origin, others, offsets)
         sent_mib = [host.sent_bytes() / 2**20 for host in (origin, *others)]
-    print(json.dumps({"duration_s": duration_s, "traffic_mib": sum(sent_mib), "origin_mib": sent_mib[0]}))
+        cpu_s = sum(host.run(time.process_time) for host in others)
+    traffic = {"traffic_mib": sum(sent_mib), "origin_mib": sent_mib[0]}
+    print(json.dumps({"duration_s": duration_s, "cpu_s": cpu_s, **traffic}))
 
 
 if __name__ == "__main__":

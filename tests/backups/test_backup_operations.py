@@ -9,21 +9,28 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.access.owners import stock
+from lucos.actors.keeping import ListDisks
+from lucos.actors.ports import HYPERVISOR
 from lucos.agent.catalog import answer
 from lucos.agent.operations.context import Caller, Context, Permission
+from lucos.agent.operations.trackers import managed
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.api.web import Role
 from lucos.backups.control import cluster_backup, health, registry, runner, service
-from lucos.backups.operations import restore, settings, upkeep
+from lucos.backups.operations import restore, run, settings, snapshots, upkeep
 from lucos.backups.repository import Repository, Target, new_key, sessions
 from lucos.backups.store.restores import Following
 from lucos.cli.main import main
-from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.environments.records.checkpoints import FOR_BACKUP
+from lucos.environments.workflows.checkpoint import SnapshotVms
+from lucos.model.events import EventKind
 from lucos.model.ve.backup import Schedule
 from lucos.model.vefile import VeFile
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
+from lucos.storage import protocol
 from support.images.backups import flip
 from support.images.simulated_backups import ROOM_BYTES, at_once, disk_service, nobody
 
@@ -66,6 +73,13 @@ class Host:
         context = partial(Context, caller=runner.SCHEDULER, emit=nobody)
         return self.run(lambda agent: upkeep.prune_by_schedules(context(agent), "nas"))
 
+    def seals(self):
+        async def work(agent):
+            await asyncio.sleep(10.0)
+            return await agent.runtime.ask(HYPERVISOR, ListDisks, 10.0)
+
+        return [seal for disk in self.run(work).disks for seal in disk.seals]
+
     def trouble(self):
         return self.do(requests.Ps())[0].backup
 
@@ -107,7 +121,7 @@ def test_a_schedule_runs_once_also_over_a_restart_and_prunes(host):
     assert sorted(row.name for row in made) == [OF_CLUSTER, "shop"]
     host.run_schedules()
     assert host.do(requests.Backups()) == made
-    assert len(host.do(requests.Checkpoints("shop"))) == 1
+    assert not host.do(requests.Checkpoints("shop"))
     assert host.findings() == ["1 VE with a schedule, none late"]
     assert not host.do(requests.VerifyBackups()).damaged
     listings = [host.do(each()) for each in (requests.Operations, requests.Targets, requests.Schedules)]
@@ -170,6 +184,7 @@ def test_no_restore_brings_an_old_schedule_back(host, old):
         return [row.schedule.keeps for row in host.do(requests.Schedules()) if row.ve == "shop"]
 
     apply(old)
+    host.do(requests.Checkpoint("shop"))
     (first,) = host.do(requests.RunBackup("shop"))
     apply(FILE.text + "[backup]\nkeep_daily = 30\n")
     host.do(requests.Restore("shop"))
@@ -257,8 +272,73 @@ def test_a_target_stays_append_only_and_takes_its_checkpoints_with_it(host):
     host.do(requests.AddTarget("nas", str(host.nas), append_only=True))
     host.do(requests.AddTarget("nas", str(host.nas)))
     assert host.do(requests.Targets())[0].append_only
-    host.do(requests.RunBackup("shop"))
+    text = (
+        FILE.text.replace("shop", "safe")
+        + '[reliability]\nrestart = "on-failure"\nrestart_from = "checkpoint"'
+    )
+    host.do(requests.Run(file=VeFile(text)))
+    for _ in range(2):
+        host.do(requests.RunBackup("safe"))
+        assert len(host.do(requests.Checkpoints("safe"))) == 1, "a failover starts from it"
     host.do(requests.RemoveTarget("nas"))
+    assert not host.do(requests.Checkpoints("safe"))
+
+
+def failing(monkeypatch, *errors):
+    """The next backup jobs fail. Returns the requests of all jobs."""
+    asked, ask = [], service.ask_service
+
+    async def ask_service(agent, request, *more):
+        if isinstance(request, protocol.BackUp):
+            asked.append(request)
+            for error in errors[len(asked) - 1 :][:1]:
+                raise error
+        return await ask(agent, request, *more)
+
+    monkeypatch.setattr(service, "ask_service", ask_service)
+    return asked
+
+
+def test_a_backup_seals_again_if_its_disk_has_left(host, monkeypatch):
+    (first,) = host.do(requests.RunBackup("shop"))
+    asked = failing(monkeypatch, UnknownObject("the disk has migrated"))
+    host.do(requests.RunBackup("shop"))
+    assert [(it.parent, it.hosts["shop.db"].name) for it in asked] == [(first.image, "h1")] * 2
+    assert asked[0].disks != asked[1].disks
+    assert not host.seals()
+    assert EventKind.BACKUP_FAILED not in {each.kind for each in host.events}
+
+
+def test_seals_end_with_a_failed_backup_or_after_its_agent_has_crashed(host, monkeypatch):
+    failing(monkeypatch, OperationFailed("the target is full"))
+    with pytest.raises(OperationFailed):
+        host.do(requests.RunBackup("shop"))
+    assert not host.seals()
+
+    async def crash(agent):
+        context = Context(agent, runner.SCHEDULER, nobody)
+        async with registry.attempt(agent, "nas", "shop", "a backup"):
+            seal = partial(
+                SnapshotVms, ve="shop", vms=(), note=f"{FOR_BACKUP}nas", time_s=1.0, temporary=True
+            )
+            await managed(context, seal, {"shop"})
+            await snapshots.forget_abandoned(context)
+
+    host.run(crash)
+    assert host.seals()
+    host.run_schedules()
+    assert not host.seals()
+
+
+def test_seals_and_pieces_wait_until_all_hosts_are_upgraded(host, monkeypatch):
+    asked = failing(monkeypatch)
+    with monkeypatch.context() as mixed:
+        for module in (run, snapshots):
+            mixed.setattr(module, "hosts_up_to_0_3", lambda _: ("h2",))
+        host.do(requests.RunBackup("shop"))
+    assert host.do(requests.Checkpoints("shop"))
+    host.do(requests.RunBackup("shop"))
+    assert [(it.piece_bytes, [*it.hosts]) for it in asked] == [(0, []), (65536, ["shop.db"])]
     assert not host.do(requests.Checkpoints("shop"))
 
 

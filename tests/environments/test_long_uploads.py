@@ -102,7 +102,7 @@ def test_the_vm_that_uploads_can_be_stopped(verb: str) -> None:
 
 
 def test_a_periodic_checkpoint_delays_neither_restart_nor_failover() -> None:
-    story, _ = uploading(lambda _: 0, checkpoint_every_s=10.0, durability="replicated")
+    story, _ = uploading(lambda _: 0, checkpoint_every_s=10.0, durability="host")
     assert story.survey().snapshots["h2"].vms[0].doing == "checkpoint"
     crash_and_await_restart(story, "shop.web")
     story.pass_time(10.0)

@@ -53,7 +53,7 @@ def test_a_guest_comes_back_with_its_data():
     write("shop.db", "third")
     first, second = json.loads(sh("luc backup ls shop -o json"))
     assert second["sent_bytes"] < first["sent_bytes"]
-    assert len(json.loads(sh("luc checkpoints shop -o json"))) == 1
+    assert not json.loads(sh("luc checkpoints shop -o json"))
     assert "exists already" in sh("luc backup restore shop", 2)
     sh("luc backup restore shop --as shop-test")
     wait_for("shop-test.db")
@@ -89,3 +89,40 @@ def test_a_guest_comes_back_with_its_data():
     assert read("shop.db") == ["first", DISK, "first-orders"]
     sh("luc apply shop.luc --yes")
     delete_all("shop", DISK)
+
+
+@pytest.mark.lab
+@pytest.mark.slow
+@pytest.mark.usefixtures("lab_name")
+def test_backups_follow_a_replicated_guest_and_store_nothing():
+    def back_up(text):
+        """Returns the host that has uploaded the backup."""
+        on("h1", "luc backup create shop")
+        sh(f"luc backup export {DISK} {text}.raw --target {nas} --key-file key")
+        with Path(f"{text}.raw").open("rb") as disk:
+            assert disk.readline(100) == f"{text}-orders\n".encode()
+        return json.loads(sh("luc backup ls shop -o json"))[-1]["host"]
+
+    nas = Path("nas").absolute()
+    save(PAGE, "toml ve", "[backup]", "shop.luc")
+    text = Path("shop.luc").read_text().replace("orders", DISK).partition("[backup]")[0]
+    Path("shop.luc").write_text(text.replace("[ve]", '[ve]\ndurability = "replicated"'))
+    sh("luc lab up --hosts 2 --sites 2 --scheduler none")
+    sh(f"luc backup target add nas {nas} >key; luc run shop.luc")
+    wait_for("shop.db")
+    for host in ("h1", "h2"):
+        if json.loads(sh("luc ps -o json"))[0]["node"] != host:
+            sh(f"luc migrate shop.db {host}")
+        write("shop.db", host)
+        assert back_up(host) == host, "each site uploads its own disks"
+
+    on("h2", f"mount -t tmpfs none {nas}")
+    write("shop.db", "stopped")
+    sh("luc stop shop")
+    assert back_up("stopped") == "h1"
+    copy = f"copy{os.getpid()}"
+    sh(f"luc start shop && luc backup restore shop --as {copy} && luc start {copy}")
+    wait_for(f"{copy}.db")
+    assert read(f"{copy}.db") == ["stopped", DISK, "stopped-orders"]
+    sh(f"luc image export {DISK}+disk stored.raw && cmp -n 4096 stored.raw /dev/zero")
+    delete_all(f"shop {copy}", f"{DISK} {DISK}-2")

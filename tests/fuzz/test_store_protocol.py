@@ -80,7 +80,7 @@ class Server:
         with ExitStack() as stack:
             store = stack.enter_context(closing(FileStore(folder / "store")))
             peers = stack.enter_context(closing(Peers("h1")))
-            handlers = {**store_handlers(store), **disk_handlers(Disks()), **peers.handlers}
+            handlers = {**store_handlers(store), **disk_handlers(Disks(), Disks()), **peers.handlers}
             self.port = stack.enter_context(closing(ChunkServer(LOCALHOST, 0, handlers))).port
             self.good = stack.enter_context(closing(RemoteStore(LOCALHOST, self.port)))
             self.complaints = Complaints()

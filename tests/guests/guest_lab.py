@@ -49,8 +49,10 @@ class GuestLab:
 
     def remove_images(self) -> None:
         with closing(Library(STORE.parent)) as images:
-            for image in [*images.catalogue.all()]:
-                if image.name.startswith(f"{self.name}-"):
+            found = [*images.catalogue.all()]
+            blobs = {image.blob for image in found if image.name.startswith(f"{self.name}-")}
+            for image in found:
+                if image.about.get("volume", image.blob) in blobs:  # a seal names its volume's blob
                     images.catalogue.remove(image.name)
 
     def run(self, more: str = "", **fields: object) -> None:

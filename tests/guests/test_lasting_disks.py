@@ -15,6 +15,7 @@ from lucos.lab import cgroups, lab_down, lab_kill, lab_revive, lab_together, lab
 from lucos.lab.host import disks_group
 from lucos.lab.processes import wait_until
 from lucos.lab.record import read_record
+from lucos.model.vm.volume import seal_of
 
 pytestmark = pytest.mark.lab
 
@@ -82,6 +83,35 @@ def test_a_killed_host_costs_a_replicated_vm_nothing(three: GuestLab) -> None:
         lab_revive(three.name, host)
     three.elsewhere("stop", "start")
     assert words(three) == ["four", "four"]
+
+
+@pytest.mark.slow
+def test_sealed_checkpoints_survive_a_migration_and_a_killed_host(three: GuestLab) -> None:
+    here = Client(read_record(three.name).host("h1").agent_socket)
+
+    def wait_replicated() -> None:
+        wait_until(
+            lambda: three.luc("disk", "ls").count("replicated to") == 2, BOOT_S, "replicas", poll_s=1.0
+        )
+
+    for word in ("one", "two"):
+        write(three, word)
+        wait_replicated()
+        three.luc("checkpoint", "create", three.ve)
+    images = [image for row in here.call(requests.Checkpoints(three.ve)) for image in row.images.values()]
+    assert len([*filter(seal_of, images)]) == 4
+    three.luc("migrate", "web", "h2" if three.host == "h3" else "h3")
+    write(three, "three")
+    wait_replicated()
+    print(three.luc("image", "show", images[-1]))
+    lab_kill(three.name, host := three.host)
+    assert words(three) == ["three", "three"]
+    for number, word in (("1", "one"), ("2", "two")):
+        three.luc("checkpoint", "restore", three.ve, "--checkpoint", number, "-y")
+        assert words(three) == [word, word]
+        three.luc("checkpoint", "rm", three.ve, number, "-y")
+    assert not any(seal_of(image) in three.luc("image", "ls", "--all", "-o", "json") for image in images)
+    lab_revive(three.name, host)
 
 
 def test_a_replicated_vm_runs_on_alone_and_gets_a_replica_again(three: GuestLab) -> None:

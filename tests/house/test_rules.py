@@ -202,6 +202,7 @@ def _modules_with(pattern: str) -> set[str]:
 def test_one_helper_runs_child_processes() -> None:
     direct_call = r"subprocess(\.| import .*)(run|call|check_\w+)\b|os\.system\(| = .*\.communicate\("
     assert _modules_with(direct_call) == {
+        "disks/nbd/core/build",  # runs before LUC OS is installed
         "hypervisors/cloud_scripts",  # in a script that guests run
         "common/child_processes",
         "hostnet/lans",  # the child must survive cancellation
@@ -212,6 +213,7 @@ def test_one_helper_runs_child_processes() -> None:
 def test_one_helper_replaces_files() -> None:
     temporary = r"\b(draft|fresh|made|new|partial|temporary|tmp)"
     assert _modules_with(rf"\bos\.(rename|replace)\b|{temporary}\.(rename|replace)\([^,\n]*\)") == {
+        "disks/nbd/core/build",  # runs before LUC OS is installed
         "common/atomic_files",
         "backups/files",  # restores a whole folder
         "cluster/join/config_files",  # commits several files, and resumes after a crash

@@ -27,3 +27,10 @@ def test_a_seed_gives_the_same_history_again() -> None:
 def test_invariants_hold_through_a_history_with_clones(history_seed: int, monkeypatch) -> None:
     monkeypatch.setattr(History, "clone_weight", 20)
     print(*lived(history_seed).lines, sep="\n")
+
+
+@pytest.mark.slow
+def test_invariants_hold_through_a_history_with_seals(history_seed: int, monkeypatch) -> None:
+    monkeypatch.setattr(History, "checkpoint_weight", 20)
+    monkeypatch.setattr(History, "first_kinds", (3, 6))  # replicated, with and without failover
+    print(*lived(history_seed, rename_weight=2).lines, sep="\n")

@@ -23,30 +23,10 @@ from lucos.volumes.lineage import Lineage
 from lucos.volumes.manager import QUIET_S, REST_S
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.reports import Duty, duty, reported
-from support.volume_history import KINDS, RESTART, History, described
+from support.storage.volume_story import VM, Story
+from support.volume_history import KINDS, RESTART, described
 
-VM = "a.x"
 TIB = 1 << 20
-
-
-class Story(History):
-    """The VE `a` runs on four hosts, and its guests have written much."""
-
-    def __init__(self, of_ve: str = "", reliability: str = "", vms: str = "x", disk: str = "") -> None:
-        super().__init__(0, 4, calm=True)
-        self.fleet.disks.late_share = 1.0
-        self.ve = described("a", vms, KINDS.index((of_ve, reliability)), disk)
-        self.pass_time(1.0)
-        self.do(requests.Run(self.ve))
-        for _ in range(20):
-            self.write()
-        self.home = self.fleet.where(VM)
-        self.others = [host for host in self.members if host != self.home]
-
-    def do(self, request: requests.Request[Any], *back: str, host: str = "") -> Any:
-        answer = self.type(request.op, request, back, host)
-        assert answer.ok, answer.error
-        return answer.result
 
 
 def test_a_removed_host_keeps_the_part_that_a_move_left_on_it() -> None:
@@ -441,6 +421,16 @@ def test_a_start_elsewhere_takes_the_disk_over() -> None:
 def test_a_host_stores_the_disk_of_a_stopped_vm_by_itself(of_ve: str, wait_s: float) -> None:
     story = stopped(of_ve)
     story.pass_time(wait_s)
+    assert is_stored(story)
+
+
+def test_a_stopped_replicated_disk_is_uploaded_only_after_the_loss_of_its_replica() -> None:
+    story = Story("", RESTART)
+    story.do(requests.Stop(VM))
+    story.pass_time(3 * REST_S)
+    assert not is_stored(story)
+    story.luc.crash_host(story.store.replicas[VM].host.name)
+    story.pass_time(REST_S + 2 * QUIET_S)
     assert is_stored(story)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import cache, partial
 from math import inf
 from random import Random
@@ -287,7 +287,7 @@ class History(Hosts):
     ) -> None:
         super().__init__(seed, count, volumes)
         self._fault_share = 0.0 if calm else self.random.choice((0.0, 0.15, 0.3, 0.5))
-        self._kinds = {name: self.random.randrange(len(KINDS)) for name in NAMES}
+        self._kinds = {name: self.random.choice(self.first_kinds) for name in NAMES}
         self._kept: dict[tuple[str, float], Kept] = {}
         self._deleted = False  # whether a volume was deleted that a checkpoint may need
         self._snapshots: dict[str, dict[int, Writes]] = {}
@@ -325,6 +325,8 @@ class History(Hosts):
             self.pass_time(self.random.choice((0.0, 0.0, 0.0, 0.5, 6.0)))
 
     clone_weight = 0
+    checkpoint_weight = 5
+    first_kinds: Sequence[int] = range(len(KINDS))
 
     def _choices(self) -> dict[Callable[[], None], float]:
         """The commands, with weights that favour those which can do something now."""
@@ -342,7 +344,7 @@ class History(Hosts):
             self.export: 1.5 * off,
             self.remove: 3 * bool(ves),
             self.undo: 2 * bool(self.records(UNDO.prefix, Undo)),
-            self.checkpoint: 5 * runs,
+            self.checkpoint: self.checkpoint_weight * runs,
             self.clone: self.clone_weight * bool(ves and CLONE not in self.ves()),
             self.forget: 1.5 * kept,
             self.restore: 5 * kept,
@@ -605,13 +607,15 @@ class History(Hosts):
         )
         had, began, before = self._settled(names), dict(self.laws.latest), self.checkpoints()
         stored = {n for n in had if n in self.store.images and not self.store.is_open(n)}
+        stored -= {n for n, each in self.laws.lineages.items() if each.current and each.current.hosts}
         answer = self.type(
             f"checkpoint {ve.name}{' --memory' * memory}", requests.Checkpoint(ve.name, "", memory)
         )
         made = [each for each in self.checkpoints() if each.ve.name == ve.name and each not in before]
         if not (answer.ok and made and self.ves().get(ve.name) == ve and not ve.ending):
             return
-        writes = {name: self.store.get(version).data.writes for name, version in made[-1].disks.items()}
+        writes = {name: self.laws.copies_of(it).popitem()[1].writes for name, it in made[-1].disks.items()}
+        self.counts["seals"] += len(checkpoints.seals_of(made[-1].disks))
         fresh = {vm.id for vm in ve.vms if vm.fresh}
         for name in (name for name in had if self.laws.latest[name] is began[name] and name not in fresh):
             if (name in writes or name in stored) and (missing := had[name] - writes.get(name, frozenset())):
@@ -863,6 +867,7 @@ class History(Hosts):
                 f"start {name}",
                 requests.Resume(name) if ve.state is VeState.SLEEPING else requests.Start(name),
             )
+        self._await_second_copies()
         for pause_s in (1.0, 6.0, 15.0, 70.0, 70.0, 700.0, 700.0, 0.0):
             for name in self.ves():
                 self.type(f"rm {name}", requests.Delete(name), [f"{name}.x", f"{name}.y"])
@@ -885,6 +890,15 @@ class History(Hosts):
 
     def _clear_aside(self) -> None:
         self.purge()
+
+    def _await_second_copies(self) -> None:
+        """Without faults, each checkpoint that the cluster still has must come to survive a host's loss."""
+        for _ in range(100):
+            single = (it for it in self.laws.sealed_disks() if not self.laws.survives_a_loss(it))
+            if not (left := [it for it in single if self.laws.copies_of(it).keys() - self.out]):
+                return
+            self.pass_time(30.0)
+        self.fail(9, f"{', '.join(left)} got no second copy")
 
     def _vms(self) -> list[str]:
         return [vm for host in self.members for vm in self.fleet.host(host).domains]

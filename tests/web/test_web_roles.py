@@ -31,7 +31,7 @@ from support.web_luc import WebLuc
 
 # Written out, so that a new operation reaches this role only on purpose.
 OF_LOOK = """
-    lans sitenodes siteves sitevms siteimages sources
+    lans pools sitenodes siteves sitevms siteimages sources
     backups checkpoints diffimages disks events exposure findimage history imageinfo images imageversions info
     getsettings
     keys losses near nodes operations orphans ping planprune ps queue readevents releases schedules

@@ -11,6 +11,7 @@ from enum import StrEnum
 import msgspec
 
 from lucos.actors.message import Message
+from lucos.model.vm.pools import DEFAULT_POOL
 
 # --- Disks on this host -------------------------------------------------------------------------
 
@@ -54,6 +55,12 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `progress`: a text for users on the progress of `StoreDisk`.
     `local_bytes`: the drive space of a served disk, which is the data that its guest has written or read.
     `fetched`: a text for users: "whole" if the disk can be read without the store, or the progress to that.
+    `seals`: the ids of its seals, oldest first. `replicated_seals`: those that the `replica` has, too.
+    `sealed_bytes`: the drive space of all its layers, if it has seals.
+    `resyncing`: it has seals, and is being copied to a replica.
+    `pool`: the pool that the disk belongs in.
+    `unavailable`: why the pool that holds it cannot be used, or "". Its content is then unknown.
+    `shared`: that pool is shared, so a `replica` on the same export is diskless.
     """
 
     disk: str
@@ -77,11 +84,23 @@ class LocalDisk(msgspec.Struct, frozen=True):
     at_risk: str = ""
     replica_leaves: bool = False
     fetched: str = ""
+    seals: tuple[str, ...] = ()
+    replicated_seals: tuple[str, ...] = ()
+    sealed_bytes: int = 0
+    resyncing: bool = False
+    pool: str = DEFAULT_POOL
+    unavailable: str = ""
+    shared: bool = False
+
+    @property
+    def is_redundant(self) -> bool:
+        """Whether a replica is in sync on a host that stays."""
+        return bool(self.replica) and not (self.at_risk or self.replica_leaves)
 
     @property
     def moved_bytes(self) -> int:
         """The bytes that a migration copies: all unsaved data, and other data that the guest has used."""
-        return max(self.unsaved_bytes, self.local_bytes)
+        return 0 if self.shared else max(self.unsaved_bytes, self.local_bytes)
 
 
 class ListDisks(Message, frozen=True):
@@ -124,6 +143,25 @@ class DiskStored(Message, frozen=True):
     error: str = ""
 
 
+class SealDisk(Message, frozen=True):
+    """Give an `ended` disk a temporary seal; answered by `Performed`. Other hosts ask the volume manager."""
+
+    call_id: int
+    disk: str
+    seal: str
+
+
+class ReleaseSeal(Message, frozen=True):
+    """Upload a seal if its image exists and is empty, then drop it from the disk; answered by `Performed`.
+
+    The port sends `UnderWay` while it works. The request is idempotent.
+    """
+
+    call_id: int
+    disk: str
+    seal: str
+
+
 class CloseDisk(Message, frozen=True):
     """Mark an unused disk `ended`, abort its `StoreDisk`, and stop serving it; answered by `Performed`.
 
@@ -145,7 +183,7 @@ class RelabelDisk(Message, frozen=True):
 class DropDisk(Message, frozen=True):
     """Delete a disk that is `ended`, `left` or `arriving`; answered by `Performed`. Idempotent.
 
-    With `left`, the disk is deleted only if another host has taken it over.
+    With `left`, the disk is deleted only if another host has taken it over. A disk with seals is refused.
     """
 
     call_id: int
@@ -198,7 +236,9 @@ class Verb(StrEnum):
     `source` is fenced. `unless` is its writer: after another volume has got that name, the task does nothing.
     `revert`: make `source` the latest version of `image`, which is created if needed. Earlier disks are
     fenced.
-    `remove`: delete the image of a volume in the trash, with its saved memory.
+    `remove`: delete the image of a volume in the trash, with its saved memory, or the image of a seal.
+    `seal`: create the empty `image` of a seal of the volume `source`, unless that volume has no image.
+    A temporary seal has no `source`.
     `forget`: delete the store's writer records for `image`, unless that image exists.
     `recover`: commit another host's replica of `image`. Fails if the replica cannot be read.
     `promote`: turn the replica of `image` into an `ended` disk named `fence` on its host, and make that disk
@@ -206,6 +246,8 @@ class Verb(StrEnum):
     the replica is out of sync or its host is unreachable. With `source` = `BEHIND`, an out-of-sync replica is
     accepted if it is consistent and newer than the store. For a journal of an earlier release, this acts as
     `recover`.
+    `probe`: change nothing. The reply's `images` names the host that has confirmed a replica in sync of the
+    disk `fence`, if any.
     `snapshot`: add a version with the same data to `image`, for one checkpoint.
     `publish`: create a user-visible image from `source`: `shop.db` becomes `shop-db`, or `shop-db-2`. The
     reply's `images` has its name, if `source` exists. `publish` and `snapshot` are refused while a host has
@@ -222,6 +264,8 @@ class Verb(StrEnum):
     FORGET = "forget"
     RECOVER = "recover"
     PROMOTE = "promote"
+    PROBE = "probe"
+    SEAL = "seal"
     SNAPSHOT = "snapshot"
     PUBLISH = "publish"
     UNPIN = "unpin"

@@ -271,6 +271,9 @@ class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
     Data disks are stored too, and the answer's `images` are their versions. `disk` selects one data disk
     alone. Memory is stored for a suspended VM, or with `memory`. With a `hold`, the VM must have stayed
     paused under that number, and is released.
+
+    `seals` has a seal's id by volume. Such a disk is sealed instead, if its replica confirms the seal or that
+    is `temporary`. `images` then has its reference, and `version` is 0 for a sealed boot disk.
     """
 
     call_id: int
@@ -280,6 +283,8 @@ class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
     memory: bool = False
     disk: str = ""
     by: By = msgspec.UNSET
+    seals: dict[str, str] = {}
+    temporary: bool = False
 
 
 class Sample(Message, frozen=True):

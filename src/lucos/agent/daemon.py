@@ -72,6 +72,7 @@ from lucos.cluster.join.server import JoinServer
 from lucos.cluster.key_exchange import KeyExchange
 from lucos.cluster.lans.sync import LanSync
 from lucos.cluster.pki import read_keyring
+from lucos.cluster.pools.monitor import PoolMonitor
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.sites.admission import Admissions
@@ -123,7 +124,7 @@ from lucos.resources.host.symptoms import Probed, Space
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.storage.jobfiles import JobFiles
-from lucos.volumes.manager import VOLUMES_TAG, VolumeManager
+from lucos.volumes.manager import VOLUMES_FORMAT, VOLUMES_TAG, VolumeManager
 
 log = logging.getLogger("lucos.agent")
 
@@ -323,6 +324,7 @@ class Agent:
         config = self.config
         yield MemberSync(self, self._links)
         yield self._lans
+        yield PoolMonitor(self)
         if self._encryption.enabled:
             yield self._site_networks
         yield self._recorder
@@ -488,7 +490,7 @@ class Agent:
     def _make_membership(self, world: World) -> Membership:
         me = self.config.agent
         mtu = self._encryption.link_mtu()
-        tags = {VOLUMES_TAG: "1"} | ({} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)})
+        tags = {VOLUMES_TAG: VOLUMES_FORMAT} | ({} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)})
         if self.config.registry.managed and (etcd := installed_release()):
             tags[ETCD_TAG] = etcd
         tags |= self._encryption.keys.me.tags

@@ -67,7 +67,7 @@ class Chunks(NamedTuple):
 def chunks_of(pages: Pages, stream: Stream) -> Chunks:
     def fetch(index: int) -> bytes:
         entry = pages.find(stream, index)
-        return sound(pages.read([entry])[0]) if entry else b""
+        return sound(pages.read_chunks(stream, [(index, entry)])[0]) if entry else b""
 
     return Chunks(stream.size_bytes, stream.chunk_bytes, fetch)
 

@@ -32,7 +32,7 @@ def rows_of(repository: Repository, luc: str = "", known: dict[str, Backup] | No
             foreign=backup.labels.get(LUC, "") not in own,
             note=backup.labels.get(NOTE, ""),
             disks={name: disk.size_bytes for name, disk in backup.disks.items()},
-            data_bytes=sum(stream.data_bytes for _, stream in backup.streams()),
+            data_bytes=backup.data_bytes,
             sent_bytes=backup.sent_bytes,
             damaged=backup.id in damaged,
             number=int(number) if (number := backup.labels.get(NUMBER, "")).isdecimal() else 0,

@@ -65,6 +65,7 @@ SECTIONS: dict[str, dict[str, str]] = {
     },
     "Storage": {
         "disk": "storage.disk",
+        "pool": "storage.pool",
         "cdrom": "storage.cdrom",
         "image": "storage.image",
         "checkpoint": "vms.checkpoints",

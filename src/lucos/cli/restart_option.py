@@ -9,6 +9,9 @@ from typer.core import TyperCommand
 
 from lucos.model.lifecycle import Restart
 
+_VALUES = (*Restart, "yes", "no", "on", "off", "true", "false")
+"""Words that are meant as a value. Typer answers the wrong ones with the choices."""
+
 Restarts = Annotated[
     Restart | None,
     typer.Option("--restart", help="When the VM restarts by itself. Without a value: on-failure."),
@@ -20,7 +23,7 @@ class RestartCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         words = [
-            f"{word}={Restart.ON_FAILURE}" if word == "--restart" and after not in tuple(Restart) else word
+            f"{word}={Restart.ON_FAILURE}" if word == "--restart" and after.lower() not in _VALUES else word
             for word, after in zip(args, [*args[1:], ""], strict=False)
         ]
         return super().parse_args(ctx, words)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
@@ -106,3 +107,12 @@ def _result(
         last_line = (stderr.strip() or f"exit code {returncode}").splitlines()[-1]
         raise OperationFailed(f"{' '.join(command[:2])} failed: {last_line}", hint=hint)
     return ProgramResult(returncode, stdout, stderr)
+
+
+def avoid_vfork() -> None:
+    """For a process with files on NFS, where a new child waits for the server as it closes them.
+
+    Before 3.11.5, Python holds the GIL during vfork, so all threads would wait too.
+    """
+    if sys.hexversion < 0x030B0500:
+        vars(subprocess)["_USE_VFORK"] = False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from lucos.disks.guest.folders import BEGUN, ENDED, FRESH, REPLICATED, DiskFolder, Label
+from lucos.disks.guest.folders import FRESH, DiskFolder, Label
 from lucos.images.stores import StoreFailed
 from lucos.model.vm.volume import NAMELESS
 
@@ -13,10 +13,10 @@ Writers = Callable[[], Mapping[str, Label] | StoreFailed]
 
 def guess_label(folder: DiskFolder, writers: Writers) -> Label:
     """The label of a disk of an earlier release that no VM has."""
-    vm, _, origin = folder.read(ENDED).partition("\n")
-    if begun := folder.read(BEGUN):
+    vm, _, origin = folder.record.label_hint.partition("\n")
+    if begun := folder.record.unclaimed:
         return Label(begun.removesuffix(FRESH), origin, begun.endswith(FRESH))
-    if owner := folder.read(REPLICATED):
+    if owner := folder.record.owner:
         vm, _, origin = owner.partition("\n")
         return Label(vm, origin)
     found = writers()

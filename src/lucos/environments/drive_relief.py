@@ -19,7 +19,7 @@ from lucos.environments.placement import ask_solver, move_problem
 from lucos.model import Instance, Migrate, VeState, VirtualEnvironment, VmState
 from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind
-from lucos.model.migration_cost import favours_replica, move_cost
+from lucos.model.migration_cost import favours_replica, move_cost, pool_obstacle
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import why_not
 
@@ -108,14 +108,16 @@ def _movable(survey: Surveyed, here: Snapshot) -> list[tuple[Instance, VirtualEn
         vm = view.instance
         ve = find_ve(survey, vm.spec.ve)
         idle = not (view.doing or view.frozen or vm.spec.adopted or vm.state is VmState.SLEEPING)
-        if idle and ve and ve.settled and ve.state in (VeState.RUNNING, VeState.PAUSED):
+        frees = not vm.pool_mib or move_cost(vm).drive_mib
+        if idle and frees and ve and ve.settled and ve.state in (VeState.RUNNING, VeState.PAUSED):
             found.append((vm, ve))
     return found
 
 
 def _rank(vm: Instance, lack_mib: int) -> tuple[bool, int]:
     """Sort key: disks that free enough space, smallest (fastest) first; then the others, largest first."""
-    return (False, vm.disk_mib) if vm.disk_mib >= lack_mib else (True, -vm.disk_mib)
+    freed_mib = vm.disk_mib - move_cost(vm).pooled_mib
+    return (False, vm.disk_mib) if freed_mib >= lack_mib else (True, -freed_mib)
 
 
 def _destinations(survey: Surveyed, vm: Instance) -> list[str]:
@@ -125,7 +127,7 @@ def _destinations(survey: Surveyed, vm: Instance) -> list[str]:
         for node in (snapshot.node for snapshot in survey.snapshots.values())
         if node.name != vm.node
         and node.online
-        and not (node.draining or node.refusal(vm.spec.ve))
+        and not (node.draining or node.refusal(vm.spec.ve) or pool_obstacle(vm, node))
         and not any(condition.kind == ConditionKind.DISK for condition in node.conditions or ())
         and node.drive_mib is not UNSET
         and node.drive_mib > move_cost(vm, node.name).drive_mib

@@ -132,6 +132,7 @@ class CheckpointVe(Message, frozen=True):
 
     `memory` saves their memory too. A checkpoint with a `note` stays until a user removes it. The hosts
     normally supply the timestamp. If the Unix time `time_s` is given, no VM needs to be running.
+    With `seal`, replicated disks are sealed on their hosts instead of uploaded.
     """
 
     call_id: int
@@ -139,6 +140,7 @@ class CheckpointVe(Message, frozen=True):
     note: str = ""
     memory: bool = False
     time_s: float = 0.0
+    seal: bool = False
 
 
 class RemoveCheckpoint(Message, frozen=True):

@@ -20,6 +20,7 @@ from lucos.common.errors import (
 from lucos.environments.messages import Surveyed
 from lucos.environments.records.ves import check_not_renaming
 from lucos.model import Instance, Platform, VirtualEnvironment, VmSpec, VmState
+from lucos.model.migration_cost import pool_obstacle, pool_shortage
 from lucos.model.names import spelled
 from lucos.model.rules.script import uses_names
 from lucos.model.tags import has_tags
@@ -201,14 +202,16 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
             raise UnknownObject(f"{node} is down, or has left the cluster", hint=hint)
         raise unknown("node", node, survey.snapshots)
     here, there = survey.snapshots[host_of(survey, vm)], survey.snapshots[node].node
-    spec = next(instance.spec for instance in here.instances if instance.spec.id == vm)
-    own = here.node.platform
+    instance = next(each for each in here.instances if each.spec.id == vm)
+    spec, own = instance.spec, here.node.platform
     if there is not here.node and (why := there.refusal(spec.ve)):
         hint = f"luc doctor on {node} says what to do" if there.closure else "luc rules show lists the rules"
         raise Refused(f"{vm} cannot move: {why}", hint="choose another host" if there.witness else hint)
     if why := there.platform.lacks(spec.cpu_model, spec.machine, own.processor, spec.lan_names, own.vendor):
         hint = f"a VM keeps its processor, machine and LAN until it is stopped: luc stop {vm}"
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint=hint)
+    if there is not here.node and (why := pool_obstacle(instance, there)):
+        raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint="luc pool ls shows the pools")
     if there is not here.node and (why := lacked_feature(there.platform, spec, moves=True)):
         hint = f"luc stop {vm}, then luc start {vm}, chooses a host that can run it"
         raise Refused(f"{vm} cannot move to {node}, whose hypervisor lacks {why}", hint=hint)
@@ -240,11 +243,29 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
     _check_platforms(ve, [node.platform for node in nodes.values()])
     largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=inf)
     for vm in ve.vms:
+        check_pools(survey, vm)
         if vm.memory_mib > largest_mib:
             text = (
                 f"{vm.id} asks for {vm.memory_mib} MiB of memory; the largest host has {largest_mib:.0f} MiB"
             )
             raise Refused(text, hint="lower its memory_mib, or add a larger host")
+
+
+def check_pools(survey: Surveyed, vm: VmSpec, running: Instance | None = None) -> None:
+    """Raise `Refused` if no host has the VM's pools, or its own host cannot move its disks to them."""
+    if not vm.pools:
+        return
+    nodes = [snapshot.node for snapshot in survey.snapshots.values()]
+    if nodes and not survey.partial and all(node.lacked_pool(vm) for node in nodes):
+        hint = "luc pool ls lists the pools, and luc pool add adds one"
+        raise Refused(f"{vm.id} asks for the pool {' and '.join(vm.pools)}, which no host has", hint=hint)
+    if running and running.node:
+        pool = vm.pool_of()
+        moving_mib = {pool: running.disk_mib - (running.pool_mib or {}).get(pool, 0)}
+        together = all(vm.pool_of(disk) == pool for disk in vm.disks)
+        if why := pool_shortage(survey.snapshots[running.node].node, vm, moving_mib if together else {}):
+            hint = f"luc pool ls shows the pools; luc migrate {vm.id} HOST moves the VM first"
+            raise Refused(f"{vm.id} runs on {running.node}, which lacks {why}", hint=hint)
 
 
 def check_sites(survey: Surveyed, vms: Iterable[VmSpec]) -> None:

@@ -30,6 +30,7 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
+from lucos.model.migration_cost import pool_shortage
 from lucos.placement.live import LACKS, NO_DRIVE, NOT_LIVE, judged, moment_of, overbooked, problem_of
 from lucos.placement.problem import Budget, Objective, Problem, Solution
 from lucos.placement.verification.instants import broken
@@ -125,6 +126,7 @@ def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
     named = hosts_named(ve)
     largest_mib = max((vm.memory_mib for vm in ve.vms), default=1)
     coming = Counter(survey.coming.values())
+    pooled = {vm.pools: vm for vm in ve.vms if vm.pools}.values()
 
     def rank(name: str) -> tuple[bool, bool, float, str]:
         snapshot = survey.snapshots[name]
@@ -133,7 +135,8 @@ def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
         free = snapshot.node.capacity - snapshot.reserved - holding(here)
         room = min(free.cpu_pct / BOOTING.cpu_pct, free.memory_mib / largest_mib) - coming[name]
         shut = snapshot.violation or snapshot.node.draining or snapshot.node.refusal(ve.name)
-        return not needed, bool(shut), -room, name
+        lacks = any(pool_shortage(snapshot.node, vm, {}) for vm in pooled)
+        return not needed, bool(shut or lacks), -room, name
 
     ranked = sorted(map(rank, survey.snapshots))
     kept = [name for other, _, _, name in ranked if not other]
@@ -316,13 +319,18 @@ def _off_full_drives(
 ) -> list[Constraint]:
     """Rules that keep starting VMs off full drives. Disks are thin, so any free space is enough."""
     full = tuple(name for name, node in configuration.nodes.items() if not node.drive_room_mib)
-    if not full:
-        return []
     starting = (i.spec for i in configuration.instances.values() if i.node is None)
-    vms = tuple(spec.id for spec in starting if not spec.adopted and spec.id not in exempt)
+    specs = [spec for spec in starting if not spec.adopted and spec.id not in exempt]
+    rules = [
+        Constraint("ban", (spec.id,), (name,), not soft, weight=int(soft), label=f"{name}{LACKS}{why}")
+        for spec in specs
+        for name, node in (configuration.nodes.items() if spec.pools else ())
+        if not node.lacked_pool(spec) and (why := pool_shortage(node, spec, {}))
+    ]
+    vms = tuple(spec.id for spec in specs) if full else ()
     if soft:
-        return [Constraint("ban", (vm,), full, continuous=False, weight=1) for vm in vms]
-    return [Constraint("ban", vms, (name,), label=name + NO_DRIVE) for name in full if vms]
+        return rules + [Constraint("ban", (vm,), full, continuous=False, weight=1) for vm in vms]
+    return rules + [Constraint("ban", vms, (name,), label=name + NO_DRIVE) for name in full if vms]
 
 
 def _objective(overload: bool) -> tuple[Objective, ...]:

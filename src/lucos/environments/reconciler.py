@@ -408,7 +408,7 @@ class Reconciler(Actor):
 
         self._poll_in(max(due_s - now_s, POLL_S))
         if now_s >= due_s:
-            take = partial(CheckpointVe, ve=ve.name, memory=ve.reliability.checkpoint_memory)
+            take = partial(CheckpointVe, ve=ve.name, memory=ve.reliability.checkpoint_memory, seal=True)
             self._request(ve, take, kept, task=f"{ve.name}/checkpoint")
 
     async def _recall_checkpoint(self, ve: str, every_s: float, clock: Callable[[], float]) -> None:

@@ -76,7 +76,9 @@ from lucos.environments.rename.workflow import finish_rename, rename
 from lucos.environments.workflows.adopt import adopt, release
 from lucos.environments.workflows.change import apply, plan
 from lucos.environments.workflows.checkpoint import (
+    ForgetSnapshot,
     SnapshotVms,
+    forget_snapshot,
     make_checkpoint,
     remove_checkpoint,
     snapshot_vms,
@@ -146,6 +148,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     RestoreVe: restore,
     RunVe: run,
     SnapshotVms: snapshot_vms,
+    ForgetSnapshot: forget_snapshot,
     StoreImages: update_images,
     SwitchVe: switch,
     TagDisk: tag_disk,

@@ -139,7 +139,7 @@ def _without_state(vm: VmSpec) -> VmSpec:
         near=checked_near(vm.near_to) if vm.near_to else msgspec.UNSET,
         unset=tuple(field for field in vm.unset if field == "memory_mib"),
         cloud_init=vm.cloud_init and vm.cloud_init.as_in_file,
-        disks=tuple(DataDisk(disk.name, disk.size_gib, disk.image) for disk in vm.disks),
+        disks=tuple(DataDisk(disk.name, disk.size_gib, disk.image, pool=disk.pool) for disk in vm.disks),
     )
 
 

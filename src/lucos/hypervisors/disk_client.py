@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import msgspec
 
-from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage
+from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage, Verb
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Unreachable
 from lucos.disks.guest.folders import Label
@@ -21,6 +21,7 @@ from lucos.disks.service import control
 from lucos.hypervisors.timeouts import Step
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.volume import SEAL_SUFFIX
 from lucos.storage import protocol
 
 T = TypeVar("T")
@@ -89,6 +90,11 @@ class Disks:
         for name, (vm, image) in lasting(disk, spec).items():
             self._ask(protocol.Replicate(name, vm, image, on, spec.other_site, group=spec.id))
 
+    def place(self, disk: str, spec: VmSpec) -> None:
+        """Have the VM's disks move to their pools in the background. `disk` is the domain's UUID."""
+        pools = {disk: spec.pool_of()} | {data.life: spec.pool_of(data) for data in spec.disks}
+        self._ask(protocol.Place(pools))
+
     def replicas(self, disks: list[str]) -> str:
         """A text for users: which hosts have copies of the writes to these disks, or why none has."""
         return self._ask(protocol.Replicas(disks))
@@ -126,7 +132,13 @@ class Disks:
             # `extend` records each disk as it is attached, so that the cleanup sees it.
             data.extend(self.plug(each, volumes[each.kept], spec) for each in spec.disks)
             boot = protocol.Attach(
-                disk, image, spec.id, seed, fresh=spec.fresh, size_bytes=spec.disk_gib << 30
+                disk,
+                image,
+                spec.id,
+                seed,
+                fresh=spec.fresh,
+                size_bytes=spec.disk_gib << 30,
+                pool=spec.pool_of(),
             )
             about = self.attach(_as_durable_as(spec, _again(boot, how) if own else boot))
             attached, hardware = disk, spec.hardware.settled(about)
@@ -159,7 +171,9 @@ class Disks:
         size, version = disk.size_gib << 30, disk.life if disk.life.find("@") > 0 else ""
         if version or not how.former:
             self._ask(protocol.Make(disk=disk.kept, size_bytes=size, image=version or disk.image))
-        data = protocol.Attach(how.disk, version or disk.kept, disk.kept, size_bytes=size)
+        data = protocol.Attach(
+            how.disk, version or disk.kept, disk.kept, size_bytes=size, pool=spec.pool_of(disk)
+        )
         self.attach(_as_durable_as(spec, data if version else _again(data, how)))
         return msgspec.structs.replace(disk, life=how.disk)
 
@@ -194,6 +208,10 @@ class Disks:
 
     def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
         """Returns the latest version of the task's image, and the images that it published."""
+        # The service of an earlier release makes no image for a seal, and refuses to remove one.
+        of_seal = task.verb is Verb.REMOVE and task.image.endswith(SEAL_SUFFIX)
+        if of_seal and not self.look_up([task.image])[0][task.image].version:
+            return 0, ()
         return self._ask(protocol.Change(task))
 
     def step(self, names: Collection[str]) -> Step | None:
@@ -226,6 +244,19 @@ class Disks:
     def mark(self, disk: str, note: str) -> None:
         """Take a checkpoint of the disk as it is now. The guest may resume when this returns."""
         self._ask(protocol.Mark(disk=disk, note=note))
+
+    def seal(self, disk: str, seal: str, *, temporary: bool) -> bool:
+        """Seal the disk as it is now. Returns False if it needs `mark` instead."""
+        try:
+            return self._ask(protocol.Seal(disk, seal, temporary))
+        except control.Unsupported:
+            return False
+
+    def seal_stopped(self, disk: str, seal: str) -> None:
+        self._ask(protocol.SealStopped(disk, seal))
+
+    def release_seal(self, disk: str, seal: str) -> None:
+        self._ask(protocol.ReleaseSeal(disk, seal))
 
     def kept(self, disk: str) -> int:
         """Wait until the disk's checkpoint is in the store, and return its version number."""

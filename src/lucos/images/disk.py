@@ -21,14 +21,15 @@ class Disk(Protocol):
     """
 
     size_bytes: int
-    fd: int
-    """The local file. Its bytes are the disk's where `ready` said so: read it by `preadv` or `sendfile`."""
 
     def has(self, offset: int, size_bytes: int) -> bool:
         """Whether `ready` would return at once. Asked before each read: it has to be cheap."""
 
     def ready(self, offset: int, size_bytes: int) -> bytes | None:
         """Fetch a range's missing data into the local file, or else return the range's bytes."""
+
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        """Read a range that is `ready`, like `preadv`."""
 
     def write(self, offset: int, data: memoryview) -> None:
         """Write data. It survives a process crash at once, and a host crash after the next `flush`."""

@@ -125,6 +125,9 @@ class PlainFile:
     def ready(self, offset: int, size_bytes: int) -> None:
         pass
 
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        return os.preadv(self.fd, (buffer,), offset)
+
     def write(self, offset: int, data: memoryview) -> None:
         write_all(self.fd, offset, data)
 

@@ -19,12 +19,13 @@ class ConditionKind(StrEnum):
     CLOCK = "clock"
     MEMORY = "memory"
     LINK = "link"
+    POOL = "pool"
 
 
 class Condition(msgspec.Struct, frozen=True):
     """A fault of a host that is still running.
 
-    `kind`: `disk`, `read-only`, `slow-drive`, `clock`, `memory` or `link`.
+    `kind`: `disk`, `read-only`, `slow-drive`, `clock`, `memory`, `link` or `pool`.
     `text`: what is wrong.
     `fix`: the command to run on that host.
     `closes`: the host accepts no new VMs.

@@ -20,6 +20,7 @@ from lucos.model.vm.data_disk import DataDisk
 from lucos.model.vm.durability import HOST, Standby
 from lucos.model.vm.hardware import Hardware
 from lucos.model.vm.limits import NO_LIMITS, Limits
+from lucos.model.vm.pools import DEFAULT_POOL, PoolName
 
 
 class Resources(msgspec.Struct, frozen=True):
@@ -167,6 +168,18 @@ class VmSpec(msgspec.Struct, frozen=True):
     image_hardware: Hardware | msgspec.UnsetType = msgspec.UNSET
     notes: str | msgspec.UnsetType = msgspec.UNSET
     protected: bool | msgspec.UnsetType = msgspec.UNSET
+    pool: PoolName | msgspec.UnsetType = msgspec.UNSET
+
+    def pool_of(self, disk: DataDisk | None = None) -> str:
+        """The pool of the boot disk, or of a data disk."""
+        return (disk.pool if disk else "") or self.pool or DEFAULT_POOL
+
+    @property
+    def pools(self) -> tuple[str, ...]:
+        """The pools that the VM's host must provide, besides the default pool."""
+        if not (self.pool or self.disks):
+            return ()
+        return tuple(sorted({self.pool_of(), *map(self.pool_of, self.disks)} - {DEFAULT_POOL}))
 
     @property
     def near_to(self) -> str:
@@ -213,6 +226,7 @@ class Node(msgspec.Struct, frozen=True):
     `terms`: the cluster rules for this host. Earlier releases neither report nor enforce them.
     `conditions`: the host's own faults, if any.
     `witness`: the host only votes in the registry.
+    `pools`: like `drive_mib`, for each available pool besides the default pool.
     """
 
     name: str
@@ -225,6 +239,11 @@ class Node(msgspec.Struct, frozen=True):
     terms: Terms | msgspec.UnsetType = msgspec.UNSET
     conditions: tuple[Condition, ...] | msgspec.UnsetType = msgspec.UNSET
     witness: bool | msgspec.UnsetType = msgspec.UNSET
+    pools: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
+
+    def lacked_pool(self, spec: VmSpec) -> str:
+        """The first of the VM's pools that is not available here, as a phrase; "" if there is none."""
+        return next((f"the pool {pool}" for pool in spec.pools if pool not in (self.pools or ())), "")
 
     @property
     def closure(self) -> str:
@@ -276,6 +295,7 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     `anchored`: its disks are large, and no overload of its host has lasted as long as copying them takes.
     `replica`: the host with the most disk data in sync, `replica_mib` in total; "" if there is none.
     `tethered`: the VM is anchored, but may migrate to `replica`, which copies little data.
+    `pool_mib`: the parts of `disk_mib` that belong in other pools than the default pool.
     """
 
     spec: VmSpec
@@ -287,6 +307,7 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     replica: str = ""
     replica_mib: int = 0
     tethered: bool = False
+    pool_mib: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def stays(self) -> bool:

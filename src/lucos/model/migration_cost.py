@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from lucos.model.entities import Instance
+from lucos.model.entities import Instance, Node, VmSpec
 
 SETUP_S, MOVE_MIBPS = 2.0, 100.0
 """The setup time and bandwidth that plans assume for a migration. Memory and disks share a 1 Gbit/s link."""
@@ -23,10 +24,11 @@ OVERHEAD_S = 120.0
 
 
 class MoveCost(NamedTuple):
-    """The data that a live migration copies."""
+    """The data that a live migration copies. Of `disk_mib`, `pooled_mib` is not for the default pool."""
 
     memory_mib: float
     disk_mib: int
+    pooled_mib: int = 0
 
     @property
     def copied_mib(self) -> float:
@@ -39,8 +41,8 @@ class MoveCost(NamedTuple):
 
     @property
     def drive_mib(self) -> int:
-        """The free space needed on the destination, with 10 % extra because the guest keeps writing."""
-        return self.disk_mib + self.disk_mib // 10
+        """The free space needed in the default pool, with 10 % extra because the guest keeps writing."""
+        return max(self.disk_mib - self.pooled_mib, 0) * 11 // 10
 
     @property
     def large(self) -> bool:
@@ -60,7 +62,27 @@ def move_cost(vm: Instance, destination: str = "") -> MoveCost:
     if destination == vm.node:
         return MoveCost(0.0, 0)
     there_mib = vm.replica_mib if destination == vm.replica else 0
-    return MoveCost(vm.demand.memory_mib, vm.disk_mib - there_mib)
+    pooled_mib = sum(copied_by_pool(vm, destination).values()) if vm.pool_mib else 0
+    return MoveCost(vm.demand.memory_mib, vm.disk_mib - there_mib, pooled_mib)
+
+
+def copied_by_pool(vm: Instance, destination: str) -> dict[str, int]:
+    """The most MiB that a migration copies to each pool besides the default pool."""
+    most_mib = vm.disk_mib - (vm.replica_mib if destination == vm.replica else 0)
+    return {pool: min(mib, most_mib) for pool, mib in (vm.pool_mib or {}).items()}
+
+
+def pool_shortage(node: Node, spec: VmSpec, copied_mib: Mapping[str, int]) -> str:
+    """The pool, or the space in one, that `node` lacks for an incoming VM, as a phrase; "" if none."""
+    for pool in spec.pools:
+        if (node.pools or {}).get(pool, 0) <= MoveCost(0.0, copied_mib.get(pool, 0)).drive_mib:
+            return node.lacked_pool(spec) or f"space in the pool {pool}"
+    return ""
+
+
+def pool_obstacle(vm: Instance, node: Node) -> str:
+    """The `pool_shortage` of a migration to `node`."""
+    return pool_shortage(node, vm.spec, copied_by_pool(vm, node.name)) if vm.spec.pools else ""
 
 
 def favours_replica(vm: Instance) -> bool:

@@ -29,6 +29,9 @@ MEANINGS = {
     "host_memory_assigned_bytes": "memory assigned to VMs",
     "host_drive_size_bytes": "the size of the drive with a folder of LUC OS",
     "host_drive_free_bytes": "free space on the drive with a folder of LUC OS",
+    "pool_available": "1 while the storage pool is mounted and takes writes",
+    "pool_size_bytes": "the size of an available pool",
+    "pool_free_bytes": "free space in an available pool",
     "host_condition": "1 while the host has this kind of condition",
     "host_closed": "1 while a condition blocks new VMs",
     "host_draining": "1 while the host is drained",
@@ -77,6 +80,11 @@ def of_host(sample: LastSample) -> Iterator[Series]:
     for drive in sample.drives:
         yield Series("host_drive_size_bytes", {"folder": drive.folder}, drive.size_bytes)
         yield Series("host_drive_free_bytes", {"folder": drive.folder}, drive.free_bytes)
+    for pool in sample.pools:
+        yield Series("pool_available", {"pool": pool.name}, not pool.problem)
+        if not pool.problem:
+            yield Series("pool_size_bytes", {"pool": pool.name}, pool.size_bytes)
+            yield Series("pool_free_bytes", {"pool": pool.name}, pool.free_bytes)
     kinds = {each.kind for each in node.conditions or ()}
     yield from (Series("host_condition", {"kind": kind}, kind in kinds) for kind in ConditionKind)
     parts = {each.part for each in ClusterRedundancy({node.name: snapshot}, partial=True).degradations()}

@@ -15,7 +15,14 @@ from lucos.common.plain import amount
 from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
 from lucos.model import Node as Host
 from lucos.model.lifecycle import HOLDING
-from lucos.model.migration_cost import MOVE_MIBPS, SETUP_S, MoveCost, favours_replica, move_cost
+from lucos.model.migration_cost import (
+    MOVE_MIBPS,
+    SETUP_S,
+    MoveCost,
+    favours_replica,
+    move_cost,
+    pool_obstacle,
+)
 from lucos.model.rules.terms import EARLIER_RELEASE, Bar
 from lucos.model.signature import Role
 from lucos.model.vm.features import features_of, lacked_feature
@@ -224,8 +231,9 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
 
 
 def _unfit(configuration: Configuration) -> Iterator[Constraint]:
-    """Ban VMs from hosts that lack their CPU model, machine type, hypervisor features or LAN."""
+    """Ban VMs from hosts that lack their CPU model, machine type, hypervisor features, LAN or pool."""
     nodes, instances = configuration.nodes, configuration.instances.values()
+    yield from _without_pools(configuration)
     if not any(node.platform.machine for node in nodes.values()) and not any(i.spec.links for i in instances):
         return
     limited = any(node.platform.features is not None for node in nodes.values())
@@ -246,6 +254,16 @@ def _unfit(configuration: Configuration) -> Iterator[Constraint]:
             vms = tuple(i.spec.id for i in similar if i.node != name) if why else ()
             if vms:
                 yield Constraint("ban", vms, (name,), label=f"{name}{LACKS}{why}")
+
+
+def _without_pools(configuration: Configuration) -> Iterator[Constraint]:
+    banned: dict[tuple[str, str], list[str]] = {}
+    for vm in (each for each in configuration.instances.values() if each.spec.pools):
+        for name, node in configuration.nodes.items():
+            if name != vm.node and (why := pool_obstacle(vm, node) if vm.node else node.lacked_pool(vm.spec)):
+                banned.setdefault((name, why), []).append(vm.spec.id)
+    for (name, why), vms in banned.items():
+        yield Constraint("ban", tuple(vms), (name,), label=f"{name}{LACKS}{why}")
 
 
 def barred(nodes: Mapping[str, Host], instances: Iterable[Instance]) -> Iterator[Constraint]:

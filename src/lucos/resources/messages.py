@@ -16,6 +16,7 @@ from lucos.common.errors import ErrorKind
 from lucos.compat.error_causes import cause_of
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
 from lucos.model.rules.terms import Terms
+from lucos.model.vm.pools import PoolRow
 from lucos.model.vm.redundancy import Redundancy
 
 HOST = "host"
@@ -85,7 +86,7 @@ class Reserve(Message, frozen=True):
     """The source of a migration asks the destination to admit the VM; answered by `Reserved`.
 
     The reservation lasts `lease_s`, or until the VM arrives or `Unreserve`. `overbook` is as in `Execute`.
-    `disk_mib` is what the migration copies of disks, if the source knows of any.
+    `disk_mib` is what the migration copies to the default pool, and `pool_mib` to the other pools.
     """
 
     call_id: int
@@ -96,6 +97,7 @@ class Reserve(Message, frozen=True):
     lease_s: float
     overbook: bool = False
     disk_mib: int | UnsetType = UNSET
+    pool_mib: dict[str, int] | UnsetType = UNSET
 
 
 class Reserved(Message, frozen=True):
@@ -320,6 +322,8 @@ class DriveMeasured(Message, frozen=True):
     `replica_mib`: by VM and replica host, the amount that is in sync.
     `at_risk`: by VM, why its replication is degraded, as in `LocalDisk`.
     `stopped_at_risk`: the same by volume, for disks without a VM.
+    `pool_mib`: by VM, its `Instance.pool_mib`.
+    `failing_over`: by VM, the failure of a pool after which it can restart from its replicas.
     """
 
     disk_mib: dict[str, int]
@@ -327,6 +331,14 @@ class DriveMeasured(Message, frozen=True):
     replica_mib: dict[str, dict[str, int]] = {}
     at_risk: dict[str, str] = {}
     stopped_at_risk: dict[str, str] = {}
+    pool_mib: dict[str, dict[str, int]] = {}
+    failing_over: dict[str, str] = {}
+
+
+class PoolsMeasured(Message, frozen=True):
+    """To the host actor: the state of its host's pools."""
+
+    pools: tuple[PoolRow, ...]
 
 
 # --- between the host actor and the watcher of the cluster rules -------------------------------------

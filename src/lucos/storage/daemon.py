@@ -15,17 +15,21 @@ import msgspec
 
 from lucos.actors.process import set_up_process, termination_event
 from lucos.backups.store.restores import with_restores
+from lucos.backups.store.sealed_disks import seal_handlers
 from lucos.disks.guest.cds import Cds
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.memory_images import Memories
+from lucos.disks.guest.seals import Seals
 from lucos.disks.guest.uploads import Uploads
 from lucos.disks.migration.crossing import DiskCrossings
 from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.migration.tunnel import Tunnel
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.layout import in_all_pools, is_shared
+from lucos.disks.pools.mover import PoolMover
 from lucos.disks.replication.copy_counter import (
     COPY_COUNT,
     ConfiguredHosts,
@@ -91,7 +95,8 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         user = known_user(settings.folder)
         queued = None
         if predecessor:
-            write_out(settings.folder)
+            for root in (it for it in in_all_pools(settings.folder) if not is_shared(it.parent.name)):
+                write_out(root)
             queued = succeed(predecessor, settings.socket, user)
         offered = None
         if settings.offered:
@@ -118,7 +123,9 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         )
         stack.enter_context(closing(disks))
         server.opened()
-        handlers: dict[int, Handler] = {**disk_handlers(disks), **peers.handlers}
+        mover = stack.enter_context(closing(PoolMover(disks)))
+        mover.start()
+        handlers: dict[int, Handler] = {**disk_handlers(disks.outgoing, disks.incoming), **peers.handlers}
         handlers |= {**disks.replication.journals.handlers, **disks.replication.secondaries.handlers}
         fetch = None
         if blobs.fetched:
@@ -147,6 +154,8 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             handlers |= store_handlers(offered)
         durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
         uploads, crossings = Uploads(disks, blobs), DiskCrossings(disks.mirror, disks.borrowed)
+        seals = stack.enter_context(closing(Seals(disks, blobs)))
+        handlers |= seal_handlers(seals)
         inventory = Inventory(settings.folder, disks, blobs, counter, fetch.status if fetch else None)
         memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
         backups = stack.enter_context(
@@ -198,7 +207,9 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             return repairer.sites() if storage_hosts else None
 
         operations = [
-            operation(protocol.Attach)(disks.attach),
+            control.request_operation(protocol.Attach, disks.attach),
+            operation(protocol.Pools)(mover.pools),
+            operation(protocol.Place)(mover.place),
             operation(protocol.Resize)(disks.resize),
             operation(protocol.End)(disks.end),
             operation(protocol.Detach)(disks.end),
@@ -209,6 +220,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operation(protocol.Relabel)(inventory.relabel),
             operation(protocol.ListDisks)(inventory.list),
             operation(protocol.Health)(server.health),
+            operation(protocol.Core)(server.missing_core),
             operation(protocol.Transfers)(disks.transfers),
             operation(protocol.Share)(server.shares.set),
             operation(protocol.Save)(durability.save),
@@ -217,6 +229,9 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operation(protocol.Replicas)(durability.replicas),
             operation(protocol.Prepare)(disks.prepare_checkpoint),
             operation(protocol.Mark)(disks.mark),
+            operation(protocol.Seal)(seals.seal),
+            operation(protocol.SealStopped)(seals.seal_stopped),
+            operation(protocol.ReleaseSeal)(seals.release),
             operation(protocol.Kept)(disks.kept),
             operation(protocol.Remember)(disks.images.remember),
             operation(protocol.Recall)(disks.images.recall),
@@ -225,15 +240,15 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operation(protocol.Forget)(disks.images.forget),
             operation(protocol.SaveNvram)(disks.save_nvram),
             operation(protocol.RestoreNvram)(disks.images.nvram.restore),
-            operation(protocol.Precopy)(disks.precopy),
-            operation(protocol.Send)(disks.send),
+            operation(protocol.Precopy)(disks.outgoing.precopy),
+            operation(protocol.Send)(disks.outgoing.send),
             operation(protocol.SendDisks)(crossings.send),
             operation(protocol.ReceiveDisks)(crossings.receive),
             operation(protocol.DiskBacklog)(crossings.backlog),
-            operation(protocol.Keep)(disks.keep),
-            operation(protocol.Gone)(disks.gone),
-            operation(protocol.Take)(disks.take),
-            operation(protocol.ElsewhereBytes)(disks.elsewhere_bytes),
+            operation(protocol.Keep)(disks.outgoing.keep),
+            operation(protocol.Gone)(disks.outgoing.gone),
+            operation(protocol.Take)(disks.incoming.take),
+            operation(protocol.ElsewhereBytes)(disks.incoming.elsewhere_bytes),
             operation(protocol.Describe)(disks.describe),
             operation(protocol.Make)(disks.images.make),
             operation(protocol.Revert)(disks.images.revert),

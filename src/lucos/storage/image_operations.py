@@ -20,7 +20,7 @@ from lucos.api.client import Client, OnEvent
 from lucos.api.diskstream import IncomingDisk
 from lucos.backups.store.known_targets import KnownTargets
 from lucos.backups.store.recovery import Recovery
-from lucos.common.errors import InputError, LucError, Refused
+from lucos.common.errors import InputError, LucError, Refused, UnknownObject
 from lucos.disks.guest.generations import Generations
 from lucos.images.blobs import Version
 from lucos.images.blobs.catalogue import Named
@@ -34,7 +34,7 @@ from lucos.images.salvage import DiskExport
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
-from lucos.model.vm.volume import may_be_volume
+from lucos.model.vm.volume import may_be_volume, seal_of
 from lucos.storage.library import Library, Source
 from lucos.storage.settings import TARGETS
 
@@ -71,7 +71,8 @@ class ImageOperations:
         return result
 
     def bring_up_to_date(self, reference: str, *, older_will_do: bool = False) -> None:
-        """If it is the disk of a stopped VM, wait until the store has all that the VM wrote."""
+        """If it is a seal or the disk of a stopped VM, wait until the store has all that the VM wrote."""
+        self._upload_seal(reference)
         if not (self.images.blobs.node and may_be_volume(reference)):
             return
         generations = Generations(self.images.blobs)
@@ -82,6 +83,14 @@ class ImageOperations:
                 raise
         if generations.has_newer(reference):
             self._warn(reference, "is as it was last stored, without what its VM has written since")
+
+    def _upload_seal(self, reference: str) -> None:
+        if not seal_of(reference):
+            return
+        try:
+            self.images.catalogue.resolve(reference)
+        except UnknownObject:
+            Client().call(requests.Store(reference), on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
 
     def _warn(self, name: str, text: str) -> None:
         self.emit(Event(time.time(), self.images.blobs.node, EventKind.WARNING, name, f"{name} {text}"))
@@ -188,8 +197,11 @@ class ImageOperations:
     @_answer.register
     def _find(self, request: requests.FindImage) -> ImageVersion:
         name, at, which = request.reference.partition("@")
-        if not request.to_delete:
+        if request.to_delete:
+            _check_no_seal(request.reference)
+        else:
             self.bring_up_to_date(name)
+            self._upload_seal(request.reference)
         found = self.images.catalogue.resolve(request.reference)
         if request.to_delete and not at:
             self.images.check_unused(found.image)
@@ -219,7 +231,7 @@ class ImageOperations:
         def fixed(reference: str) -> str:
             self.bring_up_to_date(reference)
             image, version = self.images.catalogue.resolve(reference)
-            return f"{image.name}@{version.number}"
+            return reference if seal_of(reference) else f"{image.name}@{version.number}"
 
         before, after = fixed(request.before), fixed(request.after)
         found = (answers.ByteRange(*each) for each in self.images.diff(before, after))
@@ -241,11 +253,13 @@ class ImageOperations:
     @_answer.register
     def _revert(self, request: requests.RevertImage) -> ImageVersion:
         self.bring_up_to_date(request.reference.partition("@")[0])
-        image = self.images.catalogue.resolve(request.reference).image
+        self._upload_seal(request.reference)
+        image = self.images.catalogue.get(request.reference.partition("@")[0])
         return self._version_answer(image, self.images.revert(request.reference))
 
     @_answer.register
     def _tag_version(self, request: requests.TagVersion) -> ImageVersion:
+        _check_no_seal(request.reference)
         self.bring_up_to_date(request.reference)
         found = self.images.catalogue.resolve(request.reference)
         self.images.catalogue.tag(request.reference, request.tag)
@@ -261,6 +275,7 @@ class ImageOperations:
 
     @_answer.register
     def _delete(self, request: requests.DeleteImage) -> ImageVersion:
+        _check_no_seal(request.reference)
         name, at, which = request.reference.partition("@")
         found = self.images.catalogue.resolve(request.reference)
         answer = self._version_answer(*found)
@@ -383,3 +398,9 @@ class StreamedSource:
                 at += len(part)
         if chunk:
             yield index, chunk
+
+
+def _check_no_seal(reference: str) -> None:
+    if seal_of(reference):
+        hint = f"luc image clone {reference} NAME makes an image of it; luc checkpoint rm deletes it"
+        raise Refused(f"{reference} belongs to a checkpoint", hint=hint)

@@ -36,7 +36,7 @@ from lucos.images.formats.qemu import Progress
 from lucos.images.stores.base import StoreFull
 from lucos.images.stores.files import FileStore
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import TRASH_SUFFIX
+from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
 
 DOWNLOADS = "downloads"
 SENDING = "sending"
@@ -161,14 +161,17 @@ class Library:
         Later versions stay. Raises `Refused` while the disk is served, or a VM runs with it.
         """
         found = self.catalogue.resolve(reference)
-        name = found.image.name
+        name = reference.partition("@")[0]
+        blob = self.catalogue.get(name).blob
         self._check_not_served(name)
         self._check_no_vm_has(name)
         if self.has_disk(name):
             Mirror.delete(self._disks_dir / name, self.blobs)
-        if self.blobs.latest(found.image.blob).root == found.version.root:
+        if self.blobs.latest(blob).root == found.version.root:
             return found.version
-        return self.blobs.succeed(found.image.blob, found.version, f"as version {found.version.number}")
+        return self.blobs.succeed(
+            blob, found.version, f"as version {seal_of(reference) or found.version.number}"
+        )
 
     def put(
         self,
@@ -398,6 +401,10 @@ class Library:
         if self.blobs.node and image.about.get("of") == "copy" and name.startswith(f"{STANDBY}-"):
             hint = "luc site protect VE --from SITE --undo deletes the copy"
             raise Refused(f"{name} is a disk of another site's VE", hint=hint)
+        if image.about.get("of") == "seal" and any(
+            it.blob == image.about["volume"] for it in self.catalogue.all()
+        ):
+            raise Refused(f"{name} belongs to a checkpoint", hint="luc checkpoint rm deletes that")
         if name.endswith(OF_DISK):
             disk = name.removesuffix(OF_DISK)
             raise Refused(f"{name} holds the data of the disk {disk}", hint=f"luc disk rm {disk}")

@@ -7,50 +7,37 @@ never change, and a new argument has a default, which is not sent.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from lucos.actors.keeping import ImageTask, LocalDisk, StoredImage
 from lucos.backups.repository import Backup, Pruned, Target, Verified
 from lucos.backups.store.restores import Following
+from lucos.disks.guest.attachment import Attach as Attach
 from lucos.disks.guest.folders import Label
 from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.tunnel import Way
+from lucos.disks.nbd.core.library import Unavailable
 from lucos.disks.nbd.faults import ExportHealth
+from lucos.disks.pools.table import PoolChange
 from lucos.disks.service.control import Request, request
 from lucos.images.peers import Peer
+from lucos.model.vm.pools import PoolRow
 from lucos.model.vm.redundancy import StoreCopies
 
 # --- The life of a disk ---------------------------------------------------------------------------------
 
 
-@request("attach")
-class Attach(Request[dict[str, str]]):
-    """Make and serve the disk of `vm`. The answer is the metadata of `image`. See `GuestDisks.attach`."""
+@request("pools")
+class Pools(Request[tuple[PoolRow, ...]]):
+    """This host's pools, after the `change`."""
 
-    disk: str
-    image: str
-    vm: str
-    seed: Mapping[str, str] | None = None
-    again: bool = False
-    fresh: bool = False
-    size_bytes: int = 0
-    replicated: bool = False
-    former: str = ""
-    force: bool = False
-    least: int = 0
-    source: str = ""
-    other_site: bool = False
-    group: str = ""
-    source_address: str = ""
+    change: PoolChange | None = None
 
-    def arguments(self) -> dict[str, Any]:
-        # A service of 0.2.0 would choose by itself which data goes on `again`. `former` makes it refuse.
-        return super().arguments() | ({"former": self.former} if self.again else {})
 
-    @classmethod
-    def upgrade(cls, arguments: dict[str, Any]) -> dict[str, Any]:
-        again = arguments.get("again", False)  # a word in 0.2.0
-        return arguments | {"again": bool(again) if isinstance(again, str) else again}
+@request("place")
+class Place(Request[None]):
+    """Record the pool that each disk belongs in. Disks move there in the background."""
+
+    pools: dict[str, str]
 
 
 @request("resize")
@@ -124,6 +111,11 @@ class Health(Request[dict[str, ExportHealth]]):
     """The last error of each disk, and how long its guest has been waiting."""
 
 
+@request("core")
+class Core(Request[Unavailable | None]):
+    """Why the service runs without the compiled core; None if it uses it."""
+
+
 @request("transfers")
 class Transfers(Request[dict[str, tuple[str, int, int]]]):
     """Transfers in progress, by disk or VM: the step, bytes done and total bytes."""
@@ -192,6 +184,31 @@ class Mark(Request[None]):
 
     disk: str
     note: str = ""
+
+
+@request("seal")
+class Seal(Request[bool]):
+    """Seal the disk and its replica. The answer is False if the disk needs `Mark` instead."""
+
+    disk: str
+    seal: str
+    temporary: bool = False
+
+
+@request("seal_stopped")
+class SealStopped(Request[None]):
+    """Give a stopped VM's disk a temporary seal."""
+
+    disk: str
+    seal: str
+
+
+@request("release_seal")
+class ReleaseSeal(Request[None]):
+    """Upload a seal if its image is empty, then drop it."""
+
+    disk: str
+    seal: str
 
 
 @request("kept")
@@ -420,7 +437,10 @@ class Hold(Request[None]):
 
 @request("back_up")
 class BackUp(Request[Backup]):
-    """Back up versions (`NAME@NUMBER`) with their UEFI variables and TPM, by the names in `disks`."""
+    """Back up versions (`NAME@NUMBER`) with their UEFI variables and TPM, by the names in `disks`.
+
+    The disks in `hosts` are seals (`NAME@seal-ID`) on those hosts.
+    """
 
     job: str
     target: Target
@@ -430,6 +450,9 @@ class BackUp(Request[Backup]):
     labels: dict[str, str] = {}
     time_s: float = 0.0
     id: str = ""
+    piece_bytes: int = 0
+    parent: str = ""
+    hosts: dict[str, Peer] = {}
 
 
 @request("restore_disk")

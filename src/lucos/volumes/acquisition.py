@@ -20,9 +20,9 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
-from lucos.resources.ownership import HOSTS
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
+from lucos.volumes.seals import is_frozen, store_seals
 from lucos.volumes.transfers import OnProgress, check, store_images, wait_stored
 
 TRIES_MAX = 5
@@ -72,9 +72,17 @@ class Acquisition:
     async def open(self, sources: Mapping[str, str]) -> dict[str, Attachment]:
         # Check all volumes first, so that none is rolled back for a VM that cannot start.
         ways = {name: await self._plan_open(name, source) for name, source in sources.items()}
+        if sealed := [name for name, way in ways.items() if self._costs_seals_a_copy(way)]:
+            await store_seals(self._calls, sealed, self._tell, self._silent)
         bases = {self._base(name, source, ways[name].seen) for name, source in sources.items()}
         await store_images(self._calls, bases - sources.keys(), self._tell)
         return {name: await self._open(name, source, ways[name]) for name, source in sources.items()}
+
+    def _costs_seals_a_copy(self, way: _OpenPlan) -> bool:
+        """Whether the start gives up a disk or a replica with seals. A failover has no replica to give up."""
+        if not (way.seen and way.seen.replica and way.seen.seals):
+            return False
+        return not way.former or bool(way.source) or self._spec.durability != REPLICATED
 
     def _base(self, name: str, source: str, volume: Volume | None) -> str:
         """The base image of a volume; "" if the volume keeps its own data."""
@@ -188,6 +196,9 @@ class Acquisition:
             if disk is None:
                 await change(self._calls, name, partial(_left_by, here))
                 return None
+            if disk.unavailable and disk.ended and not disk.left:
+                why = f"{said(name)} is on {here}, where {disk.unavailable}"
+                return await self._without_hosts(lineage, source, why)
             if disk.ended and not (disk.left or disk.whole) and volume.removed and source in (LEFT, LAST):
                 return await self._without_hosts(lineage, source)  # its former host had the rest
             if disk.ended and not disk.left:
@@ -210,7 +221,7 @@ class Acquisition:
         others = [host for host in volume.hosts if host != here]
         # With a `former` name the start may have failed, and then its host has no lease although it is well.
         needs_no_host = (source != LEFT or volume.replicated or volume.asleep) and not volume.former
-        if needs_no_host and await self._is_frozen(volume, others):
+        if needs_no_host and await is_frozen(self._calls, volume, others):
             return await self._without_hosts(lineage, source)
         takes_over = source in (LEFT, LAST) and not self._is_fresh(name)
         unasked = {here, *self._silent}
@@ -225,7 +236,7 @@ class Acquisition:
         if obstacle.silent:
             self._silent.update(obstacle.hosts)
         doubted = [host for host in obstacle.hosts if host != here] if obstacle.silent else others
-        if volume.state is VolumeState.OPEN and not await self._is_frozen(volume, doubted or others):
+        if volume.state is VolumeState.OPEN and not await is_frozen(self._calls, volume, doubted or others):
             hint = f"if it is off permanently: luc host rm {others[-1]}"
             raise Refused(f"{said(name)} may be in use on {listed(others)}: {obstacle.text}", hint=hint)
         return await self._without_hosts(lineage, source, obstacle.text)
@@ -236,7 +247,7 @@ class Acquisition:
         if not (volume and volume.former and volume.hosts[1:] and volume.hosts[-1] != self._world.node):
             return False
         *_, giver, taker = volume.hosts
-        frozen = await self._is_frozen(volume, [taker])
+        frozen = await is_frozen(self._calls, volume, [taker])
         answer = (await check(self._calls, [lineage], [taker] if frozen else [])).get(giver)
         if not (answer and any(volume.is_offered(giver, disk) for disk in answer.disks)):
             return False
@@ -272,7 +283,8 @@ class Acquisition:
                     hosts = (await change_image(self._calls, task)).images
                 except LucError as error:
                     if source == LEFT:
-                        raise Refused(error.message, hint=from_store_hint(name, self._spec.id)) from None
+                        text = f"{why}; {error.message}" if why else error.message
+                        raise Refused(text, hint=from_store_hint(name, self._spec.id)) from None
                 else:
                     return await self._promoted(name, volume, hosts, behind=bool(how))
         if source == LEFT and volume:
@@ -302,18 +314,8 @@ class Acquisition:
         with suppress(Unreachable):
             image = (await look_up(self._calls, [lineage.name])).images[lineage.name]
             same = (image.writer, image.version, image.open) == (spare.disk, volume.version, False)
-            return same and await self._local_disk(spare) is not None
-        return False
-
-    async def _is_frozen(self, volume: Volume, hosts: list[str]) -> bool:
-        """Whether the volume's VM is known to be fenced on these hosts."""
-        return volume.state is VolumeState.OPEN and volume.leased and not await self._leases(hosts)
-
-    async def _leases(self, hosts: list[str]) -> bool:
-        """Whether one of these hosts may run leased VMs."""
-        for host in hosts:
-            if (record := await HOSTS.record(self._calls, host)) and record.holder:
-                return True
+            disk = await self._local_disk(spare) if same else None
+            return disk is not None and not disk.unavailable
         return False
 
     async def _local_disk(self, volume: Volume) -> LocalDisk | None:

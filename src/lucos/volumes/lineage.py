@@ -5,7 +5,7 @@ They share one record, because a compare-and-swap covers only one record. All ch
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from enum import StrEnum
 from hashlib import blake2b
 from typing import Any
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState, after_volume_event
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import TRASH_SUFFIX, Token
+from lucos.model.vm.volume import TRASH_SUFFIX, Token, seal_image
 from lucos.volumes.handover import Handover, check_not_given
 
 
@@ -28,6 +28,25 @@ class Why(StrEnum):
     LOST = "lost"
     REPLACED = "replaced"
     ORPHAN = "orphan"
+
+
+class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The volume's data at a checkpoint; see `volumes.seals`. The disks of `hosts` had it at the last report.
+
+    `replica`: the host whose replica had it then. `pending`: its checkpoint may not be recorded.
+    `temporary`: a backup reads it on its host. `parked`: its checkpoint went to the trash with its VE.
+    """
+
+    id: str
+    hosts: tuple[str, ...] = ()
+    replica: str = ""
+    pending: bool = False
+    temporary: bool = False
+    parked: bool = False
+
+    def without_host(self, node: str) -> Seal:
+        hosts = tuple(host for host in self.hosts if host != node)
+        return replace(self, hosts=hosts, replica="" if self.replica == node else self.replica)
 
 
 class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -45,6 +64,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `spare`: the disk uploaded last. Its host caches it for the next start, while there is free space.
     `unsaved_bytes`: the approximate amount not yet uploaded at the last report.
     `came_from`: the site that its VM migrated from, until this site's store has the data that arrived.
+    `seals`: those of its checkpoints, oldest first. They stay here when its disk goes to the trash.
 
     In the trash: `why` is the reason, `undo` the key of the undo record, and `kept_s` the time spent there.
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
@@ -79,6 +99,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     wanted: bool = False
     departed: bool = False
     span: str = ""
+    seals: tuple[Seal, ...] = ()
 
     @property
     def image(self) -> str:
@@ -145,6 +166,10 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return (self.current, *self.aside) if self.current else self.aside
 
     @property
+    def seals(self) -> dict[str, Seal]:
+        return {seal.id: seal for volume in self.volumes for seal in volume.seals}
+
+    @property
     def busy(self) -> bool:
         """Whether a pending task changes or copies the image of this name. The image is then not writable."""
         return any(
@@ -203,6 +228,20 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     ) -> Lineage:
         task = ImageTask(verb, image, source, self.disk_name(), unless, held)
         return replace(self, epoch=self.epoch + 1, tasks=(*self.tasks, task))
+
+    def with_seals(self, edit: Callable[[Seal], Seal | None]) -> Lineage:
+        """Replace each seal, or remove it if `edit` returns None."""
+        lineage = self
+        for volume in (volume for volume in self.volumes if volume.seals):
+            lineage = lineage.put(replace(volume, seals=tuple(filter(None, map(edit, volume.seals)))))
+        return lineage
+
+    def without_seal_images(self, before: Lineage) -> Lineage:
+        """Queue the removal of the images of the seals that this record has lost since `before`."""
+        lineage = self
+        for seal in sorted(before.seals.keys() - self.seals.keys()):
+            lineage = lineage.queue(Verb.REMOVE, seal_image(seal))
+        return lineage
 
     def _without(self, task: ImageTask) -> Lineage:
         return replace(self, tasks=tuple(each for each in self.tasks if each != task))
@@ -303,7 +342,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def delete(self, volume: Volume) -> Lineage:
         """Delete a volume from the trash. This is the only way to delete a volume."""
-        lineage = self.put(volume.after("delete", stored=False, removed=()))
+        lineage = self.put(volume.after("delete", stored=False, removed=(), seals=()))
         return lineage.queue(Verb.REMOVE, volume.image)
 
     def left_by(self, volume: Volume, node: str) -> Lineage:
@@ -326,7 +365,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
                 # The host to which it has moved may still lack what this one had.
                 marked = replace(marked, partial=True) if node != volume.hosts[-1] else marked
                 lineage = lineage.left_by(marked, node)
-        return lineage
+        return lineage.with_seals(lambda seal: seal.without_host(node))
 
     def done(self, task: ImageTask, version: int) -> Lineage:
         """The store has carried out a task, after which its image has this `version`."""

@@ -21,15 +21,19 @@ from lucos.actors.keeping import (
     DisksListed,
     DiskStored,
     DropDisk,
+    ImageTask,
     ListDisks,
     LocalDisk,
     RelabelDisk,
+    SealDisk,
     StoreDisk,
+    Verb,
 )
 from lucos.actors.ports import HYPERVISOR, Checkpoint, DomainChanged, Performed, Subscribe
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.redundancy import is_temporary
 from lucos.model.vm.volume import token_of
 from lucos.resources.leases import end_here
@@ -48,19 +52,23 @@ from lucos.resources.messages import (
 from lucos.volumes.acquisition import Acquisition, sources_of
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
-from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up, read_lineages
+from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_lineages
 from lucos.volumes.renaming import name_of
 from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
+from lucos.volumes.seal_releases import SealReleases
 
 # Intervals between disk scans: while work is in progress, and when idle.
 SOON_S, QUIET_S = 5.0, 60.0
 # Interval for rereading the records of unchanged disks, in case a `CheckVolumes` was lost.
 REREAD_S = 900.0
 # Delay before a stopped VM's disk is uploaded to the store, in case the VM starts again.
+# A disk with a replica is not uploaded. Its replica is probed at this interval.
 REST_S = 600.0
 UNDER_WAY_S = 10.0
 VOLUMES_TAG = "volumes"
 """The membership tag of hosts that run a volume manager."""
+VOLUMES_FORMAT = "2"
+"""The value of that tag. Hosts with 1 know no seals."""
 _CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
 
 
@@ -90,6 +98,7 @@ class VolumeManager(Actor):
         self._may_rest = may_rest
         self._rest_s: dict[str, float] = {}  # unused disk -> time of its upload; 0: due
         self._calls = Calls(world)
+        self._releases = SealReleases(world, self._calls, self._look_again)
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
         self._slept: dict[str, dict[str, str]] = {}  # VM -> `Acquisition.slept`
@@ -118,7 +127,9 @@ class VolumeManager(Actor):
 
     def receive(self, message: Message, sender: str) -> None:
         # An acquisition may send a request to this same actor. Do not mistake that request for its answer.
-        if self._stopped or (not isinstance(message, CheckVolumes) and self._calls.settle(message)):
+        if self._stopped or (
+            not isinstance(message, CheckVolumes | SealDisk) and self._calls.settle(message)
+        ):
             return
         match message:
             case _Poll():
@@ -138,6 +149,8 @@ class VolumeManager(Actor):
                 if message.call_id:
                     self._keep_waiting(_StillAtWork(sender, message.call_id))
                 self._poll_in(0.0)
+            case SealDisk():
+                perform(self._seal(message, sender))
             case PrepareVolumes():
                 perform(self._prepare(message, sender))
             case _StillAtWork() if message in self._at_work:
@@ -148,6 +161,11 @@ class VolumeManager(Actor):
                     perform(self._done(each, failed=message.failed))
             case _:
                 pass
+
+    async def _seal(self, request: SealDisk, sender: str) -> None:
+        order = partial(SealDisk, disk=request.disk, seal=request.seal)
+        if answer := await self._calls.reply(HYPERVISOR, order, STORE_S):
+            self.world.send(sender, replace(answer, call_id=request.call_id))
 
     def _keep_waiting(self, asker: _StillAtWork) -> None:
         self._at_work[asker] = self.world.after(UNDER_WAY_S, asker)
@@ -208,6 +226,10 @@ class VolumeManager(Actor):
                 self._timer.cancel()
             self._timer = self.world.after(delay_s, _Poll())
 
+    def _look_again(self, name: str) -> None:
+        self._due.add(name)
+        self._poll_in(0.0)
+
     async def _poll(self) -> None:
         self._polling = True
         asking, self._asking = self._asking, []
@@ -222,17 +244,21 @@ class VolumeManager(Actor):
         self.world.send(HOST, self._drive)
         if report and not error:
             self._schedule_uploads(report, [question for _, question in asking])
+            self._releases.listed(disks, {seal for _, question in asking for seal in question.seals})
         for _, question in asking:
             self._due.update(question.names, (disk.volume for disk in disks if question.evacuate))
             self._wanted.update({*question.store} - {*question.names})
             self._evacuating.update(disk.disk for disk in disks if question.evacuate)
         if not error:
             await self._compare(disks)
+        unreleased = self._releases.failed
         for sender, question in (each for each in asking if each[1].call_id):
             mine = tuple(disk for disk in disks if question.everything or disk.volume in question.names)
             names = {*question.names, *(disk.volume for disk in mine)}
             names -= {disk.volume for disk in mine if disk.disk in self._storing}  # this try may succeed
             failed = {name: why for name, why in self._failed.items() if name in names}
+            for disk, seal in ((it, seal) for it in mine for seal in it.seals if seal in unreleased):
+                failed |= dict.fromkeys((seal, disk.volume), unreleased[seal])
             self._answer(sender, VolumesChecked(question.call_id, mine, failed, error))
         if report and report.full and self._undoable:
             self.world.send(ENVIRONMENTS, TendVolumes(self.world.node))
@@ -250,12 +276,26 @@ class VolumeManager(Actor):
         self._full = report.full
         everything = self._full or any(question.stopped for question in questions) or not self._may_rest()
         named = {name for question in questions for name in question.store}
-        for disk in idle:
-            if self._rest_s[disk.disk] and (
-                everything or disk.volume in named or now_s >= self._rest_s[disk.disk]
-            ):
-                self._rest_s[disk.disk] = 0.0
-                self._due.add(disk.volume)
+        for disk in (disk for disk in idle if self._rest_s[disk.disk]):
+            rested = now_s >= self._rest_s[disk.disk]
+            if everything or disk.volume in named or (rested and not disk.is_redundant):
+                self._end_rest(disk)
+            elif rested:
+                self._rest_s[disk.disk] = now_s + REST_S
+                perform(self._probe_replica(disk))
+
+    def _end_rest(self, disk: LocalDisk) -> None:
+        self._rest_s[disk.disk] = 0.0
+        self._due.add(disk.volume)
+
+    async def _probe_replica(self, disk: LocalDisk) -> None:
+        """A stopped disk sends no writes, so nothing else notices the loss of its replica."""
+        with suppress(LucError):
+            task = ImageTask(Verb.PROBE, disk.volume, fence=disk.disk)
+            if (await change_image(self._calls, task)).images:
+                return
+        self._end_rest(disk)
+        self._poll_in(0.0)
 
     async def _compare(self, disks: Iterable[LocalDisk]) -> None:
         now_s, by_name = self.world.now_s(), dict[str, list[LocalDisk]]()
@@ -285,7 +325,7 @@ class VolumeManager(Actor):
         lasting = {disk.disk for disk in disks if self._doubts.get(disk.disk, (0, inf))[1] <= since_s}
         try:
             lineage = await self._report(name, disks, lasting)
-            if lineage.tasks and any(disk.ended or disk.left for disk in disks):
+            if lineage.tasks and any(disk.ended or disk.left or disk.seals for disk in disks):
                 await self._try_tasks(lineage)
             for disk in disks:
                 await self._act(lineage, disk, lasting=disk.disk in lasting)
@@ -388,6 +428,12 @@ class VolumeManager(Actor):
                 perform(self._store_arrival(disk.vm))
             self._arrivals[disk.vm][name] = volume.id
         task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
+        leaves = task in (Duty.STORE, Duty.DROP, Duty.RELEASE)
+        if disk.seals and self._releases.tend(lineage, disk, leaves=leaves or self._full):
+            self._due.add(name)
+            task = Duty.NOTHING if leaves else task
+        if task is Duty.CLOSE and disk.ended and self._releases.is_reading(lineage, disk):
+            task = Duty.NOTHING
         if task is not Duty.STORE:
             self._again_s.pop(disk.disk, None)
         if task in (Duty.CLOSE, Duty.DROP) and disk.disk in self._storing:
@@ -493,7 +539,12 @@ class VolumeManager(Actor):
 def _state(disk: LocalDisk) -> object:
     """The part of a disk's state that affects its volume record."""
     return replace(
-        disk, progress="", at_risk="", unsaved_bytes=disk.unsaved_bytes.bit_length(), local_bytes=0
+        disk,
+        progress="",
+        at_risk="",
+        unsaved_bytes=disk.unsaved_bytes.bit_length(),
+        local_bytes=0,
+        sealed_bytes=0,
     )
 
 
@@ -510,6 +561,7 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
     replica_mib: dict[str, dict[str, int]] = {}
     at_risk: dict[str, str] = {}
     coming_bytes = 0
+    pool_mib: dict[str, dict[str, int]] = {}
     for disk in report.disks:
         if disk.vm and not (disk.arriving or disk.left):
             disk_mib[disk.vm] = disk_mib.get(disk.vm, 0) + (disk.moved_bytes >> 20)
@@ -518,12 +570,24 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
                 there[disk.replica] = there.get(disk.replica, 0) + (disk.moved_bytes >> 20)
             if disk.at_risk and not is_temporary(at_risk.get(disk.vm, "")):
                 at_risk[disk.vm] = disk.at_risk
-            coming_bytes += 0 if disk.whole else disk.moved_bytes - disk.local_bytes
+            if disk.pool != DEFAULT_POOL:
+                pools = pool_mib.setdefault(disk.vm, {})
+                pools[disk.pool] = pools.get(disk.pool, 0) + (disk.moved_bytes >> 20)
+            elif not disk.whole:
+                coming_bytes += disk.moved_bytes - disk.local_bytes
     room_mib = None if report.room_bytes is None else max(report.room_bytes - coming_bytes, 0) >> 20
     stopped = {
         it.volume: it.at_risk for it in report.disks if it.at_risk and it.disk in current and not it.vm
     }
-    return DriveMeasured(disk_mib, room_mib, replica_mib, at_risk, stopped)
+    return DriveMeasured(disk_mib, room_mib, replica_mib, at_risk, stopped, pool_mib, _failing_over(report))
+
+
+def _failing_over(report: DisksListed) -> dict[str, str]:
+    """The VMs with `restart` that have lost a pool, but no data. The promotion checks the replica again."""
+    failed = [it for it in report.disks if it.unavailable and it.vm and not (it.left or it.arriving)]
+    unsafe = {it.vm for it in failed if not (it.fresh or it.replica or (it.replicated and not it.served))}
+    unsafe |= {it.vm for it in failed if it.shared}  # the server may be down for all hosts
+    return {it.vm: it.unavailable for it in failed if it.leased and not it.asleep and it.vm not in unsafe}
 
 
 def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:

@@ -5,13 +5,15 @@ from __future__ import annotations
 from lucos.actors import Message
 from lucos.actors.keeping import LocalDisk
 
+ANSWER_S = 15.0
+
 
 class CheckVolumes(Message, frozen=True):
     """Compare these volumes' records with this host's disks now. With a `call_id`, `VolumesChecked` answers.
 
     With `everything`, the answer lists all disks of the host. The host uploads the closed disks of the
     volumes in `store`, given by name, or by id if they are in the trash. `stopped` uploads all closed disks
-    outside the trash. `evacuate` includes the trash.
+    outside the trash. `evacuate` includes the trash. `seals` are the ids of seals to upload.
     """
 
     call_id: int
@@ -20,6 +22,7 @@ class CheckVolumes(Message, frozen=True):
     everything: bool = False
     stopped: bool = False
     evacuate: bool = False
+    seals: tuple[str, ...] = ()
 
 
 class StopKeeping(Message, frozen=True):
@@ -27,7 +30,7 @@ class StopKeeping(Message, frozen=True):
 
 
 class VolumesChecked(Message, frozen=True):
-    """The host's disks of these volumes, and by volume name why the last step has `failed`."""
+    """The host's disks of these volumes, and by volume name or seal why the last step has `failed`."""
 
     call_id: int
     disks: tuple[LocalDisk, ...] = ()

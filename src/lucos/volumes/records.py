@@ -56,7 +56,7 @@ async def change(
     def changed(stored: Lineage | None) -> Lineage | NoWrite | None:
         nonlocal after
         before = Lineage(name, new_seed(calls, name)) if stored is None else stored
-        after = step(before).tidy()
+        after = step(before).tidy().without_seal_images(before)
         if after == before:
             return NO_WRITE
         ended = not (after.volumes or after.tasks or (after.handover and after.handover.given))

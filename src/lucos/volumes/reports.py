@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from enum import Enum
+from functools import partial
 
 from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk, StoredImage
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import NAMELESS, token_of
-from lucos.volumes.lineage import Lineage, Volume, Why
+from lucos.volumes.lineage import Lineage, Seal, Volume, Why
 
 
 class Duty(Enum):
@@ -78,7 +79,18 @@ def reported(
     for volume in lineage.aside:  # two may have waited for one disk of a removed host
         if node in volume.removed and not volume.hosts and volume.disk in held:
             lineage = lineage.put(replace(volume, removed=tuple(n for n in volume.removed if n != node)))
-    return lineage
+    return lineage.with_seals(partial(_located, node, disks))
+
+
+def _located(node: str, disks: Sequence[LocalDisk], seal: Seal) -> Seal:
+    mine = [disk for disk in disks if seal.id in disk.seals]
+    if not mine and any(disk.unavailable for disk in disks):
+        return seal
+    if not mine:
+        seal = replace(seal, replica="") if seal.hosts == (node,) else seal
+        return replace(seal, hosts=tuple(host for host in seal.hosts if host != node))
+    replica = next((disk.replica for disk in mine if seal.id in disk.replicated_seals), "")
+    return replace(seal, hosts=tuple(sorted({*seal.hosts, node})), replica=replica)
 
 
 def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted: bool) -> Duty:
@@ -118,6 +130,11 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
     hosts = volume.hosts if node in volume.hosts else (*volume.hosts, node)
     if volume.state is VolumeState.DELETED:
         return replace(volume, hosts=hosts)
+    if disk.unavailable:  # the record knows more
+        replica = disk.replica if disk.served and not disk.ended else volume.replica
+        disk = replace(
+            disk, unsaved_bytes=volume.unsaved_bytes, replica=replica, asleep=disk.asleep and volume.asleep
+        )
     partial = not disk.whole and (volume.partial or node not in volume.hosts)
     if node in volume.removed and node not in volume.hosts:  # retention restarts when its host returns
         volume = replace(volume, kept_s=0.0, warned=False)

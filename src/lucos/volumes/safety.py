@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from lucos.actors.keeping import LocalDisk
-from lucos.common.plain import amount, listed
+from lucos.common.plain import amount, counted, listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.redundancy import AT_RISK
-from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.model.vm.volume import sealed
+from lucos.volumes.lineage import Lineage, Seal, Volume, Why, said
 
 UNTRACKED = "unknown: a host of an earlier release had it last"
 _REASONS = {
@@ -54,20 +55,43 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
     *former, host = volume.hosts
     if volume.fresh:
         return "fresh: deleted when its VM stops"
-    if host in absent:
+    if host in absent or (disk and disk.unavailable):
+        why = f"where {disk.unavailable}" if disk and disk.unavailable else "which does not answer"
         copy = f"; it has a replica on {volume.replica}" if volume.replica and not volume.why else ""
-        return f"on {host}, which does not answer{copy}"
+        return f"on {host}, {why}{copy}"
     if former and not (disk and disk.whole and not disk.arriving):
         way = f"on its way from {listed(former)} to {host}"
         return f"{way}; {disk.progress}" if disk and disk.progress else way
     if disk and disk.progress:
         return disk.progress
+    if disk and (single := [s for s in volume.seals if _is_single(s, disk)]):
+        risk = f"; {counted(len(single), 'checkpoint')} only on {host}{risk}"
+    if disk and disk.shared and disk.replica and not volume.why:
+        return f"in a shared pool; {disk.replica} can take it over{risk}"
     if disk and disk.replica and not volume.why:
         return f"replicated to {disk.replica}{risk}"
     unsaved_bytes = disk.unsaved_bytes if disk else volume.unsaved_bytes
     return (
         f"{amount(unsaved_bytes)} only on {host}" if unsaved_bytes else "in the store; no writes since"
     ) + risk
+
+
+def _is_single(seal: Seal, disk: LocalDisk) -> bool:
+    return seal.id in disk.seals and not (seal.temporary or seal.id in disk.replicated_seals)
+
+
+def seal_losses(
+    lineages: Iterable[Lineage], local: Container[str], node: str, absent: Container[str]
+) -> dict[str, str]:
+    """Like `losses`, for the `local` seals, by their ids."""
+    found = {}
+    for lineage in lineages:
+        replica = lineage.current.replica if lineage.current else ""
+        for seal in (seal for seal in lineage.seals.values() if seal.id in local and not seal.parked):
+            holders = {*seal.hosts, *({seal.replica} & {replica})} - {""}
+            if node in holders and all(host in absent for host in holders - {node}):
+                found[seal.id] = f"a checkpoint of {said(lineage.name)}: {sealed(lineage.name, seal.id)}"
+    return found
 
 
 def losses(lineages: Iterable[Lineage], node: str, absent: Container[str] = ()) -> dict[str, str]:

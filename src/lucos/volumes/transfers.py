@@ -13,13 +13,13 @@ from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
-from lucos.model.vm.volume import may_be_volume
+from lucos.model.vm.volume import may_be_volume, seal_of
 from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Lineage, Volume, said
-from lucos.volumes.messages import CheckVolumes, VolumesChecked
-from lucos.volumes.records import read_named
+from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
+from lucos.volumes.records import read_lineages, read_named
+from lucos.volumes.seals import store_seals
 
-ANSWER_S = 15.0
 PAUSE_FIRST_S, PAUSE_MAX_S = 0.05, 1.0
 # How long an evacuation tolerates an outage, such as a service restart or a registry leader election.
 OUTAGE_S = 30.0
@@ -74,7 +74,7 @@ async def held_disks(calls: Calls, lineages: Iterable[Lineage], gone: Container[
     for volume in (each.current for each in asked if each.current):
         answer = answers.get(volume.hosts[-1])
         disk = _disk_of(volume, answer.disks) if answer else None
-        if disk and disk.whole and not (disk.vm or disk.left):
+        if disk and disk.whole and not (disk.vm or disk.left or disk.unavailable):
             held.add(volume.disk)
     return held
 
@@ -105,7 +105,8 @@ async def wait_stored(
             if (volume := next(wanted, None)) is None or not volume.hosts:
                 continue
             answer = answers.get(volume.hosts[0])
-            if or_closed and volume.is_closed and answer and _disk_of(volume, answer.disks):
+            disk = _disk_of(volume, answer.disks) if answer else None
+            if or_closed and volume.is_closed and disk and not disk.unavailable:
                 continue
             if obstacle := _obstacle(name, volume, answers, silent, tell):
                 obstacles[name] = obstacle
@@ -123,12 +124,17 @@ async def wait_stored(
 
 
 async def store_images(
-    calls: Calls, images: Iterable[str], tell: OnProgress, gone: Iterable[str] = ()
+    calls: Calls, images: Collection[str], tell: OnProgress, gone: Collection[str] = ()
 ) -> None:
-    """Update each image that is the disk of a stopped VM, before the image is read.
+    """Update each image that is a seal or the disk of a stopped VM, before the image is read.
 
     Raises `Refused` if that is impossible. A running VM's image stays at its last uploaded version.
     """
+    if seals := {*filter(None, map(seal_of, images))}:
+        # The name of an image in the trash does not lead to its record.
+        holders = [name for name, each in (await read_lineages(calls)).items() if seals & each.seals.keys()]
+        for why in (await store_seals(calls, holders, tell, gone, seals)).values():
+            raise Refused(why, hint="try again when luc doctor --all finds nothing wrong")
     if not (names := sorted(set(filter(may_be_volume, images)))):
         return
     obstacles = await wait_stored(calls, names, tell, gone)
@@ -156,6 +162,8 @@ def _obstacle(
         disk = _disk_of(volume, answer.disks)
         if disk and disk.vm and not disk.left:
             return Obstacle(f"{disk.vm} has {said(name)}, on {host}", (host,), vm=disk.vm)
+        if disk and disk.unavailable and disk.ended and not disk.left:
+            return Obstacle(f"{said(name)} is on {host}, where {disk.unavailable}", (host,))
         if why := answer.error or answer.failed.get(name):
             return Obstacle(f"{said(name)} is only on {host}, which cannot store it now: {why}", (host,))
         # A disk that is not closed waits for confirmation from its possible migration destination.

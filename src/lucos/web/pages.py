@@ -14,6 +14,7 @@ import msgspec
 from lucos.api import alerts, answers, backups, releases, web
 from lucos.api.requests.nodes import LanRow
 from lucos.model.ve import owners
+from lucos.model.vm.pools import PoolRow
 from lucos.web.problems import Problem
 
 KEYS: dict[type, tuple[str, ...]] = {
@@ -32,6 +33,7 @@ KEYS: dict[type, tuple[str, ...]] = {
     backups.TargetRow: ("name",),
     backups.ScheduleRow: ("ve", "target", "tag"),
     LanRow: ("name",),
+    PoolRow: ("name", "host"),
     owners.QuotaRow: ("owner",),
     owners.UsageRow: ("month", "owner", "ve"),
     releases.HostRelease: ("node",),

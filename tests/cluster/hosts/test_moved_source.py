@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.mirrors.mirror import Mirror
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -19,12 +20,12 @@ def test_the_rest_of_a_disk_comes_from_the_new_address(tmp_path, monkeypatch):
     Catalogue(blobs).add("base", blobs.create(CHUNK, chunk_bytes=CHUNK))
     source, target = hosts = [Host(tmp_path / name, blobs) for name in ("h1", "h2")]
     try:
-        source.disks.attach("disk", "base", "shop.db")
+        source.disks.attach(Attach("disk", "base", "shop.db"))
         source.served("disk").write(0, memoryview(b"x" * CHUNK))
-        source.disks.send("disk", target.address)
+        source.disks.outgoing.send("disk", target.address)
         with monkeypatch.context() as patch:
             patch.setattr(Mirror, "_pull", lambda *_: None)
-            target.disks.take("disk")
+            target.disks.incoming.take("disk")
         assert not target.served("disk").whole
         for host in hosts:  # each start takes another port
             host.stop()

@@ -13,13 +13,14 @@ from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
 from lucos.common.errors import OperationFailed, Refused
+from lucos.disks.guest.attachment import Attach
 
 
 @pytest.fixture
 def finish(hosts: tuple[HostOfDisks, HostOfDisks], monkeypatch: pytest.MonkeyPatch) -> Iterator[Event]:
     """The checkpoint has the byte 2, the ended disk has 3. The upload lasts until the event is set."""
     h1, finish = hosts[0], Event()
-    h1.disks.attach("a", "base", "shop.db")
+    h1.disks.attach(Attach("a", "base", "shop.db"))
     h1.write("a", 2)
     h1.disks.prepare("a", "shop.db", "base")
     check = h1.disks.mirror("a")._check_wanted
@@ -39,10 +40,10 @@ def finish(hosts: tuple[HostOfDisks, HostOfDisks], monkeypatch: pytest.MonkeyPat
 @pytest.mark.usefixtures("finish")
 def test_a_restart_aborts_the_upload_and_keeps_all_writes(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
     h1, h2 = hosts
-    h1.disks.attach("b", "base", "shop.db", again=True, former="a")
+    h1.disks.attach(Attach("b", "base", "shop.db", again=True, former="a"))
     with pytest.raises(OperationFailed, match="its VM or the disk service restarts"):
         h1.disks.kept("a")
-    h2.disks.attach("c", f"shop.db@{h1.checkpoint('b', 'shop.db')}", "copy.db")
+    h2.disks.attach(Attach("c", f"shop.db@{h1.checkpoint('b', 'shop.db')}", "copy.db"))
     assert h2.has("c", 3, 0)
 
 
@@ -54,7 +55,7 @@ def test_a_stop_is_stored_after_the_checkpoint(hosts: tuple[HostOfDisks, HostOfD
         version = h1.disks.kept("a")
         assert version < stored.result()
     for disk, image, byte in ("b", f"shop.db@{version}", 2), ("c", "shop.db", 3):
-        h2.disks.attach(disk, image, f"copy.{disk}")
+        h2.disks.attach(Attach(disk, image, f"copy.{disk}"))
         assert h2.has(disk, byte, 0)
 
 

@@ -15,6 +15,7 @@ from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
 from lucos.common.errors import Refused
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.mirrors.base import Base
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -66,7 +67,7 @@ def qemu(host: HostOfDisks, disk: str) -> Iterator[Qemu]:
 def test_a_disk_grows_while_its_vm_runs(hosts: Pair) -> None:
     """As `Hotplug` does it: QEMU has to connect again before it takes the size."""
     h1, _ = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach(Attach("a", "base", VM))
     with qemu(h1, "a") as machine:
         h1.disks.resize("a", 2 * SIZE)
         machine.do("stop")
@@ -78,13 +79,13 @@ def test_a_disk_grows_while_its_vm_runs(hosts: Pair) -> None:
 
 def test_what_was_written_before_and_after_is_kept(hosts: Pair) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach(Attach("a", "base", VM))
     h1.write("a", 2)
     h1.disks.resize("a", 2 * SIZE)
     assert h1.read("a") == bytes([2]) * CHUNK + bytes([1]) * 7 * CHUNK + bytes(2 * SIZE - 8 * CHUNK)
     h1.qemu("a", f"write -P 3 {2 * SIZE - CHUNK} {CHUNK}")
     h1.end("a", VM)
-    h2.disks.attach("b", "base", VM, again=True, size_bytes=2 * SIZE)
+    h2.disks.attach(Attach("b", "base", VM, again=True, size_bytes=2 * SIZE))
     assert h2.has("b", 2, 0)
     assert h2.has("b", 3, 2 * SIZE // CHUNK - 1)
     with pytest.raises(Refused, match="only grow"):
@@ -99,18 +100,18 @@ def test_a_disk_begins_larger_than_its_image(hosts: Pair, blobs: Blobs) -> None:
         blob = blobs.create(odd, chunk_bytes=CHUNK)
         blobs.write(blob, odd - 512, b"\5" * 512)
         Catalogue(blobs).add("odd", blob)
-    h1.disks.attach("a", "odd", VM, size_bytes=2 * SIZE)
+    h1.disks.attach(Attach("a", "odd", VM, size_bytes=2 * SIZE))
     assert h1.read("a") == bytes(SIZE) + b"\5" * 512 + bytes(SIZE - 512)
     with pytest.raises(Refused, match="its image odd has"):
-        h1.disks.attach("b", "odd", "shop.web", size_bytes=SIZE)
+        h1.disks.attach(Attach("b", "odd", "shop.web", size_bytes=SIZE))
 
 
 def test_a_disk_that_was_left_here_grows_as_its_vm_starts(hosts: Pair) -> None:
     h1, _ = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach(Attach("a", "base", VM))
     h1.write("a", 2)
     h1.disks.end("a", VM)
-    h1.disks.attach("b", "base", VM, again=True, former="a", size_bytes=2 * SIZE)
+    h1.disks.attach(Attach("b", "base", VM, again=True, former="a", size_bytes=2 * SIZE))
     assert len(h1.read("b")) == 2 * SIZE
     assert h1.has("b", 2, 0)
 
@@ -122,7 +123,7 @@ def test_a_disk_that_grew_in_the_store_alone_is_kept_and_grows_again(
     h1, _ = hosts
     with blobs.keeping():
         Catalogue(blobs).add("odd", blobs.create(SIZE + 512, chunk_bytes=CHUNK))
-    h1.disks.attach("a", "odd", VM)
+    h1.disks.attach(Attach("a", "odd", VM))
     h1.disks.prepare("a", VM, "odd")
 
     def lost(*_: object) -> None:

@@ -9,6 +9,7 @@ from test_guests import hosts as hosts
 
 from lucos.actors.keeping import Verb
 from lucos.common.errors import Refused, UnknownObject
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.commits import SAVED
 from lucos.disks.replication.durability import Durability
 from lucos.images.blobs import CHUNK_BYTES, Blobs
@@ -21,7 +22,7 @@ Pair = tuple[HostOfDisks, HostOfDisks]
 
 def attach(host: HostOfDisks, life: str, force: bool = False, image: str = "") -> None:
     host.disks.images.make(DATA, GIB, image)
-    host.disks.attach(life, DATA, DATA, again=True, force=force, size_bytes=GIB)
+    host.disks.attach(Attach(life, DATA, DATA, again=True, force=force, size_bytes=GIB))
 
 
 def test_a_data_disk_keeps_what_was_written_on_any_host(hosts: Pair) -> None:

@@ -13,6 +13,7 @@ from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
 from lucos.actors.keeping import LocalDisk, StoredImage
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.folders import Label
 from lucos.disks.guest.generations import Generations
 from lucos.images.blobs import Blobs
@@ -27,7 +28,7 @@ from lucos.volumes.reports import reported
 def upgrade(host: HostOfDisks, **files: str) -> None:
     """The disk `a` has only these files beside it when the service starts."""
     host.stop()
-    (host.folder / "disks/a.volume").unlink()
+    (host.folder / "disks/a.record").unlink()
     for suffix, text in files.items():
         (host.folder / f"disks/a.{suffix}").write_text(text)
     host.start()
@@ -35,7 +36,7 @@ def upgrade(host: HostOfDisks, **files: str) -> None:
 
 @pytest.fixture
 def host(hosts: Pair) -> HostOfDisks:
-    hosts[0].disks.attach("a", "base", VM)
+    hosts[0].disks.attach(Attach("a", "base", VM))
     hosts[0].write("a", 2)
     return hosts[0]
 
@@ -82,7 +83,7 @@ def test_a_disk_without_a_vm_is_found_and_stored(
 
 
 def test_a_disk_that_began_without_the_store_yields_to_one_of_this_release(host: HostOfDisks) -> None:
-    host.disks.attach(FIRST, "base", VM)
+    host.disks.attach(Attach(FIRST, "base", VM))
     upgrade(host, begun=VM, ended=f"{VM}\nbase")
     assert host.listed()["a"].untold
     assert host.store("a", VM) == 0
@@ -90,7 +91,7 @@ def test_a_disk_that_began_without_the_store_yields_to_one_of_this_release(host:
 
 def test_a_fresh_disk_that_had_ended_goes(hosts: Pair) -> None:
     host = hosts[0]
-    host.disks.attach("a", "base", VM, fresh=True)
+    host.disks.attach(Attach("a", "base", VM, fresh=True))
     upgrade(host, ended=f"{VM}\nbase")
     wait_until(lambda: not host.listed() and not host.keys("lives/"), 30.0, "its deletion")
 
@@ -98,9 +99,9 @@ def test_a_fresh_disk_that_had_ended_goes(hosts: Pair) -> None:
 def test_both_copies_of_a_moving_disk_are_found(host: HostOfDisks, hosts: Pair) -> None:
     h2 = hosts[1]
     upgrade(host)
-    host.disks.send("a", h2.address)
+    host.disks.outgoing.send("a", h2.address)
     read = host.handlers.pop(Op.DISK_READ)
-    h2.disks.take("a")
+    h2.disks.incoming.take("a")
     assert [(disk.volume, disk.left) for each in hosts for disk in each.listed().values()] == [
         (VM, True),
         (VM, False),
@@ -114,7 +115,7 @@ def test_a_left_disk_is_served_and_takes_no_writes(host: HostOfDisks) -> None:
     (host.folder / "disks/a/left").write_bytes(b"")
     upgrade(host, ended=f"{VM}\nbase")
     assert host.listed()["a"].left
-    assert host.disks.read("a", 0, 1) == b"\2"
+    assert host.disks.outgoing.read("a", 0, 1) == b"\2"
     with pytest.raises(OSError, match="shutdown"):
         host.disks.mirror("a").write(0, memoryview(b"\3"))
 
@@ -122,7 +123,7 @@ def test_a_left_disk_is_served_and_takes_no_writes(host: HostOfDisks) -> None:
 def test_no_name_is_guessed_while_the_store_is_unreachable(tmp_path: Path, blobs: Blobs) -> None:
     with closing(Outage(tmp_path / "h1", blobs)) as outage:
         host = outage.host
-        host.disks.attach("a", "base", VM)
+        host.disks.attach(Attach("a", "base", VM))
         host.write("a", 2)
         Generations(blobs).forget(VM)
         upgrade(host, ended="\n")

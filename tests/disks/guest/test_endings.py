@@ -19,6 +19,7 @@ from test_guests import hosts as hosts
 
 from lucos.actors.keeping import LocalDisk, Verb
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.locks import UPLOADS_MAX
 from lucos.disks.guest.vm_images import AS_LEFT
 from lucos.disks.mirrors import Mirror, lazy_disk
@@ -44,7 +45,7 @@ Pair = tuple[HostOfDisks, HostOfDisks]
 
 def ended(host: HostOfDisks, disk: str, byte: int, vm: str = VM, **how: Any) -> None:
     """A VM runs, writes its first chunk, and ends."""
-    host.disks.attach(disk, "base", vm, **how)
+    host.disks.attach(Attach(disk, "base", vm, **how))
     host.write(disk, byte)
     host.disks.end(disk)
 
@@ -87,14 +88,14 @@ class SlowUploads:
 
 def test_a_vm_goes_on_with_its_disk_on_another_host(hosts: Pair, blobs: Blobs) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM, again=True)
+    h1.disks.attach(Attach("a", "base", VM, again=True))
     for number, (here, there) in enumerate(((h1, h2), (h2, h1), (h1, h2)), 2):
         disk, following = "abcd"[number - 2 : number]
         here.write(disk, number)
         here.end(disk, VM)
         assert not list((here.folder / "disks").iterdir())
         collect(blobs)
-        there.disks.attach(following, "base", VM, again=True)
+        there.disks.attach(Attach(following, "base", VM, again=True))
         assert there.has(following, number, 0)
         assert there.has(following, 1, 7)
 
@@ -126,7 +127,7 @@ def test_a_disk_that_was_stored_and_closed_goes_on_where_it_lies(hosts: Pair, bl
     h1.disks.shut(FIRST)
     image = h1.tasks.look_up([VM])[0][VM]
     assert (image.writer, image.version, image.open) == (FIRST, version, False)
-    h1.disks.attach(SECOND, "base", VM, again=True, former=FIRST, least=version)
+    h1.disks.attach(Attach(SECOND, "base", VM, again=True, former=FIRST, least=version))
     assert h1.tasks.look_up([VM])[0][VM].open
     assert h1.listed()[SECOND].local_bytes
     assert h1.has(SECOND, 2, 0)
@@ -137,19 +138,19 @@ def test_a_disk_that_was_stored_and_closed_goes_on_where_it_lies(hosts: Pair, bl
 
 def test_a_disk_that_is_in_use_is_not_taken_away(hosts: Pair) -> None:
     h1, _ = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach(Attach("a", "base", VM))
     for order in (
         lambda: h1.store("a", VM),
         lambda: h1.disks.drop("a"),
         lambda: h1.disks.drop("a", left=True),
-        lambda: h1.disks.attach("b", "base", VM, again=True, former="a"),
+        lambda: h1.disks.attach(Attach("b", "base", VM, again=True, former="a")),
     ):
         with pytest.raises(Refused):
             order()
     with pytest.raises(AlreadyExists):
-        h1.disks.attach("a", "base", VM)
+        h1.disks.attach(Attach("a", "base", VM))
     with pytest.raises(UnknownObject):
-        h1.disks.attach("b", "base", VM, again=True, former="gone")
+        h1.disks.attach(Attach("b", "base", VM, again=True, former="gone"))
     assert [(disk.disk, disk.ended) for disk in h1.listed().values()] == [("a", False)]
     h1.disks.end("a")
     with pytest.raises(Refused, match="cannot become the image base"):
@@ -165,9 +166,9 @@ def test_what_is_still_on_a_host_is_given_up_only_by_force_and_then_set_aside(
     h1.end(FIRST)
     ended(h1, SECOND, 3, again=True)
     with pytest.raises(Refused, match="still has what was written") as refusal:
-        h2.disks.attach(THIRD, "base", VM, again=True)
+        h2.disks.attach(Attach(THIRD, "base", VM, again=True))
     assert "--from-store" in refusal.value.hint
-    h2.disks.attach(THIRD, "base", VM, again=True, force=True)
+    h2.disks.attach(Attach(THIRD, "base", VM, again=True, force=True))
     assert h2.has(THIRD, 2, 0)
     before = blobs.log(Catalogue(blobs).get(VM).blob), h1.keys("lives/"), h1.keys("ended/")
     assert h1.store(SECOND, VM) == 0
@@ -175,8 +176,8 @@ def test_what_is_still_on_a_host_is_given_up_only_by_force_and_then_set_aside(
     assert (blobs.log(Catalogue(blobs).get(VM).blob), h1.keys("lives/"), h1.keys("ended/")) == before
     assert Catalogue(blobs).get(ASIDE).about == {"ready": "up", "of": "aside"}
     with pytest.raises(Refused, match="began again elsewhere"):
-        h1.disks.attach(FIRST, "base", VM)
-    h1.disks.attach(FOURTH, f"{ASIDE}@2", VM)
+        h1.disks.attach(Attach(FIRST, "base", VM))
+    h1.disks.attach(Attach(FOURTH, f"{ASIDE}@2", VM))
     assert h1.has(FOURTH, 3, 0)
 
 
@@ -222,7 +223,7 @@ def test_no_data_goes_when_the_registry_has_forgotten_a_removal(hosts: Pair, blo
     version = h1.store(FIRST, VM)
     h1.change(Verb.RENAME, ASIDE, VM, SECOND)
     with pytest.raises(Refused, match="has lost the image"):
-        h1.disks.attach(THIRD, "base", VM, again=True, least=version)
+        h1.disks.attach(Attach(THIRD, "base", VM, again=True, least=version))
     ended(h1, THIRD, 3, again=True, least=version, force=True)
     h1.store(THIRD, VM)
     h1.change(Verb.RENAME, ASIDE, VM, FOURTH)
@@ -247,7 +248,7 @@ def test_nothing_is_kept_of_a_fresh_disk_even_if_the_store_is_unreachable_at_its
     with closing(Outage(tmp_path / "h1", blobs)) as outage:
         host = outage.host
         for disk, away in (("a", False), ("b", True)):
-            host.disks.attach(disk, "base", VM, fresh=True)
+            host.disks.attach(Attach(disk, "base", VM, fresh=True))
             host.write(disk, 2)
             outage.on = away
             host.disks.end(disk)
@@ -263,7 +264,7 @@ def test_nothing_is_kept_of_a_fresh_disk_even_if_the_store_is_unreachable_at_its
 
 def test_a_move_copies_what_the_guest_has_used_even_if_the_store_has_it(hosts: Pair) -> None:
     h1, _ = hosts
-    h1.disks.attach("a", "base", VM, size_bytes=1 << 30)
+    h1.disks.attach(Attach("a", "base", VM, size_bytes=1 << 30))
     h1.qemu("a", f"write -P 2 {SIZE} {8 * CHUNK}", "flush")
     h1.checkpoint("a", VM)
     disk = h1.listed()["a"]
@@ -285,12 +286,12 @@ def test_a_drive_keeps_some_room_spare(
 @pytest.mark.parametrize("fresh", [False, True])
 def test_both_copies_of_a_disk_are_served_until_it_has_moved(hosts: Pair, fresh: bool) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM, fresh=fresh)
+    h1.disks.attach(Attach("a", "base", VM, fresh=fresh))
     h1.write("a", 2)
-    h1.disks.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)
     assert h2.listed() == {"a": LocalDisk("a", VM, fresh=fresh, arriving=True, whole=False, size_bytes=SIZE)}
     read = h1.handlers.pop(Op.DISK_READ)
-    h2.disks.take("a")
+    h2.disks.incoming.take("a")
     h1.disks.shut("a")
     h2.stop()
     h2.start()
@@ -307,32 +308,34 @@ def test_both_copies_of_a_disk_are_served_until_it_has_moved(hosts: Pair, fresh:
 @pytest.mark.parametrize("cause", ["does not answer", "No space left on device"])
 def test_a_copy_that_fails_says_why(hosts: Pair, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach(Attach("a", "base", VM))
     h1.write("a", 2)
-    h1.disks.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)
     with monkeypatch.context() as patch:
         if cause == "does not answer":
             patch.setitem(h1.handlers, Op.DISK_READ, handler(Mock(side_effect=StoreAway(f"it {cause}"))))
             patch.setattr(lazy_disk, "AWAY_S", 0.0)
         else:
             patch.setattr(LocalCopy, "fill", Mock(side_effect=OSError(errno.ENOSPC, "")))
-        h2.disks.take("a")
+        h2.disks.incoming.take("a")
         wait_until(lambda: cause in h2.listed()["a"].progress, 30.0, "the cause")
         with pytest.raises(OperationFailed, match=f"its last move has not ended: .*{cause}"):
-            h2.disks.elsewhere_bytes(["a"])
+            h2.disks.incoming.elsewhere_bytes(["a"])
     wait_until(lambda: not h2.listed()["a"].progress, 30.0, "the copy of the disk")
 
 
 def test_a_host_knows_how_much_of_a_disk_is_yet_to_come(hosts: Pair) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach(Attach("a", "base", VM))
     h1.write("a", 2)
-    h1.disks.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)
     go, read = Event(), h1.handlers[Op.DISK_READ]
     h1.handlers[Op.DISK_READ] = lambda *request: go.wait(60.0) and read(*request)
-    h2.disks.take("a")
+    h2.disks.incoming.take("a")
     agent, spec = Disks(h2.folder, 0), VmSpec(VM, "shop", "base")
-    with control.answering(h2.folder, [control.operation(protocol.ElsewhereBytes)(h2.disks.elsewhere_bytes)]):
+    with control.answering(
+        h2.folder, [control.operation(protocol.ElsewhereBytes)(h2.disks.incoming.elsewhere_bytes)]
+    ):
         try:
             assert agent.elsewhere_bytes("a", spec) == CHUNK
         finally:
@@ -346,35 +349,35 @@ def test_a_host_knows_how_much_of_a_disk_is_yet_to_come(hosts: Pair) -> None:
 
 def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach(Attach("a", "base", VM))
     h1.write("a", 2)
-    h1.disks.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)
     read = h1.handlers.pop(Op.DISK_READ)
-    h2.disks.take("a")
+    h2.disks.incoming.take("a")
     h2.disks.shut("a")
     with pytest.raises(OperationFailed, match="still on its former host"):
-        h2.disks.attach("b", "base", VM, again=True, former="a")
+        h2.disks.attach(Attach("b", "base", VM, again=True, former="a"))
 
     def read_when_awaited(*request: Any) -> Any:
         wait_until(lambda: h2.disks.transfers().get(VM, ())[1:] == (0, CHUNK), 30.0, "its progress")
         return read(*request)
 
     h1.handlers[Op.DISK_READ] = read_when_awaited
-    h2.disks.attach("b", "base", VM, again=True, former="a")
+    h2.disks.attach(Attach("b", "base", VM, again=True, former="a"))
     assert h2.has("b", 2, 0)
     wait_until(lambda: not h1.listed(), 30.0, "the release")
 
 
 def test_an_old_copy_does_not_release_what_the_next_host_needs(hosts: Pair) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
-    h1.disks.send("a", h2.address)
-    h2.disks.take("a")
+    h1.disks.attach(Attach("a", "base", VM))
+    h1.disks.outgoing.send("a", h2.address)
+    h2.disks.incoming.take("a")
     wait_until(lambda: not h1.listed(), 30.0, "the release")
-    h2.disks.send("a", h1.address)
+    h2.disks.outgoing.send("a", h1.address)
     del h2.handlers[Op.DISK_RELEASE]
     h1.write("a", 2)
-    h1.disks.freeze("a")  # for a third host
+    h1.disks.outgoing.freeze("a")  # for a third host
     h2.stop()
     h2.start()
     wait_until(lambda: not h2.disks.mirror("a")._puller.is_alive(), 30.0, "the end of its copy")
@@ -385,8 +388,8 @@ def test_a_copy_that_goes_while_it_is_listed_is_not_taken_for_the_disk(
     hosts: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     h1, _ = hosts
-    h1.disks.attach("a", "base", VM)
-    h1.disks.freeze("a")
+    h1.disks.attach(Attach("a", "base", VM))
+    h1.disks.outgoing.freeze("a")
     assert h1.listed()["a"].left
 
     def drop(_: Mirror) -> bool:
@@ -402,7 +405,7 @@ def test_a_disk_is_not_revived_after_a_host_of_an_earlier_release_ran_its_vm(hos
     ended(h1, FIRST, 2)
     ended(h2, "a", 3)
     with pytest.raises(Refused, match="began again elsewhere"):
-        h1.disks.attach(SECOND, "base", VM, again=True, former=FIRST)
+        h1.disks.attach(Attach(SECOND, "base", VM, again=True, former=FIRST))
     assert not h1.store(FIRST, VM)
     assert h2.store("a", VM)
 
@@ -412,9 +415,9 @@ def test_the_copy_that_a_move_left_is_stored_unless_the_store_has_more(
     hosts: Pair, blobs: Blobs, stored_there: bool
 ) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach(Attach("a", "base", VM))
     h1.write("a", 2)
-    h1.disks.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)
     del h1.handlers[Op.DISK_RELEASE]
     h2.write("a", 3)
     if stored_there:
@@ -426,14 +429,14 @@ def test_the_copy_that_a_move_left_is_stored_unless_the_store_has_more(
 @pytest.mark.parametrize("fresh", [False, True])
 def test_the_new_host_gets_a_disk_that_was_closed_before_it_took_over(hosts: Pair, fresh: bool) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM, fresh=fresh)
+    h1.disks.attach(Attach("a", "base", VM, fresh=fresh))
     h1.write("a", 2)
-    h1.disks.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)
     if fresh:
-        h1.disks.gone("a")
+        h1.disks.outgoing.gone("a")
     h1.disks.shut("a")
-    h2.disks.take("a")
-    h2.disks.gone("a")  # late word of an earlier move
+    h2.disks.incoming.take("a")
+    h2.disks.outgoing.gone("a")  # late word of an earlier move
     assert not h2.listed()["a"].left
     assert h2.has("a", 2, 0)
 
@@ -450,7 +453,7 @@ def test_uploads_take_turns_and_give_way(
 
     def abort(name: str) -> None:
         if order == "revive":
-            h1.disks.attach(f"new{name}", "base", name, again=True, former=name)
+            h1.disks.attach(Attach(f"new{name}", "base", name, again=True, former=name))
         else:
             h1.disks.shut(name) if order == "close" else h1.disks.drop(name)
 
@@ -521,9 +524,9 @@ def test_a_disk_whose_upload_goes_on_is_neither_published_without_it_nor_lost(
 @pytest.mark.parametrize("damage", [b"", b'{"id":"\xff"}'])
 def test_a_disk_whose_state_is_damaged_is_dropped_with_its_pin(hosts: Pair, damage: bytes) -> None:
     h1, _ = hosts
-    h1.disks.attach("other", "base", "shop.web")
+    h1.disks.attach(Attach("other", "base", "shop.web"))
     pins = h1.keys("pins/")
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach(Attach("a", "base", VM))
     h1.stop()
     (h1.folder / "disks/a/state.json").write_bytes(damage)
     h1.start()

@@ -6,6 +6,7 @@ import pytest
 
 from lucos.actors.ports import RegistryPut, RegistryReply
 from lucos.actors.real.sqlite_registry import SqliteRecords
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.generations import Generations, Superseded
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -45,7 +46,7 @@ def host(tmp_path, monkeypatch):
 @pytest.mark.parametrize("size_bytes", [0, 1 << 20])
 def test_the_disk_outlives_an_image_that_is_collected_meanwhile(host, size_bytes):
     host.meanwhile += [lambda: collect(host.blobs), lambda: Catalogue(host.blobs).remove("base")]
-    host.disks.attach(DISK, "base", VM, size_bytes=size_bytes)
+    host.disks.attach(Attach(DISK, "base", VM, size_bytes=size_bytes))
     assert (len(host.blobs.records.keys("pins/")), host.blobs.records.keys("intents/")) == (1, [])
     collect(host.blobs)
     assert not host.meanwhile
@@ -56,6 +57,6 @@ def test_the_disk_outlives_an_image_that_is_collected_meanwhile(host, size_bytes
 def test_a_later_writer_wins_and_nothing_is_left(host):
     host.meanwhile.append(lambda: Generations(host.blobs).begin(VM, LATER))
     with pytest.raises(Superseded):
-        host.disks.attach(DISK, "base", VM)
+        host.disks.attach(Attach(DISK, "base", VM))
     assert Generations(host.blobs).writer(VM) == LATER
     assert [len(host.blobs.records.keys(prefix)) for prefix in ("blobs/", "pins/", "intents/")] == [1, 0, 0]

@@ -14,6 +14,7 @@ import pytest
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
 from lucos.disks.guest.inventory import Inventory
@@ -60,7 +61,7 @@ class HostOfDisks:
         self.server = ChunkServer("127.0.0.1", port, self.handlers)
         self.address = f"127.0.0.1:{self.server.port}"
         self.disks = GuestDisks(self.folder / "disks", self.blobs, self.nbd, self.address, dial)
-        self.handlers.update(disk_handlers(self.disks))
+        self.handlers.update(disk_handlers(self.disks.outgoing, self.disks.incoming))
         self.store = Uploads(self.disks, self.blobs).store
         self.tasks = ImageTasks(self.blobs, self.disks.replication)
         self.inventory = Inventory(self.folder / "disks", self.disks, self.blobs)
@@ -149,7 +150,7 @@ def hosts(tmp_path: Path, blobs: Blobs) -> Iterator[tuple[HostOfDisks, HostOfDis
 
 def test_a_checkpoint_is_an_image(hosts: tuple[HostOfDisks, HostOfDisks], blobs: Blobs) -> None:
     h1, h2 = hosts
-    assert h1.disks.attach("a", "base", "shop.web1") == {"ready": "up"}
+    assert h1.disks.attach(Attach("a", "base", "shop.web1")) == {"ready": "up"}
     h1.qemu("a", f"write -P 2 0 {CHUNK}")
     assert h1.checkpoint("a", "shop.web1", "first") == 2
     h1.qemu("a", f"write -P 3 0 {CHUNK}")
@@ -157,7 +158,7 @@ def test_a_checkpoint_is_an_image(hosts: tuple[HostOfDisks, HostOfDisks], blobs:
     with pytest.raises(UnknownObject):
         h1.checkpoint("a", "shop.web1")
     # Another VM begins as the first was at its checkpoint.
-    assert h2.disks.attach("b", "shop.web1@2", "shop.web1") == {"ready": "up", "of": "vm"}
+    assert h2.disks.attach(Attach("b", "shop.web1@2", "shop.web1")) == {"ready": "up", "of": "vm"}
     assert h2.has("b", 2, 0)
     assert h2.has("b", 1, 1)
     # A later VM of the same name goes on in its image: the first checkpoint stays.
@@ -172,14 +173,14 @@ def test_what_only_forgotten_checkpoints_need_is_collected(
     hosts: tuple[HostOfDisks, HostOfDisks], blobs: Blobs
 ) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", "vm")
+    h1.disks.attach(Attach("a", "base", "vm"))
     kept = []
     for byte in (2, 3):
         h1.write("a", byte)
         kept.append(h1.checkpoint("a", "vm"))
     h1.end("a", "vm")
     h2.disks.attach(
-        "b", f"vm@{kept[0]}", "vm"
+        Attach("b", f"vm@{kept[0]}", "vm")
     )  # a version of its own, which goes with the next one forgotten
     h2.write("b", 4)
     kept += [h2.checkpoint("b", "vm"), h2.checkpoint("b", "vm")]
@@ -215,7 +216,7 @@ def test_no_former_life_of_a_vm_is_kept_once_it_was_started_again(
         nonlocal turn
         turn -= 1
         if turn == 0:
-            h2.disks.attach(f"{vm}.2", "base", vm)
+            h2.disks.attach(Attach(f"{vm}.2", "base", vm))
             began.append(vm)
         return 1.0
 
@@ -226,7 +227,7 @@ def test_no_former_life_of_a_vm_is_kept_once_it_was_started_again(
         while len(began) == number:
             number += 1
             vm = f"vm{number}"
-            h1.disks.attach(vm, "base", vm)
+            h1.disks.attach(Attach(vm, "base", vm))
             if kept_before:
                 h1.checkpoint(vm, vm)
             h1.write(vm, 2)
@@ -249,15 +250,15 @@ def test_no_former_life_of_a_vm_is_kept_once_it_was_started_again(
 
 def test_a_disk_follows_its_vm(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", "vm")
+    h1.disks.attach(Attach("a", "base", "vm"))
     h1.qemu("a", f"write -P 2 0 {CHUNK}")
-    h1.disks.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)
     # QEMU looks at the disk before the guest is there, and sees what it is by now.
     assert h2.has("a", 2, 0)
     h1.qemu("a", f"write -P 3 0 {CHUNK}", f"write -P 5 {20 * CHUNK} 512")
     assert h2.has("a", 3, 0)
     assert h2.disks.names() == []
-    h2.disks.take("a")
+    h2.disks.incoming.take("a")
     assert h2.disks.names() == ["a"]
     assert h2.has("a", 3, 0)
     assert h2.has("a", 1, 7)
@@ -270,8 +271,8 @@ def test_a_disk_follows_its_vm(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
 def test_a_guest_that_writes_has_its_disk(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
     """The guest's first write takes the disk over without any notice, and the source then refuses writes."""
     h1, h2 = hosts
-    h1.disks.attach("a", "base", "vm")
-    h1.disks.send("a", h2.address)
+    h1.disks.attach(Attach("a", "base", "vm"))
+    h1.disks.outgoing.send("a", h2.address)
     h2.qemu("a", f"write -P 7 0 {CHUNK}")
     assert h2.disks.names() == ["a"]
     with pytest.raises(AssertionError):
@@ -284,14 +285,14 @@ def test_the_qemu_that_a_guest_left_has_its_disk_until_it_ends(
 ) -> None:
     """It flushes as it ends, and would wait for a disk that is gone."""
     h1, h2 = hosts
-    h1.disks.attach("a", "base", "vm")
+    h1.disks.attach(Attach("a", "base", "vm"))
     with Client(f"{h1.folder}/nbd.sock") as qemu:
         qemu.choose("a")
         assert qemu.ask(wire.WRITE, 0, CHUNK, b"\2" * CHUNK).error == 0
-        h1.disks.send("a", h2.address)
-        h2.disks.take("a")
+        h1.disks.outgoing.send("a", h2.address)
+        h2.disks.incoming.take("a")
         assert h2.has("a", 2, 0)
-        released = Thread(target=h1.disks.release, args=("a",))
+        released = Thread(target=h1.disks.outgoing.release, args=("a",))
         released.start()
         released.join(0.2)
         assert released.is_alive()
@@ -304,15 +305,15 @@ def test_a_vm_that_ends_soon_after_it_moved_leaves_nothing_behind(
     hosts: tuple[HostOfDisks, HostOfDisks], blobs: Blobs
 ) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", "vm")
+    h1.disks.attach(Attach("a", "base", "vm"))
     h1.qemu("a", f"write -P 2 0 {CHUNK}")
-    h1.disks.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)
 
     def fail(*_: object) -> None:
         raise OperationFailed("nothing can be copied now")
 
     read, h1.handlers[Op.DISK_READ] = h1.handlers[Op.DISK_READ], fail
-    h2.disks.take("a")
+    h2.disks.incoming.take("a")
     h2.disks.end("a")
     with pytest.raises(OperationFailed, match="still on its former host"):
         h2.store("a", "vm")
@@ -325,16 +326,16 @@ def test_a_vm_that_ends_soon_after_it_moved_leaves_nothing_behind(
 
 def test_a_migration_that_failed_changes_nothing(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", "vm")
-    h1.disks.send("a", h2.address)
+    h1.disks.attach(Attach("a", "base", "vm"))
+    h1.disks.outgoing.send("a", h2.address)
     assert h2.has("a", 1, 0)
-    h1.disks.keep("a", h2.address)
+    h1.disks.outgoing.keep("a", h2.address)
     h1.qemu("a", f"write -P 2 0 {CHUNK}")
     assert h1.has("a", 2, 0)
     with pytest.raises(AssertionError):
         h2.has("a", 2, 0)
-    h1.disks.send("a", h2.address)
-    h1.disks.send("a", h2.address)  # the first try was forgotten
+    h1.disks.outgoing.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)  # the first try was forgotten
     assert h2.has("a", 2, 0)
 
 
@@ -344,26 +345,26 @@ def test_a_destination_that_missed_the_end_of_a_migration_cannot_take_the_disk(
 ) -> None:
     """Its memory is older than the disk, as the guest has run on at the source."""
     h1, h2 = hosts
-    h1.disks.attach("a", "base", "vm")
-    h1.disks.send("a", h2.address, "first")
+    h1.disks.attach(Attach("a", "base", "vm"))
+    h1.disks.outgoing.send("a", h2.address, "first")
     if restart == "during the migration":
         h1.restart()
-    h1.disks.keep("a", h2.address, "unheard")
+    h1.disks.outgoing.keep("a", h2.address, "unheard")
     if restart == "after it":
         h1.restart()
     h1.qemu("a", f"write -P 2 0 {CHUNK}")
     with pytest.raises(OperationFailed, match="the migration was given up"):
-        h2.disks.take("a")
+        h2.disks.incoming.take("a")
     h1.qemu("a", f"write -P 3 0 {CHUNK}")
 
-    h1.disks.send("a", h2.address, "second")
-    h2.disks.take("a")
+    h1.disks.outgoing.send("a", h2.address, "second")
+    h2.disks.incoming.take("a")
     assert h2.has("a", 3, 0)
 
 
 def test_a_service_that_starts_again_serves_what_it_served(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
     h1, _ = hosts
-    h1.disks.attach("a", "base", "vm")
+    h1.disks.attach(Attach("a", "base", "vm"))
     h1.qemu("a", f"write -P 2 0 {CHUNK}")
     h1.stop()
     h1.start()
@@ -375,16 +376,16 @@ def test_a_seed_is_where_its_guest_is(hosts: tuple[HostOfDisks, HostOfDisks]) ->
     """Also when the service starts again, on its way to another host and after it; it takes no writes."""
     h1, h2 = hosts
     files = {"meta-data": '{"instance-id": "shop.web"}', "user-data": "#cloud-config\n"}
-    h1.disks.attach("a", "base", "vm", files)
+    h1.disks.attach(Attach("a", "base", "vm", files))
     h1.stop()
     h1.start()
     seed = h1.read("a.seed")
-    h1.disks.send("a", h2.address)
+    h1.disks.outgoing.send("a", h2.address)
     assert h2.read("a.seed") == seed
-    h1.disks.keep("a", h2.address)
+    h1.disks.outgoing.keep("a", h2.address)
     assert not list((h2.folder / "disks").iterdir())
-    h1.disks.send("a", h2.address)
-    h2.disks.take("a")
+    h1.disks.outgoing.send("a", h2.address)
+    h2.disks.incoming.take("a")
     wait_until(lambda: not list((h1.folder / "disks").iterdir()), 10.0, "the copy of the disk")
     assert h2.read("a.seed") == seed
     with pytest.raises(AssertionError):
@@ -458,7 +459,7 @@ def test_transfers_say_how_far_they_are(
     hosts: tuple[HostOfDisks, HostOfDisks], blobs: Blobs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     h1, seen = hosts[0], []
-    h1.disks.attach("a", "base", "shop.db")
+    h1.disks.attach(Attach("a", "base", "shop.db"))
     h1.qemu("a", f"write -P 5 0 {3 * CHUNK}")
     h1.disks.prepare("a", "shop.db", "base")
     saved = tmp_path / "saved"
@@ -489,7 +490,7 @@ def test_the_memory_of_a_vm_goes_with_the_checkpoint_of_its_sleep(
     vm: str, hosts: tuple[HostOfDisks, HostOfDisks], blobs: Blobs, tmp_path: Path
 ) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", vm)
+    h1.disks.attach(Attach("a", "base", vm))
     h1.write("a", 5)
     saved, there = tmp_path / "saved", tmp_path / "there"
     saved.write_bytes(b"\7" * (2 * CHUNK) + bytes(4 * CHUNK) + b"whole to the last byte")
@@ -497,7 +498,7 @@ def test_the_memory_of_a_vm_goes_with_the_checkpoint_of_its_sleep(
     h1.disks.images.remember(image, str(saved))
     h2.disks.images.recall(image, str(there))
     assert there.read_bytes() == saved.read_bytes()
-    h2.disks.attach("b", image, vm)
+    h2.disks.attach(Attach("b", image, vm))
     assert h2.has("b", 5, 0)
     Catalogue(blobs).tag(image, "good")
     h1.disks.images.forget([image])

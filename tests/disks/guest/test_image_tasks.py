@@ -15,6 +15,7 @@ from test_guests import hosts as hosts
 
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import AlreadyExists, Refused
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.generations import Generations
 from lucos.disks.guest.image_tasks import ImageTasks
 from lucos.images.blobs import Blobs
@@ -33,7 +34,7 @@ def names(blobs: Blobs) -> set[str]:
 def host(hosts: Pair, tmp_path: Path) -> HostOfDisks:
     """The VM is stopped. Version 2 begins with 2 and has memory, version 3 begins with 3."""
     host = hosts[0]
-    host.disks.attach(FIRST, "base", VM)
+    host.disks.attach(Attach(FIRST, "base", VM))
     host.write(FIRST, 2)
     (tmp_path / "memory").write_bytes(b"asleep")
     host.disks.images.remember(f"{VM}@{host.checkpoint(FIRST, VM)}", str(tmp_path / "memory"))
@@ -181,7 +182,7 @@ def test_users_cannot_remove_what_a_volume_needs(host: HostOfDisks, blobs: Blobs
             with pytest.raises(Refused, match=f"of a VM that {state}"):
                 images.remove(name)
         if state == "is stopped":
-            host.disks.attach(SECOND, "base", VM, again=True)
+            host.disks.attach(Attach(SECOND, "base", VM, again=True))
     host.change(Verb.RENAME, ASIDE, VM, THIRD)
     for change in (
         lambda: images.remove(ASIDE),
@@ -204,7 +205,7 @@ def test_a_move_does_not_make_the_stored_data_look_newer(
     h1, h2 = hosts
     now_s = time.time()
     monkeypatch.setattr(time, "time", lambda: now_s)
-    h1.disks.attach(FIRST, "base", VM)
+    h1.disks.attach(Attach(FIRST, "base", VM))
     h1.disks.prepare(FIRST, VM, "base")
     now_s += 60.0
     if saved:
@@ -212,7 +213,7 @@ def test_a_move_does_not_make_the_stored_data_look_newer(
         h1.checkpoint(FIRST, VM)
     now_s += 3600.0
     h1.write(FIRST, 3)
-    h1.disks.send(FIRST, h2.address)
-    h2.disks.take(FIRST)
+    h1.disks.outgoing.send(FIRST, h2.address)
+    h2.disks.incoming.take(FIRST)
     image = h2.tasks.look_up([VM])[0][VM]
     assert (image.version, round(image.age_s)) == ((3, 3600) if saved else (2, 3660))

@@ -13,6 +13,7 @@ from test_guests import SIZE, HostOfDisks
 from lucos.actors.keeping import Verb
 from lucos.common.errors import Refused
 from lucos.disks.guest import nvram
+from lucos.disks.guest.attachment import Attach
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
@@ -35,7 +36,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HostOfDisk
 def boot(host: HostOfDisks, image: str = "base", again: bool = False) -> tuple[str, Path]:
     """The VM's disk, and the file of its TPM."""
     disk = str(uuid4())
-    host.disks.attach(disk, image, VM, again=again, force=again)
+    host.disks.attach(Attach(disk, image, VM, again=again, force=again))
     host.disks.images.nvram.restore(disk, image, "bios", VM if again else "")
     tpm = nvram.places(disk)["tpm"]
     tpm.parent.mkdir(parents=True, exist_ok=True)
@@ -80,7 +81,7 @@ def test_it_goes_with_a_disk_that_is_revived_set_aside_copied_or_reverted(host: 
     tpm.write_text("second")
     host.disks.end(former)
     disk = str(uuid4())
-    host.disks.attach(disk, "base", VM, again=True, former=former)
+    host.disks.attach(Attach(disk, "base", VM, again=True, former=former))
     assert not tpm.exists()
     host.disks.end(disk)
     host.store(disk, "1+aside")

@@ -8,6 +8,7 @@ from test_guests import CHUNK, HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.commits import SAVED
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -36,7 +37,7 @@ def test_what_a_disk_held_before_it_went_back_stays(hosts: Pair, blobs: Blobs, c
         h1.disks.images.revert(checkpoint)
         attach(h1, "b")
     else:
-        h1.disks.attach("b", checkpoint, DATA)
+        h1.disks.attach(Attach("b", checkpoint, DATA))
     save(h1, "b", 4, 5, 6)
     assert first_byte(blobs, before) == 3
 

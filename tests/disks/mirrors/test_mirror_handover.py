@@ -233,7 +233,7 @@ def test_several_connections_copy_a_disk_while_its_guest_writes(
             read=lambda _, *part: here.read_surely(*part),
             release=lambda *_: released.set(),
         )
-        server = stack.enter_context(closing(ChunkServer("127.0.0.1", 0, disk_handlers(former))))
+        server = stack.enter_context(closing(ChunkServer("127.0.0.1", 0, disk_handlers(former, former))))
         dialler = stack.enter_context(closing(Dialler("127.0.0.1", server.port, None, Timeouts())))
         remote = RemoteDisk(dialler, "disk")
         handover = remote.freeze().handover

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 from lucos.disks.mirrors import Mirror
+from lucos.disks.nbd import protocol as wire
+from lucos.disks.nbd.server import Export, NbdServer
 from lucos.images.blobs import Blobs
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import QUIET, read
+from support.images.nbd_client import Client
 
 MIB = 1 << 20
 
@@ -85,3 +89,32 @@ def test_a_guest_survives_that_its_volume_is_full_for_a_while(thin: Thin) -> Non
         thin.grow()
         disk.close()
         blobs.close()
+
+
+def test_overwrites_by_nbd_survive_a_full_volume_and_a_full_file_system(thin: Thin, tmp_path: Path) -> None:
+    def write(offset: int) -> int:
+        return client.ask(wire.WRITE, offset, len(data), data).error
+
+    data = os.urandom(32 << 10)
+    with (
+        closing(Blobs([MemoryStore()])) as blobs,
+        closing(Mirror.create(thin.folder / "mirror", blobs, blobs.open(blobs.create(MIB)), QUIET)) as disk,
+        closing(NbdServer([Export("", disk)], f"unix:{tmp_path}/s")) as server,
+        Client(f"{tmp_path}/s") as client,
+    ):
+        client.sock.settimeout(600)
+        client.choose()
+        disk.clear(0, MIB, punch=True)  # present blocks that have no space yet
+        disk.flush()
+        fill(thin.folder)
+        assert write(0) == 0
+        assert client.ask(wire.FLUSH).error == errno.ENOSPC
+        thin.grow()
+        assert client.ask(wire.FLUSH).error == 0
+        with (thin.folder / "rest").open("wb") as rest, pytest.raises(OSError, match="No space"):
+            os.posix_fallocate(rest.fileno(), 0, 200 * MIB)
+        assert write(MIB // 2) == server.health()[""].fault.errno == errno.ENOSPC
+        (thin.folder / "rest").unlink()
+        assert write(MIB // 2) == client.ask(wire.FLUSH).error == 0
+        os.posix_fadvise(disk.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        assert client.ask(wire.READ, 0, MIB).data == 2 * data.ljust(MIB // 2, b"\0")

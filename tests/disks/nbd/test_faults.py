@@ -24,7 +24,7 @@ from support.images.nbd_client import Client
 
 
 @pytest.fixture
-def served(tmp_path: Path) -> Iterator[tuple[SlowDisk, NbdServer, Client]]:
+def served(tmp_path: Path, loop: str) -> Iterator[tuple[SlowDisk, NbdServer, Client]]:
     (tmp_path / "disk").write_bytes(bytes(1 << 20))
     with (
         closing(SlowDisk(tmp_path / "disk")) as disk,

@@ -13,19 +13,19 @@ from pathlib import Path
 from struct import pack
 
 import pytest
+from nbd_loops import MappedFile
 
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.nbd.protocol import Option, Reply
 from lucos.disks.nbd.server import Export, NbdServer
 from lucos.disks.nbd.transmission import MAX_REQUEST_BYTES
-from lucos.images.plain_file import PlainFile
 from support.images.nbd_client import Answer, Client, text
 
 SIZE_BYTES = 4 << 20
 
 
-class SlowDisk(PlainFile):
+class SlowDisk(MappedFile):
     """Data from `far` on has to be fetched, which lasts until `arrived` is set; its medium may fail."""
 
     far = SIZE_BYTES
@@ -43,6 +43,9 @@ class SlowDisk(PlainFile):
             self.asked.release()
             assert self.arrived.wait(600)
             self._fail()
+
+    def overwritable(self, chunk: int, begin: int, end: int) -> bool:
+        return not self.failure and chunk % 4 != 0
 
     def write(self, offset: int, data: memoryview) -> None:
         self._fail()
@@ -62,7 +65,7 @@ class SlowDisk(PlainFile):
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[SlowDisk]:
+def disk(tmp_path: Path, loop: str) -> Iterator[SlowDisk]:
     path = tmp_path / "disk"
     path.write_bytes(random.Random(1).randbytes(SIZE_BYTES))
     with closing(SlowDisk(path)) as disk:

@@ -11,6 +11,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from nbd_loops import MappedFile
 
 from lucos.disks.nbd.server import Export, NbdServer
 from lucos.images.plain_file import PlainFile
@@ -35,9 +36,9 @@ def raw(tmp_path: Path) -> Path:
 
 
 @pytest.fixture(params=["unix", "tcp"])
-def uri(request: pytest.FixtureRequest, raw: Path, tmp_path: Path) -> Iterator[str]:
+def uri(request: pytest.FixtureRequest, raw: Path, tmp_path: Path, loop: str) -> Iterator[str]:
     address = f"unix:{tmp_path}/s" if request.param == "unix" else "tcp:127.0.0.1:0"
-    with closing(PlainFile(raw)) as disk, closing(NbdServer([Export("", disk)], address)) as server:
+    with closing(MappedFile(raw)) as disk, closing(NbdServer([Export("", disk)], address)) as server:
         yield server.uri
 
 

@@ -50,7 +50,9 @@ class Host:
     def __init__(self, folder: Path) -> None:
         self.disks = Disks()
         self.store = FileStore(folder)
-        self.server = ChunkServer(LOCALHOST, 0, {**store_handlers(self.store), **disk_handlers(self.disks)})
+        self.server = ChunkServer(
+            LOCALHOST, 0, {**store_handlers(self.store), **disk_handlers(self.disks, self.disks)}
+        )
 
     def connect(self) -> socket.socket:
         return socket.create_connection((LOCALHOST, self.server.port), 5.0)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from lucos.actors.keeping import BEHIND, ImageTask, Verb
 from lucos.common.errors import OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.compat.disk_journals import CHANGE
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.generations import Journal
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.mirrors import Mirror
@@ -305,11 +306,11 @@ def test_with_both_hosts_away_the_vm_waits_for_either(vm: VmHistory, back: int) 
 
 def move(vm: VmHistory, number: int) -> None:
     source, target, name = vm.host, vm.hosts[number], vm.names[ROOT]
-    wait_until(lambda: source.disks.precopy(name, target.address) is None, 30.0, "the copy")
-    source.disks.send(name, target.address)
+    wait_until(lambda: source.disks.outgoing.precopy(name, target.address) is None, 30.0, "the copy")
+    source.disks.outgoing.send(name, target.address)
     pay(vm, 1)
-    source.disks.gone(name)
-    target.disks.take(name)
+    source.disks.outgoing.gone(name)
+    target.disks.incoming.take(name)
     assert target.disks.mirror(name).whole
     vm.host = target
     vm.wait_whole(name)
@@ -340,10 +341,10 @@ def test_the_last_flush_of_a_guests_former_qemu_leaves_the_replica_on_record(vm:
     h1, _, h3 = vm.hosts
     name = vm.names[ROOT]
     vm.precopy(name, h3)
-    h1.disks.send(name, h3.address)
+    h1.disks.outgoing.send(name, h3.address)
     former = h1.served(name)
-    vm.patch.setattr(h1.disks, "release", lambda *_: None)
-    h3.disks.take(name)
+    vm.patch.setattr(h1.disks.outgoing, "release", lambda *_: None)
+    h3.disks.incoming.take(name)
     former.flush()
     assert h3.disks.replication.lives.replica(ROOT) == "h2"
 
@@ -351,14 +352,14 @@ def test_the_last_flush_of_a_guests_former_qemu_leaves_the_replica_on_record(vm:
 def test_a_link_that_breaks_before_the_switch_costs_only_what_it_missed(vm: VmHistory) -> None:
     h1, h2, _ = vm.hosts
     name = vm.names[ROOT]
-    assert h1.disks.precopy(name, h2.address) is None
-    h1.disks.send(name, h2.address)
-    asked, read_there = [], h1.disks.read
-    vm.patch.setattr(h1.disks, "read", lambda *what: asked.append(what[1]) or read_there(*what))
+    assert h1.disks.outgoing.precopy(name, h2.address) is None
+    h1.disks.outgoing.send(name, h2.address)
+    asked, read_there = [], h1.disks.outgoing.read
+    vm.patch.setattr(h1.disks.outgoing, "read", lambda *what: asked.append(what[1]) or read_there(*what))
     vm.patch.setattr(primary_of(vm), "poll", lambda: None)
     h2.disks.replication.secondaries.hang_up()
     pay(vm, 9)
-    h2.disks.take(name)
+    h2.disks.incoming.take(name)
     vm.host = h2
     vm.wait_whole(name)
     vm.poll(ROOT)
@@ -369,16 +370,16 @@ def test_a_promotion_that_broke_off_does_not_vouch_for_the_replica_later(vm: VmH
     h1, h2, h3 = vm.hosts
     former = vm.names[ROOT]
     h1.stop()
-    vm.patch.setattr(h2.disks, "promote", lambda *_: h2.disks.replication.secondaries.file("0" * 16))
+    vm.patch.setattr(h2.disks.incoming, "promote", lambda *_: h2.disks.replication.secondaries.file("0" * 16))
     with pytest.raises(Refused, match="cannot be read from h2"):
         h3.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence="fence"))
     h2.stop()
     h1.start()
     h1.disks.end(former, ROOT, "base")
     vm.patch.setattr(
-        "lucos.disks.guest.guest_disks.may_commit", lambda *_, **__: True
+        "lucos.disks.state.served_disks.may_commit", lambda *_, **__: True
     )  # as its name would say
-    h1.disks.attach("again", "base", ROOT, again=True, former=former, replicated=True)
+    h1.disks.attach(Attach("again", "base", ROOT, again=True, former=former, replicated=True))
     h1.served("again").flush()
     h1.stop()
     h2.start()
@@ -396,7 +397,7 @@ def test_a_start_that_fails_to_take_a_disk_over_leaves_it_where_it_was(vm: VmHis
     with vm.patch.context() as patch:
         patch.setattr("lucos.disks.mirrors.Mirror.create", fail)
         with pytest.raises(OperationFailed, match="full"):
-            h3.disks.attach("failed", "base", ROOT, again=True, former=vm.names[ROOT], source="h1")
+            h3.disks.attach(Attach("failed", "base", ROOT, again=True, former=vm.names[ROOT], source="h1"))
     vm.attach(ROOT, former="failed")
     pay(vm, 9)
     vm.checkpoint()
@@ -405,14 +406,14 @@ def test_a_start_that_fails_to_take_a_disk_over_leaves_it_where_it_was(vm: VmHis
 def test_a_save_does_not_hold_up_a_move(vm: VmHistory) -> None:
     h1, h2, _ = vm.hosts
     name, commit = vm.names[ROOT], vm.blobs.commit
-    h1.disks.send(name, h2.address)
+    h1.disks.outgoing.send(name, h2.address)
 
     def slow(*args, **options):
         taking.start()
-        assert h1.disks._leaving[name].wait(30.0)
+        assert h1.disks.folder(name).departure.freezing.wait(30.0)
         return commit(*args, **options)
 
-    taking = Thread(target=h2.disks.take, args=(name,))
+    taking = Thread(target=h2.disks.incoming.take, args=(name,))
     vm.patch.setattr(vm.blobs, "commit", slow)
     with pytest.raises(OperationFailed, match="aborted"):
         vm.checkpoint()
@@ -456,12 +457,12 @@ def test_a_move_that_is_called_off_leaves_no_copy(vm: VmHistory) -> None:
     h1, _, h3 = vm.hosts
     name = vm.names[ROOT]
     vm.precopy(name, h3)
-    h1.disks.send(name, h3.address)
-    h1.disks.keep(name, h3.address)
+    h1.disks.outgoing.send(name, h3.address)
+    h1.disks.outgoing.keep(name, h3.address)
     assert not [*h3.folder.glob("replicas/*"), *h3.disks_dir.iterdir()]
     h3.stop()
     with pytest.raises(Unreachable, match="that host does not answer"):
-        h1.disks.precopy(name, h3.address)
+        h1.disks.outgoing.precopy(name, h3.address)
     vm.hosts[2].start()
     vm.lose_host(cut_off=False)
 
@@ -470,8 +471,8 @@ def test_the_agent_copies_a_disk_ahead_and_calls_that_off(vm: VmHistory) -> None
     h1, _, h3 = vm.hosts
     agent, name = Disks(h1.folder, h3.peer.port), vm.names[ROOT]
     table = (
-        control.operation(protocol.Precopy)(h1.disks.precopy),
-        control.operation(protocol.Keep)(h1.disks.keep),
+        control.operation(protocol.Precopy)(h1.disks.outgoing.precopy),
+        control.operation(protocol.Keep)(h1.disks.outgoing.keep),
     )
     with control.answering(h1.folder, table):
         wait_until(lambda: agent.precopy(name, h3.peer.host, 2.0**20) is None, 30.0, "the copy")
@@ -484,7 +485,7 @@ def test_a_host_is_lost_before_it_hands_a_disk_over(vm: VmHistory) -> None:
     h1, h2, _ = vm.hosts
     name = vm.names[ROOT]
     vm.precopy(name, h2)
-    h1.disks.send(name, h2.address)
+    h1.disks.outgoing.send(name, h2.address)
     h1.served(name).zero(0, CELL)
     vm.models[ROOT].now[0] = {0}
     vm.flush()
@@ -509,7 +510,7 @@ def test_writes_of_any_size_and_place_reach_the_replica(vm: VmHistory) -> None:
 
 
 def test_a_restore_leaves_the_replica_out(vm: VmHistory) -> None:
-    vm.hosts[1].disks.attach("restored", "base", ROOT)
+    vm.hosts[1].disks.attach(Attach("restored", "base", ROOT))
     vm.models[ROOT].now[0] = {255}
     assert not vm.host.disks.replication.lives.journals(ROOT)
     start_on_h3(vm, force=True)
@@ -621,7 +622,7 @@ def test_a_disk_does_not_begin_again_while_a_write_of_its_last_guest_hangs(
             with pytest.raises(OperationFailed, match="still busy"):
                 vm.host.disks.shut(name)
             with pytest.raises(OperationFailed, match="still busy"):
-                vm.host.disks.attach("next", "base", ROOT, again=True, replicated=True, former=name)
+                vm.host.disks.attach(Attach("next", "base", ROOT, again=True, replicated=True, former=name))
         finally:
             go.set()
     vm.models[ROOT].now[9] = {*b"q"}
@@ -636,7 +637,7 @@ def test_a_stopped_vm_starts_on_a_host_that_does_not_have_its_own_among_the_near
     h3.peers.know([h2.peer])
     h1.disks.end(vm.names[ROOT], ROOT, "base")
     how = {"again": True, "former": vm.names[ROOT], "source": "h1", "source_address": h1.address}
-    h3.disks.attach("next", "base", ROOT, **how)
+    h3.disks.attach(Attach("next", "base", ROOT, **how))
     assert read(h3.served("next"))[:CELL] == PAID
 
 
@@ -693,6 +694,7 @@ def journalled(vm: VmHistory) -> VmHistory:
         connection.answer()
     h1.disks.replication.lives.note(Journal(ROOT, "0f", "h2", h2.address))
     h1.stop()
+    h1.disks.folder(name).record_path.unlink()
     (h1.disks_dir / f"{name}.replicated").write_text(f"{ROOT}\nbase")
     return vm
 

@@ -12,6 +12,7 @@ from threading import Event, Thread
 import pytest
 
 from lucos.cluster.pki import CLOCK_SKEW, create_authority, create_key, sign_request
+from lucos.disks.nbd.core.library import Unavailable
 from lucos.disks.service import control
 from lucos.images.stores import StoreAway
 from lucos.images.stores.addresses import open_store
@@ -104,3 +105,15 @@ def test_an_address_for_everything_covers_the_others() -> None:
     assert listens("10.0.0.1", "", "10.0.0.1") == ("10.0.0.1",)
     assert listens("10.0.0.1", "10.1.0.1", "") == ("10.0.0.1", "10.1.0.1")
     assert listens("0.0.0.0", "10.1.0.1", "10.2.0.1") == ("0.0.0.0",)
+
+
+@pytest.mark.parametrize("missing", [None, Unavailable("why", "what to do")])
+def test_the_service_says_whether_it_has_the_core(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, missing: Unavailable | None
+) -> None:
+    monkeypatch.setattr("lucos.disks.nbd.server.unavailable", lambda: missing)
+    settings = ServiceSettings(
+        "h1", tmp_path / "guests", tmp_path / "s", LOCALHOST, 0, (str(tmp_path / "store"),)
+    )
+    with serving(settings):
+        assert control.ask(settings.folder, protocol.Core()) == missing

@@ -17,6 +17,7 @@ import pytest
 
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import Refused, Unreachable
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.migration.tunnel import Tunnel
@@ -52,7 +53,7 @@ class MovingHost:
         self.tunnel = Tunnel(
             self.disks, self.folder / "leaving", (self.folder / "libvirt",), lambda: None, self.meeting
         )
-        self.handlers.update(disk_handlers(self.disks))
+        self.handlers.update(disk_handlers(self.disks.outgoing, self.disks.incoming))
         self.handlers.update(self.tunnel.handlers)
 
     def dial(self, address: str) -> Dialler:
@@ -83,7 +84,7 @@ def hosts(address: str) -> Iterator[tuple[MovingHost, MovingHost]]:
         with blobs.keeping():
             Catalogue(blobs).add("base", blobs.create(1024 * 1024))
         pair = [MovingHost(f"h{n}", address, folder, blobs, stack) for n in (1, 2)]
-        pair[0].disks.attach("a", "base", VM)
+        pair[0].disks.attach(Attach("a", "base", VM))
         yield pair[0], pair[1]
 
 
@@ -172,12 +173,12 @@ def test_only_vms_that_are_expected_get_in(hosts: tuple[MovingHost, MovingHost])
             with pytest.raises(StoreFailed, match="no VM with the disk b is expected here"):
                 connection.answer()
         with pytest.raises(StoreFailed, match="meeting"):
-            h1.disks.send("a", h2.address, "../libvirt")
+            h1.disks.outgoing.send("a", h2.address, "../libvirt")
         connection.send(Op.MEMORY, "a")
         with pytest.raises(StoreFailed, match="expected here"):
             connection.answer()
         h1.tunnel.open("a", h2.address, VM)
-        h2.disks.take("a")  # it has arrived
+        h2.disks.incoming.take("a")  # it has arrived
         connection.send(Op.LIBVIRT, "a")
         with pytest.raises(StoreFailed, match="expected here"):
             connection.answer()

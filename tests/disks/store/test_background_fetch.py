@@ -12,6 +12,7 @@ from test_storage_hosts import Host, free_port
 from lucos.common.errors import Refused
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.nbd.protocol import FLUSH, READ, WRITE
+from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.secondaries import COUNTED, Secondaries
 from lucos.disks.service import control
 from lucos.disks.store import background_fetch
@@ -307,10 +308,13 @@ def fill_drive(folder, monkeypatch):
 def test_a_replica_may_take_the_space_of_the_cache(clones, monkeypatch):
     clones.wait("whole")
     fill_drive(clones.folder, monkeypatch)
-    with closing(Secondaries(clones.folder / "replicas", clones.folder / "guests", clones.blobs)) as replicas:
-        replicas._create("a" * 16, clones.base.version, len(CHUNKS) * CHUNK)
+    guests = clones.folder / "guests"
+    with closing(
+        Secondaries(clones.folder / "replicas", guests, clones.blobs, PoolTable(guests))
+    ) as replicas:
+        replicas._create("a" * 16, clones.base.version, len(CHUNKS) * CHUNK, "default")
         with pytest.raises(Refused, match="has space for"):
-            replicas._create("b" * 16, clones.base.version, 2 * len(CHUNKS) * CHUNK)
+            replicas._create("b" * 16, clones.base.version, 2 * len(CHUNKS) * CHUNK, "default")
 
 
 @pytest.mark.slow

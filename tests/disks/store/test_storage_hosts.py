@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import shutil
 import socket
 import time
@@ -308,3 +309,40 @@ def test_the_loss_of_a_site_leaves_all_images_readable() -> None:
         make_image(blobs, f"after-{left}")
         if left == "a":
             assert repairer.sites() == ["a"]
+
+
+class SmallStore(SilentStore):
+    CHUNKS_MAX = 60
+
+    def free_bytes(self):
+        return (self.CHUNKS_MAX - len([*self.list("chunks/")])) * CHUNK
+
+
+def test_the_store_grows_before_its_hosts_are_full(monkeypatch):
+    """Three copies of 120 chunks exceed five stores."""
+    monkeypatch.setattr("lucos.disks.store.storage_hosts.MEASURE_S", -1.0)
+    records, stores = MemoryStore(), {f"h{number}": SmallStore(f"h{number}") for number in range(20)}
+    hosts = [StorageHosts(records, node, stores.__getitem__) for node in stores]
+
+    def poll():
+        for host in hosts:
+            host.poll()
+            host.join(host.node, stores[host.node].free_bytes)
+        hosts[0].poll()
+        return len(hosts[0].listed)
+
+    assert poll() == 5
+    stores["h1"].away = True
+    assert poll() == 5
+    stores["h1"].away = False
+    with closing(hosts[0].open()) as blobs:
+        written = {}
+        for _ in range(12):
+            poll()
+            hosts[0].adjust(blobs)
+            data = os.urandom(10 * CHUNK)
+            chunks = [(at, data[at * CHUNK : (at + 1) * CHUNK]) for at in range(10)]
+            written[blobs.create(len(data), chunk_bytes=CHUNK, chunks=chunks)] = data
+        assert all(blobs.open(blob).read(0, len(data)) == data for blob, data in written.items())
+    assert 7 < poll() < 20
+    assert min(store.free_bytes() for store in stores.values()) > 0

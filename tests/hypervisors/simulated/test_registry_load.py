@@ -8,6 +8,7 @@ import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.actors.real.sqlite_registry import SqliteRecords
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.replicas import primary
 from lucos.disks.store import upkeep
 from lucos.hypervisors.simulated import registry_load
@@ -61,7 +62,7 @@ def test_the_numbers_are_those_of_the_real_disk_service(tmp_path, monkeypatch):
         h1.blobs.write(blob, 0, b"x" * 8192)
         Catalogue(h1.blobs).add("base", blob)
         with measure("CREATE"):
-            h1.disks.attach("disk1", "base", VM, again=True)
+            h1.disks.attach(Attach("disk1", "base", VM, again=True))
         with measure("FIRST_REPLICA"):
             replicate(h1, "disk1")
         with measure("LOOK_UP"):
@@ -73,15 +74,15 @@ def test_the_numbers_are_those_of_the_real_disk_service(tmp_path, monkeypatch):
         with measure("PROMOTE"):
             h2.tasks.change(ImageTask(Verb.PROMOTE, VM, fence="disk2"))
         with measure("REUSE"):
-            h2.disks.attach("disk3", "base", VM, again=True, former="disk2")
+            h2.disks.attach(Attach("disk3", "base", VM, again=True, former="disk2"))
         with measure("RECORD_REPLICA"):
             replicate(h2, "disk3")
         with measure("WITHDRAW_REPLICA"):
             h2.disks.replication.primaries["disk3"].holder.withdraw((), ())
         h2.durability.replicate("disk3", VM, "base", False)
         with measure("HAND_OVER"):
-            h2.disks.send("disk3", h1.address)
-            h1.disks.take("disk3")
+            h2.disks.outgoing.send("disk3", h1.address)
+            h1.disks.incoming.take("disk3")
             wait_until(lambda: not h2.disks.folder("disk3").exists, 30.0, "the release")
         h1.served("disk3").write(0, memoryview(b"y" * 512))
         h1.disks.end("disk3", VM, "base")

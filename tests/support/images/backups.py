@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from lucos.backups.repository import Backup, Repository, Target, new_key
+from lucos.backups.repository.contents import Content
 from lucos.backups.repository.repository import Source
 from lucos.images.blobs import Blobs, Snapshot
 from lucos.images.blobs.catalogue import Catalogue
@@ -18,6 +19,7 @@ from lucos.images.formats.qemu import Progress
 from lucos.images.stores import FileStore
 
 CHUNK = 4096
+PIECE = CHUNK // 4
 BRANCH = 128 * 128
 """Chunks below one page of level 1."""
 
@@ -56,12 +58,20 @@ class Site:
         with self.open(host) as repository:
             return repository.write("shop", {"db": Source(snapshot)}, progress=progress)
 
+    def back_up_pieces(
+        self, disk: Snapshot | Content, parent: Backup | None = None, host: str = "h1"
+    ) -> Backup:
+        with self.open(host) as repository:
+            return repository.write(
+                "shop", {"db": Source(disk)}, piece_bytes=PIECE, parent=parent.id if parent else ""
+            )
+
     def check(self, backup: Backup, snapshot: Snapshot) -> None:
         """With the target and the key alone, the backup gives this disk."""
         with Repository.open(self.target) as repository:
             pages = repository.pages
             disk = repository.backup(backup.id).disks["db"]
-            found = {index: data for index, _, data in pages.fetch(pages.chunks(disk), CHUNK)}
+            found = {index: data for index, _, data in pages.fetch(pages.chunks(disk), disk)}
         indexes = (first + at for first, count in snapshot.tree.runs() for at in range(count))
         assert found == {index: snapshot.read(index * CHUNK, CHUNK) for index in indexes}
 

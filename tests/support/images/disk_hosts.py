@@ -12,12 +12,17 @@ from random import Random
 import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
+from lucos.backups.store.sealed_disks import seal_handlers
 from lucos.common.errors import LucError, Refused
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
+from lucos.disks.guest.seals import Seals
 from lucos.disks.guest.uploads import Uploads
 from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.layout import in_all_pools
+from lucos.disks.pools.mover import PoolMover
 from lucos.disks.replicas import link, primary, secondaries
 from lucos.disks.replication.durability import Durability
 from lucos.images.blobs import Blobs
@@ -76,13 +81,16 @@ class Host:
         stack.callback(server.close)
         stack.callback(self.disks.replication.secondaries.hang_up)
         handlers |= {
-            **disk_handlers(self.disks),
+            **disk_handlers(self.disks.outgoing, self.disks.incoming),
             **self.disks.replication.journals.handlers,
             **self.disks.replication.secondaries.handlers,
             **self.peers.handlers,
         }
+        self.mover = PoolMover(self.disks)
         self.durability = Durability(self.disks, self.blobs)
         self.store = Uploads(self.disks, self.blobs).store
+        self.seals = stack.enter_context(closing(Seals(self.disks, self.blobs)))
+        handlers |= seal_handlers(self.seals)
         self.tasks = ImageTasks(self.blobs, self.disks.replication)
 
     def stop(self) -> None:
@@ -130,6 +138,8 @@ class Model:
 class VmHistory:
     """`names` has the disks that the VM has now on `host`."""
 
+    actions, pool = ACTIONS, "default"
+
     def __init__(self, chance: Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.chance, self.patch, self.medium = chance, patch, Medium(patch, chance)
         hurry(patch)
@@ -148,7 +158,7 @@ class VmHistory:
             self.attach(vm)
 
     def run(self) -> None:
-        for action in self.chance.choices([*ACTIONS], [*ACTIONS.values()], k=30):
+        for action in self.chance.choices([*self.actions], [*self.actions.values()], k=30):
             getattr(self, action)()
         self.lose_host()
 
@@ -167,14 +177,17 @@ class VmHistory:
     def attach(self, vm: str, *, force: bool = False, former: str = "", source: str = "") -> None:
         name = f"disk{next(self._numbers)}"
         self.host.disks.attach(
-            name,
-            "base",
-            vm,
-            again=True,
-            force=force,
-            former=former,
-            source=source,
-            replicated=self.replicated,
+            Attach(
+                name,
+                "base",
+                vm,
+                again=True,
+                force=force,
+                former=former,
+                source=source,
+                replicated=self.replicated,
+                pool=self.pool,
+            )
         )
         self.host.durability.replicate(name, vm, "base", self.replicated)
         self.names[vm], model = name, self.models[vm]
@@ -184,7 +197,7 @@ class VmHistory:
         self.protect()
 
     def wait_whole(self, name: str) -> None:
-        others = [host.folder / "disks" / name for host in self.hosts if host is not self.host]
+        others = [host.disks.folder(name).path for host in self.hosts if host is not self.host]
         wait_until(lambda: not any(folder.exists() for folder in others), 30.0, "the release")
 
     def protect(self) -> None:
@@ -298,17 +311,18 @@ class VmHistory:
     def migrate(self, target: Host | None = None) -> None:
         source, target = self.host, target or self.other()
         for name in self.names.values():
-            self.medium.deleted(target.folder / "disks" / name)
+            for root in in_all_pools(target.disks_dir):
+                self.medium.deleted(root.resolve() / name)
             if self.chance.random() < 0.8:
                 self.precopy(name, target)
-            source.disks.send(name, target.address)
+            source.disks.outgoing.send(name, target.address)
         self.write()
         if self.chance.random() < 0.2:  # the copy breaks off
             target.disks.replication.secondaries.hang_up()
             self.write()
         self.host = target
         for name in self.names.values():
-            target.disks.take(name)
+            target.disks.incoming.take(name)
         self.write()
         for vm, name in self.names.items():
             self.wait_whole(name)
@@ -318,7 +332,7 @@ class VmHistory:
     def precopy(self, name: str, target: Host) -> None:
         def is_done() -> bool:
             self.write()
-            return self.host.disks.precopy(name, target.address) is None
+            return self.host.disks.outgoing.precopy(name, target.address) is None
 
         wait_until(is_done, 30.0, "the copy")
 
@@ -342,14 +356,18 @@ class VmHistory:
         with ExitStack() as still:
             for each in host.disks.replication.primaries.values():
                 still.enter_context(each._polling)
-            folders = [path.parent for path in host.folder.glob("*/*/state.json")]
+            folders = [
+                path.parent.resolve()
+                for it in ("*", "pools/*/*")
+                for path in host.folder.glob(f"{it}/*/state.json")
+            ]
             for number, folder in enumerate(folders):
-                self.medium.crash(folder, host.folder / f"crashed{number}")
+                self.medium.crash(folder, folder.parents[1] / f"crashed{number}")
         host.stop()
         for number, folder in enumerate(folders):
             if folder.exists():
-                self.medium.replace(folder, host.folder / f"crashed{number}")
-            shutil.rmtree(host.folder / f"crashed{number}", ignore_errors=True)
+                self.medium.replace(folder, folder.parents[1] / f"crashed{number}")
+            shutil.rmtree(folder.parents[1] / f"crashed{number}", ignore_errors=True)
             with suppress(FileNotFoundError):
                 state = json.loads((folder / "state.json").read_text())
                 (folder / "state.json").write_text(json.dumps(state | {"boot": state["boot"] and "earlier"}))

@@ -17,10 +17,15 @@ from threading import RLock
 import pytest
 
 from lucos.disks.mirrors.local import activity_log
+from lucos.disks.mirrors.local.chain import layer_file, read_chain
 from lucos.images import plain_file
 
 PAGE = 512
 FILES = ("disk", "flushed", "masks", "states", "activity")
+
+
+def top_file(folder: Path) -> Path:
+    return layer_file(folder, "disk", read_chain(folder).entries[-1].number)
 
 
 class Medium:
@@ -49,8 +54,8 @@ class Medium:
     def lose(self, folder: Path) -> None:
         """Fail a disk's write-back, and report that to the next caller."""
         with self._one_at_a_time:
-            self._fail(folder / "disk")
-            self._untold.add(folder / "disk")
+            self._fail(top := top_file(folder))
+            self._untold.add(top)
 
     def forget(self, path: Path) -> None:
         """Simulate eviction from the page cache."""
@@ -64,9 +69,9 @@ class Medium:
         """What is left of a folder after the machine went down: of each page not flushed, either state."""
         to.mkdir()
         for path in folder.iterdir():
-            if path.is_file() and path.name not in FILES:
+            if path.is_file() and path.stem not in FILES:
                 shutil.copy(path, to)
-        for path in self._files(folder):
+        for path in (path for path in sorted(folder.iterdir()) if path.stem in FILES):
             content = self._written(path, half=True)
             (to / path.name).write_bytes(content)
             self._kept[to / path.name] = content
@@ -80,6 +85,7 @@ class Medium:
     def _rename(self, folder: Path, to: Path) -> None:
         with self._one_at_a_time:
             self._os_rename(folder, to)
+            folder, to = Path(folder).resolve(), Path(to).resolve()
             for path in self._files(Path(folder)) if os.path.isdir(to) else ():
                 self._kept[Path(to, path.name)] = self._kept.pop(path, bytearray())
                 self._unwritten[Path(to, path.name)] = self._unwritten.pop(path, set())
@@ -91,7 +97,7 @@ class Medium:
             self._unwritten.pop(path, None)
 
     def _files(self, folder: Path) -> list[Path]:
-        return [folder / name for name in FILES]
+        return [path for path in {*self._kept, *self._unwritten} if path.parent == folder]
 
     def _written(self, path: Path, *, half: bool = False) -> bytearray:
         """The medium once all that waits is written, or about `half` of it."""
@@ -114,7 +120,7 @@ class Medium:
 
     def _sync(self, fd: int) -> None:
         path = self._path(fd)
-        if path.name not in FILES or not path.exists():
+        if path.stem not in FILES or not path.exists():
             return
         with self._one_at_a_time:
             if self.broken:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable
 
 from lucos.disks.mirrors import Mirror, MirrorSettings
+from lucos.images.blobs.chunks import digest
 from lucos.images.stores import StoreFailed
 from lucos.images.stores.base import Data
 from support.images.memory_store import MemoryStore
@@ -18,7 +18,8 @@ def read(mirror: Mirror, offset: int = 0, size_bytes: int | None = None) -> byte
     """As a guest reads; to the end without `size_bytes`."""
     size_bytes = mirror.size_bytes - offset if size_bytes is None else size_bytes
     mirror.ready(offset, size_bytes)
-    return os.pread(mirror.fd, size_bytes, offset)
+    data = memoryview(bytearray(size_bytes))
+    return bytes(data[: mirror.read_into(data, offset)])
 
 
 def run(*functions: Callable[[], object]) -> None:
@@ -61,3 +62,13 @@ class LosingStore(MemoryStore):
     def _answer(self) -> None:
         if self.away:
             raise StoreFailed("the store is away")
+
+
+def read_seal(mirror: Mirror, seal: str) -> bytes:
+    """A seal's data. Checks that its chunks, its changes and its hashes agree."""
+    disk = mirror.seals.open(seal)
+    buffer, changes = memoryview(bytearray(b"?" * disk.chunk_bytes)), dict(disk.changes())
+    chunks = [bytes(buffer[: disk.read_chunk(index, buffer)]) for index in range(disk.base.chunks)]
+    for index, (data, known) in enumerate(zip(chunks, disk.known_hashes(0, len(chunks)), strict=True)):
+        assert changes[index] == data if known is None else known == digest(data)
+    return b"".join(chunks)

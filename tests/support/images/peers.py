@@ -57,6 +57,9 @@ class Copy:
             fetch.set_result(None)
         fetch.result()
 
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        return os.preadv(self.fd, [buffer], offset)
+
     def read(self, chunk: int) -> bytes:
         self.fetch(chunk)
         size_bytes = self._snapshot.chunk_bytes

@@ -28,6 +28,7 @@ from lucos.agent.disks import GUESTS
 from lucos.cluster import etcd
 from lucos.cluster.join import host_detection, leave, setup, systemd
 from lucos.common.errors import LucError, Refused
+from lucos.disks.guest.attachment import Attach
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.disks.store.upkeep import release
 from lucos.images.blobs import Blobs, BlobSettings, intents
@@ -195,7 +196,7 @@ class StoreHistory:
         self, volume: str, data: bytes, *, replicate: bool, again: bool = True, force: bool = False
     ) -> None:
         host, name, origin = self.some_host(), self._token(), self.origins[volume]
-        host.disks.attach(name, origin, volume, again=again, force=force, replicated=replicate)
+        host.disks.attach(Attach(name, origin, volume, again=again, force=force, replicated=replicate))
         host.durability.replicate(name, volume, origin, replicate)
         if replicate:
             host.replica(name)

@@ -9,7 +9,7 @@ import os
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -21,16 +21,17 @@ from lucos.backups.repository.pages import sound
 from lucos.common.errors import LucError
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors import Mirror
-from lucos.disks.replication.roles import REPLICAS
+from lucos.disks.pools.layout import REPLICAS
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
+from lucos.images.peer import Peer
 from lucos.images.salvage import DiskExport
-from lucos.model.vm.volume import TRASH_SUFFIX, Token
+from lucos.model.vm.volume import TRASH_SUFFIX, Token, seal_image, sealed
 from lucos.storage import protocol
 from lucos.storage.library import Library
 from support.images.mirrors import QUIET, read
-from support.storage.cluster import BAD_SECTOR, DRIVE_BYTES, KIB, Cluster, Drive, Host, damage
+from support.storage.cluster import BAD_SECTOR, DRIVE_BYTES, KIB, PORT, Cluster, Drive, Host, damage
 from support.storage.forks import in_process
 
 STEPS, HOSTS_MAX, VOLUMES_MAX = 20, 4, 3
@@ -228,8 +229,8 @@ class StorageHistory:
     def _check_backup(self, backup: Backup) -> None:
         def content() -> bytes:
             with Repository.open(self.target) as repository:
-                chunks = repository.pages.chunks(repository.backup(backup.id).disks["disk"])
-                return b"".join(sound(data) for *_, data in repository.pages.fetch(chunks, CHUNK))
+                chunks = repository.pages.chunks(disk := repository.backup(backup.id).disks["disk"])
+                return b"".join(sound(data) for *_, data in repository.pages.fetch(chunks, disk))
 
         self.counts["backups read back"] += 1
         try:
@@ -405,8 +406,12 @@ class StorageHistory:
         version = volume = self.random.choice(self.volumes)
         guest, label = self.guests.get(volume), f"backup{next(self._numbers)}"
         host = guest.host if guest else self._some_host()
-        with self._background(), self._refusable("back up", volume, "as", label):
-            if guest:
+        with self._background(), self._refusable("back up", volume, "as", label), ExitStack() as stack:
+            hosts = {}
+            if guest and len(self.backups) % 3 != 2:
+                version = stack.enter_context(self._sealed_for_backup(volume))
+                hosts, host = {"disk": Peer(host.name, host.settings.listen, PORT)}, self.hosts[-1]
+            elif guest:
                 host.ask(protocol.Prepare(guest.disk, volume, volume))
                 damaged = self._has_damaged_base(volume)
                 host.ask(protocol.Mark(guest.disk))
@@ -415,10 +420,34 @@ class StorageHistory:
                     self._note("checkpoint on a damaged base")
                 else:
                     self.data[version] = self.data[volume]
-            made = host.ask(protocol.BackUp(label, self.target, "ve", {"disk": version}))
+            parent = self.backups[-1].id if self.backups else ""
+            made = host.ask(
+                protocol.BackUp(
+                    label,
+                    self.target,
+                    "ve",
+                    {"disk": version},
+                    piece_bytes=CHUNK // 4,
+                    parent=parent,
+                    hosts=hosts,
+                )
+            )
             self.backups.append(Backup(label, made.id, self.data[volume], not self.target_rotten))
             if not self.target_rotten:
                 self._check_backup(self.backups[-1])
+
+    @contextmanager
+    def _sealed_for_backup(self, volume: str) -> Iterator[str]:
+        guest, seal = self.guests[volume], f"{next(self._numbers):016x}"
+        guest.host.ask(protocol.Prepare(guest.disk, volume, volume))
+        guest.host.ask(protocol.Change(ImageTask(Verb.SEAL, seal_image(seal))))
+        try:
+            assert guest.host.ask(protocol.Seal(guest.disk, seal, temporary=True))
+            yield sealed(volume, seal)
+            self.counts["backups of a seal"] += 1
+        finally:
+            guest.host.ask(protocol.Change(ImageTask(Verb.REMOVE, seal_image(seal))))
+            guest.host.ask(protocol.ReleaseSeal(guest.disk, seal))
 
     def _has_damaged_base(self, volume: str) -> bool:
         """A checkpoint stores only modified chunks, so it lacks those that a fault took from the store."""

@@ -89,6 +89,8 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
         raise Refused(f"a cluster has at most {ACCOUNTS_MAX} quotas", hint="luc quota rm removes one")
     if request.backups or request.backup_targets:
         refuse_older_hosts(await agent.roster.hosts(), "backups by owners")
+    if request.pools:
+        refuse_older_hosts(await agent.roster.hosts(), "pools")
     if not agent.sites.federated:  # else the target may be another site's
         for target in request.backup_targets or ():
             await find_target(agent, target)

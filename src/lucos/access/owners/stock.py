@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from lucos.access.owners.ledger import names_in
-from lucos.access.owners.versions import versions_bytes
+from lucos.access.owners.versions import seals_bytes, versions_bytes
 from lucos.access.quotas.accounts import Account, stem_of
 from lucos.access.quotas.amounts import Amount, Amounts, merged, of_disk, of_vms
 from lucos.agent.components import AgentComponents
@@ -187,6 +187,10 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
     hosts = {host for each in volumes.values() for host in each.hosts} - absent
     reports, running = await asyncio.gather(reports_of(agent, hosts), specs_on(agent, hosts))
     on_hosts = {disk.disk: disk.size_bytes for report in reports.values() for disk in report.disks}
+    layers = {disk.disk: disk.sealed_bytes for report in reports.values() for disk in report.disks}
+    if seals := {name: [seal.id for seal in it.seals] for name, it in volumes.items() if it.seals}:
+        for name, size_bytes in (await asyncio.to_thread(seals_bytes, agent.config, seals)).items():
+            room[name] = room.get(name, 0) + size_bytes + layers.get(volumes[name].disk, 0)
     uploads = (name.rpartition("+")[2] for name in stock.images if name.endswith(account.upload_mark))
     return merged(
         of_vms(vms, sizes.__getitem__),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from itertools import pairwise
 
@@ -11,6 +11,7 @@ from lucos.agent.disks import open_images
 from lucos.common.errors import InputError
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
 
 STEPS_KEPT = 20_000
 _steps_bytes: dict[tuple[bytes, bytes], int] = {}
@@ -24,6 +25,19 @@ def versions_bytes(config: AgentConfig, images: Iterable[str]) -> dict[str, int]
         for image in images:
             with suppress(InputError):  # deleted meanwhile
                 found[image] = _changed_bytes(library.blobs, library.catalogue.get(image).blob)
+    return found
+
+
+def seals_bytes(config: AgentConfig, seals: Mapping[str, Sequence[str]]) -> dict[str, int]:
+    """By a volume's image: the bytes changed by those of its `seals` that are in the store. Blocks."""
+    found = {}
+    with closing(open_images(config)) as library:
+        for image, ids in seals.items():
+            with suppress(InputError):  # deleted meanwhile
+                versions = [library.blobs.versions.first(library.catalogue.get(image).blob)]
+                sealed = map(library.catalogue.resolve, filter(library.catalogue.has, map(seal_image, ids)))
+                versions += [version for _, version in sealed if version.number != EMPTY_SEAL_VERSION]
+                found[image] = sum(_step_bytes(library.blobs, *step) for step in pairwise(versions))
     return found
 
 

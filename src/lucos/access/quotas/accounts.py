@@ -27,6 +27,7 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
     uplink: bool = False
     backups: int = 0
     backup_targets: tuple[str, ...] = ()
+    pools: tuple[str, ...] = ()
 
     @property
     def limits(self) -> tuple[int | None, ...]:

@@ -22,6 +22,7 @@ from lucos.model.ve.span import SpanRef
 from lucos.model.ve.vjob import KEEP_S, Command
 from lucos.model.vm.limits import USUAL_SHARES, Limits
 from lucos.model.vm.near import USERS, site_in
+from lucos.model.vm.pools import DEFAULT_POOL
 
 RULE_KINDS = ("among", "ban", "fence", "gather", "latency", "split", "splitAmong", "spread")
 """Placement rules that affect only the VE's own VMs. Other kinds could deny capacity to other owners."""
@@ -62,6 +63,7 @@ _image = _only(
     "luc image ls lists your images and the shared ones; luc image clone makes an image of a VM's disk",
 )
 _own = _only(lambda reach, name: name.lower() in reach.names, "name only your own VEs and jobs")
+_pool = _only(lambda reach, pool: pool in (DEFAULT_POOL, *reach.account.quota.pools), _granted("--pool"))
 _shares = _only(lambda _, shares: shares <= USUAL_SHARES)
 
 RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
@@ -79,6 +81,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         **_closed("interface machine adopted leases uuid vendor image_hardware"),
         "image": _image,
         "cdroms": _image,
+        "pool": _pool,
         # Hosts would send probes to an address.
         "near": _only(lambda _, near: near == USERS or site_in(near)),
     },
@@ -105,7 +108,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         **dict.fromkeys(GRANTS, lambda *_: f"only an admin widens the filter of a LAN: {_ADMIN_HINT}"),
         "lan": _only(lambda reach, lan: lan in ("", *reach.account.quota.lans), _granted("--lan")),
     },
-    DataDisk: {**_free("name size_gib"), **_closed("life serial"), "image": _image},
+    DataDisk: {**_free("name size_gib"), **_closed("life serial"), "image": _image, "pool": _pool},
     Limits: {
         **_free("cpu_pct disk_iops disk_mibps network_mbps"),
         **dict.fromkeys(("cpu_shares", "disk_shares", "network_shares"), _shares),
@@ -154,13 +157,17 @@ def check_ve(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | N
 
 
 def check_earlier(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> None:
-    """Check that a restored VE record has no ports, LANs, grants or uplink that have since been revoked."""
+    """Check that a restored VE record has no ports, LANs, grants, pools or uplink that were revoked."""
 
     def way_out(link: LanLink) -> LanLink:
         return LanLink(link.lan, link.address, **{field: getattr(link, field) for field in GRANTS})
 
+    def granted(vm: VmSpec) -> VmSpec:
+        disks = tuple(DataDisk(disk.name, pool=disk.pool) for disk in vm.disks)
+        return VmSpec(vm.id, vm.ve, "", cards=tuple(map(way_out, vm.links)), disks=disks, pool=vm.pool)
+
     def ways_out(record: VirtualEnvironment) -> VirtualEnvironment:
-        vms = tuple(VmSpec(vm.id, vm.ve, "", cards=tuple(map(way_out, vm.links))) for vm in record.vms)
+        vms = tuple(map(granted, record.vms))
         network = record.network and Network(uplink=record.network.uplink)
         return VirtualEnvironment(record.name, vms, network=network, publish=record.published)
 

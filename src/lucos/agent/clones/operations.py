@@ -47,7 +47,7 @@ async def _clone_within_quota(scope: Scope, request: requests.Clone) -> Any:
     draft = await _draft(scope.context, request)
 
     def without_origins(vm: VmSpec) -> VmSpec:
-        disks = tuple(DataDisk(disk.name, disk.size_gib) for disk in vm.disks)
+        disks = tuple(DataDisk(disk.name, disk.size_gib, pool=disk.pool) for disk in vm.disks)
         return replace(vm, image="", machine="", disks=disks)
 
     asked = replace(draft.clone, vms=tuple(map(without_origins, draft.clone.vms)), off=())

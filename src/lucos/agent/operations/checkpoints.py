@@ -22,6 +22,7 @@ from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreV
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS, choose, locate
 from lucos.model import VeCheckpoint
+from lucos.model.vm.volume import seal_of
 from lucos.resources.host.orders import SILENCE_S
 
 
@@ -42,7 +43,7 @@ async def _checkpoint(context: Context, request: requests.Checkpoint, target: st
     where = locations(survey)
     vms = resolve_target(survey, target, request.tags)
     if find_ve(survey, target) is not None:
-        question = partial(CheckpointVe, ve=target, note=note, memory=memory)
+        question = partial(CheckpointVe, ve=target, note=note, memory=memory, seal=True)
         return await managed(context, question, {target, *vms})
     if memory:
         raise Refused("--memory needs a VE, not a VM", hint=f"luc checkpoint create {ve_of(target)} --memory")
@@ -79,7 +80,8 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
     lineages = await lineages_of(context.agent)
     for name, image in locate(chosen, lineages).items():
         try:
-            if not (name in lineages and lineages[name].busy):  # if busy, the image may still appear
+            # The image of a seal or of a busy volume may still appear.
+            if not (seal_of(image) or (name in lineages and lineages[name].busy)):
                 await context.agent.check_image(image)
         except UnknownObject as error:
             why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"

@@ -93,7 +93,7 @@ async def run(context: Context, request: requests.Run) -> VeRow:
     requests.Launch,
     needs=Permission.OPERATE,
     owners=rule(
-        "name cpu memory_mib disk_gib publish lan restart ssh_keys tags timeout_s ipv6",
+        "name cpu memory_mib disk_gib publish lan restart ssh_keys tags timeout_s ipv6 pool",
         growth.launch,
         image=Scope.base_image,
     ),
@@ -280,6 +280,8 @@ async def checked(
     if lost := lost_on_older_hosts(ve):
         await check_upgraded(context.agent, lost)
     await check_grants(context.whole_agent, ve)
+    if any(vm.pool or any(disk.pool for disk in vm.disks) for vm in ve.vms):
+        refuse_older_hosts(await context.whole_agent.roster.hosts(), "pools")
     if any(vm.notes or vm.protected for vm in ve.vms):
         refuse_older_hosts(await context.whole_agent.roster.hosts(), "notes and protection")
     if follows(ve) and re.search(r"\b(first|protected|notes) *=", ve.source):  # any host may parse this file

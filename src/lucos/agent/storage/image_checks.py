@@ -20,7 +20,7 @@ from lucos.model import Event, Hardware, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.features import unusual
 from lucos.model.vm.fields import SMALL_MIB
-from lucos.model.vm.volume import may_be_volume
+from lucos.model.vm.volume import may_be_on_host
 
 USUAL_MIB, WINDOWS_MIB = 1024, 4096
 
@@ -72,8 +72,8 @@ async def with_hardware(
 
 
 async def update_images(agent: AgentComponents, images: Iterable[str]) -> None:
-    """Flush any `images` that are disks of stopped VMs to the store, where they may not exist yet."""
-    if names := tuple(sorted(set(filter(may_be_volume, images)))):
+    """Flush any `images` that are seals or stopped disks to the store, where they may not exist yet."""
+    if names := tuple(sorted(set(filter(may_be_on_host, images)))):
         answer = await agent.runtime.ask(ENVIRONMENTS, partial(StoreImages, images=names), ACTION_TIMEOUT_S)
         assert isinstance(answer, Managed)
         if answer.error:

@@ -10,6 +10,7 @@ from lucos.api.requests.base import Command, Request
 from lucos.model.safe_strings import LanOrNothing
 from lucos.model.ve.backup import Count
 from lucos.model.ve.owners import Limit, Month, Ports, QuotaRow, UsageRow, Weight
+from lucos.model.vm.pools import PoolName
 
 
 class Quotas(Request[list[QuotaRow]], frozen=True):
@@ -39,6 +40,7 @@ class SetQuota(Request[None], frozen=True):
         ]
         | None
     ) = None
+    pools: Annotated[tuple[PoolName, ...], msgspec.Meta(max_length=64)] | None = None
 
     @property
     def subject(self) -> str:

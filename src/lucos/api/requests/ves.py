@@ -58,6 +58,7 @@ class Launch(Request[VeRow], frozen=True):
     tags: Tags = ()
     timeout_s: float | None = None
     ipv6: bool = False
+    pool: str = ""
 
 
 class Deploy(Request[list[Outcome]], frozen=True):

@@ -14,6 +14,7 @@ from lucos.api.answers import (
 from lucos.api.requests.base import Request
 from lucos.model.tags import Tags
 from lucos.model.vm.data_disk import DiskName
+from lucos.model.vm.pools import DEFAULT_POOL, PoolName, PoolRow
 
 _SizeGib = Annotated[int, msgspec.Meta(ge=0, le=16 * 1024)]
 VolumeId = Annotated[
@@ -158,3 +159,40 @@ class Losses(Request[list[str]], frozen=True):
     """Describe the data that exists only on the host `node`; by default, on the asked host."""
 
     node: str = ""
+
+
+class Pools(Request[list[PoolRow]], frozen=True):
+    """List the pools of all hosts, or the pool `name`."""
+
+    name: str = ""
+
+
+class AddPool(Request[list[PoolRow]], frozen=True):
+    """Add the file system at `path` as a pool, on `hosts` or on all hosts. All are checked first."""
+
+    name: PoolName
+    path: Annotated[str, msgspec.Meta(max_length=1024)]
+    hosts: tuple[str, ...] = ()
+
+
+class DrainPool(Request[list[PoolRow]], frozen=True):
+    """Move a pool's disks and replicas to the pool `to` of the same host, and wait. VMs keep running."""
+
+    name: PoolName
+    hosts: tuple[str, ...] = ()
+    to: PoolName = DEFAULT_POOL
+
+
+class UndrainPool(Request[list[PoolRow]], frozen=True):
+    """End a drain. The pool's disks move back."""
+
+    name: PoolName
+    hosts: tuple[str, ...] = ()
+
+
+class RemovePool(Request[None], frozen=True):
+    """Remove an empty pool. `force` removes an unavailable pool of `hosts`, and gives up its data."""
+
+    name: PoolName
+    hosts: tuple[str, ...] = ()
+    force: bool = False

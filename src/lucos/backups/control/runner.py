@@ -21,6 +21,7 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.operations.context import Context, drop_event
 from lucos.agent.operations.journal import Run
+from lucos.agent.queries.trackers import without_witness
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import registry
@@ -33,6 +34,7 @@ from lucos.backups.environments.schedules import Duty, due
 from lucos.backups.operations.boot_test import discard_test
 from lucos.backups.operations.relay import RELAYED, UNDER_WAY_S
 from lucos.backups.operations.run import SCHEDULER
+from lucos.backups.operations.snapshots import forget_abandoned
 from lucos.backups.operations.upkeep import prune_by_schedules, scrub_target
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused
@@ -48,6 +50,8 @@ AT_ONCE = 2
 """Concurrent VE backups per target. Prune, scrub and the cluster backup are exempt from this limit."""
 SESSIONS_S = 3600.0
 """How often a host clears the repository sessions of its dead processes, which block other hosts' prunes."""
+SEALS_S = 120.0
+"""How often one host looks for the seals of interrupted backups."""
 _BESIDE = (PRUNE, SCRUB, OF_CLUSTER)
 
 log = logging.getLogger("lucos.agent")
@@ -65,6 +69,7 @@ class BackupRunner(Controller):
         self._had_targets = False
         self._defect: Exception | None = None
         self._tidied_s: dict[str, float] = {}
+        self._swept_s = -inf
 
     @property
     def enabled(self) -> bool:
@@ -73,7 +78,8 @@ class BackupRunner(Controller):
     def receive(self, message: Message, sender: str) -> None:
         match message:
             case ProbeTarget():
-                self._begin(("+probe", sender), self._tell(message.call_id, sender, self._probe(message), []))
+                key = "+probe", f"{sender} {message.call_id}"
+                self._begin(key, self._tell(message.call_id, sender, self._probe(message), []))
             case AskBackups():
                 warnings: list[Event] = []
                 work = self._carry_out(message, warnings)
@@ -109,6 +115,10 @@ class BackupRunner(Controller):
             # One task per target: a hung share must not block the others.
             self._begin(("+look", known.record.name), self._poll(known))
             self._begin(("+sessions", known.record.name), self._end_dead_sessions(known.record))
+        first = min(without_witness(self._agent, self._agent.present()), default="")
+        if first == self._agent.node and now_s() > self._swept_s + (SEALS_S if targets else SESSIONS_S):
+            self._swept_s = now_s()
+            self._begin(("+seals", ""), forget_abandoned(self._context))
         error, self._defect = self._defect, None
         if error:
             raise error

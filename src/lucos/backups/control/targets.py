@@ -72,22 +72,25 @@ def _silent(where: str) -> Unreachable:
     return Unreachable(f"the target {where} does not answer", hint="see whether its server runs")
 
 
+async def trouble_of(agent: AgentComponents, node: str, target: str) -> str:
+    """Why a host cannot open the target; "" if it can."""
+    try:
+        answer = await agent.runtime.ask(
+            address(node, BACKUPS), partial(ProbeTarget, target=target), PROBE_S + 5.0
+        )
+    except Unreachable:
+        return "it does not answer, or runs an earlier release"
+    assert isinstance(answer, BackupsTold)
+    return answer.error.message if answer.error else ""
+
+
 async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
     """The hosts that cannot open the target, with their errors. A witness is not asked."""
-
-    async def ask(node: str) -> str:
-        try:
-            answer = await agent.runtime.ask(
-                address(node, BACKUPS), partial(ProbeTarget, target=target), PROBE_S + 5.0
-            )
-        except Unreachable:
-            return "it does not answer, or runs an earlier release"
-        assert isinstance(answer, BackupsTold)
-        return answer.error.message if answer.error else ""
-
     hosts, unknown = await all_hosts(agent)
     hosts = sorted({*hosts} - await agent.roster.witnesses())
-    found = zip(hosts, await asyncio.gather(*map(ask, hosts)), strict=True)
+    found = zip(
+        hosts, await asyncio.gather(*(trouble_of(agent, node, target) for node in hosts)), strict=True
+    )
     return {node: why for node, why in found if why} | dict.fromkeys(unknown, "unknown")
 
 

@@ -71,8 +71,9 @@ def as_new(ve: VirtualEnvironment) -> VirtualEnvironment:
 
 
 def without_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE without placement rules, which may refer to hosts or sites."""
-    vms = tuple(replace(vm, constraints=(), near=UNSET, other_site=False) for vm in ve.vms)
+    """The VE without placement rules and pools, which may refer to hosts or sites."""
+    vms = tuple(replace(vm, constraints=(), near=UNSET, other_site=False, pool=UNSET) for vm in ve.vms)
+    vms = tuple(replace(vm, disks=tuple(replace(disk, pool=UNSET) for disk in vm.disks)) for vm in vms)
     return replace(ve, vms=vms, constraints=())
 
 

@@ -66,7 +66,7 @@ async def at_target(context: Context, request: requests.Request[T], target: str,
         if not runner:
             # Change the error's type: after `UnknownObject`, the agent would retry with other spellings.
             raise OperationFailed(f"{agent.node}: {error.message}", hint=error.hint) from None
-        working = _relay(own, request, runner)
+        working = relay(own, request, runner)
     else:
         working = work(own, record)
     return await cancellable(context, working, {request.subject, record.name})
@@ -85,7 +85,7 @@ async def cancellable(context: Context, working: Coroutine[Any, Any, T], subject
     return result
 
 
-async def _relay(context: Context, request: requests.Request[T], node: str) -> T:
+async def relay(context: Context, request: requests.Request[T], node: str) -> T:
     runtime, to, name = context.agent.runtime, address(node, BACKUPS), secrets.token_hex(6)
     op = op_at("", request.op, context.caller.confined_to)  # a host that cannot confine it refuses this form
     asked = partial(

@@ -30,7 +30,7 @@ from lucos.backups.environments import contents
 from lucos.backups.environments.records import TARGETS, TargetRecord
 from lucos.backups.environments.restore import CheckNewVe, CreateVe
 from lucos.backups.environments.retention import choose, describe, doubts
-from lucos.backups.environments.schedules import with_schedule_of
+from lucos.backups.environments.schedules import schedule_in, with_schedule_of
 from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, quiet, rows_at
 from lucos.backups.repository import Damaged
@@ -39,6 +39,7 @@ from lucos.cluster.sites.spans.routing import check_in_no_site
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount, listed
 from lucos.common.retries import Attempts
+from lucos.compat.host_records import hosts_up_to_0_3
 from lucos.compat.older_hosts import older_hosts
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS
@@ -87,6 +88,8 @@ async def restore_backup(
         ve = await ve_in(target, row)
         for doubt in () if request.backup else doubts(rows, row):
             await context.warn(row.name, doubt)
+        if request.name not in ("", ve.name) and (left_out := _not_copied(ve)):
+            await context.warn(request.name, f"the copy has no {left_out}: luc set {request.name} adds them")
         if not request.force:
             await _check_room(context, row)
         newest = [each for each in rows if (each.name, each.luc) == (row.name, row.luc)][-1]
@@ -110,6 +113,15 @@ async def restore_backup(
         return [replace(each, note=f"{each.note}; {source}".removeprefix("; ")) for each in outcomes]
 
     return await at_target(context, request, request.target, work)
+
+
+def _not_copied(ve: VirtualEnvironment) -> str:
+    settings = {
+        "LAN connections": any(vm.links for vm in ve.vms),
+        "published ports": ve.publish or ve.publish_udp,
+        "scheduled backups": schedule_in(ve.source),
+    }
+    return " or ".join(name for name, present in settings.items() if present)
 
 
 def _later_ones(row: BackupRow, newest: BackupRow) -> str:
@@ -166,7 +178,7 @@ async def restore(
             )
     await check_name(context, name)
     await managed(quiet(context), partial(CheckNewVe, ve=ve), {name})
-    lacking = [*await older_hosts(agent)] or [*await hosts_without(agent, target.name)]
+    lacking = await _hosts_unable_to_read(context, target, row)
     if lacking:
         text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
         await context.warn(name, text)
@@ -204,6 +216,15 @@ async def restore(
     for new, old in ((new.removesuffix(OF_DISK), old.removesuffix(OF_DISK)) for new, old in disks.items()):
         outcomes.append(Outcome(new, True, note=f"a copy of the disk {old}"))
     return outcomes
+
+
+async def _hosts_unable_to_read(context: Context, target: TargetRecord, row: BackupRow) -> list[str]:
+    agent = context.agent
+    if older := hosts_up_to_0_3(await agent.roster.hosts()):
+        backup = await in_repository(target.access, lambda it: it.backup(row.id))
+        if any(disk.pieces for disk in backup.disks.values()):
+            return [*older]
+    return await older_hosts(agent) or [*await hosts_without(agent, target.name)]
 
 
 async def _wait_for(target: TargetRecord) -> None:

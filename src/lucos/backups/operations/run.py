@@ -1,49 +1,60 @@
-"""Creates backups. A VE backup is a checkpoint that the disk service sends to the target."""
+"""Creates backups. The disk service sends a snapshot of the VE to the target."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from functools import partial
+
+from msgspec.structs import replace
 
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.access.quotas.accounts import ACCOUNTS, Account
 from lucos.access.quotas.backups import MANUAL, SCHEDULED, check_room, is_own, schedule_fault
+from lucos.agent.disks import storage_address
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed
-from lucos.agent.queries.trackers import documents_of, lineages_of
+from lucos.agent.queries.trackers import documents_of, lineages_of, member_of
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import cluster_backup, registry
-from lucos.backups.control.targets import in_repository, job, note
+from lucos.backups.control.targets import in_repository, job, note, trouble_of
 from lucos.backups.environments.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
 from lucos.backups.environments.former_names import FORMER_NAMES, last_rename
 from lucos.backups.environments.records import TargetRecord
 from lucos.backups.environments.retention import boards_of, said
 from lucos.backups.environments.schedules import schedule_in
 from lucos.backups.operations import owners
-from lucos.backups.operations.relay import at_target, quiet, rows_at
+from lucos.backups.operations.relay import at_target, relay, rows_at
+from lucos.backups.operations.snapshots import Snapshot, needs_checkpoint, snapshot
 from lucos.backups.operations.upkeep import planned
 from lucos.backups.repository import Backup
+from lucos.backups.repository.streams import PIECE_BYTES
 from lucos.backups.rows import ACCOUNT, BOARDS, CHARGE, HOST, LAST_RENAME, LUC, NOTE, NUMBER, OWNER, target_of
-from lucos.common.clock import unix_s
-from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount
-from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
+from lucos.compat.host_records import hosts_up_to_0_3
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records import checkpoints, ves
+from lucos.images.peer import Peer
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, to_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.ve.backup import Keep
+from lucos.model.vm.volume import seal_of
 from lucos.storage import protocol
 from lucos.volumes import lineage
 
 AT_ONCE = 2
+PROBES_MAX = 8
+TRIES = 5
+"""A backup starts again if a disk leaves its host. It does not send data twice."""
 SCHEDULER = Caller("schedule", permissions=frozenset(Permission))
+
+
+class _SealLost(OperationFailed):
+    pass
 
 
 @operation(
@@ -54,12 +65,41 @@ async def run_backup(context: Context, request: requests.RunBackup) -> list[Outc
 
     async def one(context: Context, target: TargetRecord, name: str) -> list[Outcome]:
         async with turn:
-            return [await _back_up(context, target, name, request.note)]
+            for _ in range(TRIES):
+                if node := await _nearer_host(context, target, name):
+                    return await relay(context, replace(request, ve=name, target=target.name, tags=()), node)
+                try:
+                    return [await _back_up(context, target, name, request.note)]
+                except _SealLost as error:
+                    why = error.message
+                    note(context.agent, EventKind.VM_PROGRESS, name, f"{why}; the backup starts again")
+            note(context.agent, EventKind.BACKUP_FAILED, name, f"to {target.name}: {why}")
+            raise OperationFailed(why, hint="try again; what has arrived at the target is not sent twice")
 
     async def work(context: Context, target: TargetRecord) -> list[Outcome]:
         return await for_each(context, request.ve, request.tags, partial(one, context, target))
 
     return await at_target(context, request, request.target, work)
+
+
+async def _nearer_host(context: Context, target: TargetRecord, name: str) -> str:
+    """A host that reaches the target, if all disks of the VE are at other sites than this host.
+
+    Each site uses the same host, because a host that makes backups caches the index of the whole target.
+    """
+    agent = context.whole_agent
+    sites = {each.node: each.site for each in agent.members() if each.present and not each.witness}
+    if name == OF_CLUSTER or len({*sites.values()}) < 2:
+        return ""
+    ve, lineages = await _ve_called(context, name), await lineages_of(agent)
+    volumes = (lineages[each].current for each in kept_volumes(ve) if each in lineages)
+    homes = {sites.get(volume.hosts[-1]) for volume in volumes if volume and volume.hosts}
+    if sites.get(agent.node) in homes or await needs_checkpoint(context, ve):
+        return ""
+    for node in sorted(node for node, site in sites.items() if site in homes)[:PROBES_MAX]:
+        if not await trouble_of(context.agent, node, target.name):
+            return node
+    return ""
 
 
 async def _back_up(context: Context, target: TargetRecord, name: str, remark: str) -> Outcome:
@@ -78,13 +118,16 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
         try:
             if account and charge:
                 await _check_quota(context, target, account, name)
-            numbers = [
-                row.number for row in await rows_at(context, target) if name in (row.name, row.made_as)
-            ]
-            labels[NUMBER] = str(max(numbers, default=0) + 1)
+            rows = [row for row in await rows_at(context, target) if name in (row.name, row.made_as)]
+            labels[NUMBER] = str(max((row.number for row in rows), default=0) + 1)
+            parent = max(rows, key=lambda row: (not row.foreign, row.number)).id if rows else ""
             backup = await (
-                _of_ve(context, target, ve, labels, own) if ve else _of_cluster(context, target, labels)
+                _of_ve(context, target, ve, labels, own, parent)
+                if ve
+                else _of_cluster(context, target, labels)
             )
+        except _SealLost:
+            raise
         except LucError as error:
             note(agent, EventKind.BACKUP_FAILED, name, f"to {target.name}: {error.message}", **by)
             raise
@@ -137,16 +180,34 @@ async def _of_cluster(context: Context, target: TargetRecord, labels: dict[str, 
 
 
 async def _of_ve(
-    context: Context, target: TargetRecord, ve: VirtualEnvironment, labels: dict[str, str], backup_id: str
+    context: Context,
+    target: TargetRecord,
+    ve: VirtualEnvironment,
+    labels: dict[str, str],
+    backup_id: str,
+    parent: str,
 ) -> Backup:
     for vm in (vm for vm in ve.vms if vm.adopted):
         hint = "luc import makes a VM of it whose disks the cluster manages"
         raise Refused(f"{vm.id} was adopted from libvirt, which looks after its disks", hint=hint)
-    checkpoint = await _checkpoint(context, ve, checkpoints.FOR_BACKUP + target.name)
-    labels = labels | {LAST_RENAME: str(last_rename(await FORMER_NAMES.values(context.agent)))}
-    if checkpoint.ve.life != ve.life and checkpoint.ve.owner != ve.owner:
-        raise Refused(f"{ve.name} was replaced meanwhile", hint="try again")
+    async with snapshot(context, ve, target.name) as taken:
+        labels = labels | {LAST_RENAME: str(last_rename(await FORMER_NAMES.values(context.agent)))}
+        if taken.checkpoint.ve.life != ve.life and taken.checkpoint.ve.owner != ve.owner:
+            raise Refused(f"{ve.name} was replaced meanwhile", hint="try again")
+        return await _send(context, target, taken, labels, backup_id, parent)
+
+
+async def _send(
+    context: Context,
+    target: TargetRecord,
+    taken: Snapshot,
+    labels: dict[str, str],
+    backup_id: str,
+    parent: str,
+) -> Backup:
+    checkpoint, ve = taken.checkpoint, taken.checkpoint.ve
     disks = await volume_versions(context, checkpoint)
+    hosts = {name: await _peer(context, taken, name) for name in disks if seal_of(disks[name])}
     for image in needed_images(checkpoint.ve, disks):
         try:
             await context.agent.check_image(image)
@@ -158,40 +219,33 @@ async def _of_ve(
         documents = {DOCUMENT: to_json(checkpoint.ve)}
         marked = labels | {BOARDS: " ".join(boards_of(checkpoint.ve))}
         return protocol.BackUp(
-            name, target_of(target.access), ve.name, disks, documents, marked, time_s, backup_id
+            name,
+            target_of(target.access),
+            ve.name,
+            disks,
+            documents,
+            marked,
+            time_s,
+            backup_id,
+            piece_bytes,
+            parent if piece_bytes else "",
+            hosts,
         )
 
+    # Any host must be able to restore the backup.
+    piece_bytes = 0 if hosts_up_to_0_3(await context.agent.roster.hosts()) else PIECE_BYTES
     time_s = checkpoint.time_s if checkpoint.ve.state is not VeState.SLEEPING else 0.0
-    return await job(context.agent, ve.name, request)
+    try:
+        return await job(context.agent, ve.name, request)
+    except UnknownObject as error:
+        raise (_SealLost(error.message) if hosts else error) from None
 
 
-async def _checkpoint(context: Context, ve: VirtualEnvironment, mark: str) -> VeCheckpoint:
-    """Create the backup's checkpoint, and remove the previous backup's.
-
-    It stays until the next backup: the hosts' disks are based on its versions, so the store keeps those
-    anyway.
-    """
-
-    async def found() -> list[VeCheckpoint]:
-        read = await documents_of(context.agent, checkpoints.CHECKPOINTS, f"{ve.name}/")
-        return [each for each in read if not each.void]
-
-    # A suspended VE does not change, and another checkpoint would store its memory again.
-    if ve.state is VeState.SLEEPING and (same := [c for c in await found() if checkpoints.of_sleep(c, ve)]):
-        return same[-1]
-    question = partial(CheckpointVe, ve=ve.name, note=mark, time_s=unix_s())
-    for outcome in await managed(quiet(context), question, {ve.name}):
-        if outcome.note.startswith("not frozen"):
-            await context.warn(
-                outcome.vm, f"the backup of {outcome.vm} is only crash-consistent: {outcome.note}"
-            )
-    if not (mine := [each for each in await found() if each.note == mark]):
-        raise Refused(f"the checkpoint of {ve.name} was removed meanwhile", hint="try again")
-    for earlier in (each for each in mine[:-1] if each.number != ve.restored):
-        with suppress(LucError):  # the next backup tries again
-            remove = partial(RemoveCheckpoint, ve=ve.name, number=earlier.number)
-            await managed(quiet(context), remove, {ve.name})
-    return mine[-1]
+async def _peer(context: Context, taken: Snapshot, volume: str) -> Peer:
+    node = taken.hosts.get(volume, "")
+    if not (node and (member := await member_of(context.whole_agent, node))):
+        raise _SealLost(f"{lineage.said(volume)} has left its host")
+    return Peer(node, storage_address(member), context.agent.config.images.port)
 
 
 async def volume_versions(context: Context, checkpoint: VeCheckpoint, what: str = "backup") -> dict[str, str]:

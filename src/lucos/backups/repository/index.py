@@ -7,12 +7,12 @@ shared or deleted.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 
-from lucos.backups.repository.packs import Packs, Slots, has_slot, list_packs, rows_of, size_of
+from lucos.backups.repository.packs import Packs, Slots, has_slot, list_packs, rows_of, size_of, slots_of
 from lucos.backups.repository.target import Damaged
 from lucos.common.errors import OperationFailed
 from lucos.images.formats.qemu import Progress
@@ -28,6 +28,7 @@ PRAGMA cache_size = -32768;
 CREATE TABLE IF NOT EXISTS packs (number INTEGER PRIMARY KEY AUTOINCREMENT, name BLOB UNIQUE, size INTEGER);
 CREATE TABLE IF NOT EXISTS indexes (pack INTEGER PRIMARY KEY, data BLOB);
 CREATE TABLE IF NOT EXISTS chunks (id BLOB, pack INTEGER, slot INTEGER, PRIMARY KEY (id, pack)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS summaries (pack BLOB, slot INTEGER, data BLOB, PRIMARY KEY (pack, slot));
 """
 
 
@@ -58,6 +59,7 @@ class Index:
         self._db = db
         self.sizes: dict[bytes, int] = {}
         """The bytes of each pack in the target."""
+        self._slots: Slots = {}
 
     def refresh(self, progress: Progress) -> None:
         # In this order: what another process adds meanwhile is not taken for gone.
@@ -100,6 +102,23 @@ class Index:
         query = "SELECT data FROM packs JOIN indexes ON pack = number WHERE name = ? AND size = ?"
         return next((data for (data,) in self._db.execute(query, (pack, self.sizes[pack])).fetchall()), None)
 
+    def slots(self, pack: bytes) -> int:
+        """A bit for each chunk of a pack; none if the pack is missing or its index is damaged."""
+        if pack not in self._slots:
+            self._slots[pack] = slots_of(self.of(pack) or b"") if pack in self.sizes else 0
+        return self._slots[pack]
+
+    def summary(self, pack: bytes, slot: int) -> bytes | None:
+        """What `add_summaries` was given for a page."""
+        query = "SELECT data FROM summaries WHERE pack = ? AND slot = ?"
+        return next((data for (data,) in self._db.execute(query, (pack, slot)).fetchall()), None)
+
+    def add_summaries(self, summaries: Mapping[tuple[bytes, int], bytes]) -> None:
+        query = "INSERT OR REPLACE INTO summaries SELECT name, ?, ? FROM packs WHERE name = ?"
+        if summaries:
+            with self._db:
+                self._db.executemany(query, [(slot, data, pack) for (pack, slot), data in summaries.items()])
+
     def _read(self, pack: bytes) -> bytes | None:
         try:
             return self._packs.index(pack)
@@ -115,6 +134,7 @@ class Index:
         self._db.executemany("INSERT INTO chunks VALUES (?, ?, ?)", rows)
 
     def _forget(self, pack: bytes) -> None:
+        self._db.execute("DELETE FROM summaries WHERE pack = ?", (pack,))
         for (number,) in self._db.execute(
             "DELETE FROM packs WHERE name = ? RETURNING number", (pack,)
         ).fetchall():

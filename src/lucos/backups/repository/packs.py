@@ -98,6 +98,14 @@ def rows_of(index: bytes) -> Iterator[Row]:
         offset += size_bytes
 
 
+def slots_of(index: bytes) -> int:
+    """A bit for each slot that the pack with this index has."""
+    count = len(index) // _ROW.size
+    if not count or _ROW.unpack(index[-_ROW.size :])[1] == count - 1:  # slots ascend, so none is missing
+        return (1 << count) - 1
+    return sum(1 << int(row[1]) for row in _ROW.iter_unpack(index))
+
+
 def size_of(index: bytes) -> int:
     """How many bytes the pack with this index has."""
     return _OVERHEAD_BYTES + len(index) + sum(int(row[-1]) for row in _ROW.iter_unpack(index))

@@ -21,13 +21,16 @@ from lucos.backups.repository.manifests import Stream
 from lucos.backups.repository.notes import Location, read_notes, replacements
 from lucos.backups.repository.packs import NAME_BYTES, Packs, Slots, Wanted, add_slots, has_slot
 from lucos.backups.repository.target import Damaged
+from lucos.images.blobs.chunks import digest
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.salvage import add_range
 
 _ENTRY = struct.Struct(f">32s{NAME_BYTES}sH")
 ZEROS = bytes(_ENTRY.size)
 """The entry of a chunk or a subtree of zeros."""
-PAGES_CACHED = 64
+SPLIT = (bytes(NAME_BYTES), 0)
+"""The location of a chunk that is stored in pieces."""
+PAGES_CACHED = 256
 NOTES_CACHED_S = 60.0
 BATCH_BYTES = 8 << 20
 BATCHES = 4
@@ -41,13 +44,17 @@ class Entry(NamedTuple):
     pack: bytes
     slot: int
 
+    @property
+    def is_split(self) -> bool:
+        return self.pack == SPLIT[0]
+
     def packed(self) -> bytes:
         return _ENTRY.pack(*self)
 
 
 def entries_of(page: bytes) -> dict[int, Entry]:
     """A page's non-zero entries, by position."""
-    return {at: Entry(*fields) for at, fields in enumerate(_ENTRY.iter_unpack(page)) if any(fields[1])}
+    return {at: Entry(*fields) for at, fields in enumerate(_ENTRY.iter_unpack(page)) if any(fields[0])}
 
 
 def root_of(stream: Stream) -> Entry | None:
@@ -90,6 +97,26 @@ class Pages:
             found[at] = data
         return found
 
+    def read_chunks(self, stream: Stream, chunks: Sequence[tuple[int, Entry]]) -> list[bytes | Damaged]:
+        """Read chunks of a stream, given by index and entry, and join those that are split."""
+        parts = [self._parts(stream, *chunk) for chunk in chunks]
+        wanted = [entry for each in parts if isinstance(each, list) for entry in each if entry]
+        found = dict(zip(wanted, self.read(wanted), strict=True))
+        zeros = bytes(stream.chunk_bytes // stream.split_in)
+
+        def join(index: int, entry: Entry, own: list[Entry | None] | Damaged) -> bytes | Damaged:
+            if isinstance(own, Damaged):
+                return own
+            try:
+                data = b"".join([sound(found[each]) if each else zeros for each in own])
+            except Damaged as error:
+                return error
+            if entry.is_split and digest(data) != entry.hash:
+                return self.packs.objects.damaged(f"chunk {index} of a disk", "its pieces have another hash")
+            return data
+
+        return [join(*chunk, own) for chunk, own in zip(chunks, parts, strict=True)]
+
     def replaced(self, *, fresh: bool = False) -> dict[Location, Location]:
         """The replacements of damaged chunks."""
         with self._lock:
@@ -106,17 +133,22 @@ class Pages:
         return entry
 
     def chunks(
-        self, stream: Stream, damaged: Callable[[Damaged, range], None] = _raise
+        self, stream: Stream, damaged: Callable[[Damaged, range], None] = _raise, seen: Slots | None = None
     ) -> Iterator[tuple[int, Entry]]:
         """The index and entry of each chunk that is not zeros, in order.
 
         `damaged` gets each unreadable page, with the indexes of the chunks below it.
+        Pages in `seen` are skipped, and the others are added to it.
         """
 
         def below(entries: dict[int, Entry], level: int, first: int) -> Iterator[tuple[int, Entry]]:
             if level < 0:
                 yield from ((first + at, entry) for at, entry in entries.items())
                 return
+            if seen is not None:
+                entries = {at: entry for at, entry in entries.items() if not has_slot(seen, *entry[1:])}
+                for entry in entries.values():
+                    add_slots(seen, {entry.pack: 1 << entry.slot})
             for at, page in zip(entries, self.read(entries.values(), page=True), strict=True):
                 if isinstance(page, Damaged):
                     span = FANOUT ** (level + 1)
@@ -127,18 +159,18 @@ class Pages:
         return below(entries_of(stream.root), stream.level, 0)
 
     def fetch(
-        self, chunks: Iterable[tuple[int, Entry]], chunk_bytes: int
+        self, chunks: Iterable[tuple[int, Entry]], stream: Stream
     ) -> Generator[tuple[int, Entry, bytes | Damaged]]:
         """These chunks with their data, in order. Reads ahead."""
 
         def read(batch: Sequence[tuple[int, Entry]]) -> list[tuple[int, Entry, bytes | Damaged]]:
-            found = self.read(entry for _, entry in batch)
+            found = self.read_chunks(stream, batch)
             return [(*chunk, data) for chunk, data in zip(batch, found, strict=True)]
 
         source = iter(chunks)
         waiting: deque[Future[list[tuple[int, Entry, bytes | Damaged]]]] = deque()
         with ThreadPoolExecutor(BATCHES, thread_name_prefix="backup-batches") as threads:
-            while batch := [*islice(source, max(1, BATCH_BYTES // chunk_bytes))]:
+            while batch := [*islice(source, max(1, BATCH_BYTES // stream.chunk_bytes))]:
                 if len(waiting) == BATCHES:
                     yield from waiting.popleft().result()
                 waiting.append(threads.submit(read, batch))
@@ -148,7 +180,7 @@ class Pages:
     def content(self, stream: Stream) -> bytes:
         """Read a small stream into memory. Raises `Damaged`."""
         whole = bytearray(stream.size_bytes)
-        for index, _, data in self.fetch(self.chunks(stream), stream.chunk_bytes):
+        for index, _, data in self.fetch(self.chunks(stream), stream):
             at = index * stream.chunk_bytes
             whole[at : at + len(sound(data))] = sound(data)
         return bytes(whole)
@@ -165,7 +197,7 @@ class Pages:
         def visit(entries: Iterable[Entry], level: int) -> None:
             new = []
             for entry in entries:
-                if not has_slot(used, entry.pack, entry.slot):
+                if not (entry.is_split or has_slot(used, entry.pack, entry.slot)):
                     used[entry.pack] = used.get(entry.pack, 0) | 1 << entry.slot
                     new.append(entry)
                     if seen:
@@ -178,6 +210,14 @@ class Pages:
 
         visit(entries_of(stream.root).values(), stream.level)
         return damage
+
+    def _parts(self, stream: Stream, index: int, entry: Entry) -> list[Entry | None] | Damaged:
+        if not (entry.is_split and stream.pieces):
+            return [entry]
+        try:
+            return [self.find(stream.pieces, index * stream.split_in + at) for at in range(stream.split_in)]
+        except Damaged as error:
+            return error
 
     def _read(self, wanted: Sequence[Wanted]) -> list[bytes | Damaged]:
         found = self.packs.read(wanted)
@@ -199,7 +239,7 @@ class Sequential:
         self._skipped: list[tuple[int, int]] = []
         self.size_bytes = stream.size_bytes
         self._chunk_bytes = stream.chunk_bytes
-        self._chunks = pages.fetch(pages.chunks(stream, self._skip), stream.chunk_bytes)
+        self._chunks = pages.fetch(pages.chunks(stream, self._skip), stream)
         self._offset, self._data = 0, memoryview(b"")
 
     def extents(self) -> Iterator[tuple[int, int]]:

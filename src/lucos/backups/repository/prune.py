@@ -25,6 +25,7 @@ from lucos.backups.repository.packs import (
     rows_of,
     session_of,
     slots_from_text,
+    slots_of,
 )
 from lucos.backups.repository.pages import Pages
 from lucos.backups.repository.sessions import Session, Sessions
@@ -80,7 +81,7 @@ class Prune:
         if unused := self._unused(plans, running):
             plans[self._sessions.add_plan(unused)] = unused
         others = [begun for session, begun in self._sessions.open().items() if session != own]
-        ready_plans = [plan for plan in plans if all(each.keeps or plan in each.plans for each in others)]
+        ready_plans = [plan for plan in plans if all(each.kept or plan in each.plans for each in others)]
         to_delete: Slots = {}
         for plan in ready_plans:
             add_slots(to_delete, plans[plan])
@@ -89,7 +90,7 @@ class Prune:
         freed_bytes = self._delete(to_delete)
         self._sessions.delete_plans(ready_plans)
         self._drop_notes()
-        waiting = (each.session for each in others if each.keeps or plans.keys() - {*each.plans})
+        waiting = (each.session for each in others if each.kept or plans.keys() - {*each.plans})
         return Pruned(freed_bytes, (*waiting,))
 
     def _mark(self) -> None:
@@ -103,9 +104,9 @@ class Prune:
                 self._mark_stream(stream, f"the backup {name} of {backup.name}", "remove that backup")
             self._marked.add(name)
         for session, begun in self._sessions.open().items():
-            if begun.keeps:
+            for stream in begun.kept:
                 self._mark_stream(
-                    begun.keeps, f"a restore of {begun.session.name}", f"abandon the session {session}"
+                    stream, f"a restore of {begun.session.name}", f"abandon the session {session}"
                 )
         add_slots(self._used, self._referenced)
         for damaged, (pack, slot) in replacements(self._notes()):
@@ -182,7 +183,7 @@ class Prune:
     def _slots(self, pack: bytes) -> int:
         """The slots that a pack had when this prune started; all slots if its index is damaged."""
         index = self._index.of(pack)
-        return ALL_SLOTS if index is None else sum(1 << row.slot for row in rows_of(index))
+        return ALL_SLOTS if index is None else slots_of(index)
 
     def _drop_notes(self) -> None:
         """Delete the notes of damage to backups and chunks that are gone."""

@@ -10,13 +10,26 @@ from typing import NamedTuple, Self
 
 import msgspec
 
+from lucos.backups.repository.contents import Content, Document, StoredContent
 from lucos.backups.repository.index import open_index
-from lucos.backups.repository.manifests import BACKUPS, ID, Backup, Disk, backup_ids, read_manifests
+from lucos.backups.repository.manifests import (
+    BACKUPS,
+    ID,
+    Backup,
+    Disk,
+    Stream,
+    backup_ids,
+    read_manifest,
+    read_manifests,
+    write_manifest,
+)
 from lucos.backups.repository.notes import add_note, damaged_backups, damaged_slots, read_notes
 from lucos.backups.repository.packs import Packs, add_slots
 from lucos.backups.repository.pages import Pages, Sequential
+from lucos.backups.repository.pieces import with_pieces
 from lucos.backups.repository.prune import Prune, Pruned
 from lucos.backups.repository.sessions import Sessions
+from lucos.backups.repository.streams import StreamWriter
 from lucos.backups.repository.target import Damaged, Objects, Target, create, exists
 from lucos.backups.repository.verify import Lost, Scrub, Verified, verify
 from lucos.backups.repository.writer import Writer
@@ -30,7 +43,7 @@ from lucos.images.stores.base import NoObject, StoreFailed
 class Source(NamedTuple):
     """A disk to back up; see `Disk`."""
 
-    snapshot: Snapshot
+    snapshot: Snapshot | Content
     about: Mapping[str, str] = {}
     parts: Mapping[str, Snapshot] = {}
     nvram: Mapping[str, bytes] = {}
@@ -97,7 +110,7 @@ class Repository:
     def backup(self, backup_id: str) -> Backup:
         with suppress(NoObject):
             if ID.fullmatch(backup_id):
-                return self._objects.read(BACKUPS + backup_id, Backup)
+                return read_manifest(self._objects, backup_id)
         raise self._unknown(backup_id)
 
     def damaged(self) -> set[str]:
@@ -145,12 +158,21 @@ class Repository:
         time_s: float = 0.0,
         backup_id: str = "",
         progress: Progress | None = None,
+        piece_bytes: int = 0,
+        parent: str = "",
     ) -> Backup:
-        """Make a backup. If that fails, the next one uses the packs that arrived."""
+        """Make a backup. If that fails, the next one uses the packs that arrived.
+
+        With `piece_bytes`, new chunks of disks are stored in pieces, which 0.3.0 cannot restore.
+        What is unchanged since the backup `parent` is not read.
+        """
         disks, progress, time_s = disks or {}, progress or quiet, time_s or time.time()
         with self._writing(name, backup_id, progress, refresh=bool(disks)) as (session, writer):
-            written = _write_disks(writer, disks, progress)
-            streams = {key: writer.document(data) for key, data in (documents or {}).items()}
+            before: Mapping[str, Disk] = {}
+            with suppress(UnknownObject, Damaged):
+                before = self.backup(parent).disks
+            written = _write_disks(writer, disks, progress, piece_bytes, before)
+            streams = {key: _write_whole(writer, Document(data)) for key, data in (documents or {}).items()}
             writer.flush()
             backup = Backup(
                 id=session,
@@ -186,7 +208,8 @@ class Repository:
 
         def repair(lost: Lost) -> int:
             with self._writing("", "", progress or quiet, refresh=True) as (session, writer):
-                copies = {each[1:]: writer.copy(each.hash, fetch, page=page) for each, page in lost.items()}
+                good = with_pieces(fetch, self.pages, {each.hash for each in lost})
+                copies = {each[1:]: writer.copy(each.hash, good, page=page) for each, page in lost.items()}
                 replaced = {old: new for old, new in copies.items() if new}
                 writer.flush()
                 self.sessions.check(session)
@@ -225,12 +248,12 @@ class Repository:
                 add_slots(avoided, slots or {})
             if refresh:
                 index.refresh(progress)
-            with closing(Writer(self.pages.packs, index, avoided, session)) as writer:
+            with closing(Writer(self.pages, index, avoided, session)) as writer:
                 yield session, writer
 
     def _publish(self, backup: Backup) -> None:
         self.sessions.check(backup.id)
-        self._objects.write(BACKUPS + backup.id, backup)
+        write_manifest(self._objects, backup)
         try:
             self.sessions.check(backup.id)
         except Refused:
@@ -242,17 +265,30 @@ class Repository:
         return UnknownObject(f"there is no backup {backup_id!r} in {self.address}", hint="luc backup ls")
 
 
-def _write_disks(writer: Writer, disks: Mapping[str, Source], progress: Progress) -> dict[str, Disk]:
+def _write_whole(writer: Writer, content: Content) -> Stream:
+    return StreamWriter(writer, content).run()
+
+
+def _write_disks(
+    writer: Writer,
+    disks: Mapping[str, Source],
+    progress: Progress,
+    piece_bytes: int,
+    before: Mapping[str, Disk],
+) -> dict[str, Disk]:
     written, done_bytes = {}, 0
     total_bytes = sum(source.snapshot.size_bytes for source in disks.values())
     for name, source in disks.items():
-        stream = writer.disk(source.snapshot, lambda at: progress("sending", done_bytes + at, total_bytes))  # noqa: B023
+        content: Content = StoredContent(it) if isinstance(it := source.snapshot, Snapshot) else it
+        disk = StreamWriter(writer, content, piece_bytes, before.get(name))
+        stream = disk.run(lambda at: progress("sending", done_bytes + at, total_bytes))  # noqa: B023
         done_bytes += stream.size_bytes
         written[name] = Disk(
             **msgspec.structs.asdict(stream),
-            codec=source.snapshot.codec,
+            codec=content.codec,
+            seal=content.seal,
             about={**source.about},
-            parts={key: writer.disk(part) for key, part in source.parts.items()},
-            nvram={key: writer.document(data) for key, data in source.nvram.items()},
+            parts={key: _write_whole(writer, StoredContent(part)) for key, part in source.parts.items()},
+            nvram={key: _write_whole(writer, Document(data)) for key, data in source.nvram.items()},
         )
     return written

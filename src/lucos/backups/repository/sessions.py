@@ -49,12 +49,18 @@ class SessionRecord(msgspec.Struct, frozen=True):
     """A session's record.
 
     It avoids the chunks of `plans`. A restore `keeps` a stream, and has no `process`.
+    A disk with pieces is in `keeps_all`: 0.3.0 does not know that field, so its prunes wait.
     """
 
     session: Session
     process: Intent | None = None
     plans: tuple[str, ...] = ()
     keeps: Stream | None = None
+    keeps_all: tuple[Stream, ...] = ()
+
+    @property
+    def kept(self) -> tuple[Stream, ...]:
+        return (self.keeps,) if self.keeps else self.keeps_all
 
 
 @ready
@@ -92,7 +98,8 @@ class Sessions:
         """Begin a session during which no prune deletes a chunk of this stream."""
         own = Intent.own()
         session = Session(new_id(), "restore", name, own.host, own.started_s)
-        self._begin(SessionRecord(session, keeps=stream))
+        both = (stream, stream.pieces) if stream.pieces else ()
+        self._begin(SessionRecord(session, keeps=None if both else stream, keeps_all=both))
         return session.id
 
     def end(self, session: str) -> None:

@@ -16,8 +16,8 @@ from typing import TypeVar
 import msgspec
 
 from lucos.backups.repository.keys import Keys
-from lucos.backups.repository.mounts import unmounted
 from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
+from lucos.images.mounts import unmounted
 from lucos.images.stores.addresses import S3, folder_of, open_bucket
 from lucos.images.stores.base import ChunkStore, Data, NoObject, StoreAway, StoreFailed
 from lucos.images.stores.files import FileStore

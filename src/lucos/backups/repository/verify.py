@@ -25,7 +25,7 @@ SCRUB_PACKS_MIN = 64
 """About 1 GiB, so a small target is read completely each time."""
 SCRUB_MAX_S = 4 * 3600.0
 REPLACEMENTS_MAX = 65_536
-"""Limit on replaced chunks per target: 16 GiB of data, and 4 MB of notes that every backup reads."""
+"""Limit on replaced chunks per target: 4 to 16 GiB of data, and 4 MB of notes that every backup reads."""
 
 Lost = dict[Entry, bool]
 """Unreadable chunks, each with whether it is a page."""

@@ -88,9 +88,7 @@ class Follower:
         storing: deque[Future[list[ChunkRef]]] = deque()
         try:
             with closing(
-                pages.fetch(
-                    self._lacking(pages.chunks(disk, lambda error, _: self._note(error))), disk.chunk_bytes
-                )
+                pages.fetch(self._lacking(pages.chunks(disk, lambda error, _: self._note(error))), disk)
             ) as came:
                 while batch := [*islice(came, max(1, BATCH_BYTES // disk.chunk_bytes))]:
                     whole = []

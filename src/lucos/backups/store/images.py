@@ -16,10 +16,11 @@ from lucos.backups.store.follower import release
 from lucos.backups.store.grafts import Graft
 from lucos.backups.store.known_targets import Place
 from lucos.backups.store.restores import Following, Restore, restores_in, save
+from lucos.backups.store.sealed_disks import SealedContent
 from lucos.common.errors import AlreadyExists
 from lucos.disks.guest.nvram import Nvram
 from lucos.images.blobs import Blobs, Snapshot
-from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.catalogue import Catalogue, Named
 from lucos.images.stores.base import StoreFailed
 
 _OF_THIS_STORE = ("of", "copy_of")
@@ -36,11 +37,25 @@ def sources(blobs: Blobs, disks: Mapping[str, str]) -> dict[str, Source]:
             image, version = Catalogue(blobs).resolve(reference)
             found[name] = Source(
                 blobs.snapshot(version),
-                {key: value for key, value in image.about.items() if key not in _OF_THIS_STORE},
-                {part: blobs.open(blob) for part, blob in image.parts.items()},
+                _about(image),
+                _parts(blobs, image),
                 Nvram(blobs).of(reference, version),
             )
     return found
+
+
+def sealed_source(blobs: Blobs, reference: str, content: SealedContent) -> Source:
+    with blobs.records.surely():
+        image = Catalogue(blobs).get(reference.partition("@")[0])
+        return Source(content, _about(image), _parts(blobs, image), content.nvram)
+
+
+def _about(image: Named) -> dict[str, str]:
+    return {key: value for key, value in image.about.items() if key not in _OF_THIS_STORE}
+
+
+def _parts(blobs: Blobs, image: Named) -> dict[str, Snapshot]:
+    return {part: blobs.open(blob) for part, blob in image.parts.items()}
 
 
 def is_same(snapshot: Snapshot, pages: Pages, disk: Disk) -> bool:
@@ -115,7 +130,7 @@ def _keep(repository: Repository, name: str, disk: Disk) -> str:
 
 def _part(blobs: Blobs, pages: Pages, stream: Stream) -> str:
     def chunks() -> Iterator[tuple[int, bytes]]:
-        for index, _, data in pages.fetch(pages.chunks(stream), stream.chunk_bytes):
+        for index, _, data in pages.fetch(pages.chunks(stream), stream):
             yield index, sound(data)
 
     return blobs.create(stream.size_bytes, chunk_bytes=stream.chunk_bytes, chunks=chunks())

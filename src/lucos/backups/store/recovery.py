@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import cached_property
 
 from lucos.backups.repository.index import Index, open_index
 from lucos.backups.repository.notes import damaged_slots, read_notes
 from lucos.backups.repository.packs import Slots
 from lucos.backups.repository.pages import Entry, Pages
+from lucos.backups.repository.pieces import SplitChunks
 from lucos.backups.repository.repository import Repository, quiet
 from lucos.backups.store.known_targets import KnownTargets
 from lucos.common.errors import Refused, UnknownObject
@@ -57,7 +58,7 @@ class Recovery:
 
     def _from_backups(self, hashed: bytes) -> bytes | None:
         for source in [*self._sources]:
-            pages, index, damaged = source
+            pages, index, damaged, split = source
             ids = [pages.packs.objects.keys.id_of(hashed, page=False)]
             try:
                 # A pack with one bad sector is noted as a whole, so it is worth a try.
@@ -65,20 +66,23 @@ class Recovery:
                     (data,) = pages.read([Entry(hashed, *location)])
                     if isinstance(data, bytes) and digest(data) == hashed:
                         return data
+                if joined := split.read(hashed):
+                    return joined
             except StoreFailed as error:
                 log.warning("the repair continues without a target: %s", error.message)
                 self._sources.remove(source)
         return None
 
     @cached_property
-    def _sources(self) -> list[tuple[Pages, Index, Slots]]:
+    def _sources(self) -> list[tuple[Pages, Index, Slots, SplitChunks]]:
         found = []
         for target in self._targets.all():
             try:
                 pages = self._stack.enter_context(Repository.open(target)).pages
                 index = self._stack.enter_context(open_index(pages.packs, self._targets.indexes))
                 index.refresh(quiet)
-                found.append((pages, index, damaged_slots(read_notes(pages.packs.objects))))
+                split = self._stack.enter_context(closing(SplitChunks(pages)))
+                found.append((pages, index, damaged_slots(read_notes(pages.packs.objects)), split))
             except (StoreFailed, UnknownObject, Refused) as error:
                 log.warning("the repair continues without a target: %s", error.message)
         return found

@@ -65,16 +65,26 @@ class Restore(msgspec.Struct, frozen=True):
         return RESTORES + self.blob
 
 
+@ready
+class _Envelope(msgspec.Struct):
+    """Hides the restore of a disk with pieces from 0.3.0, which would read split chunks as zeros."""
+
+    restore: Restore | None = None
+
+
 def restores_in(blobs: Blobs) -> list[Restore]:
     found = []
     for data in blobs.records.objects(RESTORES).values():
         with suppress(msgspec.MsgspecError, UnicodeError):  # its images fail as with any lost chunk
-            found.append(msgspec.json.decode(data, type=Restore))
+            hidden = msgspec.json.decode(data, type=_Envelope).restore
+            found.append(hidden or msgspec.json.decode(data, type=Restore))
     return found
 
 
 def save(blobs: Blobs, restore: Restore) -> None:
-    blobs.records.put(restore.key, msgspec.json.encode(restore))
+    blobs.records.put(
+        restore.key, msgspec.json.encode(_Envelope(restore) if restore.disk.pieces else restore)
+    )
 
 
 def room_bytes(blobs: Blobs) -> int | None:
@@ -118,7 +128,7 @@ class _Pending:
             entry = pages.find(restore.disk, index)
             if entry is None or entry.hash != ref.hash:
                 return None
-            data = sound(pages.read([entry])[0])
+            data = sound(pages.read_chunks(restore.disk, [(index, entry)])[0])
             buffer[: len(data)] = data
             return len(data)
 

@@ -8,7 +8,7 @@ from lucos.agent.disks import GUESTS
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import Refused
 from lucos.common.plain import counted
-from lucos.disks.guest.folders import DiskFolder
+from lucos.disks.guest.folders import DiskFolder, disk_names
 
 FORMER = "former-luc"
 """File in the state folder with the fingerprint of the former cluster's first CA."""
@@ -29,7 +29,8 @@ def note_former(state_dir: Path, authority: bytes) -> None:
 
 def kept_disks(state_dir: Path) -> list[DiskFolder]:
     root = state_dir / GUESTS
-    return [disk for path in root.glob("*/") if (disk := DiskFolder(root, path.name)).exists]
+    names = disk_names(root) if root.is_dir() else ()
+    return [disk for name in names if (disk := DiskFolder(root, name)).exists]
 
 
 def check_successor(state_dir: Path, *authorities: bytes) -> bool:

@@ -216,7 +216,7 @@ class _Files:
             disk.ready(offset, len(buffer))
         done = 0
         while done < len(buffer):  # the kernel would take zeros for what is missing
-            if not (count := os.preadv(disk.fd, [buffer[done:]], offset + done)):
+            if not (count := disk.read_into(buffer[done:], offset + done)):
                 raise _error(errno.EIO)
             done += count
         return done

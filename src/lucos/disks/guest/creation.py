@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
-from lucos.disks.guest.folders import BEGUN, FRESH, DiskFolder, Label
+from lucos.disks.guest.folders import FRESH, DiskFolder, Label
 from lucos.disks.guest.generations import Generations, Superseded, said
 from lucos.disks.guest.vm_images import about_for
 from lucos.disks.migration.disk_transfer import Frozen
@@ -118,7 +118,7 @@ class DiskCreator:
                     raise
         assert base is not None
         if frozen.begun:
-            folder.write(BEGUN, frozen.begun)
+            folder.update(unclaimed=frozen.begun)
         return base, epoch, own
 
     def take_over(
@@ -147,9 +147,9 @@ class DiskCreator:
 
     def claim(self, folder: DiskFolder, vm: str) -> None:
         """Record the disk as the writer of `vm` in the store. Raises `Superseded` if there is a later one."""
-        fresh = folder.fresh or folder.read(BEGUN).endswith(FRESH)
+        fresh = folder.fresh or folder.record.unclaimed.endswith(FRESH)
         self._generations.claim(vm, folder.name, untold=folder.untold, fresh=fresh)
-        folder.unmark(BEGUN)
+        folder.update(unclaimed="")
 
     def prepare(self, folder: DiskFolder, mirror: Mirror, vm: str, origin: str) -> None:
         """Make the image named after the VM the one that the disk is committed to."""
@@ -204,7 +204,8 @@ class DiskCreator:
         with self._blobs.keeping():
             with self._blobs.records.surely():
                 found = self._catalogue.resolve(image)
-            grown = found.image.name == vm or found.image.name.endswith(TRASH_SUFFIX)
+            name = image.partition("@")[0]
+            grown = name == vm or name.endswith(TRASH_SUFFIX)
             if 0 < size_bytes < found.version.size_bytes and not grown:
                 wanted, least = (f"{size / 2**30:.3g} GiB" for size in (size_bytes, found.version.size_bytes))
                 raise Refused(

@@ -1,39 +1,31 @@
-"""The files of one disk on this host: its mirror's folder, and the marks in and beside that."""
+"""The files of one disk on this host: its mirror's folder, and its record beside that."""
 
 from __future__ import annotations
 
-from collections.abc import Container
+import errno
+import logging
+import os
+from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from threading import RLock
+from typing import Annotated, Any
 
 import msgspec
+from msgspec.structs import asdict, replace
 
-from lucos.common.atomic_files import write_durably
+from lucos.common.errors import Refused
+from lucos.compat.disk_markers import MARKERS, delete_markers, read_markers, write_markers
+from lucos.disks.guest.cloud_init_seeds import SEED
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
+from lucos.disks.pools.layout import MOVING, in_all_pools, in_pool, is_mounted
+from lucos.disks.state.record import DiskEvent, DiskRecord, DiskState, next_state
+from lucos.disks.state.record_file import read_record, write_record
 from lucos.model.ready import ready
 
-LABEL = ".volume"
-"""Holds the disk's `Label`. Disks of earlier releases get one when they are first listed."""
-ENDED = ".ended"
-"""Marker: the disk's VM has stopped. Names the VM and its origin image, if known."""
-BEGUN = ".begun"
-"""Marker: the store has not recorded this disk as the writer yet. Names the VM; `FRESH` may follow."""
-SOURCE = ".source"
-"""Marker: the disk was migrated here. Holds the address of the source host."""
-SOURCE_HOST = ".source-host"
-"""Holds the name of that host, whose address may change."""
-REPLICATED = ".replicated"
-"""Marker: the disk is replicated. Two lines, its *owner*, name its volume and its origin image."""
-POLICY = ".policy"
-"""Holds the `Policy` by which it chooses the host of its replica."""
-WITHDRAWN = ".withdrawn"
-"""Marker: the last migration was cancelled. The destination may not know, and has stale memory."""
-OFFERED = ".offered"
-"""A migration has begun. Holds a token; see `migration.handovers`."""
-MARKS = (OFFERED, BEGUN, SOURCE, SOURCE_HOST, ENDED, LABEL, REPLICATED, POLICY, WITHDRAWN)
+RECORD = ".record"
 FRESH = " fresh"
-LEFT = "left"
-"""Marker in a disk's folder: another host took the disk over. It is read-only, and deleted once copied."""
+
+log = logging.getLogger(__name__)
 
 
 @ready
@@ -44,66 +36,162 @@ class Label(msgspec.Struct, frozen=True):
     origin: Annotated[str, msgspec.Meta(max_length=1024)] = ""
     fresh: bool = False
 
+    def record(self, **fields: Any) -> DiskRecord:
+        """The record of a new disk with this label."""
+        return DiskRecord(**asdict(self), **fields)
+
+
+def disk_names(root: Path) -> set[str]:
+    """The disks of which `root` has any file."""
+    ours = (path for path in root.iterdir() if path.is_dir() or path.suffix in (RECORD, SEED, *MARKERS))
+    return {path.name if path.is_dir() else path.stem for path in ours} - {MOVING}
+
 
 class DiskFolder:
-    """The folder of the disk `name` in `root`. The folder need not exist.
+    """The disk `name` in `root`, which need not exist. Thread-safe.
 
-    The disks in `handed_over` count as taken over by another host, even without the file `LEFT`.
+    The record is read once, so only the object from `ServedDisks.folder` may change it.
     """
 
-    def __init__(self, root: Path, name: str, handed_over: Container[str] = ()) -> None:
-        self._handed_over = handed_over
+    def __init__(self, root: Path, name: str) -> None:
         self.name = name
-        self.path = root / name
-        self._root = root
+        self.root = root
+        self._home = root / name
+        self.record_path = root / f"{name}{RECORD}"
+        self._lock = RLock()
+        self._record: DiskRecord | None = None
+        self._written: DiskRecord | None = None
+
+    @property
+    def path(self) -> Path:
+        """Changes with the disk's pool, while the disk is locked and closed."""
+        return in_pool(self.root, key) / self.name if (key := self.record.pool) else self._home
 
     @property
     def exists(self) -> bool:
-        return (self.path / MIRROR_STATE).exists()
+        """False only if the disk is surely missing. In an unavailable pool it counts as existing."""
+        key = self.record.pool
+        if not is_mounted(self.root, key):
+            return True
+        try:
+            (self.path / MIRROR_STATE).stat()
+        except (FileNotFoundError, NotADirectoryError):
+            return not is_mounted(self.root, key) or (key != self.record.pool and self.exists)
+        except OSError:
+            if not key:
+                raise
+        return True
+
+    @property
+    def record(self) -> DiskRecord:
+        if record := self._record:
+            return record
+        with self._lock:
+            self._record = self._record or self._read()
+            return self._record
+
+    @property
+    def state(self) -> DiskState:
+        return self.record.state
 
     @property
     def ended(self) -> bool:
-        return self.beside(ENDED).exists()
+        return self.state.stopped
 
     @property
     def left(self) -> bool:
-        return self.name in self._handed_over or (self.path / LEFT).exists()
+        return self.state.handed_over
 
     @property
     def untold(self) -> bool:
-        return self.beside(BEGUN).exists()
+        return bool(self.record.unclaimed)
 
     @property
     def label(self) -> Label | None:
         try:
-            return msgspec.json.decode(self.read(LABEL), type=Label)
-        except msgspec.MsgspecError:
+            return msgspec.convert(self.record, Label, from_attributes=True)
+        except msgspec.ValidationError:
             return None
 
     @property
     def fresh(self) -> bool:
-        label = self.label
-        return label is not None and label.fresh
+        return self.record.fresh
+
+    def create(self, record: DiskRecord) -> None:
+        with self._lock:
+            self._write(record)
+
+    def apply(self, event: DiskEvent, *, best_effort: bool = False, **fields: Any) -> None:
+        """Change the state and `fields` at once. Raises `Refused` if `DISK_LIFE` forbids the event."""
+        with self._lock:
+            if (state := next_state(self.state, event)) is None:
+                raise Refused(
+                    f"cannot {event} the disk {self.name}, whose state is {self.state}",
+                    hint="luc disk ls shows which host has it",
+                )
+            self.update(state=state, best_effort=best_effort, **fields)
+
+    def update(self, *, best_effort: bool = False, **fields: Any) -> None:
+        """Change the record durably, or raise `OSError`. Does nothing if the disk was deleted.
+
+        With `best_effort`, a change that the drive refuses holds in memory until `persist` succeeds.
+        """
+        with self._lock:
+            record = replace(self.record, **fields)
+            if record == self.record or not (self._written or self.exists):
+                return
+            try:
+                self._write_or_mark(record)
+            except OSError:
+                if not best_effort:
+                    raise
+            self._record = record
+
+    def persist(self) -> None:
+        """Write a record that is only in memory, or in an earlier release's marker files."""
+        with self._lock:
+            if self.record != self._written and self.exists:
+                self._write(self.record)
 
     def write_label(self, label: Label) -> None:
-        write_durably(self.beside(LABEL), msgspec.json.encode(label))
+        self.update(label_hint="", **asdict(label))
 
     def mark_untold(self, label: Label) -> None:
-        self.write(BEGUN, f"{label.volume}{FRESH if label.fresh else ''}")
+        self.update(unclaimed=f"{label.volume}{FRESH if label.fresh else ''}")
 
-    def beside(self, suffix: str) -> Path:
-        return self._root / f"{self.name}{suffix}"
+    def delete_record(self) -> None:
+        with self._lock:
+            delete_markers(self._home)
+            self.record_path.unlink(missing_ok=True)
+            self._record = self._written = None
 
-    def read(self, suffix: str) -> str:
-        """The content of a marker file; "" if it does not exist."""
+    def _read(self) -> DiskRecord:
+        if not self.record_path.exists():
+            marked = read_markers(self._home)
+            if not self.record_path.exists():  # else the service has converted them meanwhile
+                return marked
         try:
-            return self.beside(suffix).read_text()
-        except FileNotFoundError:
-            return ""
+            self._written = msgspec.json.decode(read_record(self.record_path), type=DiskRecord)
+        except FileNotFoundError:  # the service has just deleted the disk
+            return DiskRecord()
+        except msgspec.MsgspecError:
+            log.error("%s is damaged, so the disk counts as stopped", self.record_path)
+            found = (it.parent.name for it in in_all_pools(self.root)[1:] if os.path.isdir(it / self.name))
+            return DiskRecord(DiskState.STOPPED, pool=next(found, ""))
+        return self._written
 
-    def write(self, suffix: str, text: str) -> None:
-        write_durably(self.beside(suffix), text.encode())
+    def _write(self, record: DiskRecord) -> None:
+        first = self._written is None
+        write_record(self.record_path, msgspec.json.encode(record))
+        self._record = self._written = record
+        if first:
+            with suppress(OSError):  # the record overrides them
+                delete_markers(self._home)
 
-    def unmark(self, *suffixes: str) -> None:
-        for suffix in suffixes:
-            self.beside(suffix).unlink(missing_ok=True)
+    def _write_or_mark(self, record: DiskRecord) -> None:
+        try:
+            self._write(record)
+        except OSError as error:
+            full = error.errno in (errno.ENOSPC, errno.EDQUOT) and record.stray_pool is None
+            if not full or self.record_path.exists() or not write_markers(self._home, record):
+                raise

@@ -23,7 +23,7 @@ from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
 from lucos.images.blobs.pins import release_removed
 from lucos.images.blobs.tree import place
 from lucos.images.stores import NoObject, StoreFailed
-from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_move, published_names
+from lucos.model.vm.volume import SEAL_SUFFIX, TRASH_SUFFIX, is_later, may_move, published_names
 
 FULL_BYTES = 2 << 30
 """A store with less free space is nearly full. Stores do not report their total size."""
@@ -65,6 +65,8 @@ class ImageTasks:
         published = ""
         if task.verb is Verb.UNPIN:  # needs no intent, which would be a write at each look
             return 0, release_removed(self._blobs, task.source)
+        if task.verb is Verb.PROBE:
+            return 0, self._probe(task.image, task.fence)
         with self._blobs.keeping(), suppress(Superseded):
             match task.verb:
                 case Verb.COPY:
@@ -85,12 +87,19 @@ class ImageTasks:
                     self._recovery.recover(task.image, task.fence)
                 case Verb.PROMOTE:
                     published = self._recovery.promote(task.image, task.fence, behind=task.source == BEHIND)
+                case Verb.SEAL:
+                    self._seal(task.source, task.image)
                 case Verb.SNAPSHOT:
                     return self._snapshot(task.image), ()
                 case Verb.PUBLISH:
                     published = self._publish(task.source, task.owner)
         latest = self._latest(task.image) if task.image else None
         return latest.number if latest else 0, (published,) if published else ()
+
+    def _probe(self, volume: str, disk: str) -> tuple[str, ...]:
+        if self._generations.writer(volume) != disk:
+            return ()
+        return tuple(record.node for record in self._recovery.sealed(volume) if record.replica)
 
     def _copy(self, source: str, image: str, unless: str, *, held: bool) -> None:
         name, at, _ = source.partition("@")
@@ -226,11 +235,16 @@ class ImageTasks:
         self._generations.end(image, fence)
 
     def _remove(self, image: str) -> None:
-        if not image.endswith(TRASH_SUFFIX):
+        if not image.endswith((TRASH_SUFFIX, SEAL_SUFFIX)):
             raise Refused(f"{image} is not in the trash", hint=f"luc image rm {image}")
         for named in (*self._memories(image).values(), self._named(image)):
             if named:
                 self._unname(named)
+
+    def _seal(self, source: str, image: str) -> None:
+        volume = self._named(source) if source else None
+        if volume or not source:
+            self._add(image, self._blobs.create(), {"of": "seal", "volume": volume.blob if volume else ""})
 
     def _snapshot(self, image: str) -> int:
         self._check_stored(image)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-from array import array
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from math import inf
 from pathlib import Path
 from threading import Lock, Thread
@@ -20,16 +19,18 @@ from lucos.actors.boot import boot_id
 from lucos.actors.keeping import LocalDisk
 from lucos.common.errors import LucError, OperationFailed, UnknownObject
 from lucos.compat.disk_labels import Writers, guess_label
-from lucos.disks.guest.folders import BEGUN, ENDED, REPLICATED, DiskFolder, Label
+from lucos.disks.guest.folders import DiskFolder, Label
 from lucos.disks.guest.generations import Generations
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.incoming_disk import mirror_of
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.mirrors.base import Base
-from lucos.disks.mirrors.local.copy import DISK
+from lucos.disks.mirrors.local.chain import DISK, allocated_bytes, flushed_masks
 from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.nbd.faults import cause_of
+from lucos.disks.pools.layout import MOVING, is_mounted, is_shared, name_of, shared_pool_of
+from lucos.disks.pools.watchdog import SILENT, bounded
 from lucos.disks.replicas.state import read_state
 from lucos.disks.replication.copy_counter import (
     NO_COPY,
@@ -49,6 +50,9 @@ class _Content(NamedTuple):
     unsaved_bytes: int
     whole: bool = True
     base: Version | None = None
+
+
+_UNKNOWN = _Content(0, 0, whole=False)
 
 
 class Inventory:
@@ -79,15 +83,15 @@ class Inventory:
         self._disks.resolve_handovers()
         labels, writers = msgspec.convert(machines or {}, dict[str, Label]), cache(self._writers)
         with self._lock:
-            for name in self._names()[0]:  # may wait for the store, so no rename waits for this
+            for name in self._names():  # may wait for the store, so no rename waits for this
                 self._label(name, labels.get(name), writers)
             with self._disks.renaming:
-                names, files = self._names()
+                names = self._names()
                 uploads, found = self._disks.locks.uploads(), []
                 for name in names:
                     with suppress(FileNotFoundError, UnknownObject):  # it is being made or deleted
                         label = self._label(name, labels.get(name), writers)
-                        found.append(self._describe(name, label, files, uploads.get(name)))
+                        found.append(self._describe_in_time(name, label, uploads.get(name)))
             self._labels = {name: self._labels[name] for name in names if name in self._labels}
             self._closed = {name: self._closed[name] for name in names if name in self._closed}
         self._disks.sweep_soon()
@@ -131,12 +135,11 @@ class Inventory:
         finally:
             self._refill_s = monotonic() + max(REPAIR_S, REST_FACTOR * (monotonic() - began_s))
 
-    def _names(self) -> tuple[tuple[str, ...], set[str]]:
-        """The names of the disk folders, and the names of all other files."""
+    def _names(self) -> Sequence[str]:
+        """The names of the disk folders."""
         with os.scandir(self._root) as found:
-            entries = {entry.name: entry.is_dir() for entry in found}
-        folders = sorted(name for name, is_folder in entries.items() if is_folder)
-        return tuple(folders), entries.keys() - folders
+            names = {entry.name for entry in found if entry.is_dir()} - {MOVING}
+        return sorted(names | {disk.name for disk in self._disks.all() if disk.record.pool})
 
     def _label(self, name: str, labels: Label | None, writers: Writers) -> Label:
         folder = self._disks.folder(name)
@@ -158,8 +161,20 @@ class Inventory:
         except StoreFailed as error:
             return error
 
+    def _describe_in_time(
+        self, name: str, label: Label, uploading: bool | None
+    ) -> tuple[LocalDisk, Version | None]:
+        """An unreachable NFS server must not block the list of the other disks."""
+        describe = partial(self._describe, name, label, uploading)
+        if pool := shared_pool_of(self._disks.folder(name).path):
+            try:
+                return bounded(pool, describe)
+            except TimeoutError:
+                return describe(f"the pool {name_of(pool.name)} {SILENT}")
+        return describe()
+
     def _describe(
-        self, name: str, label: Label, files: set[str], uploading: bool | None
+        self, name: str, label: Label, uploading: bool | None, unavailable: str = ""
     ) -> tuple[LocalDisk, Version | None]:
         folder, served = self._disks.folder(name), self._disks.served(name)
         mirror, content = mirror_of(served), None
@@ -168,14 +183,26 @@ class Inventory:
                 content = _Content(mirror.size_bytes, mirror.unsaved_bytes, mirror.whole, mirror.known_base)
         elif served:
             content = _Content(served.size_bytes, 0, whole=False)
-        content = content or self._closed_content(folder)
-        left, replicated = folder.left, name + REPLICATED in files
+        record = folder.record
+        unavailable = unavailable or self._disks.pools.problem(record.pool)
+        try:
+            content = content or (_UNKNOWN if unavailable else self._closed_content(folder))
+            state = read_state(folder.path) if record.owner and folder.ended and not unavailable else None
+        except OSError as error:
+            missing = isinstance(error, FileNotFoundError) and is_mounted(self._root, record.pool)
+            if missing or not record.pool:
+                raise
+            content, state = _UNKNOWN, None
+            unavailable = f"the pool {name_of(record.pool)} has failed: {error.strerror}"
+        left, replicated = record.state.handed_over, bool(record.owner)
         replica, at_risk, replica_leaves, progress = "", "", False, _progress(uploading, mirror)
         if not left and (primary := self._disks.replication.primaries.get(name)):
             replica, at_risk, replica_leaves = primary.replica, primary.risk, primary.replica_leaves
             progress = progress or (primary.progress if replica else "")
-        elif not left and replicated and name + ENDED in files and content.unsaved_bytes:
-            replica = state.in_step if (state := read_state(folder.path)) else ""
+            if unavailable:  # no resync can read the disk
+                replica = replica or primary.recorded_replica
+        elif not left and replicated and record.state.stopped and content.unsaved_bytes:
+            replica = state.in_step if state else ""
             at_risk = "" if replica else "it has had no replica since its VM ended"
             peer = next((it for it in self._disks.replication.nearest() if it.name == replica), None)
             replica_leaves = bool(peer and peer.leaves)
@@ -184,30 +211,52 @@ class Inventory:
         elif not left and replicated and content.unsaved_bytes:
             at_risk = "it has no replica yet"
         # Last: the copy that a move left would look like the VM's disk if it was deleted meanwhile.
-        if (mirror or not served) and not folder.exists:
+        if (mirror or not served) and not unavailable and not folder.exists:
             raise UnknownObject(f"no disk {name} is on this host")
         disk = LocalDisk(
             name,
             label.volume,
             fresh=label.fresh,
-            ended=name + ENDED in files,
+            ended=record.state.stopped,
             served=served is not None,
             arriving=served is not None and mirror is None,
             left=left,
-            untold=name + BEGUN in files,
+            untold=bool(record.unclaimed),
             replicated=replicated,
             replica=replica,
-            at_risk=at_risk,
+            at_risk=unavailable or at_risk,
+            pool=record.policy.pool,
+            unavailable=unavailable,
+            shared=is_shared(record.pool),
             replica_leaves=replica_leaves,
             progress=progress,
-            local_bytes=_allocated_bytes(folder) if mirror else 0,
+            local_bytes=allocated_bytes(folder.path) if mirror and not unavailable else 0,
             size_bytes=content.size_bytes,
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
         )
+        if not unavailable and (seals := tuple(folder.seals)):
+            disk = self._with_seals(disk, seals)
         if self._fetched and content.base and content.whole and not (label.fresh or left):
             disk = replace(disk, fetched=self._fetched(name, content.base))
         return disk, content.base
+
+    def _with_seals(self, disk: LocalDisk, seals: tuple[str, ...]) -> LocalDisk:
+        folder, replication = self._disks.folder(disk.disk), self._disks.replication
+        reachable = disk.replica and any(peer.name == disk.replica for peer in replication.nearest())
+        copied = replication.replicated_seals(disk.disk, folder.path) if reachable else frozenset()
+        if upload := folder.seal_upload:
+            disk = replace(
+                disk, progress=f"storing a checkpoint: {100 * upload[0] // upload[1]} % of {_size(upload[1])}"
+            )
+        replicated = tuple(seal for seal in seals if seal in copied)
+        return replace(
+            disk,
+            seals=seals,
+            replicated_seals=replicated,
+            sealed_bytes=allocated_bytes(folder.path),
+            resyncing=replication.seals_under_way(disk.disk),
+        )
 
     def _closed_content(self, folder: DiskFolder) -> _Content:
         found = (folder.path / MIRROR_STATE).stat()
@@ -224,7 +273,7 @@ class Inventory:
             if state.boot in ("", boot_id()):
                 clean = (path / "states").read_bytes().count(CLEAN)
             else:  # after a crash all that was flushed counts as modified
-                clean = array("Q", (path / "flushed").read_bytes()).count(0)
+                clean = flushed_masks(path, 0, chunks).count(0)
         except (OperationFailed, OSError, ValueError):  # damaged: assume that nothing is saved
             size_bytes = (path / DISK).stat().st_size
             return _Content(size_bytes, size_bytes)
@@ -232,12 +281,6 @@ class Inventory:
         return _Content(
             state.size_bytes, min(unsaved_bytes, state.size_bytes), not state.elsewhere, state.version
         )
-
-
-def _allocated_bytes(folder: DiskFolder) -> int:
-    with suppress(OSError):
-        return (folder.path / DISK).stat().st_blocks * 512
-    return 0
 
 
 def _progress(uploading: bool | None, mirror: Mirror | None) -> str:

@@ -14,6 +14,7 @@ import msgspec
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest.folders import Label
 from lucos.disks.mirrors.handover import LISTED_MAX, Handover
+from lucos.disks.pools.shared import Location
 from lucos.disks.replicas.choice import Policy
 from lucos.disks.replicas.protocol import Probe, Promotion, id_of, number_of
 from lucos.disks.replicas.state import State
@@ -39,7 +40,7 @@ class Expected(msgspec.Struct, frozen=True):
 
     `seed` comes with it: the disk that the guest's cloud-init reads. `base` is the version it is based on.
     `meeting` names the socket at which QEMU will wait for the guest's memory. A replicated disk has an
-    `owner`: see `folders.REPLICATED`. `nvram` comes ahead, so libvirt makes no new TPM or UEFI variables.
+    `owner`: see `DiskRecord.owner`. `nvram` comes ahead, so libvirt makes no new TPM or UEFI variables.
     Hosts of earlier releases send none of the rest. `replica` is the one that was copied to the new host, and
     `used` are chunks of the base that the guest has used lately.
     """
@@ -64,7 +65,7 @@ class Frozen(msgspec.Struct, frozen=True):
     `base` is its base version, and `own` says whether it has its own blob. `begun` names its VM if the store
     has not recorded this generation yet. `in_step`: the handover lists only the chunks that the destination's
     replica lacks. `replicas` are the other complete replicas. `node` is the source host, which can keep its
-    copy as a replica.
+    copy as a replica. `seals` are those that it keeps, unless the release lists them.
     """
 
     handover: Handover
@@ -75,18 +76,26 @@ class Frozen(msgspec.Struct, frozen=True):
     in_step: bool = False
     replicas: State = State()
     node: str = ""
+    seals: frozenset[str] = frozenset()
+    shared: Location | None = None
+    """For a stopped disk in a shared pool. Its new name is the proof."""
 
 
 class DiskSource(Protocol):
-    """The disk requests that a host serves to other hosts. Methods raise `LucError`."""
+    """The requests that take a disk from a host. Methods raise `LucError`."""
+
+    def read(self, disk: str, offset: int, size_bytes: int) -> bytes: ...
+    def freeze(self, disk: str, brief: bool, replica: str) -> Frozen: ...
+    def release(self, disk: str, replica: str, seals: frozenset[str]) -> None: ...
+    def rename(self, former: str, disk: str, label: Label) -> dict[str, bytes]: ...
+    def thaw(self, disk: str) -> None: ...
+
+
+class DiskDestination(Protocol):
+    """The requests that bring a disk to a host. Methods raise `LucError`."""
 
     def expect(self, disk: str, expected: Expected) -> None: ...
     def cancel(self, disk: str, meeting: str) -> None: ...
-    def read(self, disk: str, offset: int, size_bytes: int) -> bytes: ...
-    def freeze(self, disk: str, brief: bool, replica: str) -> Frozen: ...
-    def release(self, disk: str, replica: str) -> None: ...
-    def rename(self, former: str, disk: str, label: Label) -> dict[str, bytes]: ...
-    def thaw(self, disk: str) -> None: ...
     def probe(self, replica: str, probe: Probe) -> None: ...
     def promote(self, replica: str, promotion: Promotion) -> None: ...
 
@@ -122,6 +131,8 @@ class RemoteDisk:
         self._chunk_bytes = chunk_bytes
         self.keep_as = ""
         """The replica id under which the source keeps its copy after release; "" deletes the copy."""
+        self.seals: frozenset[str] = frozenset()
+        """The seals that came with the disk. A source that has others keeps its copy."""
 
     def expect(self, expected: Expected) -> None:
         """Announce the disk to the destination host."""
@@ -194,7 +205,8 @@ class RemoteDisk:
         self._ask(Op.DISK_THAW)
 
     def release(self) -> None:
-        self._ask(Op.DISK_RELEASE, 0, number_of(self.keep_as))
+        seals = msgspec.json.encode(self.seals) if self.seals else b""  # earlier releases take no payload
+        self._ask(Op.DISK_RELEASE, 0, number_of(self.keep_as), seals)
 
     @contextmanager
     def _dialling(self) -> Iterator[None]:
@@ -221,34 +233,38 @@ def _answering() -> Iterator[None]:
         raise StoreFailed(f"the disk service of the other host does not answer: {why}") from error
 
 
-def disk_handlers(host: DiskSource) -> Mapping[int, Handler]:
+def disk_handlers(source: DiskSource, destination: DiskDestination) -> Mapping[int, Handler]:
     def expect(frame: Frame, payload: bytearray) -> None:
-        host.expect(frame.key, msgspec.json.decode(payload, type=Expected))
+        destination.expect(frame.key, msgspec.json.decode(payload, type=Expected))
 
     def freeze(frame: Frame, _: bytearray) -> bytes:
-        return msgspec.json.encode(host.freeze(frame.key, frame.offset == _BRIEF, id_of(frame.size_bytes)))
+        return msgspec.json.encode(source.freeze(frame.key, frame.offset == _BRIEF, id_of(frame.size_bytes)))
+
+    def release(frame: Frame, payload: bytearray) -> None:
+        seals = msgspec.json.decode(payload or b"[]", type=frozenset[str])
+        source.release(frame.key, id_of(frame.size_bytes), seals)
 
     def rename(frame: Frame, payload: bytearray) -> bytes:
         disk, label = msgspec.msgpack.decode(payload, type=tuple[str, Label])
-        return msgspec.msgpack.encode(host.rename(frame.key, _checked(disk), label))
+        return msgspec.msgpack.encode(source.rename(frame.key, _checked(disk), label))
 
     def probe(frame: Frame, payload: bytearray) -> None:
         asked = msgspec.msgpack.decode(payload, type=Probe)
         _checked(asked.disk or "none")
-        host.probe(frame.key, asked)
+        destination.probe(frame.key, asked)
 
     def promote(frame: Frame, payload: bytearray) -> None:
         promotion = msgspec.msgpack.decode(payload, type=Promotion)
         _checked(promotion.disk)
-        host.promote(frame.key, promotion)
+        destination.promote(frame.key, promotion)
 
     return {
         Op.DISK_EXPECT: handler(expect),
-        Op.DISK_CANCEL: handler(lambda frame, meeting: host.cancel(frame.key, meeting.decode())),
-        Op.DISK_READ: handler(lambda frame, _: host.read(frame.key, frame.offset, frame.size_bytes)),
+        Op.DISK_CANCEL: handler(lambda frame, meeting: destination.cancel(frame.key, meeting.decode())),
+        Op.DISK_READ: handler(lambda frame, _: source.read(frame.key, frame.offset, frame.size_bytes)),
         Op.DISK_FREEZE: handler(freeze),
-        Op.DISK_RELEASE: handler(lambda frame, _: host.release(frame.key, id_of(frame.size_bytes))),
-        Op.DISK_THAW: handler(lambda frame, _: host.thaw(frame.key)),
+        Op.DISK_RELEASE: handler(release),
+        Op.DISK_THAW: handler(lambda frame, _: source.thaw(frame.key)),
         Op.DISK_RENAME: handler(rename),
         Op.REPLICA_PROBE: handler(probe),
         Op.REPLICA_PROMOTE: handler(promote),

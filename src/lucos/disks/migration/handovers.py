@@ -1,7 +1,7 @@
 """Records durably that another host has taken a disk over, also if this host's drive has turned read-only.
 
-Without that record, the stale copy would pass for the VM's disk after a reboot. Normally the record is the
-file `LEFT`. If that cannot be written, it is `handovers/TOKEN` in the store. The file `OFFERED` has the token
+Without that record, the stale copy would pass for the VM's disk after a reboot. Normally the disk's
+record says so. If that cannot be written, `handovers/TOKEN` in the store does. The record has the token
 from the start of the migration, so that a restarted service knows where to look.
 """
 
@@ -10,8 +10,7 @@ from __future__ import annotations
 import secrets
 from contextlib import suppress
 
-from lucos.common.atomic_files import write_durably
-from lucos.disks.guest.folders import LEFT, OFFERED, DiskFolder
+from lucos.disks.state.guest_disk import GuestDisk
 from lucos.images.blobs import Blobs
 from lucos.images.stores import StoreFailed
 
@@ -19,54 +18,50 @@ _PREFIX = "handovers/"
 
 
 class Handovers:
-    """`in_store` has the disks whose handover only the store records.
-
-    `unknown` has those that were migrating when the service last stopped, until `resolve` succeeds.
-    """
-
     def __init__(self, blobs: Blobs) -> None:
         self._records = blobs.records
-        self.in_store: set[str] = set()
-        self.unknown: set[str] = set()
 
-    def offer(self, folder: DiskFolder) -> None:
-        with suppress(OSError):  # a full drive may still take `LEFT`, which is empty
-            folder.write(OFFERED, secrets.token_hex(8))
-
-    def withdraw(self, folder: DiskFolder) -> None:
-        if folder.name not in self.unknown:
-            with suppress(OSError):
-                folder.unmark(OFFERED)
-
-    def record(self, folder: DiskFolder) -> None:
+    def offer(self, disk: GuestDisk) -> None:
         try:
-            write_durably(folder.path / LEFT, b"")
+            disk.apply("offer", offer=secrets.token_hex(8))
         except OSError:
-            if not folder.read(OFFERED):
+            if disk.record_path.exists():
                 raise
-            self._records.put(_key(folder), b"")
-            self.in_store.add(folder.name)
+            disk.apply("offer")  # an earlier release's disk on a full drive, which takes only empty markers
 
-    def resolve(self, folder: DiskFolder) -> None:
-        """Ask the store about an `unknown` disk. Raises `StoreFailed`."""
-        if folder.name not in self.unknown:
+    def withdraw(self, disk: GuestDisk) -> None:
+        disk.apply("withdraw", best_effort=True, offer=disk.record.offer if disk.departure.in_doubt else "")
+
+    def record(self, disk: GuestDisk) -> None:
+        try:
+            disk.apply("hand over")
+        except OSError:
+            if not disk.record.offer:
+                raise
+            self._records.put(_key(disk), b"")
+            disk.apply("hand over", best_effort=True, handover_in_store=True)
+
+    def resolve(self, disk: GuestDisk) -> None:
+        """Ask the store about a disk that is `in_doubt`. Raises `StoreFailed`."""
+        if not disk.departure.in_doubt:
             return
         with self._records.surely():
-            found = self._records.home.has([_key(folder)])
+            found = self._records.home.has([_key(disk)])
         if found:
-            self.in_store.add(folder.name)
-        self.unknown.discard(folder.name)
-        if not folder.left:
-            self.withdraw(folder)
+            if disk.state.withdrawn:  # too late
+                disk.apply("offer", best_effort=True)
+            disk.apply("hand over", best_effort=True, handover_in_store=True)
+        disk.departure.in_doubt = False
+        if not disk.left:
+            with suppress(OSError):
+                disk.update(offer="")
 
-    def forget(self, folder: DiskFolder) -> None:
+    def forget(self, disk: GuestDisk) -> None:
         """The disk is deleted."""
-        if folder.name in self.in_store:
+        if disk.record.handover_in_store:
             with suppress(StoreFailed):
-                self._records.delete([_key(folder)])
-        self.in_store.discard(folder.name)
-        self.unknown.discard(folder.name)
+                self._records.delete([_key(disk)])
 
 
-def _key(folder: DiskFolder) -> str:
-    return _PREFIX + folder.read(OFFERED)
+def _key(disk: GuestDisk) -> str:
+    return _PREFIX + disk.record.offer

@@ -8,7 +8,6 @@ prevents split brain.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from threading import Lock
@@ -16,6 +15,7 @@ from threading import Lock
 from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.copy import DISK
+from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.images.disk import Extent
 
 Read = Callable[[int, int], bytes]
@@ -43,8 +43,6 @@ class IncomingDisk:
             (folder / DISK).hardlink_to(replica)
         self.meeting = meeting
         self.size_bytes = size_bytes
-        self.fd = os.open(folder / DISK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        os.ftruncate(self.fd, size_bytes)
         self.mirror: Mirror | None = None
         self._read = read
         self._take_over = take_over
@@ -56,6 +54,10 @@ class IncomingDisk:
             if self.mirror is None:
                 self.mirror = self._take_over()
             return self.mirror
+
+    @property
+    def block_map(self) -> BlockMap | None:
+        return self.mirror.block_map if self.mirror else None
 
     def has(self, offset: int, size_bytes: int) -> bool:
         return self.mirror is not None and self.mirror.has(offset, size_bytes)
@@ -72,6 +74,10 @@ class IncomingDisk:
                 return data
         self.mirror.ready(offset, size_bytes)
         return None
+
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        assert self.mirror is not None  # until then, `ready` returns the data
+        return self.mirror.read_into(buffer, offset)
 
     def write(self, offset: int, data: memoryview) -> None:
         self._mine().write(offset, data)
@@ -94,7 +100,6 @@ class IncomingDisk:
     def close(self) -> None:
         if self.mirror is not None:
             self.mirror.close()
-        os.close(self.fd)
 
     def _mine(self) -> Mirror:
         try:

@@ -17,7 +17,7 @@ from threading import Event, Thread
 
 import msgspec
 
-from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.service.qemu_user import QemuUser, reserve
 from lucos.disks.service.streams import relay
@@ -82,12 +82,12 @@ class Tunnel:
         meeting = meeting_name(vm, disk, self._meeting)
         dialler = self._disks.reach(address)
         with closing(_connect(dialler)) as connection:
-            self._disks.send(disk, address, meeting)
+            self._disks.outgoing.send(disk, address, meeting)
             try:
                 _ask(connection, Op.LIBVIRT, disk)
             except LucError:
                 with suppress(LucError):
-                    self._disks.keep(disk, address, meeting)
+                    self._disks.outgoing.keep(disk, address, meeting)
                 raise
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._open_meeting()
@@ -119,15 +119,15 @@ class Tunnel:
         """The handlers for incoming tunnels. They accept only VMs that are expected on this host."""
 
         def libvirt(connection: Connection, frame: Frame) -> None:
-            self._disks.meeting(frame.key)
+            self._disks.incoming.meeting(frame.key)
             self._open_meeting()
             place = next((path for path in self._libvirt if path.exists()), self._libvirt[0])
             with _let_in(connection, place, "libvirtd") as libvirtd:
                 relay(libvirtd, connection.sock)
 
         def memory(connection: Connection, frame: Frame) -> None:
-            place, done = self._meeting / self._disks.meeting(frame.key), Event()
-            self._disks.check_writable()
+            place, done = self._meeting / self._disks.incoming.meeting(frame.key), Event()
+            self._disks.check_writable(self._disks.folder(frame.key))
             with _let_in(connection, place, "QEMU") as qemu:
                 watch = Thread(target=self._watch_drive, args=(frame.key, qemu, done), daemon=True)
                 watch.start()
@@ -143,10 +143,10 @@ class Tunnel:
         """Abort an incoming migration when the drive turns read-only. The VM keeps running on its source."""
         try:
             while not done.wait(DRIVE_CHECK_S):
-                self._disks.check_writable()
-        except OperationFailed as error:
+                self._disks.check_writable(self._disks.folder(disk))
+        except LucError as error:
             with suppress(Refused, OSError):
-                self._disks.meeting(disk)  # refused in post-copy, where the guest needs the rest
+                self._disks.incoming.meeting(disk)  # refused in post-copy, where the guest needs the rest
                 log.error("the migration of the VM with disk %s is aborted: %s", disk, error)
                 qemu.shutdown(socket.SHUT_RDWR)
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.disks.mirrors.handover import pack, unpack
+from lucos.disks.mirrors.local.chain import read_chain
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.blobs.blobs import SAVE
 from lucos.images.stores.base import Data
@@ -43,8 +45,11 @@ class MirrorState(msgspec.Struct, kw_only=True):
     """The version itself, so that the store need not be asked; mirrors of earlier releases have none."""
     own: bool = True
     """False while the mirror has no blob of its own, as the store was unreachable at its creation."""
-    logged: bool = False
-    """Whether the mirror keeps an activity log. Those of earlier releases do not."""
+    logged: bool | Literal["layered"] = False
+    """Whether the mirror keeps an activity log. Those of earlier releases do not.
+
+    Releases without layers cannot decode "layered", so they never serve the bottom layer as the disk.
+    """
 
     def elsewhere_flags(self) -> bytes:
         """A byte per chunk, 1 if `elsewhere`; empty if there are none. Raises `OperationFailed`."""
@@ -100,6 +105,9 @@ class Base:
         stray = (self.folder / STRAY_PINS).exists()
         note_stray_pins(self.folder)
         snapshot = self._blobs.snapshot(self._blobs.pin(before.id, version.blob, version.number))
+        for base in () if before.own else read_chain(self.folder).bases:
+            with suppress(UnknownObject):  # that costs a seal, and must not cost the disk
+                self._blobs.pin(before.id, *base)
         after = msgspec.structs.replace(
             before,
             blob=version.blob,
@@ -114,7 +122,7 @@ class Base:
             after.elsewhere_bitmap = pack(before.elsewhere_flags().ljust(snapshot.version.chunks, b"\0"))
         write_state(self.folder, after)
         self.state, self._snapshot = after, snapshot
-        if before.own:
+        if before.own and (before.blob, before.number) not in read_chain(self.folder).bases:
             self._blobs.unpin(before.id, before.blob, before.number)
         if not stray:
             (self.folder / STRAY_PINS).unlink(missing_ok=True)

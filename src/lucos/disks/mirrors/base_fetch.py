@@ -5,14 +5,13 @@ It only reads the mirror's folder. So the mirror may be open, closed or a replic
 
 from __future__ import annotations
 
-import os
-from array import array
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from time import monotonic
 
+from lucos.disks.mirrors.local.chain import flushed_masks
 from lucos.disks.mirrors.local.masks import WHOLE
 from lucos.images.blobs import Snapshot
 from lucos.images.blobs.chunks import ChunkRef, digest
@@ -135,7 +134,5 @@ class BaseFetch:
 
     def _missing(self, number: int) -> list[int]:
         """The chunks of a leaf that the mirror would lack after a power cut."""
-        size = 8 * FANOUT
-        with (self.folder / "flushed").open("rb", buffering=0) as file:
-            masks = array("Q", os.pread(file.fileno(), size, number * size).ljust(size, b"\0"))
+        masks = flushed_masks(self.folder, number * FANOUT, FANOUT)
         return [at for at, mask in enumerate(masks) if mask != WHOLE]

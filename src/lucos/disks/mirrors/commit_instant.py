@@ -55,7 +55,7 @@ class Instant:
         try:
             if unreserved_bytes(self._folder) < local.chunk_bytes:
                 raise OSError(errno.ENOSPC, "the rest of its host's drive is reserved for guests")
-            write_all(fd, chunk * local.chunk_bytes, memoryview(self._read(local.fd, chunk)))
+            write_all(fd, chunk * local.chunk_bytes, memoryview(self._read(chunk)))
         except OSError as error:
             self._failure = error
         self._preserved[chunk] = local.masks.blocks[chunk]
@@ -73,7 +73,7 @@ class Instant:
         chosen = {*Random(count).sample(range(count), min(count, SAMPLES))}
         sizes = {}
         for chunk in (chunk for at, chunk in enumerate(local.masks.having(FROZEN)) if at in chosen):
-            data = self._read(local.fd, chunk)
+            data = self._read(chunk)
             if (name := digest(data)) != zeros_digest(len(data)):
                 used, packed = pack(data, codec)
                 sizes[ChunkRef(name, used).key] = len(packed)
@@ -97,12 +97,12 @@ class Instant:
                 with local.lock(chunk):
                     if local.masks.states_map[chunk] != FROZEN:
                         continue  # preserved meanwhile
-                    data = self._read(local.fd, chunk)
+                    data = self._read(chunk)
                     local.masks.states_map[chunk] = TAKEN
                 yield chunk, data
         while self._preserved and self._failure is None:
             chunk, mask = self._preserved.popitem()
-            data = self._read(self._copies.fileno(), chunk)
+            data = os.pread(self._copies.fileno(), local.size(chunk), chunk * local.chunk_bytes)
             if mask != WHOLE:
                 self._complete([chunk])  # afterwards, only the store would have the missing blocks
             yield chunk, data if mask == WHOLE else self._merged(chunk, mask, data)
@@ -118,8 +118,8 @@ class Instant:
     def close(self) -> None:
         self._copies.close()
 
-    def _read(self, fd: int, chunk: int) -> bytes:
-        return os.pread(fd, self._local.size(chunk), chunk * self._local.chunk_bytes)
+    def _read(self, chunk: int) -> bytes:
+        return self._local.read(chunk * self._local.chunk_bytes, self._local.size(chunk))
 
     def _merged(self, chunk: int, mask: int, data: bytes) -> Data:
         whole = memoryview(bytearray(len(data)))

@@ -6,25 +6,27 @@ import errno
 import logging
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import groupby
 from threading import Event
 from time import monotonic
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from lucos.common.errors import OperationFailed
 from lucos.disks.mirrors.commit_instant import Instant
 from lucos.disks.mirrors.fetcher import RETRY_S, Fetcher
 from lucos.disks.mirrors.local.blocks import PAGE_CHUNKS, PAGE_SHIFT
 from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.eviction import Eviction
 from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, WHOLE
 from lucos.disks.mirrors.local.unflushed import NOTES_MAX, Unflushed
 from lucos.disks.mirrors.write_gate import Gate
+from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.images.disk import Extent
 from lucos.images.drive import unreserved_bytes
-from lucos.images.plain_file import file_extents, splice_all, write_all, zero_range
+from lucos.images.plain_file import splice_all, write_all, zero_range
 from lucos.images.stores import StoreAway
 
 AHEAD_BYTES = 8 << 20
@@ -46,6 +48,13 @@ class Tap(Protocol):
 
     def flush(self, local: Callable[[], None]) -> bool:
         """Run a guest's flush; `local` flushes this host. Returns whether all replicas are in sync."""
+
+
+class _Change(NamedTuple):
+    """A write or a discard. Both functions take the beginning and the end of a part of it."""
+
+    apply: Callable[[int, int], None]
+    report: Callable[[Tap, int, int], None]
 
 
 class _Watcher:
@@ -78,6 +87,7 @@ class LazyDisk(ABC):
         self.size_bytes = local.size_bytes
         self.fd = local.fd
         self._local = local
+        self._layers = local.layers
         self._masks = local.masks
         self._blocks, self._touched = local.masks.blocks, local.masks.touched
         self._pages = local.masks.blocks.pages
@@ -89,15 +99,18 @@ class LazyDisk(ABC):
         self._watchers: list[Callable[[int, int], None]] = []
         self._shift = local.chunk_bytes.bit_length() - 1
         self._run_max = 2 * max(1, AHEAD_BYTES // local.chunk_bytes)
-        self._gate = Gate()
+        self.block_map = BlockMap(self, local.chunk_bytes)
+        self._layers.on_moved = self.block_map.clear
+        self._gate = Gate(self.block_map.revoke_writes)
         self._visitors = Gate()
         """Guards calls on behalf of other hosts, which may race with closing the disk."""
-        self._unflushed = Unflushed(local, self._gate)
+        self._unflushed = Unflushed(local, self._gate, self.block_map)
         self._notes = self._unflushed.notes
         self._note = self._notes.append
         self._fetcher = Fetcher(self._fetch, local.chunk_bytes, self._has_space)
         self._instant: Instant | None = None
         self._closing = Event()
+        self._eviction = Eviction(self.fd)
         self._expected: Container[int] = ()
         """The chunks of the boot profile. Read-ahead from one of them stays within the profile."""
 
@@ -135,12 +148,34 @@ class LazyDisk(ABC):
         if missing := self._missing(offset, offset + size_bytes):
             self._fetcher.demand(missing)
 
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        return self._layers.read_into(buffer, offset)
+
+    def places(self, chunk: int) -> Iterable[tuple[int, int]]:
+        present = self._blocks[chunk]  # first: a block reaches the top layer before it is present
+        return [(fd, mask & present) for fd, mask in self._layers.locate(chunk)]
+
+    def overwritable(self, chunk: int, begin: int, end: int) -> bool:
+        if self._gate.shut or self._tap or self._states[chunk] != DIRTY or chunk in self._local.failed:
+            return False
+        missing = self._local.touched(chunk, begin, end) & ~self._layers.top.blocks[chunk]
+        return not missing and bool(self._used[chunk >> self._region_shift])
+
+    def access_times(self) -> memoryview[float]:
+        return self._touched
+
+    def note_writes(self, ranges: Iterable[tuple[int, int]]) -> None:
+        self._notes.extend(ranges)
+
+    def shorten_notes(self) -> None:
+        self._unflushed.shorten()
+
     def read_surely(self, offset: int, size_bytes: int) -> bytes:
         """Read for another host. Raises `OSError` if the kernel has lost writes, even just now."""
         with self._visitors.writing():
             check = self.reading()
             self.ready(offset, size_bytes)
-            data = os.pread(self.fd, size_bytes, offset)
+            data = self._local.read(offset, size_bytes)
             check()
             return data
 
@@ -165,10 +200,10 @@ class LazyDisk(ABC):
                 (
                     first == last
                     and self._states[first] == DIRTY
-                    and self._pages[first >> PAGE_SHIFT][first % PAGE_CHUNKS] == WHOLE
+                    and self._layers.top.blocks.pages[first >> PAGE_SHIFT][first % PAGE_CHUNKS] == WHOLE
                     and self._used[first >> self._region_shift]
                 )
-                or self._changed(first, last)
+                or self._is_overwrite(offset, end)
             ):
                 try:
                     write_all(self.fd, offset, data)
@@ -187,24 +222,28 @@ class LazyDisk(ABC):
         self._write_slowly(offset, data)
 
     def _write_slowly(self, offset: int, data: memoryview) -> None:
-        def change(at: int, to: int) -> None:
-            write_all(self.fd, at, data[at - offset : to - offset])
-            if self._tap:
-                self._tap.write(at, data[at - offset : to - offset])
-
+        change = _Change(
+            lambda at, to: write_all(self.fd, at, data[at - offset : to - offset]),
+            lambda tap, at, to: tap.write(at, data[at - offset : to - offset]),
+        )
         self._modify(offset, offset + len(data), change)
 
-    def _changed(self, first: int, last: int) -> bool:
-        """Whether all chunks in the range are local, dirty and in recently written regions."""
+    def _is_overwrite(self, offset: int, end: int) -> bool:
+        """Whether a range is in the top layer, in dirty chunks and in recently written regions."""
+        first, last, top = offset >> self._shift, (end - 1) >> self._shift, self._layers.top.blocks
+        if first == last and self._blocks[first] == WHOLE:
+            on_top = not self._local.touched(first, offset, end) & ~top[first]
+        else:
+            on_top = top.whole(first, last)
         hot = 0 not in self._used[first >> self._region_shift : (last >> self._region_shift) + 1]
-        return hot and self._blocks.whole(first, last) and self._masks.dirty(first, last)
+        return on_top and hot and self._masks.dirty(first, last)
 
     def splice(self, offset: int, size_bytes: int, pipe: int) -> bool:
         end = offset + size_bytes
         first, last = offset >> self._shift, (end - 1) >> self._shift
         self._gate.enter(None)
         try:
-            if self._gate.shut or self._tap or not self._changed(first, last):
+            if self._gate.shut or self._tap or not self._is_overwrite(offset, end):
                 return False
             splice_all(self.fd, offset, size_bytes, pipe)
             self._note((offset, end))
@@ -226,23 +265,25 @@ class LazyDisk(ABC):
 
     def clear(self, offset: int, size_bytes: int, *, punch: bool) -> None:
         """Like `zero`, whatever the base has there."""
-
-        def change(at: int, to: int) -> None:
-            zero_range(self.fd, at, to - at, punch=punch)
-            if self._tap:
-                self._tap.zero(at, to - at, punch)
-
+        change = _Change(
+            lambda at, to: zero_range(self.fd, at, to - at, punch=punch),
+            lambda tap, at, to: tap.zero(at, to - at, punch),
+        )
         self._modify(offset, offset + size_bytes, change)
 
     def flush(self) -> None:
         rested = self._rested() if monotonic() >= self._activity.due_s else []
         if (tap := self._tap) is None:
-            self._unflushed.flush()
-        elif not tap.flush(self._unflushed.flush):
+            self._flush_here()
+        elif not tap.flush(self._flush_here):
             return
         if rested and self._masks.sync():
             with suppress(OSError):  # then they stay hot
                 self._activity.cool(rested)
+
+    def _flush_here(self) -> None:
+        self._unflushed.flush()
+        self._eviction.flushed()
 
     def tap(self, tap: Tap | None) -> None:
         """Tell `tap` of all changes from now on."""
@@ -312,8 +353,8 @@ class LazyDisk(ABC):
             if missing:
                 self._fetcher.ahead(missing)
 
-    def _modify(self, offset: int, end: int, change: Callable[[int, int], None]) -> None:
-        """Call `change(begin, end)` for the part of the range in each chunk, and note what that means.
+    def _modify(self, offset: int, end: int, change: _Change) -> None:
+        """Apply a change to the part of the range in each chunk, and note what that means.
 
         A range over several chunks may be cut in two by a commit, as by a loss of power.
         """
@@ -337,7 +378,7 @@ class LazyDisk(ABC):
             local.touched(chunk, offset, end) & ~local.covered(chunk, offset, end) & ~here
         )
 
-    def _modify_chunk(self, chunk: int, offset: int, end: int, change: Callable[[int, int], None]) -> bool:
+    def _modify_chunk(self, chunk: int, offset: int, end: int, change: _Change) -> bool:
         """Return False, with nothing changed, if a failed flush has just lost a block that it needs."""
         with self._gate.writing(), self._local.lock(chunk):
             if self._needs_fetch(chunk, offset, end):
@@ -355,14 +396,26 @@ class LazyDisk(ABC):
             start = chunk << self._shift
             begin, until = max(offset, start), min(end, start + self._local.chunk_bytes)
             try:
-                change(begin, until)
+                self._apply(chunk, begin, until, change)
             except OSError:
                 self._tap_partial_write(begin, until)
                 raise
-            self._note((begin, until))
-            if self._blocks[chunk] != WHOLE:
-                self._local.add(chunk, self._local.covered(chunk, offset, end))
+            if self._tap:  # after the masks, so that whoever hears of the change can read it
+                change.report(self._tap, begin, until)
             return True
+
+    def _apply(self, chunk: int, begin: int, end: int, change: _Change) -> None:
+        local, on_top = self._local, self._layers.top.blocks[chunk]
+        covered = local.covered(chunk, begin, end)
+        if partly := local.touched(chunk, begin, end) & ~covered & ~on_top:
+            local.copy_up(chunk, partly)
+        change.apply(begin, end)
+        self._note((begin, end))
+        if (covered | partly) & ~on_top & self._blocks[chunk]:
+            with self.block_map.moving(chunk):
+                local.add(chunk, covered | partly)
+        elif self._blocks[chunk] != WHOLE:
+            local.add(chunk, covered | partly)
 
     def _tap_partial_write(self, begin: int, end: int) -> None:
         """After a failed, possibly partial write, send the range's actual content to the tap."""
@@ -371,7 +424,7 @@ class LazyDisk(ABC):
         for chunk in range(begin >> self._shift, ((end - 1) >> self._shift) + 1):
             local, start = self._local, chunk << self._shift
             for at, to in local.runs(chunk, self._blocks[chunk] & local.touched(chunk, begin, end)):
-                tap.write(start + at, memoryview(os.pread(self.fd, to - at, start + at)))
+                tap.write(start + at, memoryview(local.read(start + at, to - at)))
 
     def _has_space(self) -> bool:
         try:
@@ -426,7 +479,7 @@ class LazyDisk(ABC):
             begin = max(offset, run_chunks[0] << self._shift)
             until = min(end, (run_chunks[-1] + 1) << self._shift)
             if here == WHOLE:
-                yield from file_extents(self.fd, begin, until - begin)
+                yield from self._layers.extents(begin, until)
             elif here:
                 yield Extent(until - begin, hole=False)
             else:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import shutil
 import uuid
@@ -25,9 +24,12 @@ from lucos.disks.mirrors.fetcher import RETRY_S, Plan
 from lucos.disks.mirrors.handover import LISTED_MAX, Handover, Source, pack
 from lucos.disks.mirrors.lazy_disk import LazyDisk
 from lucos.disks.mirrors.local.activity_log import HOT
+from lucos.disks.mirrors.local.chain import CHAIN, Seal
 from lucos.disks.mirrors.local.copy import DISK, LocalCopy
+from lucos.disks.mirrors.local.layers import lock_mirror
 from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN, WHOLE
 from lucos.disks.mirrors.pins import note_holder, pins_held
+from lucos.disks.mirrors.seals import Seals, recording
 from lucos.disks.mirrors.transfer import PAUSE_S, Transfer
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.blobs.chunks import check_codec, digest, zeros_digest
@@ -86,6 +88,8 @@ class Mirror(LazyDisk):
         except BaseException:
             self._local.close()
             raise
+        self.seals = Seals(self._local, self._unflushed, self._visitors, self._base, blobs)
+        self.seals.resume()
         self._puller = Thread(target=self._pull, args=(source,), name="pull", daemon=True)
         if source is not None:
             self._puller.start()
@@ -178,11 +182,11 @@ class Mirror(LazyDisk):
         """Remove a mirror, with all that was not committed. Raises `Refused` when somebody has it open."""
         pins = pins_held(folder, blobs)
         with (folder / DISK).open("ab") as disk:
-            _lock(disk.fileno(), folder)
+            lock_mirror(disk.fileno(), folder)
             if pins:
                 blobs.records.delete(pins)
             (folder / FILE).unlink()  # first, so that nobody takes the rest for a mirror
-            shutil.rmtree(folder)
+        shutil.rmtree(folder)  # NFS cannot delete a folder with an open file
         if pins:
             with suppress(StoreFailed):  # `renew_pins` may have come between
                 blobs.records.delete(pins)
@@ -252,6 +256,27 @@ class Mirror(LazyDisk):
                 return self._base.snapshot().version
             with self._blobs.keeping():
                 return self._publish(note, self.epoch if epoch is None else epoch, marked, interim)
+
+    def seal(
+        self, seal: str, *, temporary: bool = False, sealed: Callable[[Seal, bytes], object] | None = None
+    ) -> None:
+        """Durably keep the disk as it is now, without copying data. Idempotent. Raises `LucError`.
+
+        `sealed` gets the seal and the bitmap of its modified chunks, before the next write.
+        """
+        with self._changing:
+            self._check_open()
+            if not self.own:
+                self._clone()
+            with recording():
+                if not self.whole:
+                    self._bring_modified()
+                    self._note_whole()
+                self._unflushed.require_whole()
+                self.seals.add(Seal(seal, self.base, temporary), self._modified_bitmap, sealed)
+
+    def _modified_bitmap(self) -> bytes:
+        return pack(self._states[:].ljust(self.base.chunks, b"\0"))  # the blob may have grown
 
     def refill_store(self) -> None:
         """Store the chunks of the base of which only this mirror has a readable copy.
@@ -379,6 +404,11 @@ class Mirror(LazyDisk):
                 blob=state.blob, number=state.number, modified=[], present=[], bitmap=b"", **sizes
             )
 
+    def flush_at_rest(self) -> None:
+        """Stop merging, and flush a frozen disk's own files, so that they can be cloned. Raises `OSError`."""
+        self.seals.end_merging()
+        self._unflushed.flush()
+
     def refuse_writes(self) -> None:
         """Make all further writes fail with ESHUTDOWN."""
         self._gate.end()
@@ -420,6 +450,9 @@ class Mirror(LazyDisk):
             if thread.ident:
                 thread.join()
         self._visitors.end()
+        self.seals.pause()
+        self.block_map.close()
+        self._eviction.close()
         self._fetcher.close()
         if self._watch is not None:
             self._watch.end()
@@ -429,6 +462,8 @@ class Mirror(LazyDisk):
             try:
                 self._unflushed.flush()
                 self._base.state.boot = "" if self._masks.sync() else UNSURE
+                if self._layers.is_flat:
+                    self._base.state.logged = True
                 self._base.save()
             finally:
                 self._local.close()
@@ -441,6 +476,8 @@ class Mirror(LazyDisk):
                 self._masks.replace({DIRTY: FROZEN})
             if marked is not None:
                 marked()
+            if not self._layers.is_flat:  # after a crash, the masks must list all that the version changed
+                self._unflushed.flush()
             self._instant.check_fits(self._blobs.providers, check_codec(self.base.codec))
             self.upload = 0, sum(1 for _ in self._masks.having(FROZEN)) * self._local.chunk_bytes
             changes = Changes(self.base.root)
@@ -559,10 +596,12 @@ class Mirror(LazyDisk):
             self._watch.note(chunk)
 
     def _resume(self) -> None:
-        """Lock the mirror, and recover from an unclean shutdown."""
-        _lock(self.fd, self._folder)
+        """Recover from an unclean shutdown."""
         self._base = Base(self._folder, self._blobs)  # another process may have changed it until now
         state, boot = self._base.state, boot_id()
+        if state.logged == "layered" and not (self._folder / CHAIN).exists():
+            raise OperationFailed(f"{self._folder / CHAIN} is missing")
+        self._layers.sweep()
         if state.boot:
             note_stray_pins(self._folder)
         # Void states are rebuilt below, and a crash may lose them again in any region.
@@ -580,7 +619,7 @@ class Mirror(LazyDisk):
             self._unflushed.distrust()
         self._local.resume(state.elsewhere_flags())
         state = self._base.state
-        state.boot, state.logged = boot, True
+        state.boot, state.logged = boot, True if self._layers.is_flat else "layered"
         note_holder(self._folder, state.id)
         self._base.save()
 
@@ -643,10 +682,3 @@ class Mirror(LazyDisk):
                     log.warning("modified chunks are still on the host the disk came from: %s", error)
                     self.pull_error = error
                 self._closing.wait(RETRY_S)
-
-
-def _lock(fd: int, folder: Path) -> None:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise Refused(f"the mirror in {folder} is open in another process") from None

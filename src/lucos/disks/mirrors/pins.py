@@ -13,6 +13,8 @@ import msgspec
 
 from lucos.common.errors import OperationFailed, UnknownObject
 from lucos.disks.mirrors.base import FILE, STRAY_PINS, Base, MirrorState
+from lucos.disks.mirrors.local.chain import CHAIN, Chain
+from lucos.disks.pools.layout import in_all_pools
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.blobs import pin_key
 from lucos.images.blobs.pins import REMOVED, all_named, release_removed
@@ -39,7 +41,7 @@ def pins_held(folder: Path, blobs: Blobs) -> list[str]:
             log.warning("this disk's pinned version is unknown, so the pin stays: %s", error)
         return _pins_by(holders, blobs)
     found = [pin_key(state.id, state.blob, state.number)] if state.own else []
-    if found and (state.boot or (folder / STRAY_PINS).exists()):
+    if found and (state.boot or (folder / STRAY_PINS).exists() or (folder / CHAIN).exists()):
         return sorted({*found, *_pins_by({state.id}, blobs)})
     return found
 
@@ -53,9 +55,11 @@ def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
     """Renew the pins of all mirrors below `roots`. Idempotent. Raises `LucError` or `OSError`.
 
     A pin lacks its host's name after an upgrade, and is marked or deleted after its host was removed.
+    The first root is that of the guests' disks, which pools extend.
     """
     seen: set[Path] = set()
-    whole = pinned = True
+    pooled = in_all_pools(roots[0])[1:] if roots else []
+    roots, whole, pinned = [*roots, *pooled], all(map(_is_readable, pooled)), True
     # Twice: a folder that is renamed meanwhile may be missed once.
     for _ in range(2):
         found = {Path(folder) for root in roots for folder, _, files in os.walk(root) if FILE in files}
@@ -69,10 +73,18 @@ def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
                 log.error("%s is damaged, so its pin gets no name: %s", folder / FILE, error)
                 whole = False
         seen |= found
-    if whole:
+    if whole := whole and all(map(_is_readable, pooled)):
         all_named(blobs)
     if whole and pinned:
         release_removed(blobs, blobs.node)  # of mirrors that have gone, or went on from another version
+
+
+def _is_readable(root: Path) -> bool:
+    try:
+        os.listdir(root)
+    except OSError:
+        return False
+    return True
 
 
 def _renew(blobs: Blobs, folder: Path) -> None:
@@ -81,27 +93,33 @@ def _renew(blobs: Blobs, folder: Path) -> None:
     except FileNotFoundError:
         return
     try:
-        if (pin := _pin_in(fd)) is None:
-            return
-        try:
-            if blobs.records.home.get(pin_key(*pin)).decode() == blobs.node:
-                return
-        except NoObject:
-            blobs.pin(*pin)
-            blobs.records.delete([pin_key(*pin) + REMOVED])
-        else:  # `pin` would give it up if somebody tried to drop the version just now
-            blobs.records.put(pin_key(*pin), blobs.node.encode())
-        if _pin_in(fd) != pin:  # it was committed or deleted meanwhile
-            blobs.unpin(*pin)
+        for pin in _pins_in(fd):
+            try:
+                if blobs.records.home.get(pin_key(*pin)).decode() == blobs.node:
+                    continue
+            except NoObject:
+                blobs.pin(*pin)
+                blobs.records.delete([pin_key(*pin) + REMOVED])
+            else:  # `pin` would give it up if somebody tried to drop the version just now
+                blobs.records.put(pin_key(*pin), blobs.node.encode())
+            if pin not in _pins_in(fd):  # it was committed or deleted meanwhile
+                blobs.unpin(*pin)
     finally:
         os.close(fd)
 
 
-def _pin_in(folder_fd: int) -> tuple[str, str, int] | None:
-    """Holder, blob and number of the pin that a mirror needs."""
+def _pins_in(folder_fd: int) -> list[tuple[str, str, int]]:
+    """Holder, blob and number of the pins that a mirror needs: for its base, then for its seals."""
+
+    def read(name: str) -> bytes:
+        with open(name, "rb", opener=partial(os.open, dir_fd=folder_fd)) as file:
+            return file.read()
+
     try:
-        with open(FILE, "rb", opener=partial(os.open, dir_fd=folder_fd)) as file:
-            state = msgspec.json.decode(file.read(), type=MirrorState)
+        state = msgspec.json.decode(read(FILE), type=MirrorState)
     except FileNotFoundError:
-        return None
-    return (state.id, state.blob, state.number) if state.own else None
+        return []
+    bases = [(state.blob, state.number)]
+    with suppress(FileNotFoundError):
+        bases += msgspec.json.decode(read(CHAIN), type=Chain).bases - {*bases}
+    return [(state.id, *base) for base in bases] if state.own else []

@@ -45,6 +45,15 @@ class Secondary(Mirror):
         The chunks in `lacking` are fetched from the other host. Raises `OSError` or `LucError`, and can be
         retried.
         """
+        self.seals.pause()
+        try:
+            self._promote(folder, version, epoch, own, lacking)
+        finally:
+            self.seals.resume()
+
+    def _promote(
+        self, folder: Path, version: Version, epoch: int, own: bool, lacking: Handover | None
+    ) -> None:
         state = self._base.state
         if lacking and lacking.modified:
             state.elsewhere, state.elsewhere_bitmap = lacking.modified, lacking.bitmap
@@ -66,7 +75,7 @@ class Secondary(Mirror):
         else:
             self._base.follow(version, epoch)
         rename_durably(self._folder, folder)
-        self._folder = self._local.folder = self._base.folder = folder
+        self._folder = self._layers.folder = self._base.folder = folder
 
     def join(self, peers: Peers | None, source: Source, used: Sequence[int]) -> None:
         """Start serving a guest migrated from `source`, and prefetch its recently `used` chunks."""
@@ -86,5 +95,5 @@ class Secondary(Mirror):
             if mask != WHOLE:
                 snapshot.read_chunk(chunk, data)
             for begin, end in local.runs(chunk, mask):
-                os.preadv(self.fd, [data[begin:end]], start + begin)
+                self.read_into(data[begin:end], start + begin)
             yield chunk, data

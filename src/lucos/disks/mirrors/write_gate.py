@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import Condition, Lock
 
@@ -14,10 +14,11 @@ class Gate:
     """Writers call `enter(None)`, write unless `shut` is set, and always call `leave`.
 
     Writers need no lock: deque operations are atomic, and the gate is shut before the writers inside are
-    counted.
+    counted. `on_close` stops the writers that do not use the gate.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_close: Callable[[], None] = lambda: None) -> None:
+        self._on_close = on_close
         self._inside: deque[None] = deque()
         self.enter = self._inside.append
         self._moved = Condition()
@@ -55,6 +56,7 @@ class Gate:
             with self._moved:
                 self._moved.wait_for(lambda: not self._inside)
             try:
+                self._on_close()
                 yield
             finally:
                 self._open(ended=self._ended)

@@ -8,6 +8,7 @@ from struct import error as struct_error
 from struct import pack, unpack_from
 
 from lucos.disks.nbd import protocol as wire
+from lucos.disks.nbd.core.transmission import loop_for
 from lucos.disks.nbd.protocol import Feature, Info, Option, Reply
 from lucos.disks.nbd.transmission import MAX_REQUEST_BYTES, Export, Malformed, Transmission
 
@@ -143,7 +144,7 @@ class Handshake:
 
     def _transmission(self, export: Export) -> Transmission:
         allocation = self._allocation == export.name
-        return Transmission(self._sock, export, structured=self._structured, allocation=allocation)
+        return loop_for(export.disk)(self._sock, export, structured=self._structured, allocation=allocation)
 
     def _reply(self, option: int, reply: Reply, data: bytes = b"") -> None:
         self._sock.sendall(wire.OPTION_REPLY.pack(wire.OPTION_REPLY_MAGIC, option, reply, len(data)) + data)

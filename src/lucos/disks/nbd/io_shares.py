@@ -49,6 +49,11 @@ class Shares:
                 d: used_s for d, used_s in self._used_s.items() if used_s > self._level_s or d in self._busy_s
             }
 
+    @property
+    def unasked_s(self) -> float:
+        """How long a disk may be served without `begin`, after that has returned False."""
+        return CONTEST_S / 5 if self._shares else WAIT_MAX_S
+
     def begin(self, disk: str) -> bool:
         """Wait for the disk's turn. If this returns True, `end` must follow."""
         if not self._shares:

@@ -13,6 +13,7 @@ from time import monotonic
 from urllib.parse import quote
 
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.disks.nbd.core.library import Unavailable, unavailable
 from lucos.disks.nbd.faults import ExportHealth
 from lucos.disks.nbd.handshake import Handshake
 from lucos.disks.nbd.io_shares import Shares
@@ -52,6 +53,8 @@ class NbdServer:
         *,
         opening: bool = False,
     ) -> None:
+        if missing := unavailable():
+            log.info("disks are served without the compiled core: %s", missing.reason)
         self._lend = lend
         self.shares = Shares()
         self._exports = {export.name: export for export in exports}
@@ -121,6 +124,9 @@ class NbdServer:
             clients = [client for client in self._clients if client.uses(name)]
         for client in clients:
             client.thread.join(max(0.0, until_s - monotonic()))
+
+    def missing_core(self) -> Unavailable | None:
+        return unavailable()
 
     def health(self) -> dict[str, ExportHealth]:
         """The last error of each export, and how long its clients have been waiting."""

@@ -11,10 +11,10 @@ import logging
 import os
 import socket
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from fcntl import F_SETPIPE_SZ, fcntl
+from functools import partial
 from itertools import islice
 from struct import pack
 from threading import Lock
@@ -32,6 +32,7 @@ from lucos.disks.nbd.protocol import (
     SIMPLE_MAGIC,
     WRITE,
 )
+from lucos.disks.nbd.slow_requests import SlowRequests
 from lucos.images.disk import Disk
 
 MAX_REQUEST_BYTES = 32 << 20
@@ -41,8 +42,6 @@ SMALL_BYTES = 64 << 10
 """The answers to shorter reads are gathered in one send with others."""
 GATHERED = 16
 """Replies per batch. The client processes one batch while the next is built."""
-ASIDE = 16
-"""Limit on a connection's slow requests in worker threads."""
 MAX_EXTENTS = 4096
 PIPE_BYTES = 1 << 20
 SPLICED_BYTES = 192 << 10
@@ -97,11 +96,10 @@ class Transmission:
         self._pipe = Pipe()
         self._leaving = self._has_turn = False
         self._polls = 0
-        self._sending = Lock()
-        self._aside: dict[Future[None], float] = {}  # with the time at which each began
+        self._sending: AbstractContextManager[object] = Lock()
+        self._slow = SlowRequests()
         self._busy_since_s = 0.0  # 0 while it waits for the client
         self._failed = export.fault.note
-        self._threads = ThreadPoolExecutor(ASIDE, "nbd-aside")
 
     def run(self, shares: Shares) -> None:
         """Serve until the client disconnects. Raises `Malformed`, or `OSError` if the connection breaks."""
@@ -114,7 +112,7 @@ class Transmission:
         finally:
             if self._has_turn:
                 shares.end(self.export.name)
-            self._threads.shutdown()
+            self._slow.close()
             self._pipe.close()
 
     def leave(self) -> None:
@@ -125,14 +123,14 @@ class Transmission:
 
     def waiting_s(self) -> float:
         """The age of the oldest request that has no answer yet; 0 without one."""
-        began_s = min(filter(None, (self._busy_since_s, *self._aside.copy().values())), default=0.0)
+        began_s = min(filter(None, (self._busy_since_s, self._slow.oldest_s())), default=0.0)
         return began_s and perf_counter() - began_s
 
     def _serve(self) -> None:
         """The hot loop. It uses locals, and avoids per-request allocations."""
         inbox, outbox = self._inbox, memoryview(bytearray(GATHERED * (wire.DATA.size + SMALL_BYTES)))
         disk, writable, structured = self._disk, not self.export.read_only, self._structured
-        size_bytes, fd, has, write, preadv = disk.size_bytes, disk.fd, disk.has, disk.write, os.preadv
+        size_bytes, has, write, read_into = disk.size_bytes, disk.has, disk.write, disk.read_into
         receive, unpack, request_bytes = self._receive, wire.REQUEST.unpack_from, wire.REQUEST.size
         pack_data, pack_simple = wire.DATA.pack_into, wire.SIMPLE.pack_into
         head_bytes = wire.DATA.size if structured else wire.SIMPLE.size
@@ -151,7 +149,7 @@ class Transmission:
                 if command == READ and inside and length < SMALL_BYTES and has(offset, length):
                     data = used + head_bytes
                     try:
-                        got = preadv(fd, (outbox[data : data + length],), offset)
+                        got = read_into(outbox[data : data + length], offset)
                     except OSError:
                         got = -1
                     if got != length:
@@ -305,11 +303,7 @@ class Transmission:
 
     def _do_aside(self, what: Callable[[int, int, int, int], None], *request: int) -> None:
         """Run a request in a worker thread, or inline if all workers are busy."""
-        if len(self._aside) < ASIDE:
-            future = self._threads.submit(self._alone, what, *request)
-            self._aside[future] = perf_counter()
-            future.add_done_callback(self._aside.pop)
-        else:
+        if not self._slow.start(partial(self._alone, what, *request)):
             what(*request)
 
     def _alone(self, what: Callable[[int, int, int, int], None], *request: int) -> None:
@@ -330,13 +324,15 @@ class Transmission:
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
 
-    def _read(self, command: int, cookie: int, offset: int, length: int) -> None:
+    def _read(self, command: int, cookie: int, offset: int, length: int, *, whole: bool = False) -> None:
         """Answer a read from the local file, piece by piece.
 
         sendfile would spare this side a copy, but leave fetching all from the page cache to the client.
         """
         try:
             data = self._disk.ready(offset, length)
+            if data is None and (whole or length < SMALL_BYTES):
+                data = self._read_whole(offset, length)
         except OSError as error:
             self._answer(command, cookie, self._failed(error))
             return
@@ -352,11 +348,18 @@ class Transmission:
             piece[:begin] = head
             while length:
                 end = begin + min(length, PIECE_BYTES)
-                got = os.preadv(self._disk.fd, (piece[begin:end],), offset)
+                got = self._disk.read_into(piece[begin:end], offset)
                 if not got:
                     raise OSError(errno.EIO, "the file is shorter than its disk")
                 self._sock.sendall(piece[: begin + got])
                 begin, offset, length = 0, offset + got, length - got
+
+    def _read_whole(self, offset: int, length: int) -> bytes:
+        """Unlike a piece, this can fail before the reply begins."""
+        data = memoryview(bytearray(length))
+        if self._disk.read_into(data, offset) != length:
+            raise OSError(errno.EIO, "a short read")
+        return bytes(data)
 
     def _do(self, command: int, cookie: int, offset: int, length: int) -> None:
         """Run and answer a slow request that returns no data."""

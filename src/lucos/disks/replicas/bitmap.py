@@ -29,11 +29,11 @@ class Bitmap:
             page[begin:until] = bytes((how,)) * (until - begin)
             first += until - begin
 
-    def load(self, flags: bytes) -> None:
+    def load(self, flags: bytes, how: int = DIFFERS) -> None:
         """Mark the chunks whose byte is 1."""
         for number, first in enumerate(range(0, len(flags), _PAGE)):
             if flags.find(1, first, first + _PAGE) >= 0:
-                self._load_page(number, flags[first : first + _PAGE].ljust(_PAGE, b"\0"), DIFFERS)
+                self._load_page(number, flags[first : first + _PAGE].ljust(_PAGE, b"\0"), how)
 
     def copy(self) -> Bitmap:
         other = Bitmap(self._chunks)

@@ -11,6 +11,7 @@ import msgspec
 
 from lucos.images.peer import Peer
 from lucos.model.ready import ready
+from lucos.model.vm.pools import DEFAULT_POOL
 
 PEERS_MAX, SITE_PEERS = 32, 4
 NEAR_S, NEAR_FACTOR = 0.002, 2.0
@@ -18,11 +19,13 @@ NEAR_S, NEAR_FACTOR = 0.002, 2.0
 
 
 @ready
-class Policy(msgspec.Struct, frozen=True):
+class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
     """Disks of one `group` (their VM) choose the same host, so that it can run that VM without a copy."""
 
     other_site: bool = False
     group: str = ""
+    pool: str = DEFAULT_POOL
+    """The pool for the disk, and for its copies on other hosts."""
 
 
 class Rank(IntEnum):

@@ -7,14 +7,26 @@ from collections.abc import Callable
 from threading import Lock, Thread
 from time import monotonic
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.handover import pack
+from lucos.disks.mirrors.local.chain import Seal
+from lucos.disks.pools.shared import proven
 from lucos.disks.replicas.bitmap import Bitmap
 from lucos.disks.replicas.link import Link
-from lucos.disks.replicas.protocol import CHANGE, FLUSH_MAX_S, STALLED_S, After, Kind, Rebase, RemoteReplica
+from lucos.disks.replicas.protocol import (
+    FLUSH_MAX_S,
+    STALLED_S,
+    After,
+    Opening,
+    Rebase,
+    RemoteReplica,
+    Sealing,
+    encode_change,
+    new_id,
+)
 from lucos.images.stores.base import Data, NoObject
 
 FAILURES = (OSError, LucError, NoObject)
@@ -41,10 +53,14 @@ class Follower:
         self.lock = Lock()
         self.link: Link | None = None
         self.behind = Bitmap(mirror.local.chunks)
+        self.seals: frozenset[str] = frozenset()
+        """The seals that the replica has confirmed."""
         self.record = ""
         self.noted = False
         self.worth_keeping = False
         """The replica was in sync once, so it is better than none."""
+        self.diskless = False
+        """The replica is known to need no data."""
         self.awaited = False
         """The migration source's copy, which becomes a replica once this host has the whole disk."""
         self.error: BaseException | None = None
@@ -60,13 +76,16 @@ class Follower:
 
     @property
     def left_bytes(self) -> int:
-        return self.behind.count << self._shift
+        link = self.link
+        return (link.replay_bytes if link else 0) or self.behind.count << self._shift
 
     def change(self, kind: int, offset: int, size_bytes: int, data: Data = b"") -> None:
+        if self.diskless:
+            return
         first, last = offset >> self._shift, (offset + size_bytes - 1) >> self._shift
         with self.lock:
             link = self.link
-            if link is None:
+            if link is None or link.replay_bytes:
                 self.behind.mark(first, last + 1)
                 return
             link.changes = link.pending[first] = count = link.changes + 1
@@ -81,12 +100,25 @@ class Follower:
     def connect(self, new_bytes: int | None = None) -> Link:
         """Start a session. The replica is in sync only after a `Resync`. Raises one of `FAILURES`."""
         try:
-            link = Link(self.remote, self.mirror.base, self.mirror.size_bytes, new_bytes)
+            mirror = self.mirror
+            opening = Opening(
+                new_id(),
+                mirror.base,
+                mirror.size_bytes,
+                new_bytes,
+                seals=mirror.seals.lasting,
+                pool=self.remote.pool,
+            )
+            with proven(mirror.local.folder) as shared:
+                link = Link(self.remote, replace(opening, shared=shared))
         except FAILURES as error:
             self.error = error
             raise
         with self.lock:
-            self.link, self.error = link, None
+            self.link, self.error, self.seals = link, None, link.opened.seals or frozenset()
+            if link.opened.diskless:
+                self.diskless, self.behind = True, Bitmap(mirror.local.chunks)
+                self.seals = mirror.seals.lasting
         return link
 
     def confirm(self, after: After = After.FLUSH) -> bool:
@@ -159,12 +191,27 @@ class Follower:
                 return
 
             def change() -> bytes:
-                modified = pack(mirror.local.masks.states_map)
-                data = msgspec.msgpack.encode(Rebase(base, modified))
-                return CHANGE.pack(Kind.REBASE, 0, len(data)) + data
+                return encode_change(Rebase(base, pack(mirror.local.masks.states_map)))
 
             if self.request(link, After.ANSWER, change)():
                 link.root = base.root
+
+    def send_seals(self, link: Link, seal: Seal | None = None, modified: bytes = b"") -> Receipt:
+        """Have the replica drop what the disk has dropped, and add `seal` after all changes so far."""
+        dropped = self.seals - self.mirror.seals.lasting
+
+        def change() -> bytes:
+            return b"" if self.diskless else encode_change(Sealing(self.mirror.seals.lasting, seal, modified))
+
+        def wait() -> bool:
+            if answered := receipt():
+                with self.lock:
+                    self.seals = (self.seals - dropped).union([seal.id] if seal else [])
+                self._changed()
+            return answered
+
+        receipt = self.request(link, After.FLUSH if seal else After.ANSWER, change, patient=bool(seal))
+        return wait
 
     def lose(self, link: Link, error: BaseException | None) -> None:
         """End a session, and mark its unconfirmed chunks in `behind`."""

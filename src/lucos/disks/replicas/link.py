@@ -11,8 +11,7 @@ from collections import deque
 from contextlib import suppress
 from time import monotonic
 
-from lucos.disks.replicas.protocol import CHANGE, After, Opening, RemoteReplica, new_id
-from lucos.images.blobs import Version
+from lucos.disks.replicas.protocol import CHANGE, After, Opening, RemoteReplica
 from lucos.images.stores.base import Data
 from lucos.images.stores.wire import Connection, Op
 
@@ -31,19 +30,21 @@ class Link:
     replica to the value of `changes` at their last change. Changes up to `confirmed` are durable.
     """
 
-    def __init__(self, remote: RemoteReplica, base: Version, size_bytes: int, new_bytes: int | None) -> None:
+    def __init__(self, remote: RemoteReplica, opening: Opening) -> None:
         self._remote = remote
-        session = new_id()
-        self._key = f"{remote.id}-{session}"
+        self._key = f"{remote.id}-{opening.session}"
         self._connections: set[Connection] = set()
         self._spare: deque[Connection] = deque()
         self.broken = self.in_step = False
         self._stream = self.borrow()
         try:
-            self.root = remote.open(self._stream, Opening(session, base, size_bytes, new_bytes))
+            self.opened = remote.open(self._stream, opening)
         except BaseException:
             self._stream.close()
             raise
+        self.root = self.opened.root
+        self.replay_bytes = 0
+        """What is left to send while the replica gets older seals, and therefore no changes of the guest."""
         self._batch = memoryview(bytearray(BATCH_BYTES + CHANGE.size + PIECE_BYTES))
         self._used = self._number = 0
         self.pending: dict[int, int] = {}

@@ -22,19 +22,23 @@ from lucos.common.plain import amount
 from lucos.disks.guest.generations import Superseded
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import HOT, UNSURE
+from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
+from lucos.disks.pools.layout import shared_pool_of
 from lucos.disks.replicas.bitmap import DIFFERS, SUSPECT
 from lucos.disks.replicas.choice import Policy, Rank, candidates, rank
-from lucos.disks.replicas.follower import FAILURES, Follower
+from lucos.disks.replicas.follower import FAILURES, Follower, Receipt
 from lucos.disks.replicas.link import PIECE_BYTES, Link
 from lucos.disks.replicas.protocol import After, Kind, Probe, RemoteReplica, Unheard, new_id
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.resync import Resync
+from lucos.disks.replicas.seal_copy import begin_replay
 from lucos.disks.replicas.state import Known, State, read_state, write_state
 from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.images.peers import Peer
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
+from lucos.model.vm.pools import DEFAULT_POOL
 
 POLL_S, SOON_S = 2.0, 0.05
 PATIENCE_S = 8.0
@@ -45,6 +49,8 @@ FAILURES_MAX = 3
 HOSTS_TRIED, SEARCH_S = 4, 10.0
 FLUSH_S, PENDING_MAX = 30.0, 65536
 """The time and the number of pending chunks after which a replica is flushed without the guest."""
+PLACE_S = 30.0
+"""Interval for checking that the replica's host still has the disk's pool."""
 RECHECK_S = 300.0
 """Interval for re-reading the replica's record, as the registry may have been restored from a backup."""
 UNASKED_S, ANNOUNCED_S = 600.0, 86_400.0
@@ -93,13 +99,14 @@ class Primary:
     ) -> None:
         self.mirror, self.holder, self.policy = mirror, holder, policy
         self._neighbours = neighbours
+        self._shared = bool(shared_pool_of(mirror.local.folder))
         self._block_bytes = mirror.local.block_bytes
         self._write_back = WriteBack(mirror.fd)
         self._followers: tuple[Follower, ...] = ()
         self._replicas: tuple[Follower, ...] = ()  # those of them that are not only for a move
         self._destination: Follower | None = None
         self._destination_address, self._wanted_s = "", 0.0
-        self._resyncs: list[Resync] = []
+        self._resyncs: list[Thread] = []
         self._polling = RLock()  # for changes of these
         self._recording = Lock()  # for changes of records
         self._reading = Lock()  # so that a block which was read later is sent later
@@ -107,9 +114,10 @@ class Primary:
         self._wake, self._closing = Event(), Event()
         self._strays = holder is not None
         self._exposed_s = monotonic()
-        self._search_s = self._checked_s = -inf
+        self._search_s = self._checked_s = self._place_s = -inf
         self._trouble = ""
         self._saved: object = None
+        self._without_pool: set[str] = set()  # hosts of replicas
         self._superseded_s = -inf
         if holder and (state := inherited or read_state(mirror.local.folder)):
             self._resume(state, inherited=inherited is not None)
@@ -152,10 +160,13 @@ class Primary:
         if self.holder is None:
             local()
             return True
+        if self._shared:  # a diskless replica may clone the disk as soon as it has answered
+            local()
         replicas, strays = self._replicas, self._strays
         receipts = [follower.begin_flush() for follower in replicas if follower.record]
         try:
-            local()
+            if not self._shared:
+                local()
         finally:
             answered = [receipt() for receipt in receipts]
         if answered and all(answered) and not strays:
@@ -211,6 +222,15 @@ class Primary:
         return self.holder is None and self._destination is None
 
     @property
+    def recorded_replica(self) -> str:
+        """The host whose replica has missed no flush, even if it has no session now; "" for none."""
+        return next((each.node for each in self._replicas if each.record and each.worth_keeping), "")
+
+    @property
+    def is_migrating(self) -> bool:
+        return self._destination is not None
+
+    @property
     def replica_leaves(self) -> bool:
         return bool(node := self.replica) and self._rank(node) is Rank.LEAVING
 
@@ -227,6 +247,10 @@ class Primary:
         if self.holder is None:
             return ""
         node = self.replica
+        if node in self._without_pool:
+            return self.progress or f"its replica is on {node}, which lacks the pool {self.policy.pool}"
+        if self.policy.other_site and any(it.diskless and it.node == node for it in self._replicas):
+            return f"{node} mounts the same shared pool, so no other site has a copy"
         peer = self._peer(node)
         if node and not (self.policy.other_site and peer and peer.site == self._neighbours.site):
             return ""
@@ -256,6 +280,50 @@ class Primary:
                 self._strays, self._exposed_s, self.holder = True, monotonic(), holder
             self.policy, self._search_s = policy, -inf
         self._notify()
+
+    # --- Seals ------------------------------------------------------------------------------------------
+
+    def seal(self, seal: str) -> str:
+        """Seal the disk and its copies between the same two writes. Returns the `replica`, if that has it."""
+        receipts: list[Receipt] = []
+
+        def in_step() -> list[tuple[Follower, Link]]:
+            links = ((each, each.link) for each in self._followers)
+            return [
+                (each, link)
+                for each, link in links
+                if link and link.in_step and link.opened.seals is not None
+            ]
+
+        def send(made: Seal, modified: bytes) -> None:
+            receipts.extend(follower.send_seals(link, made, modified) for follower, link in in_step())
+
+        if self.holder:
+            self.wait_in_step()
+        for follower, link in in_step():  # or the guest's writes would wait for this flush
+            follower.request(link, After.FLUSH, patient=True)()
+        try:
+            self.mirror.seal(seal, sealed=send)
+        finally:
+            for receipt in receipts:
+                receipt()
+        return next((it.node for it in self._replicas if it.in_step and it.noted and seal in it.seals), "")
+
+    @property
+    def replicated_seals(self) -> frozenset[str]:
+        """The seals of the replica that is in sync, or that flushes still wait for."""
+        waiting = self._patience_s() > 0.0
+        found = (it.seals for it in self._replicas if it.record and (waiting or (it.in_step and it.noted)))
+        return next(found, frozenset())
+
+    @property
+    def seals_under_way(self) -> bool:
+        """Whether a replica that gets the seals is about to be in sync."""
+        links = ((it, it.link) for it in self._replicas if not it.noted and not it.failures)
+        return any(
+            link.opened.seals is not None if link else it.awaited and self._patience_s() > 0.0
+            for it, link in links
+        )
 
     # --- Moves ------------------------------------------------------------------------------------------
 
@@ -367,6 +435,7 @@ class Primary:
                     self._strays |= bool(follower.record)
                     self._remove(follower)
         ready = [follower for follower in self._replicas if follower.in_step]
+        self._place(ready)
         if ready and (self.mirror.whole or ready[0].noted):
             self._settle(holder, min(ready, key=lambda each: (self._rank(each.node), not each.noted)))
         live = [follower for follower in self._replicas if not self._is_overdue(follower)]
@@ -374,6 +443,21 @@ class Primary:
         if best is not Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
             self._search(holder, best, {follower.node for follower in live})
         self._save()
+
+    def _place(self, ready: Sequence[Follower]) -> None:
+        """Have replicas follow the disk's pool. A host without it cannot run the VM, so it is replaced."""
+        pool = self.policy.pool
+        lacking = self._without_pool & {it.node for it in self._replicas}
+        due = pool != DEFAULT_POOL and monotonic() >= self._place_s
+        for follower in (it for it in ready if due or it.remote.pool != pool):
+            with suppress(OSError, LucError):
+                try:
+                    follower.remote.probe(Probe(pool=pool))
+                    lacking.discard(follower.node)
+                except NoObject:
+                    lacking.add(follower.node)
+                follower.remote.pool, self._place_s = pool, monotonic() + PLACE_S
+        self._without_pool = lacking
 
     def _settle(self, holder: Holder, best: Follower) -> None:
         """Record `best` as the in-sync replica, and drop the replicas that are no better."""
@@ -417,13 +501,18 @@ class Primary:
         why = "no other host is there"
         if found:
             holder.check()
-        for peer in found[:HOSTS_TRIED]:
+        tried = 0
+        for peer in found:
             try:
                 self._create(peer.name, peer.address, self._neighbours.copy_bytes_s, replica=True)
                 self._trouble = ""
                 return
+            except NoObject:  # a quick answer, and few hosts may have the pool
+                why = why if tried else f"no other host has the pool {self.policy.pool}"
             except FAILURES as error:
                 why = f"{peer.name} {_failure(error)}"
+                if (tried := tried + 1) == HOSTS_TRIED:
+                    break
         self._search_s = monotonic() + SEARCH_S * bool(found)
         if better_than is Rank.NONE:
             self._trouble = why
@@ -446,6 +535,8 @@ class Primary:
         if follower.request(link, After.ANSWER)():
             with suppress(LucError):  # the base of a mirror of an earlier release is known only to the store
                 follower.rebase(link)
+            if follower.seals - self.mirror.seals.lasting:
+                follower.send_seals(link)()
             if follower.noted:
                 self._exposed_s = monotonic()
 
@@ -465,7 +556,7 @@ class Primary:
     # --- Followers --------------------------------------------------------------------------------------
 
     def _new(self, replica: str, node: str, address: str) -> Follower:
-        remote = RemoteReplica(self._neighbours.reach(address), replica)
+        remote = RemoteReplica(self._neighbours.reach(address), replica, self.policy.pool)
         return Follower(self.mirror, node, address, remote, self._wake.set)
 
     def _create(self, node: str, address: str, rate_bytes_s: float, *, replica: bool) -> Follower:
@@ -476,7 +567,10 @@ class Primary:
         with follower.lock:
             follower.behind.load(flags)
         try:
-            link = follower.connect(min(follower.left_bytes, self.mirror.local.allocated_bytes()))
+            size_bytes = self.mirror.local.allocated_bytes()
+            link = follower.connect(
+                size_bytes if self.mirror.seals.lasting else min(follower.left_bytes, size_bytes)
+            )
         except BaseException:
             self._followers = tuple(each for each in self._followers if each is not follower)
             raise
@@ -491,14 +585,24 @@ class Primary:
             return
         if peer := self._peer(follower.node) if follower.error else None:
             follower.address = peer.address
-            follower.remote = RemoteReplica(self._neighbours.reach(follower.address), follower.remote.id)
+            dialler = self._neighbours.reach(follower.address)
+            follower.remote = RemoteReplica(dialler, follower.remote.id, follower.remote.pool)
         with suppress(*FAILURES):
             self._resync(follower, follower.connect(), rate_bytes_s)
             follower.awaited = False
 
     def _resync(self, follower: Follower, link: Link, rate_bytes_s: float) -> None:
-        self._resyncs.append(resync := Resync(follower, link, rate_bytes_s, self._notify))
-        resync.start()
+        try:
+            # A replica on record may be promoted at any time, so it never goes back to a seal.
+            if not (follower.record or follower.diskless) and begin_replay(follower, link):
+                self._saved = None
+                self._save()
+        except FAILURES as error:
+            follower.lose(link, error)
+            return
+        resync = Resync(follower, link, rate_bytes_s, self._notify)
+        self._resyncs.append(thread := Thread(target=resync.run, name="resync", daemon=True))
+        thread.start()
 
     def _follower_at(self, address: str, rate_bytes_s: float) -> Follower:
         there = next((each for each in self._replicas if self._is_at(each, address)), None)
@@ -536,6 +640,8 @@ class Primary:
         return next((peer for peer in self._neighbours.nearest() if peer.name == node), None)
 
     def _rank(self, node: str) -> Rank:
+        if node in self._without_pool:
+            return Rank.LEAVING
         return rank(self._peer(node), self._neighbours.site, self.policy)
 
     def _patience_s(self) -> float:
@@ -569,6 +675,7 @@ class Primary:
             follower = self._new(known.id, known.node, known.address)
             follower.record, follower.noted = known.record, known.noted and inherited
             follower.worth_keeping, follower.awaited = known.worth_keeping, known.awaited
+            follower.seals = known.seals
             follower.behind.restore(known.behind, DIFFERS if state.closed else SUSPECT)
             for chunks in doubted:
                 follower.behind.mark(chunks.start, chunks.stop, SUSPECT)
@@ -581,7 +688,7 @@ class Primary:
 
     def _save(self, *, closed: bool = False) -> None:
         def gist() -> object:
-            return self._strays, [(it, it.record, it.noted, it.in_step) for it in self._replicas]
+            return self._strays, [(it, it.record, it.noted, it.in_step, it.seals) for it in self._replicas]
 
         if self.holder and ((now := gist()) != self._saved or closed):
             known = tuple(self._known(follower, behind=True) for follower in self._replicas)
@@ -595,7 +702,8 @@ class Primary:
         for chunk in pending:
             lacking.mark(chunk, chunk + 1)
         marks = it.noted, it.worth_keeping, it.awaited
-        return Known(it.remote.id, it.node, it.address, it.record, *marks, lacking.saved() if behind else {})
+        pages = lacking.saved() if behind else {}
+        return Known(it.remote.id, it.node, it.address, it.record, *marks, pages, it.seals)
 
 
 def _not_copied(error: BaseException | None) -> LucError:

@@ -11,10 +11,13 @@ from struct import Struct
 import msgspec
 
 from lucos.disks.guest.folders import Label
+from lucos.disks.mirrors.local.chain import Seal
+from lucos.disks.pools.shared import Location
 from lucos.images.blobs import Version
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Connection, Dialler, Op
 from lucos.model.ready import ready
+from lucos.model.vm.pools import DEFAULT_POOL
 
 CHANGE = Struct(">BQI")
 """Begins each change in a batch: its `Kind`, an offset and a size. Both are whole blocks."""
@@ -22,17 +25,20 @@ STALLED_S, FLUSH_MAX_S = 20.0, 600.0
 """How long a guest waits for the other host's drive, and how long any other flush may take."""
 DEAD_S = 8.0
 """Timeout after which a silent replica host counts as dead."""
+OPENED = b"replica with seals\0"
+"""Precedes an `Opened`, to tell it from a root."""
 RECOVERED_NOTE = "as the VM flushed it on a lost host"
 """The note of a version that was made of a replica or a journal."""
 
 
 class Kind(IntEnum):
-    """The type of a change. `DATA` has a payload, and `REBASE` has a `Rebase` in MessagePack."""
+    """The type of a change. `DATA` has a payload; `REBASE` a `Rebase`, and `SEALS` a `Sealing`."""
 
     DATA = 0
     ZEROS = 1
     HOLE = 2
     REBASE = 3
+    SEALS = 4
 
 
 class After(IntEnum):
@@ -53,13 +59,37 @@ class After(IntEnum):
 class Opening(msgspec.Struct, frozen=True):
     """Starts a session, ending the previous one.
 
-    `new_bytes` creates the replica, and is the space it needs.
+    `new_bytes` creates the replica, and is the space it needs. With `seals`, the replica drops all other
+    seals, and answers with `Opened`. Earlier releases ignore that, and answer with the root alone.
+    A host that lacks the `pool` for a new replica raises `NoObject`.
     """
 
     session: str
     base: Version
     size_bytes: int
     new_bytes: int | None = None
+    seals: frozenset[str] | None = None
+    pool: str = DEFAULT_POOL
+    shared: Location | None = None
+    """A host that sees the disk there keeps a diskless replica."""
+
+
+@ready
+class Opened(msgspec.Struct, frozen=True):
+    """The root of the replica's base, and its seals; None if its host runs a release without them."""
+
+    root: bytes
+    seals: frozenset[str] | None = None
+    diskless: bool = False
+
+
+@ready
+class Sealing(msgspec.Struct, frozen=True):
+    """Drops the seals that are not `kept`. Then adds `seal`, with the bitmap of its `modified` chunks."""
+
+    kept: frozenset[str]
+    seal: Seal | None = None
+    modified: bytes = b""
 
 
 @ready
@@ -75,10 +105,12 @@ class Probe(msgspec.Struct, frozen=True):
     """Asks whether the replica exists, or was promoted to `disk`.
 
     With `over`, also whether it is crash-consistent and newer than that version.
+    With `pool`, the replica moves there. A host without that pool raises `NoObject`.
     """
 
     disk: str = ""
     over: Version | None = None
+    pool: str = ""
 
 
 @ready
@@ -88,6 +120,11 @@ class Promotion(msgspec.Struct, frozen=True):
     disk: str
     label: Label
     base: Version
+
+
+def encode_change(message: Rebase | Sealing) -> bytes:
+    data = msgspec.msgpack.encode(message)
+    return CHANGE.pack(Kind.REBASE if isinstance(message, Rebase) else Kind.SEALS, 0, len(data)) + data
 
 
 def new_id() -> str:
@@ -106,8 +143,9 @@ def number_of(replica: str) -> int:
 class RemoteReplica:
     """A replica on another host. Calls raise `OSError`, `LucError`, and `NoObject` if it is not there."""
 
-    def __init__(self, dialler: Dialler, replica: str) -> None:
+    def __init__(self, dialler: Dialler, replica: str, pool: str = DEFAULT_POOL) -> None:
         self._dialler = dialler
+        self.pool = pool
         self.id = replica
 
     def connect(self) -> Connection:
@@ -116,9 +154,11 @@ class RemoteReplica:
         connection.watch(True, DEAD_S)
         return connection
 
-    def open(self, connection: Connection, opening: Opening) -> bytes:
-        """Returns the root of the replica's base."""
-        return self._ask(connection, Op.REPLICA_OPEN, opening)
+    def open(self, connection: Connection, opening: Opening) -> Opened:
+        answer = self._ask(connection, Op.REPLICA_OPEN, opening)
+        if not answer.startswith(OPENED):
+            return Opened(answer)
+        return msgspec.msgpack.decode(answer.removeprefix(OPENED), type=Opened)
 
     def probe(self, probe: Probe) -> None:
         with closing(self.connect()) as connection:

@@ -12,21 +12,41 @@ from threading import Condition, local
 from time import monotonic
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.common.atomic_files import rename_durably, sync_folder, write_durably
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import amount
-from lucos.disks.guest.folders import LEFT
+from lucos.compat.disk_markers import LEFT
+from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.mirrors import Mirror, MirrorSettings
-from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import Handover, unpack
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
-from lucos.disks.replicas.protocol import CHANGE, RECOVERED_NOTE, STALLED_S, After, Kind, Opening, Rebase
+from lucos.disks.pools.layout import in_pool, is_shared
+from lucos.disks.pools.shared import Location
+from lucos.disks.pools.switch import drop_stray, recover
+from lucos.disks.pools.table import PoolTable
+from lucos.disks.replicas.choice import Policy
+from lucos.disks.replicas.diskless import DISKLESS, fill_diskless, find_disk, is_diskless, make_diskless
+from lucos.disks.replicas.protocol import (
+    CHANGE,
+    OPENED,
+    RECOVERED_NOTE,
+    STALLED_S,
+    After,
+    Kind,
+    Opened,
+    Opening,
+    Rebase,
+    Sealing,
+    new_id,
+)
 from lucos.disks.replicas.state import forget_state
 from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
+from lucos.disks.state.record import DiskRecord
 from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
 from lucos.images.stores.base import NoObject, StoreFailed
@@ -35,7 +55,7 @@ from lucos.images.stores.wire import Answer, Connection, Frame, Op
 
 PARTIAL = "partial"
 """An empty file in a replica's folder: a resync has begun and not ended."""
-SEALED = "sealed"
+FENCED = "sealed"
 """Marker file: the replica was committed after its primary was lost, and refuses that primary's writes."""
 COUNTED = "counted"
 """Marker file: the replica was recorded as in sync, so it may have the only copy of some writes."""
@@ -43,10 +63,12 @@ SILENT_S = 60.0
 """Idle timeout of a session."""
 PARTIAL_S = 600.0
 """How long an unfinished first copy is kept without a session, as the primary may resume it."""
+PINNED_S = 60.0
+"""How long a replica stays in its pool for a promotion that has been announced."""
 BUFFER_BYTES = 1 << 20
 _SETTINGS = MirrorSettings(learn=False)
 _ID = re.compile(r"[0-9a-f]{16}")
-_DATA, _HOLE, _REBASE = int(Kind.DATA), int(Kind.HOLE), int(Kind.REBASE)
+_DATA, _HOLE, _REBASE, _SEALS = int(Kind.DATA), int(Kind.HOLE), int(Kind.REBASE), int(Kind.SEALS)
 
 
 def lie_apart(replicas: Path, disks: Path) -> bool:
@@ -79,7 +101,7 @@ class Session:
                 if self._first_copy and measure_drive(self.mirror.local.folder).room_bytes < len(changes):
                     raise OSError(errno.ENOSPC, "the rest is reserved for guests")
                 self._apply(changes)
-            except (OSError, ValueError, msgspec.MsgspecError) as error:
+            except (OSError, LucError, ValueError, msgspec.MsgspecError) as error:
                 self.fail(_cause(error))
                 self._check()
             self._applied = number
@@ -138,6 +160,8 @@ class Session:
             if kind == _REBASE:
                 rebase = msgspec.msgpack.decode(changes[at : at + size_bytes], type=Rebase)
                 mirror.follow(rebase.base, unpack(rebase.modified, mirror.local.chunks))
+            elif kind == _SEALS:
+                self._seal(msgspec.msgpack.decode(changes[at : at + size_bytes], type=Sealing))
             elif offset % block_bytes or not (until == disk_bytes or not until % block_bytes):
                 raise ValueError("a change is not of whole blocks")
             elif not offset < until <= disk_bytes or (kind == _DATA and at + size_bytes > end):
@@ -151,19 +175,31 @@ class Session:
                 continue
             at += size_bytes
 
+    def _seal(self, sealing: Sealing) -> None:
+        self.mirror.seals.keep_only(sealing.kept)
+        if sealing.seal:
+            self.mirror.seals.add(sealing.seal, lambda: sealing.modified)
+
 
 class Secondaries:
     """Replicas by id, each in a folder below `folder`. Calls raise `NoObject` for one that is not there.
 
     A replica becomes a disk below `disks` by a rename, which Linux does only within one file system.
+    Like a disk, a replica in another pool has its record in `folder`.
     """
 
-    def __init__(self, folder: Path, disks: Path, blobs: Blobs) -> None:
+    def __init__(self, folder: Path, disks: Path, blobs: Blobs, pools: PoolTable) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
-        self._root = folder
+        self.root = folder
         self._disks = disks
         self._blobs = blobs
-        self._locks = DiskLocks()
+        self._pools = pools
+        self._known = {name: DiskFolder(folder, name) for name in disk_names(folder) if _ID.fullmatch(name)}
+        self._pinned_s: dict[str, float] = {}
+        for known in self._known.values():
+            if pools.problem(known.record.pool):
+                known.update(pool_was_lost=True, best_effort=True)
+        self.locks = DiskLocks()
         self._mirrors: dict[str, Secondary] = {}
         self._sessions: dict[str, Session] = {}
         self._unwanted_s: dict[str, float] = {}
@@ -183,6 +219,9 @@ class Secondaries:
     def probe(self, replica: str, over: Version | None) -> None:
         """See `Probe`."""
         folder = self._existing(replica)
+        if self._is_diskless(replica):
+            with _failing():
+                find_disk(folder, self._disks_beside(replica))
         state = Base(folder, self._blobs).state
         if state.elsewhere or (over and (folder / PARTIAL).exists()):
             raise Refused("it was catching up, so it is not the disk as it was at any one time")
@@ -190,10 +229,54 @@ class Secondaries:
             raise Refused("the store has newer data")
 
     def has(self, replica: str) -> bool:
-        return (self._folder(replica) / MIRROR_STATE).exists()
+        entry = self._entry(replica)
+        return not self._pools.problem(entry.record.pool) and entry.exists
 
     def ids(self) -> set[str]:
-        return {path.name for path in self._root.iterdir() if _ID.fullmatch(path.name)}
+        return set(filter(_ID.fullmatch, disk_names(self.root)))
+
+    def place(self, replica: str, pool: str) -> None:
+        """Record the pool that a replica belongs in. Raises `NoObject` if this host lacks that pool."""
+        self._entry(replica).update(policy=Policy(pool=pool), best_effort=True)
+        self._choose(pool)
+
+    def pin(self, replica: str) -> DiskRecord:
+        """Keep a replica in its pool, as it is about to become a disk. Returns its record."""
+        with self.locks.held(replica):
+            self._existing(replica)
+            self._pinned_s[replica] = monotonic() + PINNED_S
+            return self._entry(replica).record
+
+    def in_place(self, replica: str, record: DiskRecord) -> DiskRecord:
+        """`pin` a replica, and give its pool to the `record` of the disk that it becomes."""
+        mine = self.pin(replica)
+        return replace(record, pool=mine.pool, policy=mine.policy)
+
+    def folders(self) -> list[DiskFolder]:
+        """This and the next four methods are those of `Residents`."""
+        return [*self._known.values()]
+
+    def open_mirror(self, name: str) -> Mirror | None:
+        return self._mirrors.get(name)
+
+    def busy(self, name: str) -> str:
+        folder = self._folder(name)
+        if self._is_diskless(name) and self._is_silent(name):  # nothing would replace it
+            return "its disk to start, or to be stored"
+        if monotonic() < self._pinned_s.get(name, 0.0) or any(
+            it.stat().st_nlink > 1 for it in folder.glob(f"{DISK}*")
+        ):
+            return "a migration"
+        return "" if (folder / COUNTED).exists() else "its first sync"
+
+    @contextmanager
+    def closed(self, name: str) -> Iterator[None]:
+        self._close(name)  # the primary opens another session
+        yield
+
+    def let_go(self, name: str) -> None:
+        with self.locks.held(name):
+            self._close(name)
 
     def base(self, replica: str) -> Version:
         return Base(self._existing(replica), self._blobs).snapshot().version
@@ -212,30 +295,47 @@ class Secondaries:
         lacking: Handover | None = None,
     ) -> Secondary:
         """Make a replica the mirror in `folder`; see `Secondary.promote`."""
-        with self._alone(replica, base.size_bytes) as mirror:
+        with self._with_data(replica, base.size_bytes) as mirror:
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
             del self._mirrors[replica]
+            self._forget(replica)
             self.gone = True
-            for mark in (PARTIAL, SEALED, COUNTED):
+            for mark in (DISKLESS, PARTIAL, FENCED, COUNTED):
                 (folder / mark).unlink(missing_ok=True)
             return mirror
 
-    def demote(self, folder: Path, replica: str) -> None:
+    def create_diskless(self, location: Location, base: Version, pool: str) -> str:
+        """Create a diskless replica, and return its id; "" if this host does not see the disk."""
+        if not self._shared_key(location, pool):
+            return ""
+        self._create(replica := new_id(), base, 0, pool)
+        with self.locks.held(replica), _failing():
+            self._make_diskless(replica, location, base)
+        return replica
+
+    def demote(self, folder: DiskFolder, replica: str) -> None:
         """Make the closed mirror in `folder` a replica."""
         with _failing():
-            rename_durably(folder, self._folder(replica))
+            rename_durably(
+                folder.path, self._register(replica, folder.record.pool, folder.record.policy.pool)
+            )
 
     def drop(self, replica: str) -> None:
-        folder = self._folder(replica)
-        with self._locks.held(replica):
+        with self.locks.held(replica):
+            entry = self._entry(replica)
+            folder, key = entry.path, entry.record.pool
             self._close(replica)
+            if self._pools.problem(key) and not self._pools.is_removed(key):
+                return  # a sweep deletes it when the pool is back
+            drop_stray(entry)
             with suppress(UnknownObject):
                 Mirror.delete(folder, self._blobs)
             shutil.rmtree(folder, ignore_errors=True)
+            self._forget(replica)
         self.gone = True
 
     def drop_idle(self, replica: str) -> None:
-        with self._locks.held(replica):
+        with self.locks.held(replica):
             if replica not in self._mirrors:
                 self.drop(replica)
 
@@ -247,18 +347,20 @@ class Secondaries:
         now_s = monotonic()
         for replica in [*self._mirrors]:
             if self._is_silent(replica):
-                with self._locks.held(replica):
+                with self.locks.held(replica):
                     if self._is_silent(replica):
                         self._close(replica)
-        idle = self.ids() - self._mirrors.keys()
+        idle = {*self.ids(), *self._known} - self._mirrors.keys()
         before, unwanted = self._unwanted_s, idle.difference(wanted()) if idle else set()
         self._unwanted_s = {replica: before.get(replica, now_s) for replica in unwanted}
         counted = []
         for replica in sorted(unwanted & before.keys()):
-            folder = self._root / replica
+            folder, key = self._folder(replica), self._entry(replica).record.pool
+            if self._pools.problem(key) and not self._pools.is_removed(key):
+                continue
             if now_s - before[replica] < PARTIAL_S and (folder / PARTIAL).exists():
                 continue
-            if (folder / COUNTED).exists() and self.has(replica):
+            if (folder / COUNTED).exists() and self.has(replica) and not self._is_orphan(replica):
                 counted.append(replica)
             else:
                 self.drop_idle(replica)
@@ -266,7 +368,7 @@ class Secondaries:
 
     def close(self) -> None:
         for replica in [*self._mirrors]:
-            with self._locks.held(replica):
+            with self.locks.held(replica):
                 self._close(replica)
 
     def hang_up(self) -> None:
@@ -276,32 +378,112 @@ class Secondaries:
 
     def _open_session(self, frame: Frame, payload: bytearray) -> bytes:
         replica, opening = frame.key, msgspec.msgpack.decode(payload, type=Opening)
+        shared = self._shared_key(opening.shared, opening.pool)
         if opening.new_bytes is not None:
-            self._create(replica, opening.base, opening.new_bytes)
-        with self._alone(replica, opening.size_bytes) as mirror:
-            if (mirror.local.folder / SEALED).exists():
+            self._create(replica, opening.base, 0 if shared else opening.new_bytes, opening.pool)
+        with self.locks.held(replica), _failing():
+            if (self._existing(replica) / FENCED).exists():
                 raise NoObject("the replica takes no more writes")
+            if opening.shared and shared and shared == self._entry(replica).record.pool:
+                self._make_diskless(replica, opening.shared, opening.base)
+                self._begin_session(replica, opening)
+                return OPENED + msgspec.msgpack.encode(
+                    Opened(opening.base.root, opening.seals, diskless=True)
+                )
+            if shared or self._is_diskless(replica):
+                raise NoObject("the disk has moved into or out of a shared pool")
+            return self._begin_session(replica, opening)
+
+    def _begin_session(self, replica: str, opening: Opening) -> bytes:
+        with self._alone(replica, opening.size_bytes) as mirror:
             if not (mirror.local.folder / PARTIAL).exists():
                 write_durably(mirror.local.folder / PARTIAL, b"")
+            self._entry(replica).update(policy=Policy(pool=opening.pool), best_effort=True)
             self._sessions[replica] = Session(opening.session, mirror)
-            return mirror.base.root
+            if opening.seals is None:
+                return mirror.base.root
+            mirror.seals.keep_only(opening.seals)
+            return OPENED + msgspec.msgpack.encode(Opened(mirror.base.root, mirror.seals.lasting))
 
-    def _create(self, replica: str, base: Version, size_bytes: int) -> None:
+    def _create(self, replica: str, base: Version, size_bytes: int, pool: str) -> None:
         if self.leaves:
             raise Refused("it leaves the cluster")
-        if lie_apart(self._root, self._disks):
-            raise Refused(f"its {self._root} and {self._disks} are on two file systems")
+        root = in_pool(self.root, key := self._choose(pool))
+        if not key and lie_apart(self.root, self._disks):
+            raise Refused(f"its {self.root} and {self._disks} are on two file systems")
         fetched = self._blobs.fetched
-        free_bytes = measure_drive(
-            self._root, fetched.reclaimable_bytes(self._root) if fetched else 0
-        ).room_bytes
+        free_bytes = measure_drive(root, fetched.reclaimable_bytes(root) if fetched else 0).room_bytes
         if size_bytes >= free_bytes:
             raise Refused(f"its drive has space for {amount(free_bytes)}, not for {amount(size_bytes)}")
-        with self._locks.held(replica), _failing():
+        with self.locks.held(replica), _failing():
             snapshot = self._blobs.snapshot(base)
-            mirror = Secondary.create(self._folder(replica), self._blobs, snapshot, _SETTINGS, own=False)
+            folder = self._register(replica, key, pool)
+            mirror = Secondary.create(folder, self._blobs, snapshot, _SETTINGS, own=False)
             self._mirrors[replica] = mirror
-            sync_folder(self._root)
+            sync_folder(root)
+
+    def _shared_key(self, location: Location | None, pool: str) -> str:
+        """The key of `pool`, if that is on the same export as `location`; else ""."""
+        with suppress(UnknownObject):
+            if location and is_shared(key := self._pools.choose(pool)):
+                return key if location.is_visible(in_pool(self._disks, key)) else ""
+        return ""
+
+    def _is_diskless(self, replica: str) -> bool:
+        return is_shared(self._entry(replica).record.pool) and is_diskless(self._folder(replica))
+
+    def _is_orphan(self, replica: str) -> bool:
+        """Whether it is a diskless replica whose disk has left the share."""
+        try:
+            if self._is_diskless(replica):
+                find_disk(self._folder(replica), self._disks_beside(replica))
+        except OSError as error:
+            return isinstance(error, FileNotFoundError) and self.has(replica)
+        return False
+
+    def _disks_beside(self, replica: str) -> Path:
+        return in_pool(self._disks, self._entry(replica).record.pool)
+
+    def _make_diskless(self, replica: str, location: Location, base: Version) -> None:
+        self._close(replica)
+        Mirror.disown(folder := self._folder(replica), self._blobs, 0)
+        make_diskless(Base(folder, self._blobs), location, base)
+
+    @contextmanager
+    def _with_data(self, replica: str, size_bytes: int) -> Iterator[Secondary]:
+        """Like `_alone`. A diskless replica ends its session, and only then clones its disk."""
+        with self.locks.held(replica), _failing():
+            folder = self._existing(replica)
+            if diskless := self._is_diskless(replica):
+                self._close(replica)
+                Mirror.disown(folder, self._blobs, 0)
+                fill_diskless(Base(folder, self._blobs), self._disks_beside(replica))
+            with self._alone(replica, size_bytes) as mirror:
+                if diskless:
+                    mirror.seals.keep_only(mirror.seals.lasting)
+                yield mirror
+
+    def _choose(self, pool: str) -> str:
+        try:
+            return self._pools.choose(pool)
+        except UnknownObject as error:
+            raise NoObject(error.message) from None
+
+    def _register(self, replica: str, key: str, pool: str) -> Path:
+        entry, record = self._entry(replica), DiskRecord(pool=key, policy=Policy(pool=pool))
+        if entry.exists:
+            raise Refused("it has that replica already")
+        if record != entry.record:
+            entry.create(record)
+        self._known[replica] = entry
+        self._pools.check(key)
+        return entry.path
+
+    def _forget(self, replica: str) -> None:
+        with suppress(OSError):  # a sweep does it
+            self._entry(replica).delete_record()
+        self._known.pop(replica, None)
+        self._pinned_s.pop(replica, None)
 
     def _write(self, connection: Connection, frame: Frame) -> None:
         """Apply a batch. The frame's `offset` is the batch number, and its `size_bytes` an `After` value."""
@@ -329,9 +511,9 @@ class Secondaries:
 
     def _commit(self, frame: Frame, payload: bytearray) -> bytes:
         latest = msgspec.msgpack.decode(payload, type=Version)
-        with self._alone(frame.key, latest.size_bytes) as mirror:
+        with self._with_data(frame.key, latest.size_bytes) as mirror:
             mirror.flush()
-            write_durably(mirror.local.folder / SEALED, b"")
+            write_durably(mirror.local.folder / FENCED, b"")
             changes = mirror.changes(self._blobs.snapshot(latest))
             version = self._blobs.commit(
                 latest.blob, changes, base=latest.number, epoch=latest.epoch, note=RECOVERED_NOTE
@@ -352,7 +534,7 @@ class Secondaries:
     @contextmanager
     def _alone(self, replica: str, size_bytes: int) -> Iterator[Secondary]:
         """Lock and open a replica, end its session, and grow it to at least `size_bytes`."""
-        with self._locks.held(replica), _failing():
+        with self.locks.held(replica), _failing():
             folder = self._existing(replica)
             if session := self._sessions.pop(replica, None):
                 session.end()
@@ -361,6 +543,7 @@ class Secondaries:
             if replica not in self._mirrors:
                 # It may have been a disk of this host, or have been about to become one.
                 (folder / LEFT).unlink(missing_ok=True)
+                recover(self._entry(replica), self._blobs)
                 forget_state(folder)
                 Mirror.disown(folder, self._blobs, size_bytes)
                 self._mirrors[replica] = Secondary.open(folder, self._blobs, _SETTINGS)
@@ -374,14 +557,17 @@ class Secondaries:
                 mirror.close()
 
     def _folder(self, replica: str) -> Path:
+        return self._entry(replica).path
+
+    def _entry(self, replica: str) -> DiskFolder:
         if not _ID.fullmatch(replica):
             raise StoreFailed(f"{replica!r} is not the id of a replica")
-        return self._root / replica
+        return self._known.get(replica) or DiskFolder(self.root, replica)
 
     def _existing(self, replica: str) -> Path:
         if not self.has(replica):
             raise NoObject("it has no such replica")
-        return self._root / replica
+        return self._folder(replica)
 
 
 @contextmanager

@@ -24,6 +24,7 @@ class Known(msgspec.Struct, frozen=True):
     worth_keeping: bool = False
     awaited: bool = False
     behind: dict[int, bytes] = {}
+    seals: frozenset[str] = frozenset()
 
 
 @ready
@@ -41,6 +42,11 @@ class State(msgspec.Struct, frozen=True):
     def in_step(self) -> str:
         """The host whose replica was in sync when the state was saved."""
         return next((known.node for known in self.replicas if known.noted and known.record), "")
+
+    @property
+    def seals(self) -> frozenset[str]:
+        """The seals of that replica."""
+        return next((known.seals for known in self.replicas if known.noted and known.record), frozenset())
 
 
 def read_state(folder: Path) -> State | None:

@@ -67,6 +67,7 @@ def request(op: str) -> Callable[[type[R]], type[R]]:
 class Operation(NamedTuple):
     kind: type[Request[Any]]
     handler: Callable[..., object]
+    takes_request: bool = False
 
 
 def operation(kind: Callable[P, Request[T]]) -> Callable[[Callable[P, T]], Operation]:
@@ -76,6 +77,11 @@ def operation(kind: Callable[P, Request[T]]) -> Callable[[Callable[P, T]], Opera
     """
     assert isinstance(kind, type)
     return lambda handler: Operation(kind, handler)
+
+
+def request_operation(kind: type[R], handler: Callable[[R], object]) -> Operation:
+    """Like `operation`, for a handler that takes the request itself."""
+    return Operation(kind, handler, takes_request=True)
 
 
 @ready
@@ -211,7 +217,8 @@ class _Handler(BaseRequestHandler):
         # Agents of 0.2.0 look for the words "KeyError: 'OP'" and "unexpected keyword".
         if call.op not in self.server.operations:
             raise Unsupported(f"no such operation (KeyError: '{call.op}')")
-        kind, handler = self.server.operations[call.op]
+        kind, handler, takes_request = self.server.operations[call.op]
         if unknown := sorted(call.args.keys() - kind.__struct_fields__):
             raise Unsupported(f"{call.op} got an unexpected keyword: {', '.join(unknown)}")
-        return handler(**msgspec.structs.asdict(msgspec.convert(kind.upgrade(call.args), kind)))
+        asked = msgspec.convert(kind.upgrade(call.args), kind)
+        return handler(asked) if takes_request else handler(**msgspec.structs.asdict(asked))

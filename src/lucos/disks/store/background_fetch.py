@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -14,11 +15,11 @@ from time import monotonic
 from typing import TypeVar
 
 from lucos.common.errors import LucError
-from lucos.disks.guest.folders import DiskFolder
+from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.base_fetch import BaseFetch
+from lucos.disks.pools.layout import REPLICAS, is_mounted
 from lucos.disks.replicas.secondaries import COUNTED
-from lucos.disks.replication.roles import REPLICAS
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.blobs.fetched import Fetched, plain
@@ -78,7 +79,7 @@ class BackgroundFetch:
         self._root, self._blobs, self._fetched = root, blobs, fetched
         self._busy, self._rate_bytes_s = busy, rate_bytes_s
         self._disks: dict[str, _Disk] = {}  # by mirror id
-        self._by_folder: dict[Path, _Disk] = {}
+        self._by_name: dict[str, _Disk] = {}
         self._seen_s = dict.fromkeys(fetched.maps, monotonic())
         self._swept_s = monotonic()
         self._evict_s = self._cleared_s = -GONE_S
@@ -94,7 +95,7 @@ class BackgroundFetch:
 
     def status(self, name: str, base: Version) -> str:
         """How much of a kept disk is on this host, in words for users."""
-        disk = self._by_folder.get(self._root / name)
+        disk = self._by_name.get(name)
         if (done_pct := disk.fetch.done_pct(base.root) if disk else 0) == 100:
             return "whole"
         if not self._rate_bytes_s:
@@ -145,11 +146,14 @@ class BackgroundFetch:
                 return
 
     def _folders(self) -> Iterator[Path]:
-        for path in self._root.iterdir():
-            folder = DiskFolder(self._root, path.name)
-            if path.is_dir() and not (folder.fresh or folder.left):
-                yield path
-        yield from (mark.parent for mark in self._root.with_name(REPLICAS).glob(f"*/{COUNTED}"))
+        for root in filter(Path.is_dir, (self._root, self._root.with_name(REPLICAS))):
+            for folder in (DiskFolder(root, name) for name in disk_names(root)):
+                if not is_mounted(root, folder.record.pool):
+                    continue
+                if (root is self._root and not (folder.fresh or folder.left)) or os.path.exists(
+                    folder.path / COUNTED
+                ):
+                    yield folder.path
 
     def _scan(self) -> None:
         found = {}
@@ -165,13 +169,15 @@ class BackgroundFetch:
                 disk.fetch.check_again()
             disk.fetch.folder, disk.fetch.base = folder, snapshot
             found[mirror], self._seen_s[mirror] = disk, monotonic()
-        self._disks, self._by_folder = found, {disk.fetch.folder: disk for disk in found.values()}
+        self._disks, self._by_name = found, {disk.fetch.folder.name: disk for disk in found.values()}
 
     def _next(self) -> _Disk | None:
         now_s = monotonic()
         due = (disk for disk in self._disks.values() if disk.due_s <= now_s)
         left = (disk for disk in due if disk.fetch.done_pct(disk.fetch.base.version.root) < 100)
-        return min(left, key=lambda disk: (disk.fetch.folder.parent != self._root, disk.due_s), default=None)
+        return min(
+            left, key=lambda disk: (disk.fetch.folder.parent.name == REPLICAS, disk.due_s), default=None
+        )
 
     def _step(self, disk: _Disk) -> None:
         began_s, size_bytes = monotonic(), 0

@@ -1,6 +1,7 @@
-"""Automatically chooses the storage hosts: the first few hosts, which store the cluster's images.
+"""Automatically chooses the storage hosts: the hosts that store the cluster's images.
 
-The record `hosts/NODE` has the address of NODE's store. A host that finds too few stores offers its own.
+The record `hosts/NODE` has the address of NODE's store. A host offers its own store if it finds too few
+stores, or too few with free space.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from math import inf
 
 import msgspec
 
@@ -19,9 +21,14 @@ from lucos.images.blobs.standby import Standby
 from lucos.images.stores import ChunkStore, Entry, NoObject, StoreAway, StoreFailed
 from lucos.model.ready import ready
 
-STORAGE_HOSTS_MAX = 5
+STORAGE_HOSTS_MIN = 5
+STORAGE_HOSTS_MAX = 32
+"""Limit on growth: each write asks all stores whether they have the chunk."""
+LOW_SHARE = 0.5
+"""A store is low on space if it has less than this share of another store's free space."""
+MEASURE_S = 60.0
 ELSEWHERE_MIN = 2
-"""Minimum of storage hosts outside the largest site, even beyond the maximum: a quorum if it is lost."""
+"""Minimum of storage hosts outside the largest site, however many that has: a quorum if it is lost."""
 REREAD_S = 300.0
 """A record may change without changing its size."""
 LOST_S = 600.0
@@ -67,6 +74,8 @@ class StorageHosts:
         self._remembered: dict[str, StorageHost] = {}
         self._read_s = 0.0
         self._used: object = None
+        self._free_bytes: dict[str, float] = {}
+        self._measured_s = -inf
 
     @property
     def staying(self) -> set[str]:
@@ -121,20 +130,47 @@ class StorageHosts:
         with suppress(StoreFailed):
             self.join(address)
 
-    def join(self, address: str) -> None:
+    def join(self, address: str, free_bytes: Callable[[], int] = lambda: 0) -> None:
         """Register this host's store at `address`, if it has one and more storage hosts are needed."""
-        own = StorageHost(address, site=self._site)
-        if address and (self.listed[self.node] != own if self.node in self.listed else self._is_needed()):
+        own, known = StorageHost(address, site=self._site), self.listed.get(self.node)
+        if address and (known != own if known else self._is_needed() or self._adds_space(free_bytes())):
             self.records.put([(_HOSTS + self.node, msgspec.json.encode(own))])
             self._entries = []
             self.poll()
 
     def _is_needed(self) -> bool:
-        if len(nodes := self.staying - self.lost) < STORAGE_HOSTS_MAX:
+        if len(nodes := self.staying - self.lost) < STORAGE_HOSTS_MIN:
             return True
         sites = Counter(self.sites_of(nodes).values())
         most = max(sites.values(), default=0)
         return sites[self._site] < most and sites.total() - most < ELSEWHERE_MIN
+
+    def _adds_space(self, own_bytes: int) -> bool:
+        """Whether too few stores, or none of this site's, have about as much free space as this host."""
+        if not own_bytes or len(nodes := self.staying - self.lost) >= STORAGE_HOSTS_MAX:
+            return False
+        ample = nodes - self._low_beside(own_bytes)
+        local = {node for node, site in self.sites_of(nodes).items() if site == self._site}
+        return len(ample) < STORAGE_HOSTS_MIN or bool(local and not local & ample)
+
+    def _low_beside(self, free_bytes: float) -> set[str]:
+        return {node for node, free in self._measure().items() if free < LOW_SHARE * free_bytes}
+
+    def _measure(self) -> dict[str, float]:
+        """The recent free space of the stores that report it."""
+
+        def ask(node: str) -> int | None:
+            with suppress(StoreFailed):
+                return self._stores[node].free_bytes()
+            return None
+
+        if time.monotonic() - self._measured_s > MEASURE_S:
+            nodes = [*self.heard & self.staying]
+            with ThreadPoolExecutor(len(nodes) + 1) as threads:
+                answers = zip(nodes, threads.map(ask, nodes), strict=True)
+            self._free_bytes = {node: free for node, free in answers if free is not None}
+            self._measured_s = time.monotonic()
+        return self._free_bytes
 
     def leave(self) -> None:
         """Mark this host as leaving: its copies stay readable, but no longer count."""
@@ -171,7 +207,14 @@ class StorageHosts:
         replicas, quorum = copies_among(len(staying), len(used & staying))
         near = self._stores[self.node].name if self.node in used else ""
         sites = {self._stores[node].name: site for node, site in self.sites_of(used).items()}
-        settings = BlobSettings(replicas, quorum, "locality", (near,), sites=sites, site=self._site)
+        low: frozenset[str] = frozenset()
+        if len(staying) > STORAGE_HOSTS_MIN:
+            # Not beside the largest store alone, against which all others may be low.
+            largest_bytes = sorted(self._measure().values())[-replicas:]
+            low = frozenset(
+                self._stores[node].name for node in self._low_beside(min(largest_bytes, default=0))
+            )
+        settings = BlobSettings(replicas, quorum, "locality", (near,), sites=sites, site=self._site, low=low)
         leaving = {self._stores[node].name for node in used - staying}
         return [self._stores[node] for node in sorted(used)], settings, leaving
 

@@ -226,13 +226,18 @@ class SharedUpkeep:
             self._store.unseal()
             self._store.delete([WHOLE, GIVEN])
 
+    def _free_bytes(self) -> int:
+        with suppress(StoreFailed):
+            return self._store.free_bytes() if self._store else 0
+        return 0
+
     def _poll(self) -> None:
         storage_hosts = self._storage_hosts
         storage_hosts.poll()
         if self.takes():
             if self._leaves_until_s:
                 self._stay()
-            storage_hosts.join(self._address)
+            storage_hosts.join(self._address, self._free_bytes)
         storage_hosts.adjust(self._blobs)
         if self.takes():
             self._repairer.poll()

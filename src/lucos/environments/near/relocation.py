@@ -14,6 +14,7 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
 from lucos.environments.placement import ask_solver, move_problem
 from lucos.model import Instance, Migrate, VirtualEnvironment
+from lucos.model.migration_cost import pool_obstacle
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import POLICY, holding, why_not
 
@@ -80,6 +81,7 @@ def _spare_pct(host: Snapshot, vm: Instance) -> float:
     free = host.node.capacity - host.reserved - holding(host.instances) - vm.demand
     if (
         host.node.refusal(vm.spec.ve)
+        or pool_obstacle(vm, host.node)
         or free.memory_mib < 0
         or host.violation
         or host.node.draining

@@ -15,11 +15,13 @@ from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import LucError, OperationFailed, UnknownObject, Unreachable
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.volume import seal_of
 from lucos.registry.client import put, retry_conflicts, update
 from lucos.registry.secrets import Secret
 from lucos.registry.table import Table
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.records import finish_tasks, read_named
+from lucos.volumes.seals import delete_seals
 
 CHECKPOINTS = Table("checkpoint/", VeCheckpoint, secrets=(Secret.GUESTS,))
 FORGET_TIMEOUT_S = 60.0
@@ -84,6 +86,16 @@ async def located(calls: Calls, checkpoint: VeCheckpoint) -> dict[str, str]:
     """As `locate`, after the store has finished the volumes' pending tasks."""
     lineages = await read_named(calls, checkpoint.volumes)
     return locate(checkpoint, {name: await finish_tasks(calls, each) for name, each in lineages.items()})
+
+
+def seals_of(disks: Mapping[str, str]) -> dict[str, str]:
+    """The ids of the seals among a checkpoint's `disks`, by volume."""
+    return {name: seal for name, version in disks.items() if (seal := seal_of(version))}
+
+
+def is_garbage(checkpoint: VeCheckpoint) -> bool:
+    """Whether the record is void, and no backup reads its disks."""
+    return checkpoint.void and not checkpoint.note.startswith(FOR_BACKUP)
 
 
 async def with_ids(calls: Calls, checkpoint: VeCheckpoint) -> VeCheckpoint:
@@ -157,7 +169,7 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
 
     if not await retry_conflicts(take_number):
         raise Unreachable(f"other checkpoints of {ve.name} keep getting in the way", hint="try again")
-    perform(_drop(calls, [each for each in found if each.void]))
+    perform(_drop(calls, [each for each in found if is_garbage(each)]))
     last = last_with_each(found, ve)
     lineages = await read_named(calls, {name for each in last.values() for name in each.volumes})
     now = {each.number: locate(each, lineages) for each in {c.number: c for c in last.values()}.values()}
@@ -208,7 +220,7 @@ def surplus(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> list[VeChe
     recent = next_number(tuple(found)) - _CLONES_MAX
     cloning = {c.number for c in found if c.note.startswith(FOR_CLONE) and c.number >= recent}
     # Keep the last record, so that its number is not reused.
-    return [c for c in found[:-1] if (c.void and c.number not in cloning) or c.number in old]
+    return [c for c in found[:-1] if (is_garbage(c) and c.number not in cloning) or c.number in old]
 
 
 async def forget(calls: Calls, to_delete: Iterable[VeCheckpoint]) -> None:
@@ -222,15 +234,25 @@ async def forget(calls: Calls, to_delete: Iterable[VeCheckpoint]) -> None:
 
 async def forget_at(calls: Calls, key: str, checkpoint: VeCheckpoint) -> None:
     checkpoint = await update(calls, key, VeCheckpoint, _void) or replace(checkpoint, disks={})
-    if images := tuple((await located(calls, checkpoint)).values()):
+    seals = seals_of(checkpoint.disks)
+    await delete_seals(calls, seals, seals.values())
+    if images := tuple(each for each in (await located(calls, checkpoint)).values() if not seal_of(each)):
         answer = await calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
         if answer is None or not answer.ok:
             raise OperationFailed(answer.error if answer else "its disks were not dropped in time")
     await update(calls, key, VeCheckpoint, lambda _: None)
 
 
+async def release_snapshot(calls: Calls, snapshot: VeCheckpoint) -> None:
+    """Delete the seals of a void checkpoint. Its record keeps the number until the next checkpoint."""
+    seals = seals_of(snapshot.disks)
+    await delete_seals(calls, seals, seals.values())
+    key = key_of(snapshot.ve.name, snapshot.number)
+    await update(calls, key, VeCheckpoint, lambda now: _void(now) if now == snapshot else now)
+
+
 def _void(checkpoint: VeCheckpoint | None) -> VeCheckpoint | None:
-    return checkpoint and replace(checkpoint, void=True)
+    return checkpoint and replace(checkpoint, void=True, note="")
 
 
 async def _drop(calls: Calls, to_delete: Iterable[VeCheckpoint]) -> None:

@@ -146,7 +146,7 @@ def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
         raise Refused(f"the disk {disk.name} is busy with luc disk {before.done}", hint=hint)
     check_usable(before.disk, disk)
     size_gib = max(before.disk.size_gib, disk.size_gib)
-    return replace(before, disk=replace(before.disk, size_gib=size_gib), vm=vm)
+    return replace(before, disk=replace(before.disk, size_gib=size_gib, pool=disk.pool), vm=vm)
 
 
 def check_usable(known: DataDisk, wanted: DataDisk) -> None:

@@ -12,7 +12,14 @@ from lucos.common.errors import Refused, UnknownObject
 from lucos.common.plain import counted
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
-from lucos.environments.name_lookup import check_seen, check_sites, find_ve, instances_of, locations
+from lucos.environments.name_lookup import (
+    check_pools,
+    check_seen,
+    check_sites,
+    find_ve,
+    instances_of,
+    locations,
+)
 from lucos.environments.records.disk_claims import check_usable
 from lucos.environments.vefile.pending import (
     MAY_BE_PENDING,
@@ -77,6 +84,8 @@ def difference(
     known = {vm.near for vm in record.vms}
     check_sites(survey, (vm for vm in ve.vms if vm.near not in known and not ve.is_part))
     check_disks(record, ve, here)
+    for spec in (vm for vm in ve.vms if vm.id not in recorded or vm.pools != recorded[vm.id].pools):
+        check_pools(survey, spec, here.get(spec.id))
     off = stopped if keep_stopped else set()
     if keep_stopped:
         _check_states(record, here.keys() | stopped | (recorded.keys() - wanted.keys()))
@@ -190,12 +199,12 @@ def _edits(old: VmSpec, new: VmSpec, disks: Mapping[str, DataDisk]) -> dict[str,
     }
     for disk in (disk for disk in new.disks if disk.name in disks):
         check_usable(disks[disk.name], disk)
-    old = replace(old, disks=tuple(disks[disk.name] for disk in old.disks))
-    sized = tuple(disk if disk.size_gib else disks.get(disk.name, disk) for disk in new.disks)
+    old = replace(old, disks=tuple(replace(disks[disk.name], pool=disk.pool) for disk in old.disks))
+    sized = tuple(d if d.size_gib else replace(disks.get(d.name, d), pool=d.pool) for d in new.disks)
     new = replace(new, uuid=new.uuid or old.uuid, disks=sized)
 
     def marked(field: str, change: Change) -> Change:
-        if field == "disks":
+        if change.field.startswith("disk "):
             return _of_data_disk(change, disks, new)
         if field == "lan_allow" and old.lan_names:
             return replace(change, note=_lockout(old.lan_allow, new.lan_allow))
@@ -243,6 +252,8 @@ def _of_running(
                 note = "the CDs are ejected now"
         elif key in earlier and key not in now:
             note = "cancels the pending change"
+        elif key.startswith("pool"):
+            note = "data moves in the background; luc pool ls shows it"
         elif field in ("hardware", "cpu_model") and not change.new:
             note, when = UNTIL_STOP, When.REBOOT
         elif field in ("lan", "cards", "interface") and change.new and running.spec.cloud_init:

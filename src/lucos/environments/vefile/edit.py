@@ -41,6 +41,7 @@ def settings_of(ve: VirtualEnvironment, vms: Sequence[VmSpec], revision: str) ->
             allow=rules_of(ve, vm),
             notes=vm.notes or "",
             protected=bool(vm.protected),
+            pool=vm.pool_of(),
         )
         for vm in vms
     )
@@ -105,7 +106,7 @@ def _edit_vms(text: VeText, ve: VirtualEnvironment, vms: Sequence[VmSpec], edits
         vm = specs[names_in(table)[0]]
         if edits.cpu and isinstance(table.get("cpu"), str):
             table["cpu_model"] = table["cpu"]
-        put(table, {key: given[key] for key in ("cpu", "memory_mib", "disk_gib") if key in given})
+        put(table, {key: given[key] for key in ("cpu", "memory_mib", "disk_gib", "pool") if key in given})
         put(table, {key: given[key] or None for key in ("notes",) if key in given})
         put(table, {key: given[key] for key in ("protected", "allow") if key in given})
         for key, maximum in (("cpu", "cpu_max"), ("memory_mib", "memory_max_mib")):
@@ -161,8 +162,8 @@ def _edit_disk(text: VeText, vms: Sequence[VmSpec], edit: DiskEdit) -> None:
         text.data.setdefault("disk", []).append(table)
     if edit.remove:
         text.drop("disk", [table])
-    elif edit.size_gib:
-        table["size_gib"] = edit.size_gib
+    else:
+        put(table, plain(edit))
 
 
 def _edit_port(text: VeText, ve: VirtualEnvironment, vms: Sequence[VmSpec], edit: PortEdit) -> None:

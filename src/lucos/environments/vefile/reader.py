@@ -59,6 +59,7 @@ from lucos.model.vm.fields import SMALL_MIB, VmTable
 from lucos.model.vm.hardware import CD_DRIVES
 from lucos.model.vm.limits import Limits
 from lucos.model.vm.near import USERS, checked_near
+from lucos.model.vm.pools import PoolName
 from lucos.model.vm.workload import check_workload
 
 VMS_MAX = 20_000
@@ -161,6 +162,7 @@ class _Disk(msgspec.Struct, forbid_unknown_fields=True):
     vm: VmName
     size_gib: DiskGib | None = None
     image: _AnyImage | None = None
+    pool: PoolName | None = None
 
 
 class _Constraints(msgspec.Struct, forbid_unknown_fields=True):
@@ -489,7 +491,8 @@ def _data_disks(content: _File, ids: Collection[str], places: Places) -> dict[st
             raise places.error(f"two disks are named {table.name}", "disk", index, "name")
         names.add(table.name)
         mine = found.setdefault(vm, [])
-        mine.append(DataDisk(table.name, table.size_gib or 0, local_image(table.image)))
+        pool = table.pool or msgspec.UNSET
+        mine.append(DataDisk(table.name, table.size_gib or 0, local_image(table.image), pool=pool))
         if len(mine) > DISKS_MAX:
             raise places.error(f"{table.vm} has more than {DISKS_MAX} data disks", "disk", index)
     return found

@@ -153,6 +153,7 @@ def _vm_keys(ve: VirtualEnvironment, vm: VmSpec, said: VmSpec, *, fixed: bool) -
         "cdrom": (vm.cdroms if any(vm.cdroms[1:]) else vm.cdroms[0]) if vm.cdroms else None,
         "uuid": (said.uuid and vm.uuid) or None,
         "notes": vm.notes or None,
+        "pool": vm.pool or None,
         "protected": vm.protected or None,
         "allow": network.allow.get(vm.id) if ve.network else vm.lan_allow,
         "limits": plain(vm.limits) or None,
@@ -179,7 +180,12 @@ def _update_vms(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) 
 def _update_disks(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
     had, wanted = (
         {
-            disk.name: {"vm": short(vm.id), "size_gib": disk.size_gib or None, "image": disk.image or None}
+            disk.name: {
+                "vm": short(vm.id),
+                "size_gib": disk.size_gib or None,
+                "image": disk.image or None,
+                "pool": disk.pool or None,
+            }
             for vm in each.vms
             for disk in vm.disks
         }

@@ -92,9 +92,11 @@ _SETTINGS: dict[str, Callable[[VmSpec], Settings]] = {
     "other_site": lambda vm: {"replica": OTHER_SITE if vm.other_site else "near"},
     "cdroms": lambda vm: {"cdrom": tuple(cd or "empty" for cd in vm.cdroms)},
     "disk_gib": lambda vm: {"disk_gib": vm.disk_gib or "the image's size"},
-    "disks": lambda vm: {
-        f"disk {d.name}": f"{d.size_gib} GiB" if d.size_gib else "attached" for d in vm.disks
-    },
+    "disks": lambda vm: (
+        {f"disk {d.name}": f"{d.size_gib} GiB" if d.size_gib else "attached" for d in vm.disks}
+        | {f"pool of {d.name}": d.pool for d in vm.disks if d.pool}
+    ),
+    "pool": lambda vm: {"pool": vm.pool_of()},
 }
 _LISTED = tuple(
     name for name, when in VM_FIELDS.items() if when is not Changes.ELSEWHERE or name in _SETTINGS

@@ -47,6 +47,7 @@ from lucos.environments.records.ves import amend, check_same_vms, create, overwr
 from lucos.environments.rename.specs import likely_renames
 from lucos.environments.vefile.diff import Difference, difference
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
+from lucos.environments.workflows.disks.sealing import upload_for_unreplicated
 from lucos.environments.workflows.power import end_moves, moves_of
 from lucos.environments.workflows.remove import finish_endings, gather_disks
 from lucos.environments.workflows.restart import WAITING
@@ -208,6 +209,8 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
     ve = await give_addresses(
         ctx, survey, with_durability(survey, keep_sizes(survey, with_rules(request.ve)))
     )
+    if known and await upload_for_unreplicated(ctx, known, ve):
+        return await apply(ctx, request)  # the survey is outdated
     await check_range(ctx, survey, ve)
     change = await _checked_difference(ctx, survey, ve, request)
     # Loads change from moment to moment, and make no plan invalid.

@@ -29,18 +29,22 @@ from lucos.environments.records import ves
 from lucos.environments.records.checkpoints import (
     choose,
     forget,
+    is_garbage,
     located,
     next_number,
     read,
+    release_snapshot,
     surplus,
     with_ids,
     write,
 )
 from lucos.environments.vefile.pending import as_booted
+from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing
 from lucos.environments.workflows.terminate import unstored
-from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment
+from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import REPLICATED
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
 from lucos.volumes.records import change_image, finish_tasks, given_away, read_named
@@ -57,32 +61,66 @@ T = TypeVar("T")
 
 
 class SnapshotVms(Reminder, frozen=True):
-    """Record a void checkpoint of these VMs, from which disks can be cloned; answered by `Managed`."""
+    """Record a void checkpoint of these VMs, or of all, for a clone or a backup; answered by `Managed`.
+
+    With `temporary`, running and replicated disks are only sealed. `ForgetSnapshot` must follow.
+    """
 
     call_id: int
     ve: str
     vms: tuple[str, ...]
     note: str
     time_s: float
+    temporary: bool = False
+
+
+class ForgetSnapshot(Reminder, frozen=True):
+    """Delete the disks of a void checkpoint; answered by `Managed`."""
+
+    call_id: int
+    ve: str
+    number: int
+
+
+async def forget_snapshot(ctx: TrackerContext, request: ForgetSnapshot) -> tuple[Outcome, ...]:
+    for each in await read(ctx.calls, request.ve):
+        if each.void and each.number == request.number:
+            await release_snapshot(ctx.calls, each)
+    return ()
 
 
 async def snapshot_vms(ctx: TrackerContext, request: SnapshotVms) -> tuple[Outcome, ...]:
-    whole = CheckpointVe(0, request.ve, request.note, time_s=request.time_s)
-    return await make_checkpoint(ctx, whole, request.vms)
+    whole = CheckpointVe(0, request.ve, request.note, time_s=request.time_s, seal=request.temporary)
+    with suppress(NeedsUpload):
+        return await make_checkpoint(ctx, whole, request.vms, void=True, seal_stopped=request.temporary)
+    return await make_checkpoint(ctx, whole, request.vms, void=True)
 
 
 async def make_checkpoint(
-    ctx: TrackerContext, request: CheckpointVe, only: Sequence[str] = ()
+    ctx: TrackerContext,
+    request: CheckpointVe,
+    only: Sequence[str] = (),
+    *,
+    void: bool = False,
+    seal_stopped: bool = False,
 ) -> tuple[Outcome, ...]:
-    """A checkpoint of `only` some VMs is void, so that no restore or failover uses it."""
+    """No restore or failover uses a `void` checkpoint, so that may have `only` some VMs.
+
+    Its seals are temporary.
+    """
+
+    def stays_local(vm: VmSpec) -> bool:
+        return seal_stopped and vm.durability == REPLICATED
+
     name = request.ve
-    async with ctx.lock(name) as lock:
+    async with ctx.lock(name) as lock, Sealing(ctx, temporary=void) as sealing:
         stored: set[str] = set()
         # More VMs may stop while the disks of the first ones are uploaded.
         while (ve := await ves.read(ctx.calls, name)) and (ve.on or request.time_s):
             if (wanted := {vm for vm in (*ve.off, *ve.stopping) if not only or vm in only}) <= stored:
                 break
-            await lock.during_copy(unstored(ctx, [vm for vm in ve.vms if vm.id in wanted]))
+            uploads = [vm for vm in ve.vms if vm.id in wanted and not stays_local(vm)]
+            await lock.during_copy(unstored(ctx, uploads))
             stored = wanted
         # Choose the number first. A restart of VMs takes the same number, which fails this checkpoint.
         found = await read(ctx.calls, name)
@@ -114,25 +152,34 @@ async def make_checkpoint(
         lineages = await read_named(ctx.calls, volumes_of(vms))
         ids = {volume: each.current.id for volume, each in lineages.items() if each.current}
         unused = [volume for vm in off for volume in volumes_of([vm]) if volume != vm.id or not vm.fresh]
-        disks = await _keep_unused(ctx, unused + _pending_disks(survey, running))
-        times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request))
+        local = [each for each in volumes_of(filter(stays_local, off)) if each in unused]
+        disks = await sealing.seal_stopped(local, lineages) if local else {}
+        disks |= await _keep_unused(
+            ctx, [it for it in unused + _pending_disks(survey, running) if it not in disks]
+        )
+        if request.seal and not request.memory:
+            await sealing.prepare(running, where)
+        times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))
         disks = uploaded | disks
         ids = {volume: ids[volume] for volume in disks if volume in ids}
         time_s = max(times_s) or request.time_s
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
         here, pending = instances_of(survey, name), pending_in(survey, name)
         booted = tuple(as_booted(here[vm.id].spec, vm) for vm in running.vms if vm.id in pending)
-        checkpoint = await with_ids(ctx.calls, replace(checkpoint, booted=booted or UNSET, void=bool(only)))
+        checkpoint = await with_ids(ctx.calls, replace(checkpoint, booted=booted or UNSET, void=void))
         current = await ves.read(ctx.calls, name)
         if current is None or await located(ctx.calls, checkpoint) != disks:
             why = f"{name} or one of its disks was removed meanwhile"
             raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="luc events shows when")
+        await sealing.hand_over(checkpoint)
         await _record(ctx, checkpoint)
+        with suppress(LucError):  # the next checkpoint does it
+            await sealing.confirm(checkpoint, lineages)
         if ve.state is VeState.SLEEPING:  # its hosts note that the store has all of its disks
             await check(ctx.calls, (await read_named(ctx.calls, disks)).values(), ctx.gone)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
         text = f"checkpoint {number}: {counted(len(running.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
-        if not only:
+        if not void:
             ctx.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
             await forget(ctx.calls, surplus((*found, checkpoint), current))
@@ -168,7 +215,12 @@ async def _keep_unused(ctx: TrackerContext, names: Sequence[str]) -> dict[str, s
 
 
 async def _keep(
-    ctx: TrackerContext, ve: VirtualEnvironment, where: Mapping[str, str], hold: int, request: CheckpointVe
+    ctx: TrackerContext,
+    ve: VirtualEnvironment,
+    where: Mapping[str, str],
+    hold: int,
+    request: CheckpointVe,
+    sealing: Sealing,
 ) -> tuple[list[float], dict[str, str], dict[str, str]]:
     """Return each VM's pause time, the disks' versions and each VM's note. If one VM fails, release all."""
     if not ve.vms:
@@ -186,6 +238,10 @@ async def _keep(
         )
         return {vm: answer for vm, answer in answers.items() if answer}
 
+    def take(call_id: int, vm: str) -> Checkpoint:
+        order = Checkpoint(call_id, vm, request.note, hold, request.memory, by=ctx.by)
+        return replace(order, seals=sealing.ready.get(vm, {}), temporary=sealing.temporary)
+
     async def stand_still() -> dict[str, Executed]:
         await ask(partial(Hold, hold=hold, for_s=READY_S), READY_S)
         return await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), READY_S)
@@ -193,7 +249,6 @@ async def _keep(
     try:
         stood = await with_renewals(ctx, {vm.id: where[vm.id] for vm in ve.vms}, hold, stand_still())
         # All VMs are paused now. A host whose hold has expired refuses to save the disk.
-        take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory, by=ctx.by)
         kept = await ask(take, SILENCE_S)
     except OperationFailed:
         for vm in ve.vms:
@@ -248,7 +303,7 @@ async def remove_checkpoint(ctx: TrackerContext, request: RemoveCheckpoint) -> t
         if ve and not await write(ctx.calls, VeCheckpoint(next_number(found), ve, void=True)):
             raise Refused("a checkpoint was made meanwhile", hint="try again")
         try:
-            await forget(ctx.calls, [each for each in found if each.void or each is chosen])
+            await forget(ctx.calls, [each for each in found if is_garbage(each) or each is chosen])
         except LucError as error:
             hint = "repeat the command to delete the rest"
             raise from_wire(error.kind, error.message, hint) from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from lucos.actors.ports import HYPERVISOR, AbortMigration
+from lucos.common.errors import Unreachable
 from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext, outcome_of
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLosses, Surveyed
 from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
@@ -17,7 +18,8 @@ from lucos.resources.repair_problem import drain_problem
 from lucos.volumes.lineage import Lineage, said
 from lucos.volumes.messages import StopKeeping
 from lucos.volumes.records import change, read_lineages, with_replicas
-from lucos.volumes.safety import losses
+from lucos.volumes.safety import losses, seal_losses
+from lucos.volumes.seals import local_seals
 from lucos.volumes.transfers import notify, wait_empty
 
 POLL_S = 2.0
@@ -41,6 +43,11 @@ async def list_losses(ctx: TrackerContext, request: ListLosses) -> tuple[Outcome
     } - survey.snapshots.keys()
     lineages = await with_replicas(ctx.calls, lineages, {*silent, request.node})
     found = losses(lineages.values(), request.node, ctx.absent(survey))
+    try:
+        local = await local_seals(ctx.calls, lineages.values())
+    except Unreachable:
+        local = {seal for each in lineages.values() for seal in each.seals}
+    found |= seal_losses(lineages.values(), local, request.node, ctx.absent(survey))
     return tuple(Outcome(volume, True, note=text) for volume, text in found.items())
 
 
@@ -48,7 +55,7 @@ async def forget_host(ctx: TrackerContext, request: ForgetHost) -> tuple[Outcome
     if request.node == ctx.world.node:
         ctx.world.send(KEEPER, StopKeeping())
     for name, lineage in (await read_lineages(ctx.calls)).items():
-        if any(request.node in (*volume.hosts, volume.replica) for volume in lineage.volumes):
+        if lineage.without_host(request.node) != lineage:
             notify(ctx.world, await change(ctx.calls, name, partial(Lineage.without_host, node=request.node)))
     await ownership.forget_host(ctx.calls, request.node)
     return ()

@@ -31,6 +31,7 @@ from lucos.environments.ownership import check_own
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
 from lucos.environments.records.ves import VES, Gone, amend
+from lucos.environments.workflows.disks.sealing import upload_seals
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms
 from lucos.environments.workflows.terminate import (
     AGAIN,
@@ -85,6 +86,8 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
     check_own(ctx, find_ve(survey, name), target)
     if verb == "remove":
         check_unprotected(find_ve(survey, name), {*vms}, "be deleted")
+        if (ve := find_ve(survey, name)) and len(vms) < len(ve.vms):  # its checkpoints stay
+            await upload_seals(ctx, vms)
     if _VERBS[verb] is Kill and (cut := await _cut_power(ctx, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
         if verb == "kill" and not left and not ((ve := find_ve(survey, name)) and ve.rebooting):

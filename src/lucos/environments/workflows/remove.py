@@ -29,6 +29,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
+from lucos.volumes.seals import park_seals, promote_replica
 from lucos.volumes.transfers import StillCopying, held_disks, notify, wait_stored
 
 
@@ -44,6 +45,8 @@ async def retire(ctx: TrackerContext, names: Collection[str], why: Why, undo: st
         name for name, image in images.items() if not image.version and (name in current or not image.open)
     }
 
+    if any([await promote_replica(calls, each, ctx.gone) for each in lineages.values()]):
+        lineages = await read_named(calls, names)
     held = await held_disks(calls, lineages.values(), ctx.gone)
 
     async def identify(name: str) -> tuple[str, str]:
@@ -129,6 +132,8 @@ async def remove_vms(
                 Outcome(o.vm, False, WAITING, error=wait.message) if o.vm in kept else o for o in outcomes
             )
         images = await make_images(ctx, ve, [vm for vm in kept if vm not in orphans])
+    if ve and len(ended) == len(ve.vms):
+        await park_seals(ctx.calls, ended)
     keys = await undo_key_of(ctx.calls, name, ended) if ended else {}
     for key in sorted({keys.get(vm, "") for vm in ended}):
         await retire(ctx, [vm for vm in ended if keys.get(vm, "") == key and vm not in orphans], Why.RM, key)

@@ -6,7 +6,7 @@ restore, then, once no VM runs, that the VE waits to start. After a failure the 
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from functools import partial
 
 from msgspec.structs import replace
@@ -24,11 +24,20 @@ from lucos.environments.ownership import owned_as
 from lucos.environments.placement import solution_of
 from lucos.environments.protection import check_unprotected
 from lucos.environments.publishing.ports import publish
-from lucos.environments.records.checkpoints import can_resume, choose, located, next_number, read, write
+from lucos.environments.records.checkpoints import (
+    can_resume,
+    choose,
+    located,
+    next_number,
+    read,
+    seals_of,
+    write,
+)
 from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks, let_go, read_disks
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
-from lucos.environments.records.ves import amend, create, overwrite
+from lucos.environments.records.ves import VES, amend, create, overwrite
+from lucos.environments.workflows.disks.sealing import upload_seals
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.restart import (
     RETRY_HINT,
@@ -49,9 +58,14 @@ from lucos.volumes.transfers import held_disks, notify
 
 async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...]:
     name = request.ve
-    async with ctx.lock(name):
+    async with ctx.lock(name) as lock:
+        stored: set[str] = set()
+        # More checkpoints may be made during the upload.
+        while not (seals := _all_seals(found := await read(ctx.calls, name))).keys() <= stored:
+            await lock.during_copy(_upload(ctx, choose(found, name, request.number), {*seals.values()}))
+            stored |= seals.keys()
         survey = await ctx.survey()
-        checkpoint = choose(await read(ctx.calls, name), name, request.number)
+        checkpoint = choose(found, name, request.number)
         before = find_ve(survey, name)
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
         if before and before.state is not VeState.RESTORING:
@@ -113,6 +127,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             await amend(ctx.calls, name, lambda _: goal)
         ctx.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
         await kill_vms(ctx, ending, "its VE is restored")
+        await upload_seals(ctx, {*seals.values()})  # a replica can be promoted only once its VM has ended
         undo = max((await undo_key_of(ctx.calls, name, versions, Why.RESTORE)).values(), default="")
         held = await held_disks(ctx.calls, (await read_named(ctx.calls, versions)).values(), ctx.gone)
         await together([partial(_revert, ctx, *each, undo, held) for each in versions.items()], AT_ONCE)
@@ -125,6 +140,22 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         if has_disks(before):
             await let_go(ctx, name, ve.vms)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
+
+
+def _all_seals(found: Iterable[VeCheckpoint]) -> dict[str, str]:
+    """The volume of each seal."""
+    return {seal: name for each in found if not each.void for name, seal in seals_of(each.disks).items()}
+
+
+async def _upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) -> None:
+    """Upload all seals, because a restore moves the disks to the trash and deletes their replicas."""
+    ve = await VES.get(ctx.calls, chosen.ve.name)
+    if ve and ve.state is not VeState.RESTORING:
+        check_unprotected(ve, None, "be rolled back")
+    missing = await upload_seals(ctx, volumes)
+    for why in filter(None, map(missing.get, seals_of(chosen.disks).values())):
+        hint = f"bring that host back, or luc host rm it; luc checkpoint ls {chosen.ve.name} shows the others"
+        raise Refused(f"checkpoint {chosen.number} cannot be restored now: {why}", hint=hint)
 
 
 async def _versions(

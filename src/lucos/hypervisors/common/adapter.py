@@ -29,7 +29,9 @@ from lucos.actors.keeping import (
     ListDisks,
     LookUpImages,
     RelabelDisk,
+    ReleaseSeal,
     Revert,
+    SealDisk,
     StoreDisk,
 )
 from lucos.actors.ports import (
@@ -356,6 +358,8 @@ class Adapter(ABC, Generic[M]):
                 | CloseDisk()
                 | DropDisk()
                 | RelabelDisk()
+                | ReleaseSeal()
+                | SealDisk()
                 | LookUpImages()
                 | ChangeImage()
             ):

@@ -26,6 +26,7 @@ from lucos.hypervisors.common.pending_deletions import PendingDeletions
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.model import Pause, Unpause, VmState
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import sealed
 
 MARK = ".held"
 """Suffix of the marker file of a VM that must be resumed."""
@@ -196,24 +197,37 @@ class Checkpoints:
                 if not held.prepared:  # otherwise the versions would belong to no image
                     await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
                 memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
-                await self._call(vm, lambda _: self._mark_disks(disks, request.note), self._steps)
+                seals = {} if memory else request.seals
+                done = await self._call(vm, lambda _: self._mark_disks(disks, seals, request), self._steps)
             finally:
                 await self.let_go(vm, number)
-            kept = await self._call(vm, lambda _: self._finish(vm, disks, memory), self._uploads)
+            threads = self._steps if len(done) == len(disks) else self._uploads
+            kept = await self._call(vm, lambda _: self._finish(vm, disks, done, memory), threads)
             return Kept(*kept, held.unfrozen and f"not frozen: {held.unfrozen}")
         finally:
             self._deletions.delete(copy)
 
-    def _mark_disks(self, disks: dict[str, str], note: str) -> None:
-        for disk in disks:
-            self._disks.mark(disk, note)
+    def _mark_disks(
+        self, disks: dict[str, str], seals: dict[str, str], request: Checkpoint
+    ) -> dict[str, str]:
+        """Seal each disk, or else start its upload. Returns the references of the sealed disks."""
+        done = {}
+        for disk, volume in disks.items():
+            if volume in seals and self._disks.seal(disk, seals[volume], temporary=request.temporary):
+                done[disk] = sealed(volume, seals[volume])
+            else:
+                self._disks.mark(disk, request.note)
+        return done
 
-    def _finish(self, vm: str, disks: dict[str, str], memory: Path | None) -> tuple[int, tuple[str, ...]]:
+    def _finish(
+        self, vm: str, disks: dict[str, str], done: dict[str, str], memory: Path | None
+    ) -> tuple[int, tuple[str, ...]]:
         first, *others = disks
-        version = self._disks.kept(first)
+        version = 0 if first in done else self._disks.kept(first)
         if memory:
             self._disks.remember(f"{vm}@{version}", memory)
-        return version, tuple(f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others)
+        uploaded = (f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others if disk not in done)
+        return version, (*done.values(), *uploaded)
 
     def _prepare(self, machines: Machines, vm: str) -> VmState:
         """Prepare the disks for a checkpoint, and return the VM's state."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import msgspec
 
@@ -30,6 +31,16 @@ class SpecChanges:
     async def describe(self, request: SetSpec) -> str:
         """Apply a new spec to a VM. Returns why its NICs stay as they are until a cold start, or ""."""
         known, spec = await self._known_and_wanted(request)
+        try:
+            return await self._describe(request, known, spec)
+        finally:
+            if known.pools or spec.pools:
+                with suppress(LucError):  # `Writeback` repeats it
+                    await self._call(
+                        spec.id, lambda d: self._disks.place(d.uuid(spec.id), d.spec_of(spec.id))
+                    )
+
+    async def _describe(self, request: SetSpec, known: VmSpec, spec: VmSpec) -> str:
         if nics_of(known) == nics_of(spec):
             await self._change(request, known, spec)
             return ""

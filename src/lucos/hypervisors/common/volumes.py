@@ -28,6 +28,8 @@ from lucos.actors.keeping import (
     LocalDisk,
     LookUpImages,
     RelabelDisk,
+    ReleaseSeal,
+    SealDisk,
     StoreDisk,
 )
 from lucos.actors.ports import Performed
@@ -43,7 +45,17 @@ _CALLS_MAX = 8
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Request = ListDisks | StoreDisk | CloseDisk | DropDisk | RelabelDisk | LookUpImages | ChangeImage
+Request = (
+    ListDisks
+    | StoreDisk
+    | CloseDisk
+    | DropDisk
+    | RelabelDisk
+    | ReleaseSeal
+    | SealDisk
+    | LookUpImages
+    | ChangeImage
+)
 
 
 class Storage:
@@ -109,6 +121,10 @@ class Storage:
                 await self._ask(CloseDisk, partial(disks.shut, disk))
             case RelabelDisk():
                 await self._ask(RelabelDisk, partial(disks.relabel, request.disk, request.volume))
+            case SealDisk():
+                await self._ask(SealDisk, partial(disks.seal_stopped, request.disk, request.seal))
+            case ReleaseSeal():  # one for each disk at most
+                await _in_thread(partial(disks.release_seal, request.disk, request.seal))
             case DropDisk():
                 await self._ask(DropDisk, partial(disks.drop, request.disk, left=request.left))
             case LookUpImages():

@@ -37,6 +37,7 @@ class Writeback:
         self._due_s: dict[str, float] = {}
         self._shares: dict[str, int] | None = None
         self._sited: set[str] = set()  # VMs whose `other_site` was sent to the disk service
+        self._placed: dict[str, VmSpec] = {}  # the specs whose pools were sent to it
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -86,6 +87,14 @@ class Writeback:
                 self._disks.replicate(uuid, wanted[uuid])
                 self._sited.add(uuid)
 
+    def _place(self, here: list[tuple[str, VmSpec]]) -> None:
+        self._placed = {uuid: spec for uuid, spec in here if self._placed.get(uuid) == spec}
+        for uuid, spec in here:
+            if uuid not in self._placed and not spec.adopted:
+                with suppress(LucError):  # the next round tries again
+                    self._disks.place(uuid, spec)
+                    self._placed[uuid] = spec
+
     async def _tend(self) -> None:
         """Update shares and NVRAM in a loop of its own, since disk uploads may take long."""
 
@@ -93,6 +102,7 @@ class Writeback:
             here = _owned(machines)
             self._share(here)
             self._site(here)
+            self._place(here)
             for uuid, spec in here:
                 if spec.hardware.has_nvram and not spec.fresh:
                     with suppress(LucError):  # moving, or the store is down: the next round retries

@@ -118,6 +118,7 @@ class Hotplug(SpecChanges):
                 device = device_of((await self._devices(vm))[disks[name].seen_as])
                 await self._grow(vm, disks[name].life, device, data.size_gib)
                 disks[name] = msgspec.structs.replace(disks[name], size_gib=data.size_gib)
+            disks[name] = msgspec.structs.replace(disks[name], pool=data.pool)
         spec = msgspec.structs.replace(spec, disks=tuple(disks.values()), cdroms=known.cdroms)
         if spec.disks != known.disks:
             await self._call(vm, partial(_limit, spec))

@@ -36,7 +36,7 @@ class NicChange:
         is_cloud = bool(running.cloud_init and wanted.cloud_init)
         configures = is_cloud and await self._call(vm, lambda d: has_agent(d.find(vm)))
         if is_cloud and not configures and _settings(wanted) - _settings(running):
-            return "its guest runs no qemu-guest-agent; for hotplug, install and start that package there"
+            return "its guest is booting, or runs no qemu-guest-agent; hotplug needs that package"
         plugged = False
         try:
             await self._plug(with_nics_of(wanted, running))

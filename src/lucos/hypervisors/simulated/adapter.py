@@ -22,7 +22,9 @@ from lucos.actors.keeping import (
     ListDisks,
     LookUpImages,
     RelabelDisk,
+    ReleaseSeal,
     Revert,
+    SealDisk,
     StoreDisk,
     Verb,
 )
@@ -208,6 +210,13 @@ class SimulatedHypervisor(Actor):
                 self.world.send(sender, DisksListed(call_id, disks.report(host), full, room_bytes=room_bytes))
             case StoreDisk():
                 self._store_disk(message, sender)
+            case SealDisk(call_id=call_id, disk=disk, seal=seal):
+                self._attempt(
+                    call_id, sender, lambda: disks.seal_stopped(host, disk, seal, self.world.now_s())
+                )
+            case ReleaseSeal(call_id=call_id, disk=disk, seal=seal):
+                tell = partial(self._under_way, call_id, sender)
+                disks.release_seal(host, disk, seal, tell, partial(self._answer, call_id, sender))
             case CloseDisk(call_id=call_id, disk=disk):
                 self._attempt(call_id, sender, lambda: disks.close(host, disk))
             case RelabelDisk(call_id=call_id, disk=disk, volume=volume):
@@ -315,6 +324,8 @@ class SimulatedHypervisor(Actor):
                 kept,
                 memory=request.memory,
                 only=request.disk,
+                seals=request.seals,
+                temporary=request.temporary,
                 tell=tell,
             )
         except LucError as error:

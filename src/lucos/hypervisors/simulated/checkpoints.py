@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import copy
 
 import msgspec
@@ -14,6 +14,7 @@ from lucos.hypervisors.simulated.host import Domain, Host
 from lucos.hypervisors.simulated.progress import LongActions, OnProgress
 from lucos.hypervisors.simulated.store import Instant, Store
 from lucos.model import VmState
+from lucos.model.vm.volume import sealed
 
 HELD = "held"
 
@@ -84,6 +85,8 @@ class Checkpoints:
         *,
         memory: bool = False,
         only: str = "",
+        seals: Mapping[str, str] | None = None,
+        temporary: bool = False,
         tell: OnProgress = lambda _: None,
     ) -> None:
         """Publish the disks as they are now, or `only` that data disk. Raises like `hold`.
@@ -105,6 +108,11 @@ class Checkpoints:
         disks = {disk.volume: disk for disk in self._disks.of(domain) if disk.volume in names}
         data = {name: copy(disks[name].data if name in disks else domain.disk) for name in names}
         saved = domain.saved(host) if not only and (memory or domain.state is VmState.SLEEPING) else None
+        images = {}
+        for name, seal in seals.items() if seals and not saved else ():
+            if name in disks and self._disks.seal(disks[name], seal, instant, temporary=temporary):
+                images[name] = sealed(name, seal)
+                del disks[name]
         copies = memory and domain.state is not VmState.SLEEPING
         if number:
             self._holds[domain].saving = True
@@ -143,10 +151,11 @@ class Checkpoints:
             except LucError as error:
                 done(0, (), error)
                 return
-            version, *others = (publish(name) for name in names)
+            version, *others = (0 if name in images else publish(name) for name in names)
             if saved:
                 self.memories[f"{vm}@{version}"] = saved
-            done(version, tuple(f"{name}@{n}" for name, n in zip(names[1:], others, strict=True)), None)
+            uploaded = (f"{name}@{n}" for name, n in zip(names[1:], others, strict=True) if n)
+            done(version, (*images.values(), *uploaded), None)
 
         def publish(name: str) -> int:
             if name in disks:

@@ -27,7 +27,7 @@ from lucos.images.peer import Peer
 from lucos.model import VmSpec, VmState
 from lucos.model.vm.data_disk import DataDisk
 from lucos.model.vm.durability import HOST, REPLICATED, every_s
-from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_commit
+from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_commit, seal_image
 
 STEP_S = 5.0
 """The interval at which a long copy reports progress and detects faults."""
@@ -77,10 +77,16 @@ class HostDisk(msgspec.Struct, eq=False):
     other_site: bool = False
     precopied: bool = False
     attach_s: float = 0.0
+    seals: dict[str, Version] = {}
+    temporary_seals: frozenset[str] = frozenset()
 
     @property
     def unsaved_mib(self) -> int:
         return max(len(self.data.writes ^ self.saved.writes), abs(self.data.written - self.saved.written))
+
+    @property
+    def lasting_seals(self) -> dict[str, Version]:
+        return {seal: it for seal, it in self.seals.items() if seal not in self.temporary_seals}
 
     @property
     def local_mib(self) -> int:
@@ -374,6 +380,9 @@ class Disks:
             local_bytes=disk.local_mib << 20,
             at_risk=self._risk(disk) if disk.replicated and not (disk.left or disk.arriving) else "",
             replica_leaves=replica is not None and replica.host.name in self.leaving,
+            seals=tuple(disk.seals),
+            resyncing=bool(disk.seals and disk.rebuild),
+            replicated_seals=tuple(seal for seal in disk.seals if replica and seal in replica.seals),
         )
 
     def _find(self, host: Host, name: str) -> HostDisk:
@@ -397,6 +406,8 @@ class Disks:
         if disk := self.on.get(host, {}).get(name):
             if not (disk.left or (not left and (disk.ended or disk.arriving))):
                 raise Refused(f"the disk {name} on {host.name} is not {'left' if left else 'ended'}")
+            if disk.lasting_seals:
+                raise Refused(f"the disk {name} on {host.name} has checkpoints")
             self._delete(disk)
 
     def save(
@@ -431,6 +442,46 @@ class Disks:
             done(version.number, None)
 
         self.upload([disk], tell, uploaded)
+
+    # --- Seals ----------------------------------------------------------------------------------------
+
+    def seal(self, disk: HostDisk, seal: str, instant: Instant, *, temporary: bool) -> bool:
+        """Seal the disk and its replica. Returns False, having done nothing, if the disk is degraded."""
+        version = Version(0, copy(disk.data), instant.until_s, instant)
+        if disk.source or not self._may_record(disk):
+            return False
+        if temporary:
+            disk.temporary_seals |= {seal}
+        elif disk.replica and self._is_in_sync(disk) and self._replica_takes_writes(disk):
+            disk.replica.seals[seal] = version
+        else:
+            return False
+        if disk.volume not in self._store.images:
+            self._store.add(disk.volume, disk.saved, passing=True)
+        disk.seals[seal] = version
+        self._store.changes += 1
+        return True
+
+    def seal_stopped(self, host: Host, name: str, seal: str, now_s: float) -> None:
+        disk = self._find(host, name)
+        if disk.left or not (disk.ended and self.seal(disk, seal, Instant(now_s, now_s), temporary=True)):
+            raise Refused(f"the disk {name} cannot be sealed on {host.name}")
+
+    def release_seal(self, host: Host, name: str, seal: str, tell: OnProgress, then: Then) -> None:
+        """Handle a `ReleaseSeal`."""
+        disk, store = self.on.get(host, {}).get(name), self._store
+
+        def uploaded(error: LucError | None) -> None:
+            if not error and disk and (version := disk.seals.pop(seal, None)):
+                if store.awaits(seal):
+                    store.add(seal_image(seal), version.data, version.instant)
+                if disk.replica:
+                    disk.replica.seals.pop(seal, None)
+                store.changes += 1
+            then(error)
+
+        needs_store = store.awaits(seal) or not store.answers(host)
+        self.upload([disk] if disk and seal in disk.seals and needs_store else [], tell, uploaded)
 
     # --- Commits --------------------------------------------------------------------------------------
 
@@ -591,14 +642,18 @@ class Disks:
         disk.rebuild = None
         if disk.vm and disk.replicated and self._may_record(disk) and store.connects(disk.host, rebuild.host):
             store.writers[disk.volume], disk.untold = Writer(disk.name, open=True), False
-            disk.replica = store.replicas[disk.volume] = Replica(rebuild.host, disk.data)
+            disk.replica = store.replicas[disk.volume] = Replica(
+                rebuild.host, disk.data, seals=disk.lasting_seals
+            )
             disk.attach_s += store.ask_registry(disk.host, registry_load.RECORD_REPLICA)
             store.changes += 1
 
     def _promote(self, volume: str, replica: Replica, name: str) -> None:
         latest = self._store.find(volume)
         saved = latest.data if latest else Disk(replica.data.image)
-        disk = HostDisk(replica.host, name, volume, copy(replica.data), saved, ended=True)
+        disk = HostDisk(
+            replica.host, name, volume, copy(replica.data), saved, ended=True, seals=replica.seals
+        )
         self.on.setdefault(replica.host, {})[name] = disk
 
     # --- Live migration -------------------------------------------------------------------------------
@@ -609,7 +664,7 @@ class Disks:
             there, source = self.on.get(destination, {}).get(disk.name), disk.source
             while source and source.host is not destination:
                 source = source.source
-            if source or (there and not (there.arriving or there.left)):
+            if source or (there and (there.seals or not (there.arriving or there.left))):
                 raise Refused(f"{destination.name} still has a part of {disk.volume}", hint="try again soon")
             if disk.replicated:
                 self._store.require(leaving.host)
@@ -652,6 +707,7 @@ class Disks:
         new = self.on[host][old.name] = replace(old, host=host, source=old, progress="", rebuild=None)
         if old.replica and self._has_replica(old, host) and not old.source:
             old.replica.host, whole = old.host, True
+        new.seals, old.seals = (old.lasting_seals, {}) if whole else ({}, old.lasting_seals)
         old.data, old.vm, old.left, old.replica = copy(old.data), "", True, None
         old.turn += 1
         self._store.ask_registry(host, registry_load.HAND_OVER)
@@ -685,6 +741,7 @@ class Disks:
             self._simulation.schedule(pause_s, partial(self._fetch, disk, step_mib))
             return
         disk.source, disk.lacking = None, frozenset()
-        self._delete(source)
+        if not source.seals:
+            self._delete(source)
         if disk.vm and disk.replicated:
             self._protect(disk)

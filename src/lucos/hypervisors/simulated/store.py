@@ -12,7 +12,16 @@ from lucos.actors.simulated import Simulation
 from lucos.actors.simulated.registry import SimulatedRegistryStore
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated.host import Disk, Domain, Host
-from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_move, published_names
+from lucos.model.vm.volume import (
+    EMPTY_SEAL_VERSION,
+    SEAL_SUFFIX,
+    TRASH_SUFFIX,
+    is_later,
+    may_move,
+    published_names,
+    seal_image,
+    seal_of,
+)
 
 
 class Instant(msgspec.Struct, frozen=True):
@@ -68,6 +77,7 @@ class Replica(msgspec.Struct, eq=False):
     data: Disk
     in_step: bool = True
     consistent: bool = True
+    seals: dict[str, Version] = {}
 
 
 class Store:
@@ -116,10 +126,17 @@ class Store:
 
     def find(self, reference: str) -> Version | None:
         """The version `NAME@NUMBER`, or the latest of `NAME`."""
+        if seal := seal_of(reference):
+            return None if self.awaits(seal) else self.find(seal_image(seal))
         name, _, number = reference.partition("@")
         if (image := self.images.get(name)) is None:
             return None
         return image.versions.get(int(number) if number.isdigit() else 0) if number else image.latest
+
+    def awaits(self, seal: str) -> bool:
+        """Whether the seal's image exists, and is empty."""
+        image = self.find(seal_image(seal))
+        return image is not None and image.number == EMPTY_SEAL_VERSION
 
     def get(self, reference: str) -> Version:
         if (version := self.find(reference)) is None:
@@ -188,15 +205,22 @@ class Store:
         if task.verb is Verb.UNPIN:
             self.pinned.discard(task.source)
             return 0, tuple(sorted(self.pinned))
+        if task.verb is Verb.PROBE:
+            replica = self.replicas.get(task.image) if self.writer(task.image) == task.fence else None
+            found = replica and replica.in_step and self.connects(host, replica.host)
+            return 0, (replica.host.name,) if replica and found else ()
         self.changes += 1
         made: tuple[str, ...] = ()
         match task.verb:
             case Verb.COPY:
                 self._copy(host, task)
-            case Verb.REMOVE if not task.image.endswith(TRASH_SUFFIX):
+            case Verb.REMOVE if not task.image.endswith((TRASH_SUFFIX, SEAL_SUFFIX)):
                 raise Refused(f"{task.image} is not the image of a volume that is in the trash")
             case Verb.REMOVE:
                 self.remove(task.image)
+            case Verb.SEAL:
+                if task.image not in self.images:
+                    self.add(task.image, Disk(""))
             case Verb.MOVE:
                 self._move(task)
             case Verb.SNAPSHOT:

@@ -20,7 +20,7 @@ from lucos.images.stores.base import NoObject
 from lucos.model.image_source import BUILT_IN
 from lucos.model.ready import ready
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, may_be_volume, seal_image, seal_of, sealed
 
 NAMED_MAX = 20
 """Limit on the images listed in the hint for an unknown image."""
@@ -134,12 +134,14 @@ class Catalogue:
         self._blobs.freed()
 
     def resolve(self, reference: str) -> Reference:
-        """Find `NAME` (its latest version), `NAME@7` or `NAME@tag`."""
+        """Find `NAME` (its latest version), `NAME@7`, `NAME@tag` or `NAME@seal-ID`."""
         name, at, which = reference.partition("@")
         image = self.get(name)
         if not at:
             last = self._blobs.versions.shelf.latest_header(image.blob)
             return Reference(image, last if last and not last.dropped else self._blobs.latest(image.blob))
+        if seal := seal_of(reference):
+            return self._sealed(image, seal)
         number = int(which) if which.isdecimal() else self.tags(image).get(which)
         if number is None:
             known = ", ".join(self.tags(image)) or "none"
@@ -151,6 +153,20 @@ class Catalogue:
             raise UnknownObject(
                 f"image {name} has no version {number}", hint=f"the latest is {latest}"
             ) from None
+
+    def _sealed(self, volume: Named, seal: str) -> Reference:
+        """A seal's image, with its volume's metadata. No other name may grant access to it."""
+        image = self.get(seal_image(seal)) if self.has(seal_image(seal)) else None
+        if image is None or image.about.get("volume", "") not in (volume.blob, volume.about.get("copy_of")):
+            raise UnknownObject(
+                f"image {volume.name} has no seal {seal}", hint="luc checkpoint ls lists them"
+            )
+        if (version := self._blobs.latest(image.blob)).number == EMPTY_SEAL_VERSION:
+            reference = sealed(volume.name, seal)
+            raise UnknownObject(
+                f"{reference} is not in the store", hint=f"luc image show {reference} uploads it"
+            )
+        return Reference(msgspec.structs.replace(image, about=volume.about, parts=volume.parts), version)
 
     def tag(self, reference: str, tag: str) -> None:
         """Give a version a name of its own; moves the tag when another version has it."""

@@ -54,7 +54,8 @@ class BlobSettings(msgspec.Struct, frozen=True):
     first. `threads` read and write chunks at once.
 
     `sites` says where providers are, by their names, and `site` where this host is. The copies of a chunk
-    are on two sites if a provider of another one takes it.
+    are on two sites if a provider of another one takes it. Within a site, `locality` writes last to the
+    providers that are `low` on space.
     """
 
     replicas: int = 1
@@ -64,6 +65,7 @@ class BlobSettings(msgspec.Struct, frozen=True):
     threads: int = 8
     sites: dict[str, str] = {}
     site: str = ""
+    low: frozenset[str] = frozenset()
 
 
 def mark(name: str) -> int:
@@ -385,7 +387,10 @@ class Providers:
         if self.settings.placement == "least-used":
             return sorted(turned, key=lambda provider: -provider.free_bytes())
         if self.settings.placement == "locality":
-            return sorted(turned, key=self._distance)
+            site, low = self.settings.site, self.settings.low
+            return sorted(
+                turned, key=lambda p: (not p.near and p.site != site, p.store.name in low, not p.near)
+            )
         return turned
 
     def _distance(self, provider: Provider) -> tuple[bool, bool]:

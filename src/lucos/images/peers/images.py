@@ -20,8 +20,8 @@ from lucos.images.peers.presence import Held
 class Holder(Protocol):
     """A mirror, as its peers use it."""
 
-    fd: int
-    """Its local file, laid out like the image."""
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        """Read its local copy, which is laid out like the image."""
 
     def fetch(self, chunk: int) -> None:
         """Return when this chunk is in the local file. Raises `OSError`."""
@@ -67,7 +67,8 @@ class Image:
 
     def join(self, holder: Holder) -> None:
         """Register a mirror. This and the following methods before `read` need the lock."""
-        self.holders.setdefault(holder, bytearray(len(self.here.bits)))
+        if holder not in self.holders:
+            self.holders[holder] = bytearray(len(self.here.bits))
 
     def add(self, holder: Holder, chunk: int) -> None:
         self.join(holder)
@@ -91,11 +92,14 @@ class Image:
         return held is not None and bool(held[chunk >> 3] >> (chunk & 7) & 1)
 
     def interested(self, host: str) -> PeerChunks:
-        return self.elsewhere.setdefault(host, PeerChunks(Held(self.chunks)))
+        if host not in self.elsewhere:
+            self.elsewhere[host] = PeerChunks(Held(self.chunks))
+        return self.elsewhere[host]
 
     def holding(self, chunk: int) -> Iterable[str]:
         """Other hosts that have a chunk."""
-        return [host for host, theirs in self.elsewhere.items() if chunk in theirs.held]
+        at, bit = chunk >> 3, 1 << (chunk & 7)
+        return [host for host, theirs in self.elsewhere.items() if theirs.held.bits[at] & bit]
 
     def learn(self, host: str, news: News) -> None:
         theirs = self.interested(host)
@@ -111,7 +115,7 @@ class Image:
         for holder in holders:
             try:
                 holder.fetch(chunk)  # it may have come a moment ago, and not be in the file yet
-                came = os.preadv(holder.fd, [into], chunk * self.chunk_bytes)
+                came = holder.read_into(into, chunk * self.chunk_bytes)
             except OSError:
                 came = 0
             if came == len(into) and digest(into) == hash_:

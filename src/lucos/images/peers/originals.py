@@ -9,9 +9,12 @@ from __future__ import annotations
 import os
 import tempfile
 from collections import OrderedDict
+from collections.abc import Callable
 from pathlib import Path
 from threading import Lock
 from typing import IO
+
+from lucos.images.plain_file import write_all
 
 ROOM_BYTES = 64 * 1024 * 1024
 
@@ -29,8 +32,8 @@ class Originals:
     def __contains__(self, chunk: int) -> bool:
         return chunk in self._slots
 
-    def keep(self, chunk: int, source: int) -> None:
-        """Copy a chunk from file `source`, which is laid out like the image. Raises `OSError`."""
+    def keep(self, chunk: int, read_into: Callable[[memoryview, int], int]) -> None:
+        """Copy a chunk from a disk that is laid out like the image. Raises `OSError`."""
         with self._lock:
             if chunk in self._slots:
                 return
@@ -39,12 +42,9 @@ class Originals:
             slot = len(self._slots)
             if (slot + 1) * self._chunk_bytes > ROOM_BYTES:
                 _, slot = self._slots.popitem(last=False)
-            copy = self._file.fileno()
-            os.lseek(copy, slot * self._chunk_bytes, os.SEEK_SET)
-            offset = chunk * self._chunk_bytes
-            end = offset + self._chunk_bytes
-            while offset < end and (copied := os.sendfile(copy, source, offset, end - offset)):
-                offset += copied
+            data = memoryview(bytearray(self._chunk_bytes))
+            size_bytes = read_into(data, chunk * self._chunk_bytes)
+            write_all(self._file.fileno(), slot * self._chunk_bytes, data[:size_bytes])
             self._slots[chunk] = slot
 
     def read(self, chunk: int, into: memoryview) -> int:

@@ -15,17 +15,20 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from lucos.backups.repository import Repository
+from lucos.backups.repository import Backup, Repository
 from lucos.backups.repository.verify import Scrub
 from lucos.backups.store.follower import Follower
-from lucos.backups.store.images import is_readable, is_same, restore_disk, sources
+from lucos.backups.store.images import is_readable, is_same, restore_disk, sealed_source, sources
 from lucos.backups.store.recovery import Recovery
 from lucos.backups.store.restores import restores_in
+from lucos.backups.store.sealed_disks import SealedContent
 from lucos.common.errors import LucError, OperationFailed
 from lucos.common.jsonlines import Failure, defect, encode_line
 from lucos.disks.service.control import Request
+from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.scrub import local_stores, scrub
 from lucos.images.formats.qemu import Progress
+from lucos.model.vm.volume import seal_of
 from lucos.storage.backup_jobs import Follow, Report
 from lucos.storage.daemon import ServiceSettings, begin_background
 from lucos.storage.protocol import (
@@ -62,17 +65,7 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
     cache = settings.targets.indexes
     match asked:
         case BackUp():
-            with Repository.open(asked.target, cache) as repository, closing(settings.open_blobs()) as blobs:
-                disks = sources(blobs, asked.disks)
-                return repository.write(
-                    asked.name,
-                    disks,
-                    asked.documents,
-                    asked.labels,
-                    time_s=asked.time_s,
-                    backup_id=asked.id,
-                    progress=progress,
-                )
+            return _back_up(settings, asked, progress)
         case RestoreDisk():
             with closing(settings.open_blobs()) as blobs:
                 restore_disk(blobs, asked.target, asked.backup, asked.disk, asked.image, asked.of, asked.ve)
@@ -80,7 +73,8 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
         case CompareDisk():
             with Repository.open(asked.target) as repository, closing(settings.open_blobs()) as blobs:
                 disk = repository.disk(repository.backup(asked.backup), asked.disk)
-                snapshot = sources(blobs, {"": asked.image})[""].snapshot
+                with blobs.records.surely():
+                    snapshot = blobs.snapshot(Catalogue(blobs).resolve(asked.image).version)
                 return is_same(snapshot, repository.pages, disk) and is_readable(blobs, snapshot)
         case Follow():
             with closing(settings.open_blobs()) as blobs:
@@ -107,6 +101,34 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
         case _:
             raise AssertionError(asked.op)
     return None
+
+
+def _back_up(settings: ServiceSettings, asked: BackUp, progress: Progress) -> Backup:
+    with ExitStack() as stack:
+        repository = stack.enter_context(Repository.open(asked.target, settings.targets.indexes))
+        blobs, sealed, disks = stack.enter_context(closing(settings.open_blobs())), [], {}
+        for name, reference in asked.disks.items():
+            if peer := asked.hosts.get(name):
+                remote = peer.name != settings.node
+                content = SealedContent(name, seal_of(reference), peer, settings.certificates, remote=remote)
+                sealed.append(stack.enter_context(closing(content)))
+                disks[name] = sealed_source(blobs, reference, content)
+            else:
+                disks |= sources(blobs, {name: reference})
+        backup = repository.write(
+            asked.name,
+            disks,
+            asked.documents,
+            asked.labels,
+            time_s=asked.time_s,
+            backup_id=asked.id,
+            progress=progress,
+            piece_bytes=asked.piece_bytes,
+            parent=asked.parent,
+        )
+        for content in sealed:
+            content.bookmark(repository.id)
+        return backup
 
 
 @contextmanager

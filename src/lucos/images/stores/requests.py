@@ -24,14 +24,24 @@ _PAYLOAD_BYTES: dict[int, int] = {
     Op.RENAME: WORDS_BYTES,
     Op.PEER_READ: WORDS_BYTES,
     Op.PEER_NEWS: WORDS_BYTES,
+    Op.SEAL_READ: WORDS_BYTES,
     Op.DISK_EXPECT: EXPECTED_BYTES,
+    Op.DISK_RELEASE: WORDS_BYTES,
     Op.DISK_CANCEL: WORDS_BYTES,
     Op.JOURNAL_APPEND: READ_BYTES,
 }
 """The payload size limit of each operation."""
 _OF_DISKS = frozenset(
     (Op.DISK_EXPECT, Op.DISK_CANCEL, Op.DISK_READ, Op.DISK_FREEZE, Op.DISK_RELEASE, Op.LIBVIRT, Op.MEMORY)
-) | {Op.JOURNAL_CREATE, Op.JOURNAL_APPEND, Op.JOURNAL_READ, Op.DISK_RENAME, Op.DISK_THAW, *_OF_REPLICAS}
+) | {
+    Op.JOURNAL_CREATE,
+    Op.JOURNAL_APPEND,
+    Op.JOURNAL_READ,
+    Op.DISK_RENAME,
+    Op.DISK_THAW,
+    Op.SEAL_READ,
+    *_OF_REPLICAS,
+}
 # They name folders here. A dot would lead to the files beside another disk.
 DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 

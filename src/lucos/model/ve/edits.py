@@ -16,6 +16,7 @@ from lucos.model.ve.network import TCP, LanLink, Protocol, Publish, TcpPort
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.data_disk import DataDisk, DiskGib, DiskName
 from lucos.model.vm.fields import Cpu, MemoryMib, Notes
+from lucos.model.vm.pools import DEFAULT_POOL, PoolName
 
 
 class _Edit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -28,6 +29,7 @@ class DiskEdit(_Edit, frozen=True):
     name: DiskName
     size_gib: DiskGib | UnsetType = UNSET
     remove: bool = False
+    pool: PoolName | UnsetType = UNSET
 
 
 class NicEdit(_Edit, frozen=True):
@@ -81,6 +83,7 @@ class Edits(_Edit, frozen=True):
     backup: Schedule | UnsetType | None = UNSET
     notes: Notes | UnsetType = UNSET
     protected: bool | UnsetType = UNSET
+    pool: PoolName | UnsetType = UNSET
 
 
 class VmSettings(msgspec.Struct, frozen=True):
@@ -96,6 +99,7 @@ class VmSettings(msgspec.Struct, frozen=True):
     allow: tuple[Allow, ...] | None
     notes: str
     protected: bool
+    pool: str = DEFAULT_POOL
 
 
 class VeSettings(msgspec.Struct, frozen=True):

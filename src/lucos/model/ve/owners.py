@@ -55,6 +55,7 @@ class QuotaRow(msgspec.Struct, frozen=True):
     `shares`: left out in a cluster without autonomous sites.
     `backups`: how many backups the owner may keep on each target; 0 for no access to backups.
     `backup_targets`: the targets that the owner may use; empty for all.
+    `pools`: the storage pools that the owner may use, besides the default pool.
     """
 
     owner: str
@@ -70,6 +71,7 @@ class QuotaRow(msgspec.Struct, frozen=True):
     shares: tuple[ShareRow, ...] | msgspec.UnsetType = msgspec.UNSET
     backups: int = 0
     backup_targets: tuple[str, ...] = ()
+    pools: tuple[str, ...] = ()
 
 
 @ready

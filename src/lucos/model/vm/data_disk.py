@@ -6,6 +6,8 @@ from typing import Annotated
 
 import msgspec
 
+from lucos.model.vm.pools import PoolName
+
 DISK_NAME_RULE = "1 to 20 letters of A-Z, digits, - and _, beginning with a letter or digit"
 """The length is limited because a virtio serial number has 20 bytes."""
 DiskName = Annotated[
@@ -25,6 +27,7 @@ class DataDisk(msgspec.Struct, frozen=True, omit_defaults=True):
     `life` is the disk's name on the VM's host, and is new at each attachment. Before the attachment it may
     name the data to start from: `ports.LAST`, or a version of the disk's image (`NAME+disk@NUMBER`).
     `serial`: the name by which the guest knows a copy from a backup; "" for any other disk.
+    `pool`: its storage pool, if that is not its VM's.
     """
 
     name: DiskName
@@ -34,6 +37,7 @@ class DataDisk(msgspec.Struct, frozen=True, omit_defaults=True):
     serial: Annotated[
         str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z", description="up to 20 letters, digits, - and _")
     ] = ""
+    pool: PoolName | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def seen_as(self) -> str:

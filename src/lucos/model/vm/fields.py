@@ -11,6 +11,7 @@ from lucos.model.entities import VmSpec
 from lucos.model.names import VmName
 from lucos.model.vm.data_disk import DiskGib
 from lucos.model.vm.hardware import FIELDS, Hardware
+from lucos.model.vm.pools import PoolName
 
 Cpu = Annotated[int, msgspec.Meta(ge=1, le=255)]
 MemoryMib = Annotated[int, msgspec.Meta(ge=1, le=16 * 1024 * 1024)]
@@ -42,6 +43,7 @@ class VmTable(Hardware, frozen=True):
     near: str | None = None
     notes: Notes | None = None
     protected: bool | None = None
+    pool: PoolName | None = None
 
     def spec_fields(self) -> dict[str, Any]:
         keys = set(VmTable.__struct_fields__) - {"name", *FIELDS}
@@ -95,5 +97,6 @@ VM_FIELDS = {
     "near": Changes.LIVE,
     "notes": Changes.LIVE,
     "protected": Changes.LIVE,
+    "pool": Changes.LIVE,
     "image_hardware": Changes.ELSEWHERE,
 }

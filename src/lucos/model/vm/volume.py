@@ -9,10 +9,15 @@ from typing import NamedTuple
 
 TRASH_SUFFIX = "+aside"
 """The image of a volume in the trash is named by the volume's id and this suffix."""
+SEAL_SUFFIX = "+seal"
+"""The image of a seal is named by the seal's id and this suffix."""
+EMPTY_SEAL_VERSION = 1
+"""The latest version of a seal's image until the seal is uploaded."""
 NAMELESS = "lost+found"
 """The volume name of a disk whose VM is unknown."""
 
 _VOLUME = re.compile(r"[\w-]+((\.[\w-]+)+|\+disk)")
+_SEALED = re.compile(r"[^@]+@seal-([0-9a-f]{16})")
 _TOKEN = re.compile(r"([0-9a-f]{8})-[0-9a-f]{4}-8[0-9a-f]{3}-8[0-9a-f]{3}-([0-9a-f]{12})")
 
 
@@ -34,6 +39,25 @@ class Token(NamedTuple):
 def may_be_volume(image: str) -> bool:
     """Whether the image name may refer to a volume: the latest data of a VM's disk or of a data disk."""
     return bool(_VOLUME.fullmatch(image))
+
+
+def sealed(volume: str, seal: str) -> str:
+    """The reference to a volume as it was at a seal. It can be used like `NAME@NUMBER`."""
+    return f"{volume}@seal-{seal}"
+
+
+def seal_of(reference: str) -> str:
+    """The id of the seal that the reference names, or ""."""
+    return found[1] if (found := _SEALED.fullmatch(reference)) else ""
+
+
+def seal_image(seal: str) -> str:
+    return seal + SEAL_SUFFIX
+
+
+def may_be_on_host(image: str) -> bool:
+    """Whether a host may have to upload the image before it can be read."""
+    return may_be_volume(image) or bool(seal_of(image))
 
 
 def token_of(disk: str) -> Token | None:

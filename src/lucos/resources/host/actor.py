@@ -50,7 +50,7 @@ from lucos.model import (
     VmState,
 )
 from lucos.model.events import EventKind
-from lucos.model.migration_cost import migration_limit_s, move_cost
+from lucos.model.migration_cost import copied_by_pool, migration_limit_s, move_cost
 from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.messages import NETWORKS, MigratedAway
 from lucos.networks.vm_setup import connect
@@ -75,6 +75,7 @@ from lucos.resources.load.violations import Monitor
 from lucos.resources.messages import (
     ENVIRONMENTS,
     HOST,
+    KEEPER,
     SCHEDULER,
     AskTurn,
     Cause,
@@ -87,6 +88,7 @@ from lucos.resources.messages import (
     InFlight,
     LansChanged,
     NewTerms,
+    PoolsMeasured,
     Prolong,
     Purpose,
     RemindMe,
@@ -98,6 +100,7 @@ from lucos.resources.messages import (
     SteppedAside,
     TakeSnapshot,
     Unreserve,
+    VolumesChanged,
     VolumesPrepared,
 )
 
@@ -207,8 +210,13 @@ class Host(Actor):
             case DriveMeasured():
                 self._inventory.drive.measured(message, self._inventory.coming_mib())
                 self._risks.tell(message, self._inventory)
+                for vm, why in message.failing_over.items():
+                    self._heartbeats.fail(vm, f"{why}, so it restarts from its replica")
+            case PoolsMeasured():
+                if self._inventory.drive.pools_measured(message.pools, self._inventory.coming_by_pool()):
+                    self.world.send(KEEPER, VolumesChanged())
             case Probed():
-                self._inventory.conditions = self._conditions.take(message)
+                self._inventory.conditions = self._conditions.take(message, self._inventory.drive.pools)
                 self._snapshots.drives = message.drives
                 self._inventory.drive.probed(message.redundancy)
             case LansChanged(lans=lans):
@@ -484,7 +492,9 @@ class Host(Actor):
                     partition=order.partition,
                 )
                 # The disk data copied by then already counts as used space.
-                self._reservations[action.vm] = partial(reserve, disk_mib=msgspec.UNSET)
+                self._reservations[action.vm] = partial(
+                    reserve, disk_mib=msgspec.UNSET, pool_mib=msgspec.UNSET
+                )
                 cap_mibps = self._settings.bandwidth_mibps
                 limit_s = migration_limit_s(sample.spec.memory_mib, cap_mibps)
                 self._perform(order, sender, self._settings.migration_timeout_s or limit_s, answer)
@@ -500,7 +510,8 @@ class Host(Actor):
             partition=order.partition,
             lease_s=RESERVATION_S,
             overbook=order.overbook,
-            disk_mib=cost.disk_mib or msgspec.UNSET,
+            disk_mib=max(cost.disk_mib - cost.pooled_mib, 0) or msgspec.UNSET,
+            pool_mib=copied_by_pool(instance, action.destination) or msgspec.UNSET,
         )
         there = address(action.destination, HOST)
         self._calls.ask(there, reserve, self._settings.reserve_timeout_s, reserved)

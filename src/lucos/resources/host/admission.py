@@ -75,6 +75,8 @@ class Admission:
             return f"{vm} {NO_SLEEP}"
         if isinstance(order.action, Migrate) and sample.spec.adopted and sample.spec.adopted.stays:
             return f"{vm} cannot leave {self._world.node}: {sample.spec.adopted.stays}"
+        if isinstance(order.action, Resume) and (why := self._inventory.drive.awaited_pool(sample.spec)):
+            return f"{vm} cannot resume on {self._world.node}: {why}"
         if isinstance(order.action, Resume) and order.returns:
             if sample.spec.adopted and self._inventory.others.runs(sample.spec.adopted.name):
                 return ""
@@ -135,12 +137,13 @@ class Admission:
             error = f"{vm} is already on its way to or on {self._world.node}"
         else:
             error = no_room() or inventory.reported_node().closure or inventory.no_drive(vm, disk_mib)
+            error = error or inventory.no_pool(request.spec, request.pool_mib or {})
         if error:
             then(error)
             return
         expires_s = self._world.now_s() + request.lease_s
         inventory.reservations[vm] = Reservation(
-            request.spec, request.demand, request.partition, expires_s, disk_mib
+            request.spec, request.demand, request.partition, expires_s, disk_mib, request.pool_mib or {}
         )
 
         def prepared(answer: VolumesPrepared) -> None:

@@ -11,6 +11,7 @@ from lucos.actors import Reminder, World
 from lucos.common.plain import lasted
 from lucos.model.conditions import Condition, ConditionKind
 from lucos.model.events import EventKind
+from lucos.model.vm.pools import PoolRow
 from lucos.resources.host import symptoms
 from lucos.resources.host.symptoms import FLAPS_S, Probed, severity
 from lucos.resources.messages import ENVIRONMENTS
@@ -22,6 +23,7 @@ WORSE_READINGS = {
     ConditionKind.CLOCK: 3,
     ConditionKind.MEMORY: 3,
     ConditionKind.LINK: 1,
+    ConditionKind.POOL: 2,
 }
 """By how many bad readings must outnumber good ones before a condition starts or gets worse."""
 BETTER_READINGS = 6
@@ -64,7 +66,7 @@ class Conditions:
         self._counted: dict[str, int] = {}
         self._evicting = 0
 
-    def take(self, probed: Probed) -> tuple[Condition, ...]:
+    def take(self, probed: Probed, pools: tuple[PoolRow, ...] = ()) -> tuple[Condition, ...]:
         """The conditions that the host has after this reading."""
         now = {kind: course.condition for kind, course in self._histories.items()}
         drive = symptoms.judge_drives(probed.drives, now[ConditionKind.DISK])
@@ -77,6 +79,7 @@ class Conditions:
             ConditionKind.CLOCK: symptoms.judge_clock(probed.ahead_s, now[ConditionKind.CLOCK]),
             ConditionKind.MEMORY: symptoms.judge_memory(probed.memory, now[ConditionKind.MEMORY]),
             ConditionKind.LINK: symptoms.judge_links(self._lost(probed.link_losses), now[ConditionKind.LINK]),
+            ConditionKind.POOL: symptoms.judge_pools(self._world.node, pools, now[ConditionKind.POOL]),
         }
         for kind, condition in seen.items():
             self._follow(kind, condition)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from lucos.model import VmSpec
 from lucos.model.migration_cost import LARGE_MIB
+from lucos.model.vm.pools import DEFAULT_POOL, PoolRow
 from lucos.model.vm.redundancy import Redundancy
 from lucos.resources.messages import DriveMeasured
 
@@ -18,6 +22,35 @@ class Drive:
         self.redundancy: Redundancy | UnsetType = UNSET
         self._arrived_mib: dict[str, int] = {}
         self._before: tuple[dict[str, int], int | None] = {}, None  # incoming disks, earlier free space
+        self.pools: tuple[PoolRow, ...] = ()
+        self._pools_before: dict[str, tuple[int, int]] = {}  # by pool: incoming MiB, earlier free space
+
+    def pools_measured(self, pools: tuple[PoolRow, ...], coming_mib: Counter[str]) -> bool:
+        """Returns whether a pool has failed or returned."""
+        for pool in self.pools:
+            if coming_mib[pool.name] != self._pools_before.get(pool.name, (0, 0))[0]:
+                self._pools_before[pool.name] = coming_mib[pool.name], pool.room_mib
+        before, self.pools = self.pools, pools
+        return [it.name for it in before if it.problem] != [it.name for it in pools if it.problem]
+
+    def pool_room_mib(self, coming_mib: Counter[str]) -> dict[str, int]:
+        """Like `room_besides_mib`, for `Node.pools`."""
+        found = {}
+        for pool in (it for it in self.pools if it.name != DEFAULT_POOL and not it.problem):
+            coming, before_mib = self._pools_before.get(pool.name, (0, 0))
+            start_mib = before_mib if coming and coming == coming_mib[pool.name] else pool.room_mib
+            found[pool.name] = max(min(pool.room_mib, start_mib - coming_mib[pool.name]), 0)
+        return found
+
+    def awaited_pool(self, spec: VmSpec) -> str:
+        """Why a suspended VM has to wait, as a drive may be mounted after the agent starts; "" if not."""
+        if spec.pools and not self.pools:
+            return "its pools are not checked yet"
+        absent = (it for it in self.pools if it.problem and it.disks and it.name in spec.pools)
+        return next((f"the pool {it.name} {it.problem}" for it in absent), "")
+
+    def pool_mib(self, vm: str) -> dict[str, int] | None:
+        return self._measured.pool_mib.get(vm)
 
     def measured(self, reading: DriveMeasured, coming_mib: dict[str, int]) -> None:
         if coming_mib != self._before[0]:

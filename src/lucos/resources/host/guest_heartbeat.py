@@ -95,6 +95,14 @@ class Heartbeats:
                 self._guests[sample.spec.id] = _Guest(self._world.now_s())
                 self._world.after(max(sample.spec.heartbeat_s, BEAT_MIN_S), Pulse(sample.spec.id))
 
+    def fail(self, vm: str, why: str) -> None:
+        """Kill a VM that cannot continue here. Like a hung VM, it counts as crashed."""
+        if (sample := self._inventory.get(vm)) and not (sample.migrating or sample.incoming):
+            if vm not in self._hung:
+                self._world.emit(EventKind.VM_CRASHED, vm, why)
+            self._hung.add(vm)
+            end_here(self._world, self._calls, vm)
+
     def changed(self, vm: str, change: str) -> str:
         """Reset a guest that paused, ended or rebooted. Returns "crashed" if it was killed as hung."""
         if change in ("paused", "resumed") and vm in self._guests:

@@ -5,6 +5,7 @@ Reading the hypervisor takes time. So an event, or the end of an action, overrid
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from math import inf
 
@@ -14,7 +15,7 @@ from lucos.actors.ports import Sampled, VmSample
 from lucos.common.plain import amount
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.model.conditions import Condition
-from lucos.model.migration_cost import MoveCost, move_cost
+from lucos.model.migration_cost import MoveCost, move_cost, pool_shortage
 from lucos.model.rules.terms import Terms
 from lucos.model.vm.features import lacked_feature
 from lucos.placement.live import CPU, judged, moment_of, overbooked
@@ -34,6 +35,7 @@ class Reservation(msgspec.Struct, frozen=True):
     partition: str
     expires_s: float
     disk_mib: int = 0
+    pool_mib: dict[str, int] = {}
 
 
 class Traits(msgspec.Struct):
@@ -91,6 +93,8 @@ class Inventory:
             wanted = min(wanted * self.outlook, max(wanted, 100.0 * sample.spec.cpu))
         demand = Resources(wanted, sample.spec.memory_mib)
         vm = Instance(sample.spec, self.node.name, sample.state, demand, self.drive.disk_mib(sample.spec.id))
+        if pool_mib := self.drive.pool_mib(sample.spec.id):
+            vm = msgspec.structs.replace(vm, pool_mib=pool_mib)
         if replicas := self.drive.replicas_mib(sample.spec.id):
             host = max(replicas, key=replicas.__getitem__)
             vm = msgspec.structs.replace(vm, replica=host, replica_mib=replicas[host])
@@ -142,7 +146,12 @@ class Inventory:
         node, room_mib = self.node, self.drive.room_besides_mib(self.coming_mib())
         if self.conditions:
             node = msgspec.structs.replace(node, conditions=self.conditions)
+        if self.drive.pools and (pools := self.drive.pool_room_mib(self.coming_by_pool())):
+            node = msgspec.structs.replace(node, pools=pools)
         return node if room_mib is None else msgspec.structs.replace(node, drive_mib=room_mib)
+
+    def coming_by_pool(self) -> Counter[str]:
+        return sum((Counter(each.pool_mib) for each in self.reservations.values()), Counter[str]())
 
     def coming_mib(self) -> dict[str, int]:
         """By incoming VM, the MiB of disk that its migration copies."""
@@ -351,6 +360,10 @@ class Inventory:
         left = f"{self.node.name} has {max(free_mib, 0.0):.0f} MiB left"
         return f"{left}, and {spec.id} needs {spec.memory_mib}"
 
+    def no_pool(self, spec: VmSpec, pool_mib: dict[str, int]) -> str:
+        why = pool_shortage(self.reported_node(), spec, pool_mib) if spec.pools else ""
+        return why and f"{self.node.name} lacks {why} for {spec.id}"
+
     def no_drive(self, vm: str, disk_mib: int) -> str:
         """Why the drive cannot hold `disk_mib` of a VM's disks; "" if it can."""
         room_mib, needed_mib = self.reported_node().drive_room_mib, MoveCost(0.0, disk_mib).drive_mib
@@ -373,6 +386,12 @@ class Inventory:
             return f"{node.name} lacks the hypervisor libvirt of {spec.id}"
         if lacking := node.platform.lacks(
             spec.cpu_model, spec.machine, lans=spec.lan_names, vendor=spec.vendor
+        ):
+            return f"{node.name} lacks {lacking} of {spec.id}"
+        if (
+            spec.pools
+            and spec.id not in self._samples
+            and (lacking := self.reported_node().lacked_pool(spec))
         ):
             return f"{node.name} lacks {lacking} of {spec.id}"
         if lacking := lacked_feature(node.platform, spec):

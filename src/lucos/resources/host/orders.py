@@ -188,7 +188,8 @@ class Orders:
                 on_behalf(self._world, order.by).emit(EventKind.VM_WORKLOAD, vm, f"workload {workload}")
             case Checkpoint(vm=vm, disk=disk):
                 image = f"{disk}{OF_DISK}" if disk else vm
-                text = f"version {answer.version} of image {image}" + (answer.note and f", {answer.note}")
+                text = f"version {answer.version} of image {image}" if answer.version else "disk sealed"
+                text += answer.note and f", {answer.note}"
                 on_behalf(self._world, order.by).emit(
                     EventKind.VM_CHECKPOINT, vm, text, version=answer.version
                 )

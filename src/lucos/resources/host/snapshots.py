@@ -6,6 +6,7 @@ from msgspec import UNSET
 
 from lucos.actors import Message, Reminder
 from lucos.actors.ports import VmSample
+from lucos.model.vm.pools import PoolRow
 from lucos.resources.host.actions_in_flight import Flights
 from lucos.resources.host.boots import Boots
 from lucos.resources.host.guest_heartbeat import Heartbeats
@@ -44,6 +45,7 @@ class LastSample(Reminder, frozen=True):
     vms: tuple[VmSample, ...]
     age_s: float
     drives: tuple[Space, ...]
+    pools: tuple[PoolRow, ...] = ()
 
 
 class Snapshots:
@@ -70,7 +72,9 @@ class Snapshots:
 
     def last_sample(self, call_id: int, now_s: float, sampled_s: float) -> LastSample:
         vms = tuple(self._inventory.present())
-        return LastSample(call_id, self.take(0, now_s, ""), vms, now_s - sampled_s, self.drives)
+        return LastSample(
+            call_id, self.take(0, now_s, ""), vms, now_s - sampled_s, self.drives, self._inventory.drive.pools
+        )
 
     def room(self, call_id: int, now_s: float) -> Room:
         inventory = self._inventory

@@ -13,6 +13,7 @@ import msgspec
 from lucos.actors import Reminder
 from lucos.common.plain import amount, lasted
 from lucos.model.conditions import Condition, ConditionKind, low_bytes, spare_bytes
+from lucos.model.vm.pools import DEFAULT_POOL, PoolRow
 from lucos.model.vm.redundancy import Redundancy
 
 PROBE_S = 5.0
@@ -99,6 +100,23 @@ def _judge_drive(drive: Space, had: int) -> Condition | None:
     fix = "luc image gc; luc trash ls and du -x on that drive show what else can go"
     evicts = drive.guests and free < (spare if had >= 3 else spare / 2)
     return Condition(ConditionKind.DISK, text, fix, closes, evicts)
+
+
+def judge_pools(node: str, pools: Iterable[PoolRow], now: Condition | None = None) -> Condition | None:
+    """A pool's trouble never closes the host, as its other pools work."""
+    found: dict[str, str] = {}
+    for pool in pools:
+        name, low = pool.name, low_bytes(pool.size_bytes) * (RECOVERED if now else 1)
+        if pool.problem:
+            fix = f"repair and mount {pool.path}; luc pool rm {name} --host {node} --force gives it up"
+            found[f"the pool {name} {pool.problem}"] = fix
+        elif name != DEFAULT_POOL and pool.free_bytes < low:
+            text = f"only {amount(pool.free_bytes)} of {amount(pool.size_bytes)} are free in the pool {name}"
+            found[text] = f"luc pool show {name} lists its disks; luc migrate or luc set --pool moves one"
+        elif stuck := next((disk for disk in pool.disks if disk.error), None):
+            text = f"{stuck.volume} cannot move to the pool {stuck.moving_to}: {stuck.error}"
+            found[text] = f"luc pool show {name}"
+    return Condition(ConditionKind.POOL, "; ".join(found), "; ".join(found.values())) if found else None
 
 
 def lack_bytes(drives: Iterable[Space]) -> int:

@@ -12,7 +12,7 @@ import msgspec
 
 from lucos.actors import World
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
-from lucos.model.migration_cost import move_cost
+from lucos.model.migration_cost import move_cost, pool_obstacle
 from lucos.placement.problem import Problem
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import (
@@ -164,7 +164,7 @@ class _Moves:
         """A destination that stays within the threshold: the replica host, else the fullest; "" if none."""
         fitting = []
         for host in hosts:
-            if self._nodes[host].refusal(vm.spec.ve):
+            if self._nodes[host].refusal(vm.spec.ve) or pool_obstacle(vm, self._nodes[host]):
                 continue
             room, after = self._capacity[host], self._held[host] + vm.demand
             if after.fits(Resources(room.cpu_pct * self._settings.upper, room.memory_mib)):

@@ -12,12 +12,13 @@ from math import inf
 from typing import Any
 
 from lucos.actors.keeping import Verb
+from lucos.environments.records.checkpoints import CHECKPOINTS, locate
 from lucos.hypervisors.simulated.disks import HostDisk
 from lucos.hypervisors.simulated.host import Disk, Domain
-from lucos.model import VmState
+from lucos.model import VeCheckpoint, VmState
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.volume import TRASH_SUFFIX
+from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
 from lucos.simulator.cells import SimulatedCell
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.invariants.ves import Fail
@@ -33,6 +34,7 @@ class VolumeInvariants:
     9. Flushed data is in its volume, in the trash, deleted by its owner, or on permanently lost hosts. No VM
     continues without that data, unless its VE file or a command allows it.
     10. A volume has one writer. So no VM runs twice, and no data disk has two VMs.
+    Part of 9: a sealed checkpoint has two copies when it is recorded. It keeps one until its hosts are lost.
 
     `latest` has the data of each volume's last writer, and `began` the data that this writer started with.
     """
@@ -61,6 +63,8 @@ class VolumeInvariants:
         self._allowed: dict[str, bool] = {}  # volume -> whether only for its next writer
         self._twice: set[str] = set()  # volumes that an unfinished command may also roll back
         self._promised: dict[str, Writes] = {}
+        self._checkpoints: dict[str, VeCheckpoint] = {}
+        self._seen_seals: set[str] = set()
         self._changes = -1
         cell.registry.on_write.append(self._record_changed)
         cluster.fleet.on_run.append(self._run_changed)
@@ -140,6 +144,11 @@ class VolumeInvariants:
     # --- What is looked at ----------------------------------------------------------------------------
 
     def _record_changed(self, key: str) -> None:
+        if CHECKPOINTS.owns(key):
+            self._checkpoints.pop(key, None)
+            if (found := self._registry.records.get(key)) and not CHECKPOINTS.value(found).void:
+                self._checkpoints[key] = CHECKPOINTS.value(found)
+            self._changes = -1
         if key.startswith(VOLUMES.prefix):
             name, record = key.split("/")[1], self._registry.records.get(key)
             self._note_given_up()
@@ -161,6 +170,33 @@ class VolumeInvariants:
             self._changes = self._store.changes
             self._check_writers()
             self._check_kept()
+            self._check_seals()
+
+    def copies_of(self, reference: str) -> dict[str, Disk]:
+        """The data of a checkpoint's disk by host. The store, which survives the loss of a host, is ""."""
+        if version := self._store.find(reference):
+            return {"": version.data}
+        seal, disks = seal_of(reference), (it for each in self._disks.on.values() for it in each.values())
+        found = {it.host.name: it.seals[seal].data for it in disks if seal in it.seals}
+        replicas = (it for it in self._store.replicas.values() if seal in it.seals)
+        return found | {it.host.name: it.seals[seal].data for it in replicas}
+
+    def sealed_disks(self) -> Iterator[str]:
+        """The sealed disks of the checkpoints that users see."""
+        for checkpoint in () if self.records_lost else self._checkpoints.values():
+            yield from filter(seal_of, locate(checkpoint, self.lineages).values())
+
+    def survives_a_loss(self, reference: str) -> bool:
+        copies = self.copies_of(reference)
+        return "" in copies or len(copies) > 1
+
+    def _check_seals(self) -> None:
+        for reference in self.sealed_disks():
+            new = seal_of(reference) not in self._seen_seals
+            self._seen_seals.add(seal_of(reference))
+            calm = self.troubled_s < self._cluster.simulation.now_s - 60.0
+            if not (self.survives_a_loss(reference) if new and calm else self.copies_of(reference)):
+                self._fail(9, f"the checkpoint {reference} is only on {[*self.copies_of(reference)]}")
 
     def _check_writers(self) -> None:
         for text in self._cluster.fleet.broken:

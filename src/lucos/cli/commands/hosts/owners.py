@@ -78,6 +78,7 @@ _QUOTAS = (
     Column("UPLINK", lambda r: "yes" if r.uplink else "no"),
     Column("PORTS", lambda r: ", ".join(r.ports)),
     Column("LANS", lambda r: ", ".join(r.lans)),
+    Column("POOLS", lambda r: ", ".join(r.pools)),
     Column(
         "BACKUPS",
         lambda r: f"{r.backups} on {', '.join(r.backup_targets) or 'each target'}" if r.backups else "",
@@ -147,13 +148,18 @@ def set_quota(
     backup_target: Annotated[
         list[str] | None, typer.Option(help='A backup target to use; "" for all. May be repeated.')
     ] = None,
+    pool: Annotated[
+        list[str] | None, typer.Option(help='A storage pool to use; "" for none. May be repeated.')
+    ] = None,
     socket: Socket = "",
 ) -> None:
     """Set or change an owner's quota. Omitted limits are unchanged."""
-    lans, ports, targets = (_given(each) if each else None for each in (lan, port, backup_target))
+    lans, ports, targets, pools = (
+        _given(each) if each else None for each in (lan, port, backup_target, pool)
+    )
     shares = dict(map(_weight, filter(None, share))) if share else None
     request = requests.SetQuota(
-        owner, cpus, memory_mib, disk_gib, lans, ports, uplink, inherit, shares, backups, targets
+        owner, cpus, memory_mib, disk_gib, lans, ports, uplink, inherit, shares, backups, targets, pools
     )
     act(request, "setting the quota", False, socket)
     say("the quota is set; luc quota ls shows it")

@@ -43,7 +43,7 @@ def recover(
     name: Annotated[str, typer.Option("--as", help="Another name for that VE.")] = "",
     before: Annotated[str, typer.Option(help="Use daily copies from before this local time.")] = "",
     no_network: Annotated[bool, typer.Option("--no-network", help="Omit ports, LANs and uplinks.")] = False,
-    no_rules: Annotated[bool, typer.Option("--no-rules", help="Omit the placement rules.")] = False,
+    no_rules: Annotated[bool, typer.Option("--no-rules", help="Omit placement rules and pools.")] = False,
     yes: Yes = False,
     output: Output = Format.TABLE,
     socket: Socket = "",

@@ -216,7 +216,7 @@ def restore(
     no_network: Annotated[
         bool, typer.Option("--no-network", help="Isolate the VE: its VMs reach only each other.")
     ] = False,
-    no_rules: Annotated[bool, typer.Option("--no-rules", help="Leave its placement rules out.")] = False,
+    no_rules: Annotated[bool, typer.Option("--no-rules", help="Omit placement rules and pools.")] = False,
     force: Annotated[
         bool, typer.Option("--force", help="Restore even if the image store may lack free space.")
     ] = False,

@@ -75,6 +75,7 @@ def _notes(row: ImageRow) -> list[str]:
         "vm": "disk of a VM",
         "aside": "in the trash",
         "memory": "memory of a VM",
+        "seal": "disk of a checkpoint",
         "job": "file of a job",
     }
     kept = kinds.get(about.get("of", ""), f"template of {about['template']}" if "template" in about else "")

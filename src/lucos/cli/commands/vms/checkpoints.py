@@ -34,7 +34,7 @@ REMOVAL_TIMEOUT_S = 90.0
 def checkpoint(
     target: Target = "",
     tag: Tagged = None,
-    note: Annotated[str, typer.Option(help="A few words, for luc image log.")] = "",
+    note: Annotated[str, typer.Option(help="A few words, for luc checkpoint ls.")] = "",
     memory: Annotated[
         bool,
         typer.Option(
@@ -46,7 +46,7 @@ def checkpoint(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Save the disks of VMs as they are at one instant, as versions of images.
+    """Save the disks of VMs as they are at one instant.
 
     luc checkpoint restore goes back to it. Other VMs can boot from it: image = "shop.db1@2".
     """

@@ -25,6 +25,7 @@ from lucos.model import Migrate
 from lucos.model.ve.changes import BLOCKS_OTHERS, BLOCKS_SSH, When
 from lucos.model.ve.edits import Edited, Edits, VeSettings
 from lucos.model.vm.nics import NICS_PENDING
+from lucos.model.vm.pools import DEFAULT_POOL
 
 app = typer.Typer()
 ATTEMPTS_MAX = 8
@@ -52,9 +53,10 @@ def _option(metavar: str, text: str, *names: str) -> Any:
 )
 def set_(
     target: Annotated[str, typer.Argument(help="A VM, or a VE for all its VMs.")],
-    cpu: Annotated[int | None, _option("N", "Virtual CPUs.", "--cpus", "--cpu")] = None,
+    cpu: Annotated[int | None, _option("N", "Virtual CPUs.", "--cpus", "--cpu", "--cores")] = None,
     memory: Annotated[str | None, _option("SIZE", "Such as 512m or 8g.")] = None,
     disk: Annotated[Many, _option("[NAME=]SIZE", "Grow the boot disk, or add or grow a data disk.")] = None,
+    pool: Annotated[Many, _option("[NAME=]POOL", "Move the VM's disks, or a data disk, to a pool.")] = None,
     attach_disk: Annotated[Many, _option("NAME", "Attach an existing data disk.")] = None,
     detach_disk: Annotated[Many, _option("NAME", "Detach a data disk, and keep its data.")] = None,
     add_nic: Annotated[Many, _option("LAN[,KEY=VALUE]", "Add a NIC, with the keys of --nic.")] = None,
@@ -85,14 +87,17 @@ def set_(
 ) -> None:
     """Change the settings of a VM, or show them. A stopped VM stays stopped."""
     sizes = {name: gib_of(size, "--disk") for name, _, size in (it.rpartition("=") for it in disk or ())}
+    pools = dict(text.rpartition("=")[::2] for text in pool or ())
     given: dict[str, Any] = {
         "cpu": cpu,
         "memory_mib": None if memory is None else mib_of(memory, "--memory"),
         "disk_gib": sizes.pop("", None),
+        "pool": pools.pop("", None),
         "disks": [
             *({"name": name, "remove": True} for name in detach_disk or ()),
             *({"name": name} for name in attach_disk or ()),
             *({"name": name, "size_gib": size_gib} for name, size_gib in sizes.items()),
+            *({"name": name, "pool": to} for name, to in pools.items()),
         ],
         "nics": [
             *(_numbered_nic(text, "--nic") for text in nic or ()),
@@ -241,6 +246,8 @@ def _lines(client: Client, settings: VeSettings) -> list[str]:
             ("cpus", str(vm.cpu)),
             ("memory", f"{vm.memory_mib} MiB"),
             *((name, f"{gib} GiB" if gib else "its original size") for name, gib in sizes.items()),
+            *([("pool", vm.pool)] if vm.pool != DEFAULT_POOL else []),
+            *((f"pool of {disk.name}", disk.pool) for disk in vm.disks if disk.pool),
             *((f"nic {number}", f"{link} {link.mac}") for number, link in enumerate(vm.nics, 1)),
             *(("publish", str(entry)) for entry in vm.ports),
             ("allow", "everything" if vm.allow is None else ", ".join(vm.allow) or "nothing"),

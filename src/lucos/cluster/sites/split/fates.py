@@ -46,6 +46,7 @@ from lucos.images.blobs.catalogue import unpack_name
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.model import VirtualEnvironment
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import seal_image
 from lucos.monitoring.alerts.receivers import RECEIVERS
 from lucos.networks import allotments
 from lucos.networks.messages import Entrance
@@ -110,6 +111,12 @@ class Side:
         disks = values_in(self.records, DISKS)
         used |= {each.disk.image for name, each in disks.items() if self.has_name(name + OF_DISK)}
         return {name.partition("@")[0] for name in used}
+
+    @cached_property
+    def seal_images(self) -> set[str]:
+        lineages = values_in(self.records, VOLUMES).values()
+        kept = (it for it in lineages if self.has_name(stem_of(it.name)) or it.name in self.used_images)
+        return {seal_image(seal) for lineage in kept for seal in lineage.seals}
 
     @cached_property
     def has_journal(self) -> dict[str, bool]:
@@ -189,6 +196,7 @@ def _image_record(side: Side, record: Record) -> bytes | None:
         case "names":
             of = unpack_name(first, record.value).about.get("of", "")
             kept = of == "empty" or first in side.used_images or side.has_name(stem_of(first) if of else "")
+            kept = first in side.seal_images if of == "seal" else kept
         case "pins":
             kept = record.value.decode() not in side.other_hosts
         case "hosts" if side.moves and first in side.split.moving:

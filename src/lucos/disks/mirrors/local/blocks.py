@@ -7,6 +7,8 @@ from array import array
 from collections.abc import Iterator
 from threading import Lock
 
+from lucos.images.plain_file import file_extents
+
 BLOCKS = 64
 """Blocks of a chunk, one bit each."""
 WHOLE = (1 << BLOCKS) - 1
@@ -75,12 +77,17 @@ class Blocks:
         data = _NONE_BYTES if page is _NONE else _ALL_BYTES if page is _ALL else page.tobytes()
         return data[: 8 * self._chunks - number * PAGE_BYTES]
 
-    def load(self, fd: int) -> list[int]:
-        """Load the masks from a file. Returns the numbers of the pages that may have changed."""
+    def load(self, fd: int, *, sparse: bool = False) -> list[int]:
+        """Load the masks from a file. Returns the numbers of the pages that may have changed.
+
+        `sparse` skips the file's holes, and is for masks that are still empty.
+        """
         changed: list[int] = []
         data = bytearray(_READ_BYTES)
         alike = [(page.tobytes() * _READ_PAGES, [page] * _READ_PAGES) for page in (_NONE, _ALL)]
         for begin in range(0, 8 * self._chunks, _READ_BYTES):
+            if sparse and all(extent.hole for extent in file_extents(fd, begin, _READ_BYTES)):
+                continue
             del data[min(os.preadv(fd, [data], begin), 8 * self._chunks - begin) :]
             numbers = slice(begin // PAGE_BYTES, (begin + _READ_BYTES) // PAGE_BYTES)
             if pages := next((pages for content, pages in alike if data == content), None):
@@ -101,5 +108,34 @@ class Blocks:
                     changed.append(number)
         return changed
 
+    def update(self, other: Blocks) -> None:
+        """Add the blocks of `other`."""
+        for number, page in other.filled():
+            if (own := self.pages[number]) is not _ALL:
+                if page is not _ALL and own is not _NONE:
+                    both = (int.from_bytes(own) | int.from_bytes(page)).to_bytes(PAGE_BYTES)
+                    self.pages[number] = _ALL if both == _ALL_BYTES else array("Q", both)
+                else:
+                    self.pages[number] = _ALL if page is _ALL else page[:]
+
+    def copy(self) -> Blocks:
+        (blocks := Blocks(self._chunks)).update(self)
+        return blocks
+
+    def count(self) -> int:
+        return sum(
+            PAGE_CHUNKS * BLOCKS if page is _ALL else int.from_bytes(page).bit_count()
+            for _, page in self.filled()
+        )
+
     def clear(self) -> None:
         self.pages[:] = [_NONE] * len(self.pages)
+
+
+def block_runs(mask: int) -> Iterator[tuple[int, int]]:
+    """The first block and the end of each run of set bits."""
+    while mask:
+        lowest = mask & -mask
+        carried = mask + lowest
+        yield lowest.bit_length() - 1, (carried & -carried).bit_length() - 1
+        mask &= carried

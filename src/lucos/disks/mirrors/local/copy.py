@@ -1,11 +1,10 @@
-"""The local copy of a disk: a sparse file, and masks of its valid blocks."""
+"""The local copy of a disk: its layers, and the state of its chunks."""
 
 from __future__ import annotations
 
-import os
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from itertools import compress, count
 from pathlib import Path
 from threading import Lock
@@ -13,6 +12,10 @@ from threading import Lock
 from blake3 import blake3
 
 from lucos.disks.mirrors.local.activity_log import ActivityLog
+from lucos.disks.mirrors.local.blocks import block_runs
+from lucos.disks.mirrors.local.chain import DISK as DISK
+from lucos.disks.mirrors.local.chain import allocated_bytes
+from lucos.disks.mirrors.local.layers import Layers
 from lucos.disks.mirrors.local.masks import (
     BLOCKS,
     CLEAN,
@@ -26,9 +29,6 @@ from lucos.disks.mirrors.local.masks import (
 )
 from lucos.images.plain_file import write_all, zero_range
 
-DISK = "disk"
-"""The sparse file. The process that has the mirror open holds a lock on it."""
-
 ABSENT = bytes(16)
 
 LOCKS = 64
@@ -40,25 +40,31 @@ class LocalCopy:
     """The files of a mirror in `folder`, made when they are not there."""
 
     def __init__(self, folder: Path, size_bytes: int, chunk_bytes: int) -> None:
-        self.folder = folder
         self.size_bytes = size_bytes
         self.chunk_bytes = chunk_bytes
         self.block_bytes = chunk_bytes // BLOCKS
         self.chunks = -(-size_bytes // chunk_bytes)
-        self.fd = os.open(folder / DISK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        if os.fstat(self.fd).st_size != size_bytes:
-            os.ftruncate(self.fd, size_bytes)
-        self.masks = Masks(folder, self.chunks)
-        self.activity = ActivityLog(folder, self.chunks, chunk_bytes)
+        with ExitStack() as files:
+            self.layers = files.enter_context(closing(Layers(folder, size_bytes, chunk_bytes)))
+            self.masks = files.enter_context(closing(Masks(folder, self.layers, self.chunks)))
+            self.activity = ActivityLog(folder, self.chunks, chunk_bytes)
+            files.pop_all()
+        self.fd = self.layers.fd
         self._locks = [Lock() for _ in range(LOCKS)]
         self.fetched: deque[tuple[int, int, bool]] = deque()
         """Fetched since the last flush: chunk, block mask, and whether from the migration source."""
+        self.filled: set[int] | None = None
+        """While the folder is copied: the chunks whose files were written, other than by the guest."""
         self.lost: dict[int, int] = {}
         """By chunk, the blocks that the guest wrote and the drive lost."""
         self.failed: set[int] = set()
         """Chunks with a failed write-back."""
         self.rewritten: set[int] = set()
         """The `failed` chunks that were rewritten since the last flush."""
+
+    @property
+    def folder(self) -> Path:
+        return self.layers.folder
 
     def lock(self, chunk: int) -> Lock:
         return self._locks[chunk % LOCKS]
@@ -110,26 +116,32 @@ class LocalCopy:
     def runs(self, chunk: int, mask: int) -> Iterator[tuple[int, int]]:
         """Where the blocks of `mask` begin and end within a chunk, in bytes, neighbours joined."""
         size = self.size(chunk)
-        at = 0
-        while mask >> at:
-            at += _zeros(mask >> at)
-            ones = _zeros(~(mask >> at))
-            if at * self.block_bytes < size:
-                yield at * self.block_bytes, min((at + ones) * self.block_bytes, size)
-            at += ones
+        for first, end in block_runs(mask):
+            if first * self.block_bytes < size:
+                yield first * self.block_bytes, min(end * self.block_bytes, size)
+
+    def read(self, offset: int, size_bytes: int) -> bytes:
+        """A range whose blocks are present."""
+        data = memoryview(bytearray(size_bytes))
+        return bytes(data[: self.layers.read_into(data, offset)])
+
+    def copy_up(self, chunk: int, blocks: int) -> None:
+        """Copy blocks to the top file, before a write changes a part of them. Call with the chunk's lock."""
+        start = chunk * self.chunk_bytes
+        for begin, end in self.runs(chunk, blocks):
+            write_all(self.fd, start + begin, memoryview(self.read(start + begin, end - begin)))
+            self.note_filled(chunk)
 
     def allocated_bytes(self) -> int:
-        return os.fstat(self.fd).st_blocks * 512
+        return allocated_bytes(self.folder)
 
     def digest(self, chunk: int) -> bytes:
         """A hash of a chunk's local blocks and their mask; `ABSENT` if it has none."""
         with self.lock(chunk):
             if not (mask := self.masks.blocks[chunk]):
                 return ABSENT
-            hasher = blake3(mask.to_bytes(8))
-            for begin, end in self.runs(chunk, mask):
-                hasher.update(os.pread(self.fd, end - begin, chunk * self.chunk_bytes + begin))
-            return hasher.digest(len(ABSENT))
+            start = chunk * self.chunk_bytes
+            return blocks_digest(mask, (self.read(start + at, to - at) for at, to in self.runs(chunk, mask)))
 
     def fill(self, chunk: int, data: memoryview | None) -> None:
         """Fill a chunk's missing blocks from `data`, or with zeros for None. The caller holds its lock."""
@@ -142,8 +154,13 @@ class LocalCopy:
                 zero_range(self.fd, start + begin, end - begin, punch=True)
             else:
                 write_all(self.fd, start + begin, data[begin:end])
-        self.add(chunk, WHOLE)
+        self.add(chunk, missing)
         self.fetched.append((chunk, missing, elsewhere))
+        self.note_filled(chunk)
+
+    def note_filled(self, chunk: int) -> None:
+        if (filled := self.filled) is not None:
+            filled.add(chunk)
 
     def add(self, chunk: int, blocks: int) -> None:
         """Mark blocks as present in the file. The caller holds the chunk's lock."""
@@ -161,15 +178,15 @@ class LocalCopy:
 
     def lose_fetched(self, chunk: int, blocks: int, *, elsewhere: bool) -> None:
         """Mark fetched blocks as missing again. The caller holds all chunk locks."""
-        self.masks.blocks[chunk] &= ~blocks
+        self.masks.lose(chunk, blocks)
         if elsewhere and self.masks.states_map[chunk] != CLEAN:
             self.masks.states_map[chunk] = ELSEWHERE
 
     def lose_written(self, chunk: int, blocks: int) -> None:
         """Mark written blocks as lost, unless they were committed. The caller holds all chunk locks."""
         masks = self.masks
-        masks.blocks[chunk] &= ~blocks
-        if masks.states_map[chunk] == CLEAN:
+        masks.lose(chunk, blocks)
+        if masks.states_map[chunk] == CLEAN and self.layers.is_flat:  # else a lower layer would show
             return
         if masks.states_map[chunk] == ELSEWHERE:  # the rest cannot be told from what is lost
             blocks = WHOLE & ~masks.blocks[chunk]
@@ -185,6 +202,7 @@ class LocalCopy:
         if not masks.new:
             masks.replace({FROZEN: DIRTY, TAKEN: DIRTY})
             for chunk in compress(count(), elsewhere):
+                masks.hide_lower(chunk)
                 if masks.states_map[chunk] != LOST:
                     masks.states_map[chunk] = DIRTY if masks.blocks[chunk] == WHOLE else ELSEWHERE
         elif elsewhere:
@@ -192,6 +210,7 @@ class LocalCopy:
         if elsewhere:
             masks.save_states()
         for chunk in masks.having(LOST):  # which of its missing blocks were lost nobody knows any more
+            masks.hide_lower(chunk)
             self.lost[chunk] = WHOLE & ~masks.blocks[chunk]
         if masks.void:  # from here on they can be believed
             masks.save()
@@ -199,9 +218,11 @@ class LocalCopy:
     def close(self) -> None:
         self.masks.close()
         self.activity.close()
-        os.close(self.fd)
+        self.layers.close()
 
 
-def _zeros(number: int) -> int:
-    """The number of trailing zero bits."""
-    return (number & -number).bit_length() - 1
+def blocks_digest(mask: int, runs: Iterable[bytes | memoryview]) -> bytes:
+    hasher = blake3(mask.to_bytes(8))
+    for run in runs:
+        hasher.update(run)
+    return hasher.digest(len(ABSENT))

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import errno
 import mmap
 import os
-import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import compress, count
 from pathlib import Path
 
 from lucos.disks.mirrors.local.blocks import BLOCKS as BLOCKS
-from lucos.disks.mirrors.local.blocks import PAGE_BYTES, PAGE_CHUNKS, Blocks
+from lucos.disks.mirrors.local.blocks import PAGE_CHUNKS
 from lucos.disks.mirrors.local.blocks import WHOLE as WHOLE
+from lucos.disks.mirrors.local.layer import Layer
+from lucos.disks.mirrors.local.layers import Layers
 from lucos.images.plain_file import drop_cached, reserved, write_all
 
 CLEAN, DIRTY, FROZEN, TAKEN, ELSEWHERE, LOST = range(6)
@@ -31,57 +31,54 @@ _SEARCHED = 4096
 _SLICE = 1 << 18
 """States are gone through in slices, so that no copy of all is made."""
 
-Words = list[tuple[int, bytes]]
-"""Pages of `Masks.blocks` by their offset."""
-
 
 class Masks:
     """The per-chunk state of a mirror.
 
     For chunk `i`, `blocks[i]` masks its local blocks, `states_map[i]` is its state, and `touched[i]` is the
     guest's last access (monotonic seconds, 0.0 for never).
-
-    The files are not memory-mapped, because a write to a mapping on a full drive kills the process. Each
-    change goes to the files first, and raises `OSError` on failure. After a host crash the files may list
-    data that was never flushed. A separate file records the flushed blocks, and `recover` reverts to it.
     """
 
-    def __init__(self, folder: Path, chunks: int) -> None:
+    def __init__(self, folder: Path, layers: Layers, chunks: int) -> None:
         """Open the files for at least one chunk. New files start with all chunks missing and clean."""
-        self.void = _size(folder / "masks") > 0 and not _size(folder / "states")
+        self._layers = layers
+        self.void = not layers.top.new and not _size(folder / "states")
         """Whether the previous process marked the files as invalid; see `discredit`."""
-        self.new = not any(_size(folder / name) for name in ("masks", "states", "flushed"))
+        self.new = layers.top.new and not _size(folder / "states")
         """Whether there were no files before."""
         # A file of states that is empty stays so until `lose_all`, whatever ends this process before.
-        sizes = {"masks": 8 * chunks, "states": 0 if self.void else chunks, "flushed": 8 * chunks}
-        self._fds = [reserved(folder / name, size) for name, size in sizes.items()]
-        self._masks, self._states, self._flushed = self._fds
-        self.blocks = Blocks(chunks)
-        if not self.new:
-            self.blocks.load(self._masks)
+        self._states = reserved(folder / "states", 0 if self.void else chunks)
+        self.blocks = layers.present
         self.states_map = _zeros(chunks) if self.new else _loaded(self._states, chunks)
         self._touched_map = _zeros(8 * chunks)
         self.touched: memoryview[float] = memoryview(self._touched_map).cast("d")
         self._visited: set[int] = set()
-        self._changed: set[int] = set()
-        self._failed = self._unsynced = False
+        self._unsynced = False
 
-    def distrust(self) -> None:
-        """Make the next flush record all of `blocks`, as the recorded state is unknown."""
-        self._changed.update(range(len(self.blocks.pages)))
+    @property
+    def top(self) -> Layer:
+        return self._layers.top
 
     def add(self, chunk: int, blocks: int) -> None:
-        """These blocks of a chunk are in the local file now."""
-        blocks |= self.blocks[chunk]
-        write_all(self._masks, 8 * chunk, memoryview(blocks.to_bytes(8, sys.byteorder)))
-        self.blocks[chunk] = blocks
-        self._changed.add(chunk // PAGE_CHUNKS)
+        """These blocks of a chunk are in the top layer now."""
+        (top := self._layers.top).add(chunk, blocks)
+        if top.blocks is not self.blocks and blocks & ~self.blocks[chunk]:
+            self.blocks[chunk] |= blocks
 
     def remove(self, chunk: int) -> None:
         """Mark all blocks of a chunk as missing."""
-        write_all(self._masks, 8 * chunk, memoryview(bytes(8)))
+        self.top.remove(chunk)
         self.blocks[chunk] = 0
-        self._changed.add(chunk // PAGE_CHUNKS)
+
+    def lose(self, chunk: int, blocks: int) -> None:
+        """Mark blocks as missing, in memory."""
+        self.blocks[chunk] &= ~blocks
+        self.top.blocks[chunk] &= ~blocks
+
+    def hide_lower(self, chunk: int) -> None:
+        """Count only the top layer's blocks of a chunk, as the others may be outdated."""
+        if self.blocks[chunk] != (mask := self.top.blocks[chunk]):
+            self.blocks[chunk] = mask
 
     def mark(self, chunk: int, state: int) -> None:
         # The files record a chunk of a running commit as DIRTY already.
@@ -159,55 +156,18 @@ class Masks:
 
     def save(self) -> None:
         """Write the in-memory state to the files. Writers must be blocked."""
-        for fd in (self._masks, self._states):
-            drop_cached(fd)
-        self._save_blocks(range(len(self.blocks.pages)))
+        drop_cached(self._states)
+        self.top.save()
         self.save_states()
-
-    def _save_blocks(self, pages: Iterable[int]) -> None:
-        for page in pages:
-            write_all(self._masks, page * PAGE_BYTES, memoryview(self.blocks.page_bytes(page)))
 
     def save_states(self, ranges: Iterable[range] | None = None) -> None:
         for part in self._slices() if ranges is None else ranges:
             write_all(self._states, part.start, memoryview(self.states_map[part.start : part.stop]))
 
-    def unrecorded(self) -> Words:
-        """The changed mask pages, to pass to `record` once their data is durable."""
-        # Each step is atomic. A page that changes again between them is copied below.
-        pages = list(self._changed)
-        self._changed.difference_update(pages)
-        return [(page * PAGE_BYTES, self.blocks.page_bytes(page)) for page in pages]
-
-    def record(self, words: Words) -> None:
-        """Durably record the masks of flushed blocks. After a failure, the next flush retries."""
-        if not words:
-            return
-        try:
-            for offset, word in words:
-                write_all(self._flushed, offset, memoryview(word))
-            os.fdatasync(self._flushed)
-            if self._failed:
-                self._compare(words)
-        except OSError:
-            drop_cached(self._flushed)
-            self._failed = True
-            self.distrust()
-            raise
-
-    def _compare(self, words: Words) -> None:
-        """After a failure, verify the written masks by reading them back from the drive."""
-        drop_cached(self._flushed)
-        if any(os.pread(self._flushed, len(word), offset) != word for offset, word in words):
-            raise OSError(errno.EIO, "the drive returns data that differs from what was written")
-        self._failed = False
-
-    def not_recorded(self, words: Words) -> None:
-        self._changed.update(offset // PAGE_BYTES for offset, _ in words)
-
     def lose_all(self) -> None:
         """Recover from `void` files: mark all chunks as missing and LOST."""
         self.blocks.clear()
+        self.top.blocks.clear()
         self.states_map[:] = bytes((LOST,)) * len(self.states_map)
         try:
             self.save()
@@ -226,19 +186,18 @@ class Masks:
 
     def recover(self, hot: list[range] | None) -> None:
         """After a host crash, keep only flushed blocks, and the states outside the `hot` chunks, if known."""
-        changed = self.blocks.load(self._flushed)
+        self._layers.revert()
         if hot is None or self.void or next(self.having(LOST), None) is not None:
             self.suspect([range(len(self.states_map))])
             self.save()
         else:
             self.suspect(hot)
-            self._save_blocks(changed)
             self.save_states(hot)
 
     def sync(self) -> bool:
         """Sync the mask and state files. Returns False if this or any earlier sync failed."""
         try:
-            os.fdatasync(self._masks)
+            self.top.sync_masks()
             os.fdatasync(self._states)
         except OSError:
             self._unsynced = True  # the kernel says so only once
@@ -248,8 +207,7 @@ class Masks:
         self.touched.release()
         for mapped in (self.states_map, self._touched_map):
             mapped.close()
-        for fd in self._fds:
-            os.close(fd)
+        os.close(self._states)
 
 
 def _size(path: Path) -> int:

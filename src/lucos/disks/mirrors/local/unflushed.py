@@ -12,7 +12,8 @@ import errno
 import logging
 import os
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from itertools import repeat
 from threading import Lock
 
@@ -20,9 +21,11 @@ from blake3 import blake3
 
 from lucos.common.errors import OperationFailed
 from lucos.disks.mirrors.local.copy import LocalCopy
-from lucos.disks.mirrors.local.masks import WHOLE, Words
+from lucos.disks.mirrors.local.layer import Words
+from lucos.disks.mirrors.local.masks import WHOLE
 from lucos.disks.mirrors.local.write_copies import WRITES_MAX, Kept
 from lucos.disks.mirrors.write_gate import Gate
+from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.images import plain_file
 
 NOTES_MAX = 2 * WRITES_MAX
@@ -34,7 +37,8 @@ log = logging.getLogger(__name__)
 class Unflushed:
     """A disk's unflushed writes. Writers append to `notes` after each write, inside the gate."""
 
-    def __init__(self, local: LocalCopy, gate: Gate) -> None:
+    def __init__(self, local: LocalCopy, gate: Gate, block_map: BlockMap) -> None:
+        self._block_map = block_map
         self._local = local
         self._gate = gate
         self.notes: deque[tuple[int, int]] = deque()
@@ -50,7 +54,7 @@ class Unflushed:
     def distrust(self) -> None:
         """Treat all data as unflushed, because the previous process crashed."""
         self._unknown = True
-        self._local.masks.distrust()
+        self._local.masks.top.distrust()
         if self._local.masks.void:
             self._local.masks.lose_all()
 
@@ -64,26 +68,50 @@ class Unflushed:
             words = self._bring()
             if self._local.lost:
                 # After a crash of the machine, what was flushed before is a better answer than the base.
-                self._local.masks.not_recorded(words)
+                self._local.masks.top.not_recorded(words)
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
-            self._local.masks.record(words)
+            self._local.masks.top.record(words)
+            self._local.layers.sync()
             self._done = number
+
+    @contextmanager
+    def quiesced(self) -> Iterator[None]:
+        """Within this context all data is durable, and nothing writes or flushes. Raises `OSError`."""
+        local = self._local
+        self.flush()
+        if self.notes or self._older:  # what came during a long flush would hold up the guest below
+            self.flush()
+        with self._syncing:
+            with self._gate.closed(), local.still():
+                if local.lost or local.rewritten:
+                    raise OSError(errno.EIO, os.strerror(errno.EIO))
+                try:
+                    self._bring_once()
+                except OSError as error:
+                    failure = error
+                else:
+                    local.masks.top.record(local.masks.top.unrecorded())
+                    yield
+                    return
+            self._fail(failure)
+        raise failure
 
     def _bring(self) -> Words:
         """Sync the file, retrying once if a failure lost nothing. Returns the mask pages to record."""
         for again in (True, False):
-            words = self._local.masks.unrecorded()
+            words = self._local.masks.top.unrecorded()
             try:
                 self._bring_once()
                 break
             except OSError as error:
-                self._local.masks.not_recorded(words)
+                self._local.masks.top.not_recorded(words)
                 self._fail(error)
                 if self._local.lost or not again:
                     raise
         return words
 
     def _bring_once(self) -> None:
+        self._block_map.collect_notes()
         notes, fetched = len(self.notes), len(self._local.fetched)
         if not self._older and not self._unknown:
             self._kept.copy(self.notes, notes)
@@ -164,10 +192,11 @@ class Unflushed:
             self._fold()
             self.notes.extend(safe)
             self._lose(again)
+            self._block_map.clear()
             local.rewritten = set(again)
             local.failed |= again.keys()
             self.failures += 1
-            local.masks.distrust()
+            local.masks.top.distrust()
             try:
                 local.masks.save()
             except OSError:
@@ -184,7 +213,7 @@ class Unflushed:
     def _lose(self, again: dict[int, int]) -> None:
         local = self._local
         if self._unknown:
-            self._older = dict(local.masks.blocks.present())
+            self._older = dict(local.masks.top.blocks.present())
         for chunk, blocks, elsewhere in local.fetched:
             blocks &= ~self._older.get(chunk, 0) & ~again.get(chunk, 0)
             local.lose_fetched(chunk, blocks, elsewhere=elsewhere)

@@ -20,6 +20,7 @@ from lucos.environments.protection import check_unprotected
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, create, mark_busy, read_disks, undone
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
+from lucos.environments.workflows.disks.sealing import upload_seals
 from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.suspend_resume import switch
@@ -186,6 +187,7 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume]) -> None:
     await _want(ctx, volumes)
     perform(renew())
     try:
+        await upload_seals(ctx, volumes)  # also those of the disks that these volumes replace
         obstacles = await wait_stored(ctx.calls, volumes, tell, ctx.gone, ids)
     finally:
         waiting = False

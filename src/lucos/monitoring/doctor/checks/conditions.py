@@ -10,8 +10,8 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.disks import disks_dir
 from lucos.api.answers import Finding
 from lucos.common.plain import amount
+from lucos.disks.pools.layout import REPLICAS
 from lucos.disks.replicas.secondaries import lie_apart
-from lucos.disks.replication.roles import REPLICAS
 from lucos.model import Node
 from lucos.model.conditions import Condition
 from lucos.monitoring.doctor import probes

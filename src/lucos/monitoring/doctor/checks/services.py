@@ -13,10 +13,12 @@ from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
 from lucos.cluster.etcd import Health, health
-from lucos.common.errors import Unreachable
+from lucos.common.errors import LucError, Unreachable
+from lucos.disks.nbd.core.library import Unavailable
 from lucos.disks.service import control
 from lucos.monitoring.doctor.findings import error, ok, warning
 from lucos.resources.messages import VmView
+from lucos.storage import protocol
 
 ANSWER_S = 2.0
 
@@ -47,9 +49,19 @@ def judge_agent(running: str, installed: str) -> list[Finding]:
 
 def check_disk_service(config: AgentConfig) -> list[Finding]:
     if control.answers(disks_dir(config)):
-        return [ok("answers")]
+        try:
+            return judge_core(control.ask(disks_dir(config), protocol.Core(), ANSWER_S))
+        except LucError:  # it is starting, or of an earlier release
+            return [ok("answers")]
     fix = start_command("luc-disks", "the agent starts it")
     return [error("does not answer: VMs have no disks without it", fix)]
+
+
+def judge_core(missing: Unavailable | None) -> list[Finding]:
+    if missing is None:
+        return [ok("answers")]
+    text = f"disks are slower without the compiled core: {missing.reason}"
+    return [warning(text, f"{missing.hint}; then systemctl reload luc-disks")]
 
 
 def judge_vms(node: str, vms: Iterable[VmView]) -> list[Finding]:

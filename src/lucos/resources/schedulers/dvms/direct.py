@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from lucos.model import Instance, Migrate, Node, Plan, PlannedAction, VmState
-from lucos.model.migration_cost import move_cost
+from lucos.model.migration_cost import move_cost, pool_obstacle
 from lucos.model.vm.features import lacked_feature
 from lucos.placement.constraints import meaning_of
 from lucos.resources.host.snapshots import Room
@@ -90,6 +90,7 @@ class _Host:
         fits = fits and all(
             meaning_of(rule).admits(rule, self.node.name, self.guests) for rule in spec.constraints
         )
+        fits = fits and not pool_obstacle(vm, self.node)
         fits = fits and not lacked_feature(self.node.platform, spec, moves=True)
         return fits and not self.node.platform.lacks(
             spec.cpu_model, spec.machine, there.processor, spec.lan_names, there.vendor

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
-from lucos.model.migration_cost import move_cost
+from lucos.model.migration_cost import move_cost, pool_obstacle
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import deferred, unwanted
 from lucos.resources.schedulers.snooze.messages import Charge, charge_of
@@ -41,7 +41,7 @@ class _Loads:
         The host of its replica comes first.
         """
         for node in sorted(destinations, key=lambda node: node != vm.replica):
-            if self._snapshots[node].node.refusal(vm.spec.ve):
+            if (host := self._snapshots[node].node).refusal(vm.spec.ve) or pool_obstacle(vm, host):
                 continue
             capacity = self._snapshots[node].node.capacity
             after = self.of[node] + vm.demand

@@ -11,6 +11,7 @@ const FIRST_QUOTA = {
   memory_mib: 8192,
   disk_gib: 100,
   lans: [],
+  pools: [],
   ports: [],
   uplink: false,
   backups: 0,
@@ -128,6 +129,7 @@ const fieldsOf = (quota) => [
     value: quota.ports.join(", "),
   },
   { name: "lans", label: "LANs to join", placeholder: "none", value: quota.lans.join(", ") },
+  { name: "pools", label: "Storage pools", placeholder: "only default", value: quota.pools.join(", ") },
   { name: "backups", label: "Backups on each target", type: "number", min: 0, value: quota.backups },
   {
     name: "backup_targets",
@@ -154,6 +156,7 @@ function requestOf(values) {
     ...Object.fromEntries(limits),
     ports: words(values.ports),
     lans: words(values.lans),
+    pools: words(values.pools),
     backups: Number(values.backups),
     backup_targets: words(values.backup_targets),
   };
@@ -161,7 +164,8 @@ function requestOf(values) {
 
 /** @param {Record<string, any>} values */
 function commandOf(values) {
-  const { owner, ports, lans, uplink, inherit, backups, backup_targets, ...limits } = requestOf(values);
+  const { owner, ports, lans, pools, uplink, inherit, backups, backup_targets, ...limits } =
+    requestOf(values);
   /** @type {(name: string, all: string[]) => string[]} */
   const exactly = (name, all) => (all.length ? option(name, ...all) : [`${name}=`]);
   return luc(
@@ -171,6 +175,7 @@ function commandOf(values) {
     ...Object.keys(LIMITS).map((name) => `--${name.replace("_", "-")}=${limits[name]}`),
     ...exactly("--port", ports),
     ...exactly("--lan", lans),
+    ...exactly("--pool", pools),
     `--backups=${backups}`,
     ...exactly("--backup-target", backup_targets),
     uplink ? "--uplink" : "--no-uplink",

@@ -68,6 +68,15 @@ export const dataDisk = (disk) => ({
     size ? ["--disk", `${name || "NAME"}=${size}g`] : ["--attach-disk", name || "NAME"],
 });
 
+/** @param {Luc.VmSettings} vm @param {Luc.DataDisk} [disk] @returns {Form} */
+export const changePool = (vm, disk) => ({
+  label: "Pool",
+  text: "The data moves in the background while the VM runs.",
+  fields: [{ name: "pool", label: "Storage pool", value: disk?.pool ?? vm.pool, required: true }],
+  edits: ({ pool }) => (disk ? { disks: [{ name: disk.name, pool }] } : { pool }),
+  options: ({ pool }) => ["--pool", disk ? `${disk.name}=${pool}` : pool],
+});
+
 /** @param {Luc.DataDisk} disk @returns {Form} */
 export const detach = ({ name }) => ({
   label: "Detach",

@@ -6,6 +6,7 @@ import { scheduleText } from "../storage/schedule.js";
 import { editing } from "./edit.js";
 import {
   backingUp,
+  changePool,
   dataDisk,
   detach,
   noting,
@@ -54,17 +55,19 @@ export function Settings({ vm: { id, owner } }) {
     return html`<div class="columns settings">
         ${facts(
           "Size",
-          [resize(vm)],
+          [resize(vm), changePool(vm)],
           [
             ["CPUs", vm.cpu],
             ["Memory", mib(vm.memory_mib)],
             ["Boot disk", diskSize(vm.disk_gib)],
+            ["Pool", vm.pool],
           ],
         )}
         ${list("Data disks", dataDisk(), vm.disks, [
           { title: "Disk", cell: (disk) => disk.name },
           { title: "Size", cell: (disk) => diskSize(disk.size_gib) },
-          { title: "", cell: (disk) => buttons(dataDisk(disk), detach(disk)) },
+          { title: "Pool", wide: true, cell: (disk) => disk.pool ?? vm.pool },
+          { title: "", cell: (disk) => buttons(dataDisk(disk), changePool(vm, disk), detach(disk)) },
         ])}
       </div>
       ${list("NICs on LANs", nicEdit(), nics, [

@@ -4,6 +4,7 @@ import { bytes, Card, html, Loaded, Meter, Note, Page, seesAll, Table, useQuery 
 import { link } from "../parts/cells.js";
 import { Disks } from "../parts/disks.js";
 import { Tabs } from "../parts/tabs.js";
+import { Pools } from "./pools.js";
 import { Trash } from "./trash.js";
 
 /** @type {Tools.Column<Luc.DriveRow>[]} */
@@ -24,6 +25,7 @@ const COLUMNS = [
 export default function Storage() {
   const tabs = {
     Capacity: seesAll() && html`<${Capacity} />`,
+    Pools: seesAll() && html`<${Pools} />`,
     Disks: html`<${Disks} />`,
     Trash: html`<${Trash} />`,
   };

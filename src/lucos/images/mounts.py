@@ -24,6 +24,20 @@ def unmounted(folder: Path) -> Path | None:
     return next((point for point in above if point not in mounted), None)
 
 
+def file_system(folder: Path) -> str:
+    """The type of the file system of a resolved path, such as ext4."""
+    return _mount_field(folder, 2)
+
+
+def mount_options(folder: Path) -> list[str]:
+    return _mount_field(folder, 3).split(",")
+
+
+def _mount_field(folder: Path, column: int) -> str:
+    found = dict(_table(MOUNTED, column))
+    return next((found[each] for each in (folder, *folder.parents) if each in found), "")
+
+
 def _expected() -> Iterator[Path]:
     points = [point for point, _ in _table(FSTAB)]
     for unit in UNITS.glob("*.mount"):
@@ -31,10 +45,13 @@ def _expected() -> Iterator[Path]:
     return (Path(os.path.realpath(point)) for point in points if point.is_absolute())
 
 
-def _table(path: Path) -> Iterator[tuple[Path, str]]:
+def _table(path: Path, column: int = 2) -> Iterator[tuple[Path, str]]:
     for fields in map(str.split, _text(path).splitlines()):
-        if len(fields) > 2 and not fields[0].startswith("#"):
-            yield Path(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), fields[1])), fields[2]
+        if len(fields) > column and not fields[0].startswith("#"):
+            yield (
+                Path(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), fields[1])),
+                fields[column],
+            )
 
 
 def _text(path: Path) -> str:

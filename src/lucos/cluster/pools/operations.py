@@ -1,0 +1,137 @@
+"""The operations of `luc pool`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors import address
+from lucos.agent.context import AgentContext
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.queries.trackers import documents_of, member_of
+from lucos.api import requests
+from lucos.cluster.pools.monitor import POOLS, SERVICE_S, AskPools, HostPools
+from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.common.plain import counted, listed
+from lucos.compat.host_records import refuse_older_hosts
+from lucos.disks.pools.table import PoolChange
+from lucos.environments.name_lookup import unknown
+from lucos.environments.records.ves import VES
+from lucos.model import Event
+from lucos.model.events import EventKind
+from lucos.model.vm.pools import DEFAULT_POOL, PoolRow
+
+_LIST_S, _POLL_S = 5.0, 1.0
+_AT_ONCE = 64
+Answers = Mapping[str, HostPools]
+
+
+@operation(requests.Pools, needs=Permission.LOOK)
+async def pools(context: Context, request: requests.Pools) -> list[PoolRow]:
+    answers = await _ask(context.agent, await _hosts(context.agent, ()))
+    if silent := [host for host, answer in answers.items() if answer.error]:
+        await context.warn("", f"the pools of {listed(silent, 5)} are unknown: {answers[silent[0]].error}")
+    return _rows(answers, request.name)
+
+
+@operation(requests.AddPool, needs=Permission.GOVERN)
+async def add_pool(context: Context, request: requests.AddPool) -> list[PoolRow]:
+    agent = context.agent
+    refuse_older_hosts(await agent.roster.hosts(), "luc pool add")
+    hosts = await _hosts(agent, request.hosts)
+    return _rows(await _change(agent, hosts, PoolChange("add", request.name, request.path)), request.name)
+
+
+@operation(requests.DrainPool, needs=Permission.GOVERN)
+async def drain_pool(context: Context, request: requests.DrainPool) -> list[PoolRow]:
+    agent, name = context.agent, request.name
+    hosts = await _holders(agent, name, request.hosts)
+    answers, told = await _change(agent, hosts, PoolChange("drain", name, to=request.to)), ""
+    hint = f"the drain continues: luc pool show {name} follows it, and luc pool undrain ends it"
+    while left := [(row, disk) for row in _rows(answers, name) for disk in row.disks]:
+        row, disk = min(left, key=lambda each: (bool(each[1].error), not each[1].progress))
+        if not row.drain_to:
+            raise OperationFailed(f"the drain of {name} on {row.host} was cancelled")
+        if disk.error:
+            raise OperationFailed(f"{disk.volume} is still in {name} on {row.host}: {disk.error}", hint=hint)
+        if told != (
+            told := f"{counted(len(left), 'disk')} left; {disk.volume}: {disk.progress or 'waiting'}"
+        ):
+            await context.emit(Event(time.time(), agent.node, EventKind.VM_PROGRESS, name, told))
+        await asyncio.sleep(_POLL_S)
+        answers = _checked(await _ask(agent, hosts), hint)
+    return _rows(answers, name)
+
+
+@operation(requests.UndrainPool, needs=Permission.GOVERN)
+async def undrain_pool(context: Context, request: requests.UndrainPool) -> list[PoolRow]:
+    hosts = await _holders(context.agent, request.name, request.hosts)
+    return _rows(await _change(context.agent, hosts, PoolChange("undrain", request.name)), request.name)
+
+
+@operation(requests.RemovePool, needs=Permission.GOVERN, always_audited=True)
+async def remove_pool(context: Context, request: requests.RemovePool) -> None:
+    agent, name = context.agent, request.name
+    hosts = await _holders(agent, name, request.hosts)
+    if not request.hosts:
+        if request.force:
+            raise InputError("--force gives up the data of a failed drive", hint="name its host with --host")
+        if users := [vm.id for ve in await documents_of(agent, VES) for vm in ve.vms if name in vm.pools]:
+            hint = f"luc set {users[0]} --pool {DEFAULT_POOL} moves a VM; --host removes one host's drive"
+            raise Refused(f"the pool {name} is used by {listed(users, 3)}", hint=hint)
+    await _change(agent, hosts, PoolChange("remove", name, force=request.force))
+
+
+async def _hosts(agent: AgentContext, named: Collection[str]) -> list[str]:
+    joined = await agent.roster.hosts()
+    hosts = {*joined, *agent.present()} - {name for name, host in joined.items() if host.witness}
+    for name in sorted({*named} - hosts):
+        raise unknown("host", name, sorted(hosts))
+    return sorted({*named} or hosts)
+
+
+async def _holders(agent: AgentContext, name: str, named: Collection[str]) -> list[str]:
+    answers = _checked(await _ask(agent, await _hosts(agent, named)), "--host selects other hosts")
+    return [row.host for row in _rows(answers, name)]
+
+
+async def _change(agent: AgentContext, hosts: Collection[str], change: PoolChange) -> Answers:
+    hint = "no host was changed, and --host selects hosts" if len(hosts) > 1 else ""
+    _checked(await _ask(agent, hosts, replace(change, dry_run=True)), hint)
+    return _checked(await _ask(agent, hosts, change), "repeat the command to finish the change")
+
+
+async def _ask(agent: AgentContext, hosts: Collection[str], change: PoolChange | None = None) -> Answers:
+    turns, timeout_s = asyncio.Semaphore(_AT_ONCE), _LIST_S + SERVICE_S * bool(change)
+
+    async def ask(host: str) -> HostPools:
+        answer = None
+        async with turns:
+            with suppress(Unreachable):
+                if (member := await member_of(agent, host)) and member.present:
+                    question = partial(AskPools, change=change)
+                    answer = await agent.runtime.ask(address(host, POOLS), question, timeout_s)
+        return answer if isinstance(answer, HostPools) else HostPools(0, error="the host does not answer")
+
+    return dict(zip(hosts, await asyncio.gather(*map(ask, hosts)), strict=True))
+
+
+def _checked(answers: Answers, hint: str) -> Answers:
+    if failed := [host for host, answer in answers.items() if answer.error]:
+        first = answers[failed[0]]
+        others = f" (also failed: {listed(failed[1:], 5)})" if failed[1:] else ""
+        raise Refused(f"{failed[0]}: {first.error}{others}", hint="; ".join(filter(None, (first.hint, hint))))
+    return answers
+
+
+def _rows(answers: Answers, name: str) -> list[PoolRow]:
+    rows = [replace(row, host=host) for host, answer in answers.items() for row in answer.pools]
+    if name and name not in (names := {row.name for row in rows}):
+        raise unknown("pool", name, sorted(names))
+    return sorted((row for row in rows if name in ("", row.name)), key=lambda row: (row.name, row.host))

@@ -1,0 +1,157 @@
+"""Gives a starting VM its disk: a new one, or its stopped disk from this host or another."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from typing import Any
+
+from lucos.common.errors import LucError
+from lucos.disks.guest.cloud_init_seeds import seed_disk
+from lucos.disks.guest.folders import Label
+from lucos.disks.migration.destination import MigrationDestination
+from lucos.disks.migration.disk_transfer import RemoteDisk
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.base import Base
+from lucos.disks.replicas.choice import Policy
+from lucos.disks.replicas.state import write_state
+from lucos.disks.service.control import Request, request
+from lucos.disks.state.guest_disk import GuestDisk
+from lucos.disks.state.served_disks import ServedDisks
+from lucos.images.stores import StoreAway
+from lucos.model.vm.pools import DEFAULT_POOL
+
+
+@request("attach")
+class Attach(Request[dict[str, str]]):
+    """Create and serve the disk of `vm`, which boots from `image`. Returns the image's metadata.
+
+    Earlier disks of the VM are fenced. With `again`, the disk keeps its data: see `keeping.Attachment`. A
+    `fresh` disk is deleted when the VM stops. The `seed` files are served on a small read-only disk. The
+    disk has at least `size_bytes`. `source_address` is the address of `source`, as this service knows
+    only the nearest hosts.
+    """
+
+    disk: str
+    image: str
+    vm: str
+    seed: Mapping[str, str] | None = None
+    again: bool = False
+    fresh: bool = False
+    size_bytes: int = 0
+    replicated: bool = False
+    former: str = ""
+    force: bool = False
+    least: int = 0
+    source: str = ""
+    other_site: bool = False
+    group: str = ""
+    source_address: str = ""
+    pool: str = DEFAULT_POOL
+
+    def arguments(self) -> dict[str, Any]:
+        # A service of 0.2.0 would choose by itself which data goes on `again`. `former` makes it refuse.
+        return super().arguments() | ({"former": self.former} if self.again else {})
+
+    @classmethod
+    def upgrade(cls, arguments: dict[str, Any]) -> dict[str, Any]:
+        again = arguments.get("again", False)  # a word in 0.2.0
+        return arguments | {"again": bool(again) if isinstance(again, str) else again}
+
+
+class Attacher:
+    def __init__(self, disks: ServedDisks, incoming: MigrationDestination) -> None:
+        self._disks = disks
+        self._incoming = incoming
+
+    def attach(self, request: Attach) -> dict[str, str]:
+        seed = seed_disk(request.seed, self._disks.root) if request.seed else b""
+        folder, label = self._disks.folder(request.disk), Label(request.vm, request.image, request.fresh)
+        revived = request.again and request.former and not request.source  # it starts where it lies
+        key = "" if revived else self._disks.pools.choose(request.pool)
+        record = label.record(pool=key, policy=Policy(pool=request.pool))
+        if request.replicated:
+            policy = Policy(request.other_site, request.group, request.pool)
+            record = label.record(owner=f"{request.vm}\n{request.image}", policy=policy, pool=key)
+        self._disks.check_new(folder)  # before the lock aborts that disk's upload
+        with self._disks.creating(folder, record):
+            try:
+                about, mirror = self._make(request, folder, label)
+            except BaseException:
+                self._disks.end(request.disk)  # no VM gets it
+                raise
+            self._disks.serve(request.disk, mirror, seed)
+            return about
+
+    def _make(self, request: Attach, folder: GuestDisk, label: Label) -> tuple[dict[str, str], Mirror]:
+        creator, size_bytes, alone = self._disks.creator, request.size_bytes, not request.replicated
+        if not request.again:
+            return creator.make(folder, label, size_bytes, alone=alone)
+        if not request.former:
+            return creator.make_again(
+                folder, label, size_bytes, alone=alone, force=request.force, least=request.least
+            )
+        about = creator.about(request.vm, request.image)
+        if request.source:
+            address = self._disks.replication.address_of(request.source, request.source_address)
+            return about, self._fetch(address, request.former, folder, label, size_bytes)
+        return about, self._revive(self._disks.folder(request.former), folder, label, size_bytes, alone=alone)
+
+    def _revive(
+        self, former: GuestDisk, folder: GuestDisk, label: Label, size_bytes: int, *, alone: bool
+    ) -> Mirror:
+        """Rename a stopped disk, and open it. After a failure it exists under one of the two names."""
+        vm, stored = label.volume, True
+        self._disks.check_over(former)
+        try:
+            self._disks.check_latest(former, folder.name, vm)
+        except StoreAway:
+            if not alone:
+                raise
+            stored = False
+        self._disks.rename(former, folder, label)
+        try:
+            if stored:
+                # A replicated disk replaces the records of its replicas by itself.
+                self._disks.generations.begin(vm, folder.name, fresh=label.fresh, same=not alone)
+                folder.update(unclaimed="")
+        except StoreAway:
+            if not alone:
+                raise
+        return self._open_grown(folder, label, size_bytes)
+
+    def _fetch(self, address: str, former: str, folder: GuestDisk, label: Label, size_bytes: int) -> Mirror:
+        """Take over the stopped disk `former` of another host."""
+        vm = label.volume
+        self._disks.generations.check(vm, folder.name)
+        files = RemoteDisk(self._disks.reach(address), former).rename(folder.name, label)
+        self._disks.nvram.write(folder.name, files)
+        replicated = bool(folder.record.owner)
+        self._disks.generations.begin(vm, folder.name, fresh=label.fresh, same=replicated)
+        there = RemoteDisk(self._disks.reach(address), folder.name)
+        try:
+            mirror, inherited = self._incoming.take_over(folder, there, address)
+        except BaseException:
+            if not folder.exists:
+                with suppress(LucError):  # on failure, the source's copy goes to the trash
+                    there.thaw()
+            raise
+        try:
+            folder.update(unclaimed="")
+            if size_bytes <= mirror.size_bytes:
+                self._disks.apply_replication(folder, mirror, inherited)
+                return mirror
+            if replicated:
+                write_state(folder.path, inherited)
+        except BaseException:
+            mirror.close()
+            raise
+        mirror.close()
+        return self._open_grown(folder, label, size_bytes)
+
+    def _open_grown(self, folder: GuestDisk, label: Label, size_bytes: int) -> Mirror:
+        if size_bytes > Base(folder.path, self._disks.blobs).state.size_bytes:
+            with closing(self._disks.open(folder)) as mirror:
+                self._disks.creator.prepare(folder, mirror, label.volume, label.origin)
+            Base(folder.path, self._disks.blobs).grow(size_bytes)
+        return self._disks.open(folder)

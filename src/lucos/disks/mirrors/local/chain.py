@@ -1,0 +1,132 @@
+"""What a mirror's folder records about its layers and seals. Without that record it has one layer."""
+
+from __future__ import annotations
+
+import os
+from array import array
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from lucos.common.errors import OperationFailed
+from lucos.images.blobs import Version
+from lucos.model.ready import ready
+
+CHAIN = "layers.json"
+DISK = "disk"
+"""The sparse file of the bottom layer. The process that has the mirror open holds a lock on it."""
+MASKS, FLUSHED, MODIFIED = "masks", "flushed", "modified"
+
+SEALS_MAX, BOOKMARKS_MAX = 32, 4
+LAYERS_MAX = 48
+"""Includes the layers of bookmarks, and those that wait for a merge."""
+
+
+@ready
+class Seal(msgspec.Struct, frozen=True):
+    """A disk at one instant: the layers up to the sealed one, over `base`.
+
+    A `temporary` seal is not replicated, and a migration discards it.
+    """
+
+    id: str
+    base: Version
+    temporary: bool = False
+
+
+@ready
+class Entry(msgspec.Struct, frozen=True):
+    """A layer, by the `number` in its file names, and the seal that ended it.
+
+    `bitmap` numbers the file that lists the seal's modified chunks, and is 0 once the seal is dropped.
+    `bookmarks` keep the later layers apart after that, as their masks tell what has changed since.
+    """
+
+    number: int
+    seal: Seal | None = None
+    bitmap: int = 0
+    bookmarks: tuple[str, ...] = ()
+
+    @property
+    def is_boundary(self) -> bool:
+        """Whether the next layer must not be merged into this one."""
+        return bool(self.bitmap or self.bookmarks)
+
+
+@ready
+class Chain(msgspec.Struct, frozen=True):
+    """The layers, bottom first. `released` has the bases of dropped seals until they are unpinned."""
+
+    entries: tuple[Entry, ...] = (Entry(0),)
+    last_number: int = 0
+    released: frozenset[tuple[str, int]] = frozenset()
+
+    @property
+    def seals(self) -> list[Seal]:
+        return [entry.seal for entry in self.entries if entry.seal and entry.bitmap]
+
+    @property
+    def lasting(self) -> frozenset[str]:
+        """The ids of the seals that are not temporary."""
+        return frozenset(seal.id for seal in self.seals if not seal.temporary)
+
+    @property
+    def bases(self) -> set[tuple[str, int]]:
+        """The blob and number of each version that the seals need."""
+        return {(seal.base.blob, seal.base.number) for seal in self.seals}
+
+    def position(self, seal: str, *, bookmarked: bool = False) -> int | None:
+        """The index of a seal's layer. With `bookmarked`, also of a dropped seal that has a bookmark."""
+        for at, entry in enumerate(self.entries):
+            if entry.seal and entry.seal.id == seal and (entry.is_boundary if bookmarked else entry.bitmap):
+                return at
+        return None
+
+
+def layer_file(folder: Path, kind: str, number: int) -> Path:
+    return folder / (f"{kind}.{number}" if number else kind)
+
+
+def numbered_files(folder: Path, kind: str) -> dict[int, Path]:
+    """The files of one kind above the bottom layer, top first."""
+    found = {int(path.suffix[1:]): path for path in folder.glob(f"{kind}.*") if path.suffix[1:].isdigit()}
+    return dict(sorted(found.items(), reverse=True))
+
+
+def read_chain(folder: Path) -> Chain:
+    """Raises `OperationFailed` if the record is damaged."""
+    try:
+        return msgspec.json.decode((folder / CHAIN).read_bytes(), type=Chain)
+    except FileNotFoundError:
+        return Chain()
+    except (msgspec.MsgspecError, UnicodeError) as error:
+        raise OperationFailed(f"{folder / CHAIN} is damaged: {error}") from None
+
+
+def read_seals(folder: Path) -> list[Seal]:
+    """The seals of an open or closed mirror, oldest first."""
+    return read_chain(folder).seals
+
+
+def allocated_bytes(folder: Path) -> int:
+    """The space that the data of all layers takes; 0 without a mirror."""
+    blocks = 0
+    for path in (*numbered_files(folder, DISK).values(), folder / DISK):
+        with suppress(OSError):
+            blocks += path.stat().st_blocks
+    return blocks * 512
+
+
+def flushed_masks(folder: Path, first: int, count: int) -> array[int]:
+    """For each chunk of a range, the blocks that some layer has durably. Raises `OSError`."""
+
+    def read(path: Path) -> int:
+        with path.open("rb", buffering=0) as file:
+            return int.from_bytes(os.pread(file.fileno(), 8 * count, 8 * first), "little")
+
+    bits = 0
+    for path in numbered_files(folder, FLUSHED).values():  # top first, as a merge moves blocks down
+        with suppress(FileNotFoundError):
+            bits |= read(path)
+    return array("Q", (bits | read(folder / FLUSHED)).to_bytes(8 * count, "little"))

@@ -1,0 +1,164 @@
+"""Frees the space of dropped seals, by merging each layer that no seal ends with the next higher one.
+
+A merge overwrites only blocks that the higher layer hides durably. So it can stop anywhere, and start again.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from math import inf
+
+from lucos.disks.mirrors.local.blocks import PAGE_SHIFT, Blocks
+from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.layer import Layer
+from lucos.disks.mirrors.local.unflushed import Unflushed
+from lucos.images.plain_file import drop_cached, write_all, zero_range
+
+STEP_BYTES = 32 << 20
+"""Data that is copied before its old space is freed: the free space that a merge needs."""
+PAUSED_BYTES = 2 << 20
+"""A top layer up to this size is merged while the guest's writes wait."""
+
+
+@contextmanager
+def next_layer(local: LocalCopy, unflushed: Unflushed) -> Iterator[Layer]:
+    """Yield an empty layer for `Layers.push`, while the disk is quiesced."""
+    layers = local.layers
+    with layers.lock:
+        layer = layers.create()
+        try:
+            with unflushed.quiesced():
+                yield layer
+        finally:
+            if layer is not layers.top:
+                layer.close()
+        layers.sync()
+
+
+class Merge:
+    """One pass over a mirror's layers. `check` raises to stop it. Calls raise `OSError`."""
+
+    def __init__(self, local: LocalCopy, unflushed: Unflushed, check: Callable[[], None]) -> None:
+        self._local, self._layers = local, local.layers
+        self._unflushed = unflushed
+        self._check = check
+        self._buffer = memoryview(bytearray(local.chunk_bytes))
+        self._zeros = bytes(local.block_bytes)
+
+    def run(self) -> None:
+        """Merge all that can be merged.
+
+        A large top layer is covered with a new one first, in rounds as in a live migration. It stays if the
+        guest writes too fast for the rounds to converge.
+        """
+        layers, last_bytes = self._layers, inf
+        while pair := self._next_pair():
+            lower, upper = pair
+            self._check()
+            layers.sync()
+            lower.trimmed.clear()
+            drop_cached(lower.fd)  # an earlier merge may have failed to write
+            if upper is not layers.top:
+                self._merge_sealed(lower, upper)
+            elif not self._merge_top(lower, upper):
+                if (size_bytes := self._size_bytes(upper)) > last_bytes / 2:
+                    return
+                last_bytes = size_bytes
+                with next_layer(self._local, self._unflushed) as layer:
+                    layers.push(layer, layers.chain.entries[-1])
+            layers.sweep()
+
+    def trim(self) -> None:
+        """Free the blocks that neither the guest nor a seal can read. Needs no free space."""
+        (chain, stack), failures = self._layers.view, self._unflushed.failures
+        if all(entry.bitmap for entry in chain.entries[:-1]):
+            return
+        hidden = stack[-1].blocks.copy()
+        self._unflushed.flush()
+        self._unflushed.check(failures)
+        self._layers.moved()
+        for entry, layer in zip(chain.entries[-2::-1], stack[-2::-1], strict=True):
+            if entry.bitmap:
+                hidden.clear()
+            else:
+                self._trim(layer, hidden)
+            hidden.update(layer.blocks)
+
+    def _trim(self, layer: Layer, hidden: Blocks) -> None:
+        for number, page in hidden.filled():
+            if page != layer.trimmed.pages[number]:
+                self._check()
+                for chunk, mask in enumerate(page, number << PAGE_SHIFT):
+                    if mask:
+                        self._punch(layer, chunk, mask & layer.blocks[chunk] & ~layer.trimmed[chunk])
+        layer.trimmed = hidden.copy()
+
+    def _next_pair(self) -> tuple[Layer, Layer] | None:
+        with self._layers.lock:
+            chain, stack = self._layers.view
+        pairs = zip(chain.entries, stack, stack[1:], strict=False)
+        return next(((lower, upper) for entry, lower, upper in pairs if not entry.is_boundary), None)
+
+    def _merge_sealed(self, lower: Layer, upper: Layer) -> None:
+        for step in self._steps(upper):
+            self._check()
+            self._copy(lower, upper, step)
+            drop_cached(lower.fd)  # or a large merge would fill the page cache
+            for chunk, _ in step:
+                upper.remove(chunk)
+            upper.record(upper.unrecorded())
+            self._layers.moved()
+            for chunk, mask in step:
+                self._punch(upper, chunk, mask)
+        with self._layers.lock:
+            self._layers.pop(upper)
+
+    def _merge_top(self, lower: Layer, top: Layer) -> bool:
+        """Returns False if the layer is too large."""
+        if self._size_bytes(top) > PAUSED_BYTES:
+            return False
+        if not lower.saved:
+            lower.save()
+        with self._layers.lock, self._unflushed.quiesced():
+            if self._size_bytes(top) > 2 * PAUSED_BYTES:
+                return False
+            self._copy(lower, top, top.blocks.present())
+            self._layers.pop(top)
+        return True
+
+    def _size_bytes(self, layer: Layer) -> int:
+        return layer.blocks.count() * self._local.block_bytes
+
+    def _steps(self, layer: Layer) -> Iterator[list[tuple[int, int]]]:
+        step, size_bytes = [], 0
+        for chunk, mask in layer.blocks.present():
+            step.append((chunk, mask))
+            if (size_bytes := size_bytes + mask.bit_count() * self._local.block_bytes) >= STEP_BYTES:
+                yield step
+                step, size_bytes = [], 0
+        if step:
+            yield step
+
+    def _copy(self, lower: Layer, upper: Layer, masks: Iterable[tuple[int, int]]) -> None:
+        """Durably copy blocks. Zeros become holes, so that a discard frees space in the end."""
+        local, buffer, block_bytes = self._local, self._buffer, self._local.block_bytes
+        for chunk, mask in masks:
+            start, holes = chunk * local.chunk_bytes, 0
+            self._layers.gather((upper,), buffer, start)
+            for begin, end in local.runs(chunk, mask):
+                for at in range(begin, end, block_bytes):
+                    if self._zeros.startswith(buffer[at : min(at + block_bytes, end)]):
+                        holes |= 1 << at // block_bytes
+            self._punch(lower, chunk, holes)
+            for begin, end in local.runs(chunk, mask & ~holes):
+                write_all(lower.fd, start + begin, buffer[begin:end])
+            local.note_filled(chunk)
+            lower.add(chunk, mask)  # even if it has them: a killed merge may not have synced its masks
+        os.fdatasync(lower.fd)
+        lower.record(lower.unrecorded())
+
+    def _punch(self, layer: Layer, chunk: int, mask: int) -> None:
+        for begin, end in self._local.runs(chunk, mask):
+            zero_range(layer.fd, chunk * self._local.chunk_bytes + begin, end - begin, punch=True)

@@ -1,0 +1,76 @@
+"""Reads a disk as it was at a seal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import compress, count
+
+from lucos.common.errors import OperationFailed
+from lucos.disks.mirrors.local.blocks import WHOLE
+from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.layer import Layer
+from lucos.disks.mirrors.write_gate import Gate
+from lucos.images.blobs import Snapshot
+from lucos.images.blobs.chunks import zeros_digest
+from lucos.images.stores.base import Data
+
+
+class SealedDisk:
+    """`modified` has a 1 for each chunk that may differ from `base`.
+
+    Reads raise `LucError`, also once the seal is dropped or the mirror is closed. They store nothing.
+    """
+
+    def __init__(
+        self, local: LocalCopy, visitors: Gate, bitmap: int, base: Snapshot, modified: bytes
+    ) -> None:
+        self._local, self._visitors, self._bitmap, self._snapshot = local, visitors, bitmap, base
+        self.base, self.modified = base.version, modified
+        self.size_bytes, self.chunk_bytes = base.size_bytes, base.chunk_bytes
+
+    def read_chunk(self, index: int, into: memoryview) -> int:
+        """Read a whole chunk into the beginning of `into`, and return its size."""
+        into = into[: self._size(index)]
+        if index >= self._local.chunks:  # the blob has grown since the disk was opened
+            return self._snapshot.read_chunk(index, into)
+        layers = self._local.layers
+        local_blocks = sum(mask for _, mask in layers.locate(index, self._stack()))
+        if local_blocks != WHOLE or self._local.size(index) < len(into):
+            self._snapshot.read_chunk(index, into)
+        while True:
+            moves = layers.moves
+            try:
+                with self._visitors.writing():
+                    layers.gather(self._stack(), into, index * self.chunk_bytes)
+            except OSError as error:
+                if moves == layers.moves:
+                    why = "it was closed" if self._visitors.shut else error.strerror
+                    raise OperationFailed(f"cannot read the disk: {why}", hint="try again") from error
+            self._stack()  # a merge may overwrite the layer as soon as its seal is dropped
+            if moves == layers.moves:
+                return len(into)
+
+    def known_hashes(self, first: int, count_max: int) -> list[bytes | None]:
+        """The hashes of the chunks from `first` on, without reading them; None for a modified chunk."""
+        flags = self.modified[first : first + count_max]
+        refs = self._snapshot.refs(first, len(flags))
+        return [
+            None if modified else ref.hash if ref else zeros_digest(self._size(chunk))
+            for chunk, modified, ref in zip(count(first), flags, refs)
+        ]
+
+    def changes(self) -> Iterator[tuple[int, Data]]:
+        """The whole chunks to write over `base` to get this disk."""
+        for chunk in compress(count(), self.modified):
+            self.read_chunk(chunk, data := memoryview(bytearray(self._size(chunk))))
+            yield chunk, data
+
+    def _size(self, chunk: int) -> int:
+        return min(self.chunk_bytes, self.size_bytes - chunk * self.chunk_bytes)
+
+    def _stack(self) -> tuple[Layer, ...]:
+        chain, stack = self._local.layers.view
+        for at, entry in enumerate(chain.entries):
+            if entry.bitmap == self._bitmap:
+                return stack[: at + 1]
+        raise OperationFailed("the disk's checkpoint was deleted meanwhile")

@@ -1,0 +1,56 @@
+"""The threads that run a connection's slow requests. Futures would cost more than a flush on NVMe."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from queue import SimpleQueue
+from threading import Thread
+from time import perf_counter
+
+THREADS_MAX = 16
+
+Job = Callable[[], None]
+
+
+class SlowRequests:
+    """One thread calls `start` and `close`. Jobs must not raise."""
+
+    def __init__(self) -> None:
+        self._threads: dict[SimpleQueue[Job | None], Thread] = {}
+        self._idle: list[SimpleQueue[Job | None]] = []
+        self._began_s: dict[SimpleQueue[Job | None], float] = {}
+
+    def start(self, job: Job) -> bool:
+        """Returns False if all threads are busy."""
+        if self._idle:
+            jobs = self._idle.pop()
+        elif len(self._threads) < THREADS_MAX:
+            jobs = SimpleQueue()
+            thread = Thread(target=self._work, args=(jobs,), name="nbd-aside", daemon=True)
+            thread.start()
+            self._threads[jobs] = thread
+        else:
+            return False
+        self._began_s[jobs] = perf_counter()
+        jobs.put(job)
+        return True
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._began_s)
+
+    def oldest_s(self) -> float:
+        """When the oldest running job began; 0 without one."""
+        return min(self._began_s.copy().values(), default=0.0)
+
+    def close(self) -> None:
+        """Wait for all jobs."""
+        for jobs, thread in self._threads.items():
+            jobs.put(None)
+            thread.join()
+
+    def _work(self, jobs: SimpleQueue[Job | None]) -> None:
+        while job := jobs.get():
+            job()
+            del self._began_s[jobs]
+            self._idle.append(jobs)

@@ -1,0 +1,59 @@
+"""One disk in the disk service."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from pathlib import Path
+from threading import Event
+from typing import Literal
+
+from lucos.common.errors import OperationFailed
+from lucos.disks.guest.folders import DiskFolder
+from lucos.disks.guest.nvram import Files
+from lucos.disks.migration.incoming_disk import IncomingDisk, mirror_of
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.local.chain import Seal, read_seals
+from lucos.disks.replicas.primary import HandoverResult
+from lucos.images.blobs import Version
+
+
+@dataclass
+class Departure:
+    """The progress of a migration to another host."""
+
+    announced: bool = False
+    freezing: Event = field(default_factory=Event)
+    """Set when the destination takes the disk over. It aborts background saves."""
+    result: HandoverResult | None = None
+    """Cached because the reply may get lost."""
+    in_doubt: bool = False
+    """The previous service offered the disk, and the store may have recorded its handover."""
+
+
+class GuestDisk(DiskFolder):
+    """A disk's files and record, plus what lasts only as long as the process."""
+
+    def __init__(self, root: Path, name: str) -> None:
+        super().__init__(root, name)
+        self.served: Mirror | IncomingDisk | None = None
+        self.departure = Departure()
+        self.retry: Literal["open", "delete"] | None = None
+        """What failed for lack of the store or of a writable drive."""
+        self.checkpoint: tuple[Future[Version], Files] | None = None
+        self.seal_upload: tuple[int, int] | None = None
+        """Of the seal that is being uploaded: bytes sent, and in all."""
+        self.awaited_by: tuple[str, int] | None = None
+        """The VM whose start waits for this disk, and the bytes that were still on the migration source."""
+
+    @property
+    def seals(self) -> dict[str, Seal]:
+        """By id, oldest first. A disk whose list of layers is damaged has none that can be read."""
+        try:
+            return {seal.id: seal for seal in read_seals(self.path)} if self.exists else {}
+        except OperationFailed:
+            return {}
+
+    @property
+    def mirror(self) -> Mirror | None:
+        return mirror_of(self.served)

@@ -1,0 +1,474 @@
+"""Opens, serves, renames, closes and deletes a host's disks, and recovers them at startup."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from threading import Lock
+from weakref import WeakValueDictionary
+
+from lucos.common.atomic_files import sync_folder
+from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
+from lucos.disks.guest.creation import DiskCreator
+from lucos.disks.guest.folders import DiskFolder, Label, disk_names
+from lucos.disks.guest.generations import Generations, said
+from lucos.disks.guest.locks import DiskLocks
+from lucos.disks.guest.vm_images import VmImages
+from lucos.disks.migration.disk_transfer import Hosts, RemoteDisk
+from lucos.disks.migration.handovers import Handovers
+from lucos.disks.migration.incoming_disk import IncomingDisk
+from lucos.disks.mirrors import Mirror, MirrorSettings
+from lucos.disks.mirrors.base import Base
+from lucos.disks.mirrors.local.chain import read_chain
+from lucos.disks.nbd.exports import Exports
+from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.switch import drop_stray, recover
+from lucos.disks.pools.table import PoolTable
+from lucos.disks.replicas.records import Holder
+from lucos.disks.replicas.state import State
+from lucos.disks.replication.roles import Replication
+from lucos.disks.state.guest_disk import Departure, GuestDisk
+from lucos.disks.state.record import DiskRecord, DiskState
+from lucos.images.blobs import Blobs
+from lucos.images.peers import Peers
+from lucos.images.stores import StoreAway
+from lucos.images.stores.wire import Dialler
+from lucos.model.vm.volume import NAMELESS, may_commit, token_of
+
+COMMITS_MAX = 1024
+"""Limit on concurrent commits. High, because a guest stays paused until its commit has started."""
+
+log = logging.getLogger(__name__)
+
+Dial = Callable[[str], Dialler]
+
+
+class ServedDisks:
+    """This host's disks, by names that are never reused. Thread-safe."""
+
+    def __init__(
+        self,
+        folder: Path,
+        blobs: Blobs,
+        server: NbdServer,
+        address: str,
+        dial: Dial,
+        peers: Peers | None,
+        copy_bytes_s: float,
+    ) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.root = folder
+        self.pools = PoolTable(folder)
+        self.blobs = blobs
+        self.generations = Generations(blobs)
+        self.handovers = Handovers(blobs)
+        self._hosts = Hosts(dial)
+        self.reach = self._hosts.reach
+        self.replication = Replication(
+            folder, blobs, self._hosts, address, peers, copy_bytes_s, self._set_aside, self.pools
+        )
+        self.images = VmImages(blobs, self.generations)
+        self.nvram = self.images.nvram
+        self.creator = DiskCreator(blobs, self.generations, peers, self.replication.recovery.recover)
+        self.exports = Exports(folder, server)
+        self.address = address
+        self.mirror_settings = MirrorSettings(copy_bytes_s=copy_bytes_s)
+        self.peers = peers
+        self.locks = DiskLocks()
+        self.renaming = Lock()
+        """Held while a disk is renamed."""
+        self._known: dict[str, GuestDisk] = {}
+        self._referenced = WeakValueDictionary[str, GuestDisk]()
+        """Gives all threads the same object for a name, even before the disk exists."""
+        self._lookup = Lock()
+        self._background = ThreadPoolExecutor(COMMITS_MAX, "commit")
+        self._sweep: Future[None] | None = None
+        for name in disk_names(folder):
+            self._recover_at_start(self._known.setdefault(name, self.folder(name)))
+        self.sweep_soon()
+
+    def close(self) -> None:
+        self.locks.close()
+        self._background.shutdown()
+        for disk in [each.name for each in self.all() if each.served]:
+            with self.locks.held(disk), suppress(OperationFailed):  # it is opened as after a crash
+                self.stop(disk)
+        self.replication.close()
+        self._hosts.close()
+
+    def folder(self, disk: str) -> GuestDisk:
+        """The disk of that name, which need not exist."""
+        with self._lookup:
+            return self._referenced.get(disk) or self._referenced.setdefault(disk, GuestDisk(self.root, disk))
+
+    def all(self) -> list[GuestDisk]:
+        return [*self._known.values()]
+
+    def mirrors(self) -> list[Mirror]:
+        return [mirror for disk in self.all() if (mirror := disk.mirror)]
+
+    def served(self, disk: str) -> Mirror | IncomingDisk | None:
+        return self.folder(disk).served
+
+    def mirror(self, name: str) -> Mirror:
+        mirror = self.folder(name).mirror
+        if mirror is None:
+            raise UnknownObject(f"no disk {name} is on this host")
+        return mirror
+
+    def is_whole(self, folder: GuestDisk) -> bool:
+        try:
+            return not Base(folder.path, self.blobs).state.elsewhere
+        except (LucError, OSError):
+            return False
+
+    def check_new(self, folder: GuestDisk) -> None:
+        if folder.exists or folder.served:
+            raise AlreadyExists(f"there is a disk {folder.name} on this host already")
+
+    def check_over(self, folder: DiskFolder) -> None:
+        """Raise unless the disk is here, and takes no more writes."""
+        if not folder.exists:
+            raise UnknownObject(f"no disk {folder.name} is on this host")
+        if not folder.ended and not folder.left:
+            raise Refused(f"the disk {folder.name} is in use", hint="luc disk ls shows which VM has it")
+
+    def check_writable(self, folder: GuestDisk) -> None:
+        """Raise `LucError` if the disk's drive is read-only, so that no migration from or to it begins."""
+        self.pools.check(folder.record.pool)
+        try:
+            for root in {self.root, folder.path.parent}:
+                tempfile.TemporaryFile(dir=root).close()
+        except OSError as error:
+            why = f"its disk cannot be handed over, as {root} takes no writes ({error.strerror})"
+            raise OperationFailed(why, hint="luc doctor --all says what to do") from error
+
+    def check_latest(self, former: GuestDisk, disk: str, vm: str) -> None:
+        """Raise unless the stopped disk `former` is current, and so may continue as `disk`."""
+        writer = self.generations.check(vm, disk)
+        # A host of an earlier release may have run the VM meanwhile, and no record shows that.
+        if not token_of(writer) and not may_commit(former.name, writer, untold=former.untold):
+            hint = "try again in a minute, when the older data is in the trash"
+            raise Refused(f"{said(vm)} began again elsewhere: this host has older data", hint=hint)
+
+    @contextmanager
+    def creating(self, folder: GuestDisk, record: DiskRecord) -> Iterator[None]:
+        """Write a new disk's record, and delete it again unless the block creates or serves the disk."""
+        with self.locks.held(folder.name):
+            self.check_new(folder)
+            self._known[folder.name], folder.retry = folder, None
+            try:
+                folder.create(record)
+                self.pools.check(record.pool)
+                yield
+            finally:
+                self.forget_if_gone(folder)
+
+    def forget_if_gone(self, folder: GuestDisk) -> None:
+        with self.locks.held(folder.name):
+            if not (folder.exists or folder.served or folder.retry):
+                self.forget(folder)
+
+    def open(self, folder: GuestDisk) -> Mirror:
+        self.pools.check(folder.record.pool)
+        recover(folder, self.blobs, in_use=not (folder.ended or folder.left))
+        there = None
+        if source := folder.record.source:
+            state = Base(folder.path, self.blobs).state
+            # A mirror releases its source. That host may have had the disk again, and be needed by the next.
+            if state.elsewhere or not folder.left:
+                there = RemoteDisk(self.reach(source), folder.name, state.chunk_bytes)
+                there.seals = _seals_received(folder)
+                self.follow(there, folder.record.source_host, source)
+        return Mirror.open(folder.path, self.blobs, self.mirror_settings, there, self.peers)
+
+    def follow(self, there: RemoteDisk, node: str, address: str) -> None:
+        there.locate = lambda: self.reach(self.replication.address_of(node, address))
+
+    def opened(self, disk: str) -> Mirror:
+        """The mirror of a disk, which is served from here on if it was closed."""
+        folder = self.folder(disk)
+        if not folder.served and folder.exists:
+            with self.locks.held(disk):
+                if not folder.served and folder.exists:
+                    self.handovers.resolve(folder)
+                    mirror = self.open(folder)
+                    if folder.left:
+                        mirror.refuse_writes()
+                    self.serve(disk, mirror)
+        return self.mirror(disk)
+
+    def serve(self, name: str, disk: Mirror | IncomingDisk, seed: bytes = b"") -> None:
+        folder = self._known[name] = self.folder(name)
+        if isinstance(disk, Mirror):
+            try:
+                self.apply_replication(folder, disk)
+            except BaseException:
+                with suppress(OSError):
+                    disk.close()
+                raise
+        folder.served = disk
+        self.exports.add(name, disk, seed)
+
+    def apply_replication(self, folder: GuestDisk, mirror: Mirror, inherited: State | None = None) -> None:
+        """Start or stop a writable disk's replication, according to its record."""
+        if folder.ended or folder.left:
+            return
+        vm, _, origin = folder.record.owner.partition("\n")
+        holder = Holder(self.generations, vm, folder.name, partial(self.prepare, folder.name, vm, origin))
+        self.replication.replicate(
+            folder.name, mirror, holder if vm else None, folder.record.policy, inherited
+        )
+
+    def prepare(self, disk: str, vm: str, origin: str, mirror: Mirror | None = None) -> None:
+        """Have checkpoints of the disk be versions of the image named after the VM.
+
+        `origin` is the image that the VM booted from, which tells how to boot its checkpoints. Raises
+        `Refused` when the VM was started again since.
+        """
+        if self.folder(disk).left:  # it would take the image from the new host
+            raise UnknownObject(f"the disk {disk} has left this host")
+        self.creator.prepare(self.folder(disk), mirror or self.mirror(disk), vm, origin)
+
+    def stop(self, name: str) -> None:
+        """Stop serving a disk. The caller holds its lock.
+
+        Raises `OperationFailed` while a guest request hangs. The disk then stays served, so that its folder
+        is not renamed, deleted or opened during a write.
+        """
+        folder = self.folder(name)
+        disk, folder.served = folder.served, None
+        if disk is None:
+            return
+        try:
+            self.exports.remove(name)
+        except OperationFailed:
+            folder.served = disk
+            self.exports.add(name, disk)
+            raise
+        self.replication.end(name)
+        try:
+            disk.close()
+        except OSError as error:  # its guest got an error, and other disks are not held up
+            log.error("not all of the disk %s could be kept: %s", name, error.strerror)
+
+    def rename(self, former: GuestDisk, folder: GuestDisk, label: Label) -> None:
+        """Close a stopped disk, and rename it."""
+        vm = label.volume
+        with self.locks.held(former.name):
+            self.check_over(former)
+            if former.left:
+                raise Refused(f"another host has taken over the disk {former.name} of {vm}")
+            self.pools.check(former.record.pool)
+            if not self.is_whole(former):
+                self._gather(vm, former)  # its former host knows only its old name
+            if former.record.source and not self.is_whole(former):
+                why = f"the disk of {vm} cannot be written on this host"
+                raise OperationFailed(why, hint="luc doctor shows whether its drive is full")
+            self.stop(former.name)
+            self.release_source(former)
+            self.nvram.write(folder.name, self.nvram.read(former.name))
+            folder.mark_untold(label)
+            recover(former, self.blobs)
+            folder.update(pool=former.record.pool)
+            with self.renaming:
+                former.path.rename(folder.path)
+            sync_folder(folder.path.parent)
+            self.forget(former)
+
+    def _gather(self, vm: str, folder: GuestDisk) -> None:
+        mirror = self.opened(folder.name)
+        folder.awaited_by = vm, mirror.elsewhere_bytes
+        try:
+            mirror.gather()
+        finally:
+            folder.awaited_by = None
+
+    def end(self, disk: str, vm: str = "", image: str = "") -> None:
+        """Record that the VM, booted from `image`, has stopped. Only a `fresh` disk is deleted."""
+        folder = self.folder(disk)
+        self.discard_incoming(disk)  # if it never came
+        if not folder.exists:
+            return
+        if not folder.ended:
+            folder.apply("stop", label_hint="" if folder.label else f"{vm}\n{image}")
+        self._delete_if_fresh(folder)
+
+    def shut(self, disk: str) -> None:
+        """Mark a disk as stopped and abort its upload. Stop serving it unless it is still migrating."""
+        folder = self.folder(disk)
+        with self.locks.held(disk):
+            if folder.exists:
+                self.end(disk)
+            mirror = folder.mirror
+            if mirror and mirror.whole and not folder.left:
+                self.stop(disk)
+                self.release_source(folder)
+
+    def drop(self, disk: str, left: bool = False, *, copied: frozenset[str] = frozenset()) -> None:
+        """Delete a stopped, handed-over or incoming disk; with `left`, only a handed-over disk.
+
+        It must have no lasting seals, except those `copied` to another host.
+        """
+        folder = self.folder(disk)
+
+        def check() -> None:
+            if left and not folder.left and (folder.exists or folder.served):
+                raise Refused(f"no other host has taken over the disk {disk}")
+            if any(not (seal.temporary or seal.id in copied) for seal in folder.seals.values()):
+                hint = "its host uploads them; luc checkpoint rm deletes one"
+                raise Refused(f"the disk {disk} has checkpoints", hint=hint)
+
+        check()  # before its upload is aborted
+        with self.locks.held(disk):
+            check()
+            self.discard_incoming(disk)
+            if folder.exists:
+                self.check_over(folder)
+                self.delete(folder)
+
+    def discard_incoming(self, disk: str, meeting: str = "") -> None:
+        """Discard an incoming disk, unless it was taken over already or has another `meeting`."""
+
+        def is_meant() -> bool:
+            found = self.served(disk)
+            # The request may be a delayed one for an earlier attempt.
+            return isinstance(found, IncomingDisk) and not found.mirror and meeting in ("", found.meeting)
+
+        if is_meant():
+            with self.locks.held(disk):
+                if is_meant():
+                    self.stop(disk)
+                    shutil.rmtree(self.folder(disk).path, ignore_errors=bool(self.folder(disk).record.pool))
+                    self.forget(self.folder(disk))
+
+    def delete(self, folder: GuestDisk) -> None:
+        label, left = folder.label, folder.left
+        self.stop(folder.name)
+        if folder.exists and not self.pools.is_removed(folder.record.pool):
+            self.pools.check(folder.record.pool)
+            drop_stray(folder)
+            # The former host may have the disk again, and still be needed by the next one.
+            if not left and (folder.fresh or self.is_whole(folder)):
+                self.release_source(folder)
+            Mirror.delete(folder.path, self.blobs)
+        if label and label.fresh and not left:
+            self.generations.end(label.volume, folder.name)
+        self.forget(folder)
+
+    def forget(self, folder: GuestDisk) -> None:
+        """Remove what is left of a disk that has no mirror."""
+        self.handovers.forget(folder)
+        folder.departure, folder.retry = Departure(), None
+        shutil.rmtree(folder.path, ignore_errors=True)
+        self.exports.forget(folder.name)
+        self.nvram.delete(folder.name)
+        folder.delete_record()
+        if folder.checkpoint is None:  # else its result is still to be fetched
+            self._known.pop(folder.name, None)
+
+    def release_source(self, folder: GuestDisk) -> None:
+        """Tell the host that a closed disk came from that nothing more is needed of it."""
+        if source := folder.record.source:
+            seals = _seals_received(folder)
+
+            def release() -> None:
+                with suppress(LucError):  # its own agent finds out, too
+                    there = RemoteDisk(self.reach(source), folder.name)
+                    there.seals = seals
+                    there.release()
+
+            self._background.submit(release)
+
+    def _delete_if_fresh(self, folder: GuestDisk) -> None:
+        """Delete a stopped fresh disk, now or when the store is reachable again."""
+        if folder.fresh and folder.ended and not folder.left:
+            try:
+                with self.locks.held(folder.name):
+                    self.delete(folder)
+            except (LucError, OSError) as error:
+                log.warning("the fresh disk %s is deleted later: %s", folder.name, error)
+                folder.retry = "delete"
+
+    def _set_aside(self, replica: str) -> None:
+        """Turn a replica into a stopped disk without a VM, which then appears in this host's inventory."""
+        folder, secondaries = self.folder(f"replica-{replica}"), self.replication.secondaries
+        with self.locks.held(folder.name):
+            record = secondaries.in_place(replica, Label(NAMELESS).record(state=DiskState.STOPPED))
+            with self.creating(folder, record):
+                base = secondaries.base(replica)
+                mirror = secondaries.promote(replica, folder.path, base, base.epoch, own=False)
+            with closing(mirror), suppress(UnknownObject):  # the registry has lost its base, too
+                mirror.settle()
+
+    def _recover_at_start(self, folder: GuestDisk) -> None:
+        """At startup, recover a disk from the state that the previous process left."""
+        folder.departure.in_doubt = bool(folder.record.offer) and not folder.left
+        if self.pools.problem(folder.record.pool):
+            folder.update(pool_was_lost=True, best_effort=True)
+        else:
+            with suppress(OSError):  # it is done before the disk is opened
+                drop_stray(folder)
+        if folder.ended and folder.fresh and not folder.left:
+            folder.retry = "delete"
+        elif not folder.exists:  # it never came, or is gone
+            with suppress(OSError):  # a read-only drive
+                self.forget(folder)
+        elif not folder.ended or folder.left or not self.is_whole(folder):
+            self.reopen(folder)
+
+    def reopen(self, folder: GuestDisk) -> None:
+        folder.retry = "open" if self.pools.problem(folder.record.pool) else None
+        if folder.retry:
+            return
+        try:
+            self.opened(folder.name)
+        except (LucError, OSError) as error:
+            log.error("the disk %s cannot be served: %s", folder.name, error)
+            if isinstance(error, StoreAway | OSError):
+                folder.retry = "open"
+
+    def resolve_handovers(self) -> None:
+        """Find out whether the disks of interrupted migrations were handed over. Raises `StoreFailed`."""
+        for folder in self.all():
+            self.handovers.resolve(folder)
+
+    def catch_up(self) -> None:
+        """After a store outage, write the pending records and reopen the disks that needed the store."""
+        for folder in self.all():
+            with suppress(OSError):  # the drive is still full or read-only
+                folder.persist()
+        for mirror in self.mirrors():
+            if not mirror.own:
+                try:
+                    mirror.settle()
+                except UnknownObject as error:  # what others wait for is not held up by this
+                    log.error("a disk cannot be kept: its image was removed: %s", error)
+        for folder in self.all():
+            if folder.retry == "open":
+                self.reopen(folder)
+        self._retry_deletions()
+
+    def sweep_soon(self) -> None:
+        """Try again, in the background, to delete the fresh disks that have ended."""
+        due = any(folder.retry == "delete" for folder in self.all())
+        if due and (self._sweep is None or self._sweep.done()):
+            self._sweep = self._background.submit(self._retry_deletions)
+
+    def _retry_deletions(self) -> None:
+        for folder in self.all():
+            if folder.retry == "delete":
+                folder.retry = None
+                self._delete_if_fresh(folder)
+
+
+def _seals_received(folder: GuestDisk) -> frozenset[str]:
+    with suppress(LucError, OSError):  # then the source keeps its seals
+        return folder.record.source_seals & read_chain(folder.path).lasting
+    return frozenset()

@@ -1,0 +1,141 @@
+"""The seals of one checkpoint, from their records before the VMs pause until the checkpoint is recorded."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Self
+
+from msgspec.structs import replace
+
+from lucos.actors import address
+from lucos.actors.conversation import together
+from lucos.actors.keeping import SealDisk
+from lucos.common.errors import LucError, OperationFailed
+from lucos.environments.context import TrackerContext
+from lucos.environments.durability import volumes_of
+from lucos.environments.records.checkpoints import CHECKPOINTS, seals_of
+from lucos.environments.records.undo_log import PARKED
+from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
+from lucos.model.events import EventKind
+from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.volume import sealed
+from lucos.resources.messages import KEEPER
+from lucos.volumes.lineage import Lineage, Seal, Volume, said
+from lucos.volumes.manager import VOLUMES_TAG
+from lucos.volumes.records import AT_ONCE, STORE_S, read_named
+from lucos.volumes.seals import add_seal, change_seals, delete_seals, local_seals, store_seals
+from lucos.volumes.transfers import notify
+
+
+async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[str, str]:
+    """See `store_seals`."""
+    return await store_seals(ctx.calls, volumes, partial(ctx.world.emit, EventKind.VM_PROGRESS), ctx.gone)
+
+
+async def upload_for_unreplicated(
+    ctx: TrackerContext, before: VirtualEnvironment, after: VirtualEnvironment
+) -> bool:
+    """Upload the seals of the VMs that lose their replicas. Returns whether it has uploaded any."""
+    plain = {vm.id for vm in after.vms if vm.durability != REPLICATED}
+    names = volumes_of(vm for vm in before.vms if vm.id in plain and vm.durability == REPLICATED)
+    local = await local_seals(ctx.calls, (await read_named(ctx.calls, names)).values())
+    return bool(local and local - (await upload_seals(ctx, names)).keys())
+
+
+class NeedsUpload(OperationFailed):
+    """A stopped disk cannot be sealed on its host."""
+
+
+class Sealing:
+    """On exit, it deletes the seals that no checkpoint has got. `ready` has the ids by VM and volume."""
+
+    def __init__(self, ctx: TrackerContext, *, temporary: bool) -> None:
+        self._ctx = ctx
+        self._unused: dict[str, str] = {}
+        self.temporary = temporary
+        self.ready: dict[str, dict[str, str]] = {}
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if error is None or isinstance(error, LucError):
+            with suppress(LucError):  # they stay `pending`, for the next checkpoint
+                await delete_seals(self._ctx.calls, self._unused, self._unused.values())
+
+    async def prepare(self, ve: VirtualEnvironment, where: Mapping[str, str]) -> None:
+        """Record a seal for each disk that may get one."""
+        if ve.state is VeState.SLEEPING or self._has_older_hosts():
+            return  # memory needs numbered versions, and so do hosts of earlier releases
+        # These VMs leave their disks behind at a failover, or when they migrate to another site.
+        lasting = not (ve.span or ve.reliability.restart_from is RestartFrom.IMAGE)
+        vms = [vm for vm in ve.vms if self.temporary or (lasting and vm.durability == REPLICATED)]
+
+        async def add(vm: str, name: str) -> None:
+            if seal := await self._add(name, where[vm]):
+                self.ready.setdefault(vm, {})[name] = seal
+
+        await together([partial(add, vm.id, name) for vm in vms for name in volumes_of([vm])], AT_ONCE)
+
+    async def seal_stopped(self, names: Sequence[str], lineages: Mapping[str, Lineage]) -> dict[str, str]:
+        """Seal those stopped disks that are on hosts, and return their references. Raises `NeedsUpload`."""
+        ctx, found = self._ctx, {}
+        current = {name: lineages[name].current for name in names if name in lineages}
+        volumes = {name: volume for name, volume in current.items() if volume and volume.hosts}
+
+        async def one(name: str, volume: Volume) -> None:
+            if not (volume.is_closed and volume.replica) or volume.hosts[0] in ctx.gone:
+                return
+            if not lineages[name].busy and (seal := await self._add(name, volume.hosts[0])):
+                order = partial(SealDisk, disk=volume.disk, seal=seal)
+                answer = await ctx.calls.reply(address(volume.hosts[0], KEEPER), order, STORE_S)
+                if answer and answer.ok:
+                    found[name] = sealed(name, seal)
+
+        if not self._has_older_hosts():
+            await together([partial(one, *each) for each in volumes.items()], AT_ONCE)
+        if failed := volumes.keys() - found.keys():
+            raise NeedsUpload(f"{said(min(failed))} cannot be sealed")
+        return found
+
+    async def _add(self, name: str, host: str) -> str:
+        """Record a new seal. Returns its id, or "" if the disk must be uploaded instead."""
+        seal = self._unused[name] = f"{self._ctx.world.random.randrange(2**64):016x}"
+        with suppress(LucError):
+            if await add_seal(self._ctx.calls, name, Seal(seal, (host,), "", True, self.temporary)):
+                return seal
+        return ""
+
+    def _has_older_hosts(self) -> bool:
+        return len({member.tags.get(VOLUMES_TAG) for member in self._ctx.members}) > 1
+
+    async def hand_over(self, checkpoint: VeCheckpoint) -> None:
+        """Call this before the checkpoint is written, as a failed write may still take effect."""
+        seals = seals_of(checkpoint.disks)
+        for name, lineage in (await read_named(self._ctx.calls, seals)).items():
+            if seals[name] not in lineage.seals:
+                why = f"another checkpoint of {said(name)} came first"
+                raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
+        self._unused = {name: seal for name, seal in self._unused.items() if name not in seals}
+
+    async def confirm(self, checkpoint: VeCheckpoint, before: Mapping[str, Lineage]) -> None:
+        """Mark the seals as recorded, and delete those that interrupted checkpoints had left `before`.
+
+        These can no longer be recorded, as this checkpoint has taken their number.
+        """
+        calls, own = self._ctx.calls, seals_of(checkpoint.disks)
+        stale = {seal.id: name for name, it in before.items() for seal in it.seals.values() if seal.pending}
+        used = {*own.values()}
+        for table in (CHECKPOINTS, PARKED, CHECKPOINTS) if stale else ():  # records move both ways
+            for record in await table.records(calls):
+                used.update(seals_of(table.value(record).disks).values())
+
+        def settled(seal: Seal) -> Seal | None:
+            if seal.id in used:
+                return replace(seal, pending=False)
+            return None if seal.id in stale else seal
+
+        for lineage in await change_seals(calls, sorted({*own, *stale.values()}), settled):
+            notify(self._ctx.world, lineage)

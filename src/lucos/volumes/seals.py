@@ -1,0 +1,177 @@
+"""Seals: the disks of a checkpoint, kept as layers on a VM's host and on its replica.
+
+Each seal has an image, which is empty until the seal is uploaded. A host drops a layer only if that image is
+complete or deleted. So a lost or outdated record can cause an upload, but never the loss of a checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors import Calls, address
+from lucos.actors.conversation import together
+from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.common.backoff import Backoff
+from lucos.common.errors import LucError, Refused
+from lucos.common.plain import listed
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
+from lucos.resources.messages import KEEPER
+from lucos.resources.ownership import HOSTS
+from lucos.volumes.lineage import Lineage, Seal, Volume, said
+from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
+from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
+
+_POLLS = Backoff(0.05, 1.0, factor=1.5)
+
+
+async def add_seal(calls: Calls, name: str, seal: Seal) -> bool:
+    """Record a seal and create its image, before a host makes it. Returns whether the host may do that."""
+
+    def step(lineage: Lineage) -> Lineage:
+        if lineage.current is None or seal.id in lineage.seals:
+            return lineage
+        return lineage.with_current(seals=(*lineage.current.seals, seal))
+
+    if seal.id not in (await change(calls, name, step)).seals:
+        return False
+    task = ImageTask(Verb.SEAL, seal_image(seal.id), "" if seal.temporary else name)
+    return bool((await change_image(calls, task)).version)
+
+
+async def change_seals(
+    calls: Calls, names: Iterable[str], edit: Callable[[Seal], Seal | None]
+) -> list[Lineage]:
+    """Change the seals of these volumes. If `edit` returns None, the seal and its image are deleted."""
+
+    async def one(name: str) -> Lineage:
+        return await finish_tasks(calls, await change(calls, name, lambda it: it.with_seals(edit)))
+
+    return await together([partial(one, name) for name in names], AT_ONCE)
+
+
+async def delete_seals(calls: Calls, names: Iterable[str], ids: Collection[str]) -> None:
+    lineages = await change_seals(calls, names, lambda seal: None if seal.id in ids else seal)
+    # The answers do not matter: a host that misses this reads the record later.
+    for lineage in lineages:
+        for host in sorted(_hosts(lineage)):
+            question = partial(CheckVolumes, names=(lineage.name,))
+            calls.ask(address(host, KEEPER), question, ANSWER_S, lambda _: None)
+
+
+async def local_seals(calls: Calls, lineages: Iterable[Lineage]) -> set[str]:
+    """The ids of the seals whose data the store lacks, without those of running backups."""
+    ids = [seal.id for lineage in lineages for seal in lineage.seals.values() if not seal.temporary]
+    images = (await look_up(calls, [*map(seal_image, ids)])).images if ids else {}
+    return {each for each in ids if images[seal_image(each)].version == EMPTY_SEAL_VERSION}
+
+
+async def store_seals(
+    calls: Calls,
+    names: Collection[str],
+    tell: Callable[[str, str], None],
+    gone: Iterable[str] = (),
+    only: Collection[str] = (),
+) -> dict[str, str]:
+    """Upload the seals of these volumes, or `only` some, and wait. Returns by id why a seal is unavailable.
+
+    Raises `Refused` if a host has a seal and fails to upload it.
+    """
+    silent, missing = set(gone), dict[str, str]()
+    for name, lineage in (await read_named(calls, names)).items():
+        if wanted := [seal for seal in lineage.seals if not only or seal in only]:
+            missing |= await _store(calls, lineage, wanted, partial(tell, name), silent)
+    return missing
+
+
+async def _store(
+    calls: Calls, lineage: Lineage, wanted: list[str], tell: Callable[[str], None], silent: set[str]
+) -> dict[str, str]:
+    name, pause_s, searched = lineage.name, 0.0, None
+    failed: set[str] = set()
+    while left := tuple(filter((await local_seals(calls, [lineage])).__contains__, wanted)):
+        if searched == lineage and not await promote_replica(calls, lineage, silent | failed):
+            return {seal: _unavailable(lineage, seal, silent) for seal in left}
+        await calls.pause(pause_s)
+        pause_s = _POLLS.after(pause_s)
+        question = partial(CheckVolumes, names=(name,), seals=left)
+        asked = {host: (address(host, KEEPER), question) for host in sorted(_hosts(lineage) - silent)}
+        answers: Mapping[str, VolumesChecked | None] = await calls.replies(asked, ANSWER_S)
+        silent.update(host for host, answer in answers.items() if answer is None)
+        searched = lineage
+        for host, answer in ((host, answer) for host, answer in answers.items() if answer):
+            if why := answer.error or next(filter(None, map(answer.failed.get, left)), ""):
+                text = f"{host} cannot upload a checkpoint of {said(name)}: {why}"
+                raise Refused(text, hint="luc doctor --all says what is wrong")
+            if _has_lost_its_pool(lineage, host, answer.disks):
+                failed.add(host)
+            for disk in (disk for disk in answer.disks if {*disk.seals} & {*left}):
+                tell(disk.progress or "storing a checkpoint")
+                searched = None
+        lineage = await change(calls, name, lambda unchanged: unchanged)
+    return {}
+
+
+def _has_lost_its_pool(lineage: Lineage, host: str, disks: Iterable[LocalDisk]) -> bool:
+    """Whether the current disk is unavailable. Raises `Refused` while its VM prevents a promotion."""
+    lost = [it for it in disks if it.unavailable and lineage.of_disk(it.disk, host) is lineage.current]
+    for disk in (disk for disk in lost if disk.vm):
+        why = f"the checkpoints of {said(lineage.name)} are on {host}, where {disk.unavailable}"
+        raise Refused(why, hint=f"luc kill {disk.vm}, then repeat this to use its replica")
+    return bool(lost)
+
+
+def _hosts(lineage: Lineage) -> set[str]:
+    """A migration's source may keep a seal after it has left the volume's `hosts`."""
+    of_seals = {host for seal in lineage.seals.values() for host in seal.hosts}
+    return of_seals.union(*(volume.hosts for volume in lineage.volumes))
+
+
+def _unavailable(lineage: Lineage, seal: str, silent: Collection[str]) -> str:
+    if hosts := [host for host in lineage.seals[seal].hosts if host in silent]:
+        return f"the checkpoint of {said(lineage.name)} is on {listed(hosts)}, which does not answer"
+    return f"no reachable host or drive has the checkpoint of {said(lineage.name)}"
+
+
+async def promote_replica(calls: Calls, lineage: Lineage, silent: Collection[str]) -> bool:
+    """Promote the replica of a volume whose host is lost, as only a disk can upload its seals."""
+    volume, name = lineage.current, lineage.name
+    if not (volume and volume.replicated and volume.seals and all(host in silent for host in volume.hosts)):
+        return False
+    unused = volume.state in (VolumeState.LOST, VolumeState.CLOSED)
+    if not (unused or (not volume.former and await is_frozen(calls, volume, volume.hosts))):
+        return False
+
+    def reserve(now: Lineage) -> Lineage:
+        if now.current != volume or now.busy:
+            raise Refused(f"{said(name)} has changed meanwhile", hint="try again")
+        return now.with_heir()
+
+    reserved = (await change(calls, name, reserve)).current
+    assert reserved
+    hosts: tuple[str, ...] = ()
+    with suppress(LucError):  # no replica in sync answers
+        hosts = (await change_image(calls, ImageTask(Verb.PROMOTE, name, fence=reserved.heir))).images
+    if hosts:
+        await change(calls, name, partial(Lineage.promoted, heir=reserved.heir, node=hosts[0]))
+    return bool(hosts)
+
+
+async def is_frozen(calls: Calls, volume: Volume, hosts: Iterable[str]) -> bool:
+    """Whether the volume's VM is known to be fenced on these hosts."""
+    if not (volume.state is VolumeState.OPEN and volume.leased):
+        return False
+    for host in hosts:
+        if (record := await HOSTS.record(calls, host)) and record.holder:
+            return False
+    return True
+
+
+async def park_seals(calls: Calls, names: Collection[str]) -> None:
+    """Note that the VE is being removed with its checkpoints. Like all trash, they then need one copy."""
+    sealed = [each for each in (await read_named(calls, names)).values() if each.seals]
+    await change_seals(calls, [each.name for each in sealed], partial(replace, parked=True))

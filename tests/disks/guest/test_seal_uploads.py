@@ -1,0 +1,111 @@
+"""Seals of checkpoints among real disk services: their images, uploads and deletion."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.common.errors import Refused, UnknownObject
+from lucos.disks.guest.inventory import Inventory
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.model.vm.volume import seal_image, sealed
+from support.images.disk_hosts import DATA, ROOT, VmHistory
+from support.images.mirrors import read
+
+FIRST, SECOND = "1" * 16, "2" * 16
+
+
+class Vm(VmHistory):
+    def take(self, seal: str) -> bytes:
+        for _ in range(4):
+            self.write()
+        self.flush()
+        self.host.tasks.change(ImageTask(Verb.SEAL, seal_image(seal), ROOT))
+        assert self.host.seals.seal(self.names[ROOT], seal)
+        return read(self.host.served(self.names[ROOT]))
+
+    def stored(self, seal: str, volume: str = ROOT) -> bytes:
+        version = Catalogue(self.blobs).resolve(sealed(volume, seal)).version
+        return bytes(self.blobs.snapshot(version).read(0, version.size_bytes))
+
+    def listed(self) -> LocalDisk:
+        disks = Inventory(self.host.disks_dir, self.host.disks, self.blobs).list()[0]
+        return next(disk for disk in disks if disk.disk == self.names[ROOT])
+
+
+@pytest.fixture
+def vm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Vm]:
+    with closing(Vm(Random(0), tmp_path, monkeypatch)) as made:
+        yield made
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", range(20))
+def test_seals_are_uploaded_as_they_were_taken(vm: Vm, seed: int) -> None:
+    def fail_over() -> None:
+        others = {host.name: host for host in vm.hosts}
+        lost, vm.host, vm.names = vm.host, others[vm.listed().replica], {}
+        vm.burn(lost)
+        vm.promote(ROOT)
+
+    def release(seal: str) -> None:
+        vm.host.seals.release(vm.names[ROOT], seal)
+        assert vm.stored(seal) == taken[seal]
+
+    vm.detach_or_attach()
+    vm.chance.seed(seed)
+    events = vm.checkpoint, vm.resize, vm.restart_service, vm.stop_and_revive, vm.lose_other_host, vm.crash
+    taken = {}
+    for seal in (str(number) * 16 for number in range(5)):
+        taken[seal] = vm.take(seal)
+        vm.chance.choice((*events, fail_over, fail_over))()
+        if vm.chance.random() < 0.4:
+            release(vm.chance.choice([*taken]))
+    for seal in taken:
+        release(seal)
+    assert not vm.listed().seals
+    vm.poll(ROOT)
+
+
+def test_a_seal_is_readable_only_after_its_upload_and_under_the_name_of_its_volume(vm: Vm) -> None:
+    vm.take(FIRST)
+    assert vm.listed().replicated_seals == (FIRST,)
+    with pytest.raises(UnknownObject, match="not in the store"):
+        vm.stored(FIRST)
+    vm.host.seals.release(vm.names[ROOT], FIRST)
+    with pytest.raises(UnknownObject, match="has no seal"):
+        vm.stored(FIRST, DATA)
+
+
+def test_a_disk_stays_until_its_seals_are_uploaded_or_deleted(vm: Vm) -> None:
+    _, data, disk = vm.take(FIRST), vm.take(SECOND), vm.names[ROOT]
+    vm.host.disks.shut(disk)
+    assert vm.listed().replicated_seals == (FIRST, SECOND)
+    vm.host.tasks.change(ImageTask(Verb.REMOVE, seal_image(FIRST)))
+    for seal in (FIRST, SECOND):
+        with pytest.raises(Refused, match="checkpoint"):
+            vm.host.disks.drop(disk)
+        vm.host.seals.release(disk, seal)
+    vm.host.disks.drop(disk)
+    assert vm.stored(SECOND) == data
+    assert not Catalogue(vm.blobs).has(seal_image(FIRST))
+
+
+def test_a_disk_without_a_replica_gets_only_temporary_seals(vm: Vm) -> None:
+    vm.change_durability()
+    assert not vm.host.seals.seal(vm.names[ROOT], FIRST)
+    assert vm.host.seals.seal(vm.names[ROOT], SECOND, temporary=True)
+    assert vm.listed().seals == (SECOND,)
+
+
+def test_a_probe_notices_that_a_stopped_disk_has_lost_its_replica(vm: Vm) -> None:
+    node, probe = vm.listed().replica, ImageTask(Verb.PROBE, ROOT, fence=vm.names[ROOT])
+    vm.host.disks.shut(vm.names[ROOT])
+    assert vm.host.tasks.change(probe)[1] == (node,)
+    vm.burn(next(host for host in vm.hosts if host.name == node))
+    assert not vm.host.tasks.change(probe)[1]

@@ -1,0 +1,103 @@
+"""VMs stay on hosts that have their pools, with free space."""
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.access.quotas.accounts import Account, Quota
+from lucos.access.quotas.fields import Reach, check_earlier, check_ve
+from lucos.actors import address
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.common.errors import Forbidden, LucError
+from lucos.environments.vefile.reader import parse_ve
+from lucos.model import Instance, Node, Resources, VmState
+from lucos.model.migration_cost import move_cost, pool_obstacle
+from lucos.model.ve.edits import DiskEdit, Edits
+from lucos.model.vefile import VeFile
+from lucos.model.vm.pools import PoolRow
+from lucos.resources.host.drives import Drive
+from lucos.resources.messages import HOST, PoolsMeasured
+from lucos.resources.schedulers.strategies import SchedulerSettings
+from support.simulated_agent import SimulatedAgent
+
+FAST = PoolRow("fast", size_bytes=1 << 40, free_bytes=1 << 39)
+FILE = """
+[ve]
+name = "shop"
+image = "mini"
+[[vm]]
+name = "db"
+count = 3
+pool = "fast"
+[[disk]]
+name = "data"
+vm = "db1"
+size_gib = 1
+"""
+
+
+@pytest.fixture
+def call(tmp_path_factory):
+    """Only h4 can take VMs for `fast`, and only h1 has `bulk`."""
+    agent = SimulatedAgent(socket := tmp_path_factory.mktemp("pools") / "s", SchedulerSettings(), nodes=4)
+    pools = (
+        replace(FAST, name="bulk"),
+        replace(FAST, problem="is not mounted"),
+        replace(FAST, free_bytes=9),
+        FAST,
+    )
+    for host, pool in zip(agent.luc.names, pools, strict=True):
+        agent.luc.simulation.transmit(host, "test", address(host, HOST), PoolsMeasured((pool,)))
+    agent.pass_time(1.0)
+    yield lambda request: Client(str(socket)).call(request, answer_timeout_s=None)
+    agent.close()
+
+
+def test_vms_start_and_stay_where_their_pool_is_usable(call):
+    with pytest.raises(LucError, match="the pool fats, which no host has"):
+        call(requests.Run(file=VeFile(FILE.replace("fast", "fats"))))
+    call(requests.Run(file=VeFile(FILE)))
+    assert {row.node for row in call(requests.Ps())} == {"h4"}
+    for host, why in (("h1", "lacks the pool"), ("h2", "lacks the pool"), ("h3", "lacks space in the pool")):
+        with pytest.raises(LucError, match=why):
+            call(requests.Migrate("shop.db1", host))
+    with pytest.raises(LucError, match="runs on h4, which lacks the pool bulk"):
+        call(requests.Edit("shop.db1", Edits(pool="bulk")))
+
+
+def test_a_data_disk_changes_pools_at_once(call):
+    call(requests.Run(file=VeFile(FILE)))
+    edit = requests.Edit("shop.db1", Edits(disks=(DiskEdit("data", pool="default"),)))
+    (change,) = call(edit).proposal.diff
+    assert (change.field, change.new, change.irreversible) == ("pool of data", "default", False)
+    assert call(requests.Info("shop.db1")).spec.disks[0].pool == "default"
+    assert not call(edit).proposal.diff
+    assert 'pool = "default"' in call(requests.Info("shop")).file
+
+
+def test_a_migration_needs_space_in_each_pool_for_its_own_disks():
+    vm = Instance(parse_ve(FILE).vms[0], "h1", VmState.RUNNING, Resources(), 1100, pool_mib={"fast": 1000})
+    assert move_cost(vm).drive_mib == 110
+    assert not pool_obstacle(vm, Node("h2", Resources(), pools={"fast": 1200}))
+    assert pool_obstacle(vm, small := Node("h2", Resources(), pools={"fast": 1000}))
+    assert not pool_obstacle(replace(vm, replica="h2", replica_mib=1100), small)
+
+
+def test_an_incoming_disk_counts_once_while_it_is_copied():
+    drive, coming = Drive(), Counter(fast=1000)
+    drive.pools_measured((FAST,), Counter())
+    assert drive.pool_room_mib(coming) == {"fast": FAST.room_mib - 1000}
+    drive.pools_measured((replace(FAST, free_bytes=FAST.free_bytes - (600 << 20)),), coming)
+    assert drive.pool_room_mib(coming) == {"fast": FAST.room_mib - 1000}
+
+
+@pytest.mark.parametrize("check", [check_ve, check_earlier])
+@pytest.mark.parametrize(
+    "text", [FILE, FILE.replace('pool = "fast"', "") + 'pool = "fast"'], ids=["vm", "disk"]
+)
+def test_an_owner_needs_a_grant(check, text):
+    with pytest.raises(Forbidden, match='pool = "fast"'):
+        check(Reach(Account("anna", 0.0), {"mini"}, ()), parse_ve(text), None)
+    check(Reach(Account("anna", 0.0, Quota(pools=("fast",))), {"mini"}, ()), parse_ve(text), None)

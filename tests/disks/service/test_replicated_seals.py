@@ -1,0 +1,135 @@
+"""Seals on replicas and in migrations, among three disk services."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from random import Random
+from threading import Event
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.disks.mirrors.local.chain import read_seals
+from lucos.disks.replicas.protocol import RemoteReplica
+from lucos.disks.replicas.resync import Resync
+from lucos.disks.replicas.seal_copy import SealCopy
+from lucos.lab.processes import wait_until
+from support.images.disk_hosts import CELL, CELLS, ROOT
+from support.images.mirrors import read_seal, run
+from support.storage.sealed_vm import SealedVm
+
+
+@pytest.fixture
+def vm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SealedVm]:
+    """On h1, with two seals, which its replica on h2 has too."""
+    with closing(SealedVm(Random(1), tmp_path, monkeypatch)) as vm:
+        for _ in range(2):
+            vm.write()
+            assert vm.seal() == "h2"
+        vm.write()
+        vm.flush()
+        yield vm
+
+
+@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.sample(1)
+def test_seals_follow_their_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    with closing(SealedVm(Random(seed), tmp_path, monkeypatch)) as vm:
+        vm.run()
+
+
+@pytest.mark.slow
+def test_both_hosts_seal_between_the_same_writes(vm: SealedVm) -> None:
+    done, mirror = Event(), vm.mirror
+
+    def guest() -> None:
+        for number in count():
+            mirror.write(number % CELLS * CELL, memoryview(bytes([number % 251]) * CELL))
+            vm.models[ROOT].now[number % CELLS] = {number % 251}
+            if done.is_set():
+                return
+
+    def checkpoints() -> None:
+        try:
+            for seal in "abc":
+                assert vm.primary.seal(seal) == "h2"
+                vm.seals[seal] = read_seal(mirror, seal)
+        finally:
+            done.set()
+
+    run(guest, checkpoints)
+    vm.flush()
+    vm.fail_over()
+
+
+def test_a_replica_drops_what_its_disk_drops_and_gets_no_temporary_seal(vm: SealedVm) -> None:
+    assert not vm.host.disks.replication.seal(vm.name, vm.mirror, "backup", temporary=True)
+    vm.drop()
+    (chain,) = vm.hosts[1].folder.glob("replicas/*/layers.json")
+    assert [seal.id for seal in read_seals(chain.parent)] == [*vm.seals]
+    vm.host.disks.shut(vm.name)
+    assert vm.replicated_seals() == vm.seals.keys()
+
+
+@pytest.mark.parametrize("broken", range(2))
+def test_the_copy_of_seals_goes_on_after_a_broken_session(vm: SealedVm, broken: int) -> None:
+    copy, calls = SealCopy._copy, count()
+
+    def interrupted(self: SealCopy, chunks) -> None:
+        copy(self, chunks)
+        vm.write()
+        if next(calls) == broken:
+            raise ConnectionError
+
+    with vm.patch.context() as patch:
+        patch.setattr(SealCopy, "_copy", interrupted)
+        vm.burn(vm.hosts[1])
+        vm.protect()
+    assert next(calls) == 3
+    vm.flush()
+    vm.fail_over()
+
+
+def test_a_replica_that_stands_at_a_seal_catches_up_after_a_power_cut(vm: SealedVm) -> None:
+    """Neither the chunk states nor the activity log list the writes since that seal."""
+    vm.checkpoint()
+    for _ in range(3):
+        vm.flush()
+    replayed = Event()
+
+    def stalled(self: Resync, _) -> None:
+        replayed.set()
+        wait_until(lambda: self._link.broken, 30.0, "the power cut")
+
+    with vm.patch.context() as patch:
+        patch.setattr(Resync, "_copy", stalled)
+        vm.burn(vm.hosts[1])
+        wait_until(lambda: vm.primary.poll() or replayed.is_set(), 30.0, "the seals")
+        assert vm.host.disks.replication.seals_under_way(vm.name)
+        vm.cut_power(vm.host)
+    vm.host.start()
+    vm.introduce()
+    vm.fail_over()
+
+
+def test_a_replica_of_an_earlier_release_is_in_sync_without_seals(vm: SealedVm) -> None:
+    ask = RemoteReplica.open
+    vm.patch.setattr(RemoteReplica, "open", lambda self, to, it: ask(self, to, replace(it, seals=None)))
+    vm.burn(vm.hosts[1])
+    vm.protect()
+    assert vm.seal() == ""
+    assert vm.primary.replica
+    assert not vm.replicated_seals()
+    vm.seals.clear()
+    vm.fail_over()
+
+
+def test_a_source_keeps_the_seals_that_its_destination_lacks(vm: SealedVm) -> None:
+    h1, _, h3 = vm.hosts
+    h1.disks.outgoing.send(vm.name, h3.address)
+    h3.disks.incoming.take(vm.name)
+    h3.disks.mirror(vm.name)._puller.join()
+    assert {seal: read_seal(vm.mirror, seal) for seal in vm.seals} == vm.seals

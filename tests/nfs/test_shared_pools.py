@@ -1,0 +1,301 @@
+"""Three disk services with a shared pool on a real NFS server. Run by `make test-nfs`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.common.errors import Refused
+from lucos.disks.guest.attachment import Attach
+from lucos.disks.guest.inventory import Inventory
+from lucos.disks.mirrors.local.chain import allocated_bytes
+from lucos.disks.mirrors.transfer import Transfer
+from lucos.disks.nbd import protocol as wire
+from lucos.disks.pools import shared
+from lucos.disks.pools.mover import PoolMover
+from lucos.disks.pools.table import PoolChange
+from lucos.disks.replicas.link import Link
+from lucos.disks.replicas.resync import Resync
+from lucos.images.plain_file import drop_cached
+from lucos.lab.processes import PATIENCE_S, wait_until
+from support.images import disk_hosts
+from support.images.disk_hosts import CELL, ROOT, Host, VmHistory
+from support.images.nbd_client import Client
+from support.storage.nfs import Share
+
+STEPS = {"write": 12, "flush": 6, "migrate": 3, "lose_host": 3} | dict.fromkeys(
+    (
+        "checkpoint",
+        "resize",
+        "stop_and_start",
+        "stop_and_revive",
+        "stop_and_take_over",
+        "change_durability",
+        "restart_service",
+        "lose_other_host",
+    ),
+    1,
+)
+
+
+class SharedHistory(VmHistory):
+    """The VM has one disk, in the pool `nas`. `paths` has each host's mount."""
+
+    def __init__(self, seed: int, folder: Path, patch: pytest.MonkeyPatch) -> None:
+        self.share = Share()
+        self.paths = {name: self.share.path(name) for name in ("h1", "h2", "h3")}
+        patch.setattr(disk_hosts, "Medium", Mock())  # real flushes
+        patch.setattr(disk_hosts, "Attach", lambda *args, **more: replace(Attach(*args, **more), pool="nas"))
+        super().__init__(Random(seed), folder, patch)
+        self.detach_or_attach()
+
+    def introduce(self) -> None:
+        for host in self.hosts:
+            PoolMover(host.disks).pools(PoolChange("add", "nas", str(self.paths[host.name])))
+        super().introduce()
+
+    def wait_whole(self, name: str) -> None:
+        records = [host.disks.folder(name).record_path for host in self.hosts if host is not self.host]
+        wait_until(lambda: not any(it.exists() for it in records), PATIENCE_S, "the release")
+
+    def on_server(self, host: Host, disk: str) -> Path:
+        return self.share.on_server / host.disks.folder(disk).path.resolve().relative_to(
+            self.paths[host.name]
+        )
+
+    def put(self, cell: int, value: int) -> None:
+        self.host.served(self.names[ROOT]).write(cell * CELL, memoryview(bytes([value]) * CELL))
+        self.models[ROOT].now[cell] = {value}
+
+    def replica_bytes(self) -> int:
+        folders = (it for host in self.hosts for it in host.disks.replication.secondaries.folders())
+        recorded = {it.replica for it in self.host.disks.generations.journals()}
+        return sum(allocated_bytes(it.path) for it in folders if it.name in recorded)
+
+    def move(self, pool: str) -> None:
+        mover = PoolMover(self.host.disks)
+        mover.place({self.names[ROOT]: pool})
+        mover.move_all()
+        assert [row.name for row in mover.pools() if any(not it.replica for it in row.disks)] == [pool]
+
+
+@pytest.fixture
+def vm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SharedHistory]:
+    """On h1, with its diskless replica on h2."""
+    with closing(SharedHistory(1, tmp_path, monkeypatch)) as vm:
+        vm.put(0, 1)
+        vm.flush()
+        yield vm
+
+
+@pytest.fixture
+def no_copy(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Fails the test if a host sends disk data to another."""
+    sent = Mock(side_effect=OSError("disk data was sent"))
+    for kind, method in ((Link, "add"), (Resync, "_send"), (Transfer, "run")):
+        monkeypatch.setattr(kind, method, sent)
+    yield
+    sent.assert_not_called()
+
+
+@pytest.mark.usefixtures("no_copy")
+@pytest.mark.parametrize("replicated", [True, False])
+def test_a_disk_changes_hosts_without_a_copy(vm: SharedHistory, replicated: bool) -> None:
+    if not replicated:
+        vm.change_durability()
+    h1, h2, h3 = vm.hosts
+    name = vm.names[ROOT]
+    for cell, target in enumerate((h2, h3)):
+        vm.precopy(name, target)
+        vm.host.disks.outgoing.send(name, target.address)
+        vm.put(cell, 7)  # not flushed
+        target.disks.incoming.take(name)
+        vm.host = target
+        vm.wait_whole(name)
+        vm.poll(ROOT)
+        vm.protect()
+    for target in (h2, h1):
+        vm.write()
+        vm._stop_and_go_on(target)
+    assert not vm.replica_bytes()
+    vm.end(h1, ROOT, vm.names[ROOT])
+    for host in vm.hosts:
+        host.sweep()
+    assert not [*vm.share.on_server.glob("*/*/*")]
+
+
+def test_a_guest_keeps_its_nbd_connection_when_the_clone_replaces_the_file(vm: SharedHistory) -> None:
+    name, target, size_bytes = vm.names[ROOT], vm.hosts[2], disk_hosts.CHUNK
+    vm.precopy(name, target)
+    vm.host.disks.outgoing.send(name, target.address)
+    with Client(f"{vm.host.folder}/nbd") as before, Client(f"{target.folder}/nbd") as after:
+        before.choose(name)
+        after.choose(name)
+        assert not before.ask(wire.WRITE, 0, size_bytes, b"a" * size_bytes).error
+        assert not after.ask(wire.WRITE | wire.FUA, size_bytes, size_bytes, b"b" * size_bytes).error
+        assert before.ask(wire.WRITE, 0, size_bytes, b"c" * size_bytes).error
+        for _ in range(3):
+            drop_cached(target.disks.mirror(name).fd)
+            assert after.ask(wire.READ, 0, 2 * size_bytes).data == b"a" * size_bytes + b"b" * size_bytes
+    vm.host = target
+    vm.wait_whole(name)
+
+
+def test_the_delayed_write_of_a_former_host_misses_the_restarted_vm(vm: SharedHistory) -> None:
+    h1, h2, _ = vm.hosts
+    former, old = h1.served(vm.names[ROOT]), vm.on_server(h1, vm.names[ROOT])
+
+    def write_late() -> None:
+        former.write(0, memoryview(b"late" * (CELL // 2)))
+        former.flush()
+
+    with ThreadPoolExecutor() as threads, vm.share.cut_off("h1"):
+        late = threads.submit(write_late)
+        vm.host = h2
+        vm.promote(ROOT)
+        vm.put(1, 2)
+        vm.flush()
+        assert b"late" not in (old / "disk").read_bytes()
+    with pytest.raises(OSError, match="began again"):
+        late.result()
+    assert b"late" in (old / "disk").read_bytes()
+    assert (vm.on_server(h2, vm.names[ROOT]) / "disk").read_bytes()[: 2 * CELL] == b"\1" * CELL + b"\2" * CELL
+    vm.lose_host(cut_off=False)
+
+
+def test_a_flush_fails_if_the_disk_is_cloned_before_the_server_has_the_data(vm: SharedHistory) -> None:
+    primary = vm.host.disks.replication.primaries[vm.names[ROOT]]
+    vm.host = vm.hosts[1]
+    with pytest.raises(OSError, match="began again"):
+        primary.flush(lambda: vm.promote(ROOT))
+
+
+def test_an_outage_of_the_server_spares_other_disks_and_loses_nothing(vm: SharedHistory) -> None:
+    h1, name = vm.host, vm.names[ROOT]
+    inventory = Inventory(h1.disks_dir, h1.disks, vm.blobs)
+    vm.put(0, 3)
+    with ThreadPoolExecutor() as threads, vm.share.cut_off("h1"):
+        child = threads.submit(subprocess.run, ["true"], check=True)
+        flush = threads.submit(vm.flush)
+        h1.disks.attach(Attach("local", "base", "shop.web"))
+        listed = {it.disk: it.unavailable for it in inventory.list()[0]}
+        assert listed == {name: "the pool nas does not answer", "local": ""}
+        PoolMover(h1.disks).watch()
+        h1.served("local").flush()
+        assert not flush.done()
+    child.result()
+    flush.result()
+    wait_until(lambda: not any(it.unavailable for it in inventory.list()[0]), PATIENCE_S, "the pool")
+    vm.put(1, 4)
+    vm.flush()
+    vm.lose_host(cut_off=False)
+
+
+@pytest.mark.parametrize("merges", [True, False])
+def test_a_clone_starts_again_if_the_former_host_changes_the_disk(vm: SharedHistory, merges: bool) -> None:
+    mirror, clone = vm.host.disks.mirror(vm.names[ROOT]), shared._clone_file
+    mirror.seal("0" * 16, temporary=True)
+    vm.put(0, 5)
+    vm.flush()
+
+    def change_after(source: Path, target: Path) -> None:
+        clone(source, target)
+        if source.name == "disk.1" and not merges:
+            vm.models[ROOT].now[9].add(6)
+            mirror.write(9 * CELL, memoryview(b"\6" * CELL))
+            mirror.flush_at_rest()
+        elif source.name == "disk" and merges:
+            mirror.seals.drop("0" * 16)
+            mirror.seals.merge()
+
+    vm.patch.setattr(shared, "_clone_file", change_after)
+    vm.host = vm.hosts[1]
+    vm.promote(ROOT)
+
+
+@pytest.mark.usefixtures("no_copy")
+def test_a_checkpoint_survives_a_migration_and_failovers(vm: SharedHistory) -> None:
+    name, seal = vm.names[ROOT], "1" * 16
+    assert vm.host.disks.replication.seal(name, vm.host.disks.mirror(name), seal) == "h2"
+    vm.put(0, 2)
+    vm.flush()
+    vm.precopy(name, target := vm.hosts[2])
+    vm.host.disks.outgoing.send(name, target.address)
+    target.disks.incoming.take(name)
+    vm.host = target
+    vm.wait_whole(name)
+    for _ in range(2):
+        lost, node = vm.host, vm.host.replica(vm.names[ROOT])
+        vm.host = next(host for host in vm.hosts if host.name == node)
+        vm.burn(lost)
+        vm.promote(ROOT)
+        disks, name, data = vm.host.disks, vm.names[ROOT], bytearray(disk_hosts.CHUNK)
+        disks.mirror(name).seals.open(seal).read_chunk(0, memoryview(data))
+        assert (data[0], disks.replication.replicated_seals(name, disks.folder(name).path)) == (1, {seal})
+
+
+def test_a_copy_of_the_export_gets_a_whole_replica(vm: SharedHistory) -> None:
+    copy = Share()
+    shutil.copytree(vm.share.on_server, copy.on_server, dirs_exist_ok=True)
+    for host in reversed(vm.hosts[1:]):
+        vm.paths[host.name] = copy.path(host.name)
+        vm.burn(host)
+    vm.protect()
+    vm.put(0, 6)
+    vm.flush()
+    assert vm.replica_bytes()
+    vm.lose_host(cut_off=False)
+
+
+def test_a_disk_has_a_whole_replica_only_outside_the_shared_pool(vm: SharedHistory) -> None:
+    for pool in ("default", "nas"):
+        vm.move(pool)
+        vm.protect()
+        vm.write()
+        vm.flush()
+        assert bool(vm.replica_bytes()) == (pool == "default")
+    vm.lose_host(cut_off=False)
+
+
+def test_a_replica_does_not_vouch_for_a_stopped_disk_that_left_the_pool(vm: SharedHistory) -> None:
+    h1 = vm.host
+    h1.disks.shut(vm.names[ROOT])
+    vm.move("default")
+    assert [it.replica for it in Inventory(h1.disks_dir, h1.disks, vm.blobs).list()[0]] == [""]
+    with pytest.raises(Refused, match="no longer in the shared pool"):
+        vm.promote(ROOT)
+
+
+@pytest.mark.parametrize(("options", "why"), [("vers=4.1", "cannot clone"), ("vers=4.2,soft", "with soft")])
+def test_an_unfit_mount_is_refused(vm: SharedHistory, tmp_path: Path, options: str, why: str) -> None:
+    (point := tmp_path / "mount").mkdir()
+    options += ",addr=10.0.1.1,clientaddr=10.0.1.1"
+    subprocess.run(
+        ["mount", "-it", "nfs4", "-o", options, f"10.0.1.1:/{Share().on_server.name}", point], check=True
+    )
+    try:
+        with pytest.raises(Refused, match=why):
+            PoolMover(vm.host.disks).pools(PoolChange("add", "unfit", str(point)))
+        assert not [*point.glob("luc-*")]
+    finally:
+        subprocess.run(["umount", "-il", point], check=True)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "4"))))
+def test_random_histories_in_a_shared_pool(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(SharedHistory(seed, tmp_path, monkeypatch)) as vm:
+        for step in vm.chance.choices([*STEPS], [*STEPS.values()], k=25):
+            getattr(vm, step)()
+        vm.lose_host()

@@ -1,0 +1,126 @@
+"""Sealed checkpoints of replicated VMs on simulated hosts, under the volume invariants."""
+
+from __future__ import annotations
+
+import pytest
+
+from lucos.api import requests
+from lucos.model.vm.volume import seal_of
+from support.storage.volume_story import VM, Story
+from support.volume_history import KINDS, RESTART, described
+
+REPLICATED = 'durability = "replicated"'
+
+
+class Sealed(Story):
+    """The VE has two checkpoints, and later writes."""
+
+    def __init__(self, of_ve: str = "", reliability: str = RESTART, vms: str = "x") -> None:
+        super().__init__(of_ve, reliability, vms, "d")
+        self.fleet.disks.late_share = 0.0
+        for _ in range(2):
+            self.do(requests.Checkpoint("a"))
+            self.write()
+        self.pass_time(6.0)
+        self.first = self.checkpoints()[0].disks[VM]
+        self.replica = self.store.replicas[VM].host.name
+        self.third = next(host for host in self.others if host != self.replica)
+        self.writes = self.laws.copies_of(self.first)[self.home].writes
+
+    @property
+    def holders(self) -> set[str]:
+        return {*self.laws.copies_of(self.first)}
+
+    def wait(self, request: requests.Request[object], *back: str) -> None:
+        """Uploads are slow, and continue after Ctrl-C."""
+        for _ in range(30):
+            if (answer := self.type(request.op, request, back)).error != "Ctrl-C":
+                break
+        assert answer.ok, answer.error
+
+    def lose(self, host: str) -> None:
+        self.luc.crash_host(host)
+        self.out.add(host)
+        self.pass_time(60.0)
+        self.do(requests.Remove(host))
+        self.take_out(host)
+
+    def roll_back(self) -> None:
+        self.wait(requests.Restore("a", 1), VM, "a.y", "d+disk")
+        assert self.laws.began[VM] == self.writes
+
+
+def test_a_checkpoint_stays_on_the_host_and_its_replica() -> None:
+    story = Sealed()
+    story.do(requests.Stop("a"))
+    story.pass_time(1300.0)
+    story.do(requests.Start("a"))
+    story.do(requests.Migrate(VM, story.replica))
+    story.pass_time(130.0)
+    assert story.holders == {story.home, story.replica}
+    story.do(requests.Forget("a", 1))
+    story.pass_time(1.0)
+    assert not story.holders
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("lost", ["home", "replica"])
+@pytest.mark.parametrize("kind", [(REPLICATED, ""), ("", RESTART)])
+def test_a_checkpoint_is_restored_after_the_loss_of_a_host(kind: tuple[str, str], lost: str) -> None:
+    story = Sealed(*kind)
+    assert not story.do(requests.Losses(getattr(story, lost)))
+    story.lose(getattr(story, lost))
+    story.roll_back()
+    story.end()
+
+
+def test_a_degraded_vm_uploads_its_checkpoint() -> None:
+    story = Sealed()
+    story.luc.crash_host(story.replica)
+    story.write()
+    story.wait(requests.Checkpoint("a"))
+    assert not seal_of(story.checkpoints()[-1].disks[VM])
+
+
+def test_host_rm_lists_a_checkpoint_that_has_no_other_copy() -> None:
+    story = Sealed()
+    story.luc.crash_host(story.replica)
+    story.pass_time(15.0)
+    assert any(story.first in line for line in story.do(requests.Losses(story.home)))
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("verb", ["migrate", "rm", "restore", "store", "export", "start", "leave", "apply"])
+def test_no_command_leaves_a_checkpoint_with_one_copy(verb: str) -> None:
+    story, single = Sealed(vms="xy"), set[str]()
+    laws = story.laws
+    story.simulation.after_each.append(
+        lambda: single.update(it for it in laws.sealed_disks() if not laws.survives_a_loss(it))
+    )
+    plain = described("a", "xy", KINDS.index(('durability = "host"', RESTART)), "d")
+    commands: dict[str, list[requests.Request]] = {
+        "migrate": [requests.Migrate(VM, story.third)],
+        "rm": [requests.Delete(VM)],
+        "restore": [requests.Restore("a", 2)],
+        "store": [requests.Stop(VM, store=True)],
+        "export": [requests.Store(story.first)],
+        "start": [requests.Stop(VM), requests.Drain(story.home, wait=False), requests.Start(VM)],
+        "apply": [requests.Apply(plain, story.do(requests.Plan(plain)).plan)],
+        "leave": [requests.Drain(story.replica), requests.Depart()],
+    }
+    for request in commands[verb]:
+        story.type(verb, request, [VM, "a.y", "d+disk"], story.replica)
+        story.pass_time(590.0)
+    assert ("" in story.holders) == (verb not in ("migrate", "leave"))
+    assert not single
+
+
+@pytest.mark.slow
+def test_a_removed_ve_uploads_its_checkpoints_only_when_it_is_recovered() -> None:
+    story = Sealed()
+    story.do(requests.Delete("a"), VM)
+    story.pass_time(700.0)
+    assert story.holders == {story.home}
+    story.wait(requests.Undo("a"), VM)
+    story.roll_back()
+    story.end()
