@@ -15,8 +15,8 @@ from tempfile import TemporaryDirectory
 import pytest
 from seeded import seeded
 
-from support.images.disk_history import History
 from support.images.disk_hosts import VmHistory
+from support.storage.disk_history import History
 
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """Where files cost the least; `support.images.medium` decides what becomes of them."""

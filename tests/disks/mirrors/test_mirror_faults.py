@@ -20,8 +20,8 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local import write_copies
 from lucos.disks.mirrors.local.unflushed import NOTES_MAX
 from lucos.lab.processes import wait_until
-from support.images.disk_history import CELL, CHUNK, SIZE, History
 from support.images.mirrors import QUIET, read
+from support.storage.disk_history import CELL, CHUNK, SIZE, History
 
 
 @pytest.fixture

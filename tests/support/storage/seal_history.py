@@ -17,9 +17,9 @@ from lucos.disks.mirrors.local import merge
 from lucos.disks.mirrors.local.chain import read_seals
 from lucos.disks.mirrors.seals import Seals
 from lucos.images import plain_file
-from support.images.disk_history import ACTIONS, CHUNK, History
 from support.images.medium import top_file
 from support.images.mirrors import read, read_seal
+from support.storage.disk_history import ACTIONS, CHUNK, History
 
 RATES = ACTIONS | {"migrate": 0, "mend": 8, "seal": 14, "drop": 9, "bookmark": 3, "merge": 8, "interrupt": 14}
 BLOCK = CHUNK // 64
