@@ -16,6 +16,7 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local import merge
 from lucos.disks.mirrors.local.chain import SEALS_MAX, allocated_bytes
 from lucos.disks.mirrors.pins import renew_pins
+from lucos.images import drive
 from lucos.images.blobs import Blobs
 from lucos.images.stores.base import keys_in
 from lucos.lab.processes import wait_until
@@ -103,6 +104,30 @@ def test_a_bookmark_keeps_the_changes_and_no_data(disk: Mirror, tmp_path: Path) 
         disk.seals.open("first")
     disk.seals.bookmark("second", "nas")
     assert disk.seals.changed("first", "second") is None
+
+
+def test_a_revert_writes_only_the_changed_blocks(disk: Mirror, tmp_path: Path) -> None:
+    disk.write(BLOCK, memoryview(b"b"))
+    disk.zero(CHUNK, BLOCK)
+    disk.commit()
+    disk.seal("undo")
+    newer, before = read(disk), allocated_bytes(tmp_path)
+    for again in "12":
+        disk.revert("first")
+        assert read(disk) == b"a" * SIZE
+        assert allocated_bytes(tmp_path) == before + 2 * BLOCK
+        disk.seal(again)
+    disk.revert("undo")
+    assert read(disk) == newer
+
+
+def test_a_revert_that_does_not_fit_changes_nothing(disk: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk.zero(0, SIZE)
+    disk.seal("undo")
+    monkeypatch.setattr(drive, "spare_bytes", lambda size_bytes: size_bytes)
+    with pytest.raises(Refused, match="needs up to 4"):
+        disk.revert("first")
+    assert read(disk) == bytes(SIZE)
 
 
 def test_the_reader_of_a_dropped_seal_fails(disk: Mirror) -> None:

@@ -1,4 +1,4 @@
-"""A disk history with seals, bookmarks and merges, which faults interrupt at any system call."""
+"""A disk history with seals, reverts, bookmarks and merges, which faults interrupt at any system call."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ from lucos.disks.mirrors.seals import Seals
 from lucos.images import plain_file
 from support.images.medium import top_file
 from support.images.mirrors import read, read_seal
-from support.storage.disk_history import ACTIONS, CHUNK, History
+from support.storage.disk_history import ACTIONS, CELL, CHUNK, History
 
 RATES = ACTIONS | {"migrate": 0, "mend": 8, "seal": 14, "drop": 9, "bookmark": 3, "merge": 8, "interrupt": 14}
+RATES |= {"revert": 6}
 BLOCK = CHUNK // 64
 CALLS = [(os, "pwrite"), (os, "fdatasync"), (os, "fsync"), (os, "unlink"), (plain_file, "fallocate")]
 
@@ -102,6 +103,19 @@ class SealHistory(History):
         with suppress(LucError):
             self.disk.seals.merge()
 
+    def revert(self) -> None:
+        if not self.live:
+            return
+        data = self.contents[seal := self.chance.choice(sorted(self.live))].ljust(self.cells * CELL, b"\0")
+        cells = [{*data[at * CELL : (at + 1) * CELL]} for at in range(self.cells)]
+        for now, since, cell in zip(self.now, self.since, cells, strict=True):
+            now |= cell
+            since |= cell
+        with suppress(LucError):
+            self.disk.revert(seal)
+            self.now, self.since = cells, [set(cell) for cell in cells]
+            self.poll()
+
     def interrupt(self) -> None:
         """One system call fails, or is the last of the process or of the host."""
         self.mend()
@@ -119,7 +133,7 @@ class SealHistory(History):
 
             return fail
 
-        if (action := self.chance.choice((self.seal, self.merge, self.merge))) == self.merge:
+        if (action := self.chance.choice((self.seal, self.revert, self.merge, self.merge))) == self.merge:
             self.drop()
         with self.patch.context() as patch, suppress(Killed):
             for module, name in CALLS:

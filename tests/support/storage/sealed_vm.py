@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from lucos.disks.mirrors.seals import Seals
-from support.images.disk_hosts import ROOT, Host, VmHistory
+from support.images.disk_hosts import CELL, ROOT, Host, VmHistory
 from support.images.mirrors import read_seal
 
 ACTIONS = {
@@ -18,6 +18,7 @@ ACTIONS = {
     "seal_degraded": 4,
     "drop": 6,
     "merge": 6,
+    "revert": 6,
     "checkpoint": 4,
     "resize": 2,
     "stop_and_revive": 1,
@@ -93,6 +94,14 @@ class SealedVm(VmHistory):
             del self.seals[seal := self.chance.choice([*self.seals])]
             self.mirror.seals.drop(seal)
             self.primary.poll()
+
+    def revert(self) -> None:
+        if self.seals:
+            self.mirror.revert(seal := self.chance.choice([*self.seals]))
+            model = self.models[ROOT]
+            model.now = [{value} for value in self.seals[seal][::CELL].ljust(len(model.now), b"\0")]
+            model.crash, model.loss = model.copy(), model.copy()
+            self.poll(ROOT)
 
     def merge(self) -> None:
         with self.primary._polling:

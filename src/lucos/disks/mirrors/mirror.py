@@ -29,6 +29,7 @@ from lucos.disks.mirrors.local.copy import DISK, LocalCopy
 from lucos.disks.mirrors.local.layers import lock_mirror
 from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN, WHOLE
 from lucos.disks.mirrors.pins import note_holder, pins_held
+from lucos.disks.mirrors.revert import Revert
 from lucos.disks.mirrors.seals import Seals, recording
 from lucos.disks.mirrors.transfer import PAUSE_S, Transfer
 from lucos.images.blobs import Blobs, Snapshot, Version
@@ -274,6 +275,28 @@ class Mirror(LazyDisk):
                     self._note_whole()
                 self._unflushed.require_whole()
                 self.seals.add(Seal(seal, self.base, temporary), self._modified_bitmap, sealed)
+
+    def check_revert(self, seal: str) -> Revert:
+        """Changes nothing. Raises `LucError`: `Refused` if the drive lacks the space for `revert`."""
+        self.gather()
+        with self._changing, recording():
+            sealed = self.seals.open(seal)
+            (plan := Revert(self, self._local, self._base.snapshot(), sealed)).check_fits()
+            return plan
+
+    def revert(self, seal: str, progress: Callable[[int, int], object] = lambda *_: None) -> None:
+        """Durably give the disk a seal's content, with zeros where it has grown since. All seals stay.
+
+        No guest may write. After a `LucError` or a crash the disk is inconsistent, until a call succeeds.
+        `progress` gets the bytes done, and in all.
+        """
+
+        def report(done_bytes: int, all_bytes: int) -> None:
+            self._check_wanted()
+            progress(done_bytes, all_bytes)
+
+        with recording():
+            self.check_revert(seal).run(report)
 
     def _modified_bitmap(self) -> bytes:
         return pack(self._states[:].ljust(self.base.chunks, b"\0"))  # the blob may have grown

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import compress, count
 
 from lucos.common.errors import OperationFailed
-from lucos.disks.mirrors.local.blocks import WHOLE
+from lucos.disks.mirrors.local.blocks import WHOLE, Blocks
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.mirrors.write_gate import Gate
@@ -24,7 +24,7 @@ class SealedDisk:
     def __init__(
         self, local: LocalCopy, visitors: Gate, bitmap: int, base: Snapshot, modified: bytes
     ) -> None:
-        self._local, self._visitors, self._bitmap, self._snapshot = local, visitors, bitmap, base
+        self._local, self._visitors, self._bitmap, self.snapshot = local, visitors, bitmap, base
         self.base, self.modified = base.version, modified
         self.size_bytes, self.chunk_bytes = base.size_bytes, base.chunk_bytes
 
@@ -32,11 +32,11 @@ class SealedDisk:
         """Read a whole chunk into the beginning of `into`, and return its size."""
         into = into[: self._size(index)]
         if index >= self._local.chunks:  # the blob has grown since the disk was opened
-            return self._snapshot.read_chunk(index, into)
+            return self.snapshot.read_chunk(index, into)
         layers = self._local.layers
         local_blocks = sum(mask for _, mask in layers.locate(index, self._stack()))
         if local_blocks != WHOLE or self._local.size(index) < len(into):
-            self._snapshot.read_chunk(index, into)
+            self.snapshot.read_chunk(index, into)
         while True:
             moves = layers.moves
             try:
@@ -53,7 +53,7 @@ class SealedDisk:
     def known_hashes(self, first: int, count_max: int) -> list[bytes | None]:
         """The hashes of the chunks from `first` on, without reading them; None for a modified chunk."""
         flags = self.modified[first : first + count_max]
-        refs = self._snapshot.refs(first, len(flags))
+        refs = self.snapshot.refs(first, len(flags))
         return [
             None if modified else ref.hash if ref else zeros_digest(self._size(chunk))
             for chunk, modified, ref in zip(count(first), flags, refs)
@@ -64,6 +64,16 @@ class SealedDisk:
         for chunk in compress(count(), self.modified):
             self.read_chunk(chunk, data := memoryview(bytearray(self._size(chunk))))
             yield chunk, data
+
+    def is_hole(self, chunk: int) -> bool:
+        """Whether a chunk is known to be zeros without reading it."""
+        return chunk >= self.base.chunks or not (self.modified[chunk] or self.snapshot.refs(chunk, 1)[0])
+
+    def written_since(self) -> Blocks:
+        """The blocks that were written, discarded or fetched after the seal."""
+        layers = self._local.layers
+        with layers.lock:
+            return layers.union(layers.stack[len(self._stack()) :])
 
     def _size(self, chunk: int) -> int:
         return min(self.chunk_bytes, self.size_bytes - chunk * self.chunk_bytes)

@@ -50,6 +50,7 @@ class LocalCopy:
             self.activity = ActivityLog(folder, self.chunks, chunk_bytes)
             files.pop_all()
         self.fd = self.layers.fd
+        self._zeros = bytes(chunk_bytes)
         self._locks = [Lock() for _ in range(LOCKS)]
         self.fetched: deque[tuple[int, int, bool]] = deque()
         """Fetched since the last flush: chunk, block mask, and whether from the migration source."""
@@ -119,6 +120,18 @@ class LocalCopy:
         for first, end in block_runs(mask):
             if first * self.block_bytes < size:
                 yield first * self.block_bytes, min(end * self.block_bytes, size)
+
+    def equal_blocks(self, chunk: int, mask: int, one: bytearray, other: bytes | bytearray) -> int:
+        """The blocks of `mask` in which two contents of a chunk agree."""
+        found, view, block_bytes = 0, memoryview(one), self.block_bytes
+        for begin, end in self.runs(chunk, mask):
+            for at in range(begin, end, block_bytes):
+                if other.startswith(view[at : min(at + block_bytes, end)], at):
+                    found |= 1 << at // block_bytes
+        return found
+
+    def zero_blocks(self, chunk: int, mask: int, data: bytearray) -> int:
+        return self.equal_blocks(chunk, mask, data, self._zeros)
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         """A range whose blocks are present."""

@@ -44,8 +44,7 @@ class Merge:
         self._local, self._layers = local, local.layers
         self._unflushed = unflushed
         self._check = check
-        self._buffer = memoryview(bytearray(local.chunk_bytes))
-        self._zeros = bytes(local.block_bytes)
+        self._buffer = bytearray(local.chunk_bytes)
 
     def run(self) -> None:
         """Merge all that can be merged.
@@ -143,14 +142,11 @@ class Merge:
 
     def _copy(self, lower: Layer, upper: Layer, masks: Iterable[tuple[int, int]]) -> None:
         """Durably copy blocks. Zeros become holes, so that a discard frees space in the end."""
-        local, buffer, block_bytes = self._local, self._buffer, self._local.block_bytes
+        local, buffer = self._local, memoryview(self._buffer)
         for chunk, mask in masks:
-            start, holes = chunk * local.chunk_bytes, 0
+            start = chunk * local.chunk_bytes
             self._layers.gather((upper,), buffer, start)
-            for begin, end in local.runs(chunk, mask):
-                for at in range(begin, end, block_bytes):
-                    if self._zeros.startswith(buffer[at : min(at + block_bytes, end)]):
-                        holes |= 1 << at // block_bytes
+            holes = local.zero_blocks(chunk, mask, self._buffer)
             self._punch(lower, chunk, holes)
             for begin, end in local.runs(chunk, mask & ~holes):
                 write_all(lower.fd, start + begin, buffer[begin:end])

@@ -1,0 +1,87 @@
+"""Reverts a disk to a seal, by writing the changed blocks back as a guest would.
+
+So replicas, commits and changed-block tracking need no special case, and later seals stay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from lucos.common.errors import Refused
+from lucos.common.plain import amount
+from lucos.disks.mirrors.lazy_disk import LazyDisk
+from lucos.disks.mirrors.local.blocks import WHOLE
+from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.masks import CLEAN
+from lucos.disks.mirrors.sealed_disk import SealedDisk
+from lucos.disks.mirrors.transfer import FLUSH_BYTES
+from lucos.images.blobs import Snapshot
+from lucos.images.drive import measure_drive
+
+
+class Revert:
+    """`base` is the disk's current base. No guest may write. Calls raise `OSError` or `LucError`."""
+
+    def __init__(self, disk: LazyDisk, local: LocalCopy, base: Snapshot, sealed: SealedDisk) -> None:
+        self._disk, self._local, self._sealed = disk, local, sealed
+        self._blocks = blocks = sealed.written_since()
+        committed = bytearray(max(local.chunks, base.version.chunks))
+        for first, count in base.tree.differences(sealed.snapshot.tree):
+            committed[first : first + count] = b"\1" * count
+            for chunk in range(first, min(first + count, local.chunks)):
+                blocks[chunk] |= WHOLE & ~local.masks.blocks[chunk]
+        for chunk, lost in [*local.lost.items()]:
+            blocks[chunk] |= lost
+        modified = sealed.modified.ljust(local.chunks, b"\0")
+        for chunk, _ in blocks.present():
+            if local.masks.states_map[chunk] == CLEAN and not (modified[chunk] or committed[chunk]):
+                blocks[chunk] = 0  # only fetched
+
+    def check_fits(self) -> None:
+        local, top = self._local, self._local.layers.top.blocks
+        free_bytes = measure_drive(local.folder).room_bytes
+        if self._blocks.count() * local.block_bytes <= free_bytes:
+            return
+        masks = (mask & ~top[at] for at, mask in self._blocks.present() if not self._sealed.is_hole(at))
+        if (needed_bytes := sum(map(int.bit_count, masks)) * local.block_bytes) > free_bytes:
+            raise Refused(
+                f"restoring the disk needs up to {amount(needed_bytes)}, "
+                f"and its drive has {amount(free_bytes)} free",
+                hint="luc checkpoint rm and luc trash purge free space",
+            )
+
+    def run(self, progress: Callable[[int, int], object]) -> None:
+        local, done_bytes, flushed_bytes = self._local, 0, 0
+        all_bytes = self._blocks.count() * local.block_bytes
+        for chunk, mask in self._blocks.present():
+            progress(done_bytes, all_bytes)
+            data = bytearray(local.chunk_bytes)
+            if chunk < self._sealed.base.chunks:
+                self._sealed.read_chunk(chunk, memoryview(data))
+            done_bytes += mask.bit_count() * local.block_bytes
+            with self._disk.kept_open():
+                self._write(chunk, mask & ~self._equal(chunk, mask, data), data)
+                if done_bytes - flushed_bytes >= FLUSH_BYTES:
+                    self._disk.flush()
+                    flushed_bytes = done_bytes
+        with self._disk.kept_open():
+            self._disk.flush()
+
+    def _equal(self, chunk: int, mask: int, data: bytearray) -> int:
+        """The blocks that need no write, as after an earlier revert."""
+        local, now = self._local, bytearray(self._local.size(chunk))
+        present = mask & local.masks.blocks[chunk]
+        with suppress(OSError):  # a write repairs a bad sector
+            for begin, end in local.runs(chunk, present):
+                local.layers.read_into(memoryview(now)[begin:end], chunk * local.chunk_bytes + begin)
+            return local.equal_blocks(chunk, present, data, now)
+        return 0
+
+    def _write(self, chunk: int, mask: int, data: bytearray) -> None:
+        local, start = self._local, chunk * self._local.chunk_bytes
+        holes = local.zero_blocks(chunk, mask, data)
+        for begin, end in local.runs(chunk, holes):
+            self._disk.clear(start + begin, end - begin, punch=True)
+        for begin, end in local.runs(chunk, mask & ~holes):
+            self._disk.write(start + begin, memoryview(data)[begin:end])
