@@ -176,7 +176,7 @@ def lies(connection: Connection, frame: Frame) -> None:
 
 def dies(connection: Connection, frame: Frame) -> None:
     connection.read(frame.payload_bytes)
-    connection._sock.sendall(bytes(25) + b"\x40\x00" + bytes(1000))  # of 16 KiB
+    connection.sock.sendall(bytes(25) + b"\x40\x00" + bytes(1000))  # of 16 KiB
     raise ConnectionError
 
 
@@ -187,9 +187,9 @@ def says_nothing(connection: Connection, frame: Frame) -> None:
 
 def trickles(connection: Connection, frame: Frame) -> None:
     connection.read(frame.payload_bytes)
-    connection._sock.sendall(bytes(25) + b"\x40\x00")
+    connection.sock.sendall(bytes(25) + b"\x40\x00")
     while True:
-        connection._sock.sendall(b"x")
+        connection.sock.sendall(b"x")
         Event().wait(0.05)
 
 
@@ -219,15 +219,33 @@ def test_hosts_that_wait_for_a_chunk_are_sent_to_those_who_got_it() -> None:
     assert uploads.begin(b"chunk", 0.01) is None
     with ThreadPoolExecutor(7) as threads:
         waiting = [threads.submit(uploads.begin, b"chunk", 10) for _ in range(6)]
+        while len(uploads._waiting) < 6:
+            time.sleep(0.001)
         other = threads.submit(uploads.begin, b"other", 10)
         while len(uploads._waiting) < 7:
             time.sleep(0.001)
         uploads.end(b"chunk", "first")
         uploads.end(b"chunk", "second")
         uploads.end(b"chunk", "third")
-        uploads.end(b"chunk", "")
         assert sorted(str(call.result()) for call in waiting) == ["", "", "first", "first", "first", "second"]
         assert other.result() == ""
+
+
+def test_a_chunk_goes_to_one_host_at_a_time() -> None:
+    uploads = Uploads(2)
+    assert [uploads.begin(chunk, 0) for chunk in (b"a", b"a", b"b", b"c")] == ["", None, "", None]
+
+
+def test_the_readers_of_a_busy_host_do_not_turn_to_the_store(site: Site, monkeypatch) -> None:
+    site.start(2)
+    holder, reader = site.copies
+    holder.read(0)
+    begin, refusals = holder.peers._uploads.begin, [None] * 3
+    monkeypatch.setattr(
+        holder.peers._uploads, "begin", lambda *ask: refusals.pop() if refusals else begin(*ask)
+    )
+    assert reader.read(0) == site.chunk(0)
+    assert (site.reads(0), refusals) == (1, [])
 
 
 def test_presence_travels_in_pages() -> None:

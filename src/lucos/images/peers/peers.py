@@ -37,9 +37,9 @@ log = logging.getLogger(__name__)
 class PeerSettings(msgspec.Struct, frozen=True):
     """At most `uploads` chunks are sent at once, and `per_peer` reads run against each peer.
 
-    A read falls back to the store after `deadline_s`. A late or faulty peer is avoided for `shun_s`. While
-    chunks are missing, `news_peers` hosts are polled every `news_s` for their chunks. An image's first read
-    waits up to `news_s` for the answers. `connect_s` is the connection timeout.
+    A read falls back to the store after `deadline_s` without an answer. A late or faulty peer is avoided for
+    `shun_s`. While chunks are missing, `news_peers` hosts are polled every `news_s` for their chunks. An
+    image's first read waits up to `news_s` for the answers. `connect_s` is the connection timeout.
     """
 
     uploads: int = 4
@@ -259,7 +259,8 @@ class Peers:
                         if host in image.elsewhere:
                             image.elsewhere[host].held.discard(index)
                     break
-                host, owner = elsewhere, False
+                # The hosts are at work. If all their readers turned to the store, they would overload it.
+                host, owner, until_s = elsewhere, False, time.monotonic() + self._settings.deadline_s
         return False
 
     def _hosts_to_ask(self, image: Image, index: int, hash_: bytes) -> Iterator[tuple[str, bool]]:
@@ -295,7 +296,7 @@ class Peers:
                     return answer.key or None
                 if answer.payload_bytes != len(into):
                     raise ConnectionError("sent something else")
-                connection.read_into(into, until_s)
+                connection.read_into(into, time.monotonic() + self._settings.deadline_s)
                 right = digest(into) == ask.hash
                 fetch.asked = ""
                 connection.send(Answer.OK, offset=int(right))
@@ -319,6 +320,7 @@ class Peers:
             if elsewhere == "":
                 self._send(connection, image, ask)
                 return
+            elsewhere = elsewhere or self.name  # busy: ask again
         connection.send(Answer.ELSEWHERE, elsewhere or "")
 
     def _find(self, image: Image, ask: Read) -> str | None:

@@ -18,11 +18,12 @@ class Uploads:
     """Limits concurrent chunk uploads to `at_once`, and queues the rest.
 
     Once a host has received a chunk, half of the hosts waiting for it are redirected there. So a chunk
-    reaches n hosts in about log2(n) steps.
+    reaches n hosts in about log2(n) steps. A chunk goes to one host at a time, which can pass it on sooner.
     """
 
     def __init__(self, at_once: int) -> None:
-        self._free = at_once
+        self._at_once = at_once
+        self._running: set[bytes] = set()
         self._waiting: deque[_Waiting] = deque()
         self._lock = Lock()
 
@@ -32,8 +33,7 @@ class Uploads:
         None when neither came about in time. After "", `end` must be called.
         """
         with self._lock:
-            if self._free:
-                self._free -= 1
+            if self._start(chunk):
                 return ""
             waiting = _Waiting(chunk)
             self._waiting.append(waiting)
@@ -49,11 +49,17 @@ class Uploads:
         with self._lock:
             if holder:
                 same = [waiting for waiting in self._waiting if waiting.chunk == chunk]
-                for waiting in same[1::2]:
+                for waiting in same[::2]:
                     self._waiting.remove(waiting)
                     waiting.elsewhere = holder
                     waiting.turn.set()
-            if self._waiting:
-                self._waiting.popleft().turn.set()
-            else:
-                self._free += 1
+            self._running.remove(chunk)
+            for waiting in [each for each in self._waiting if self._start(each.chunk)]:
+                self._waiting.remove(waiting)
+                waiting.turn.set()
+
+    def _start(self, chunk: bytes) -> bool:
+        if chunk in self._running or len(self._running) >= self._at_once:
+            return False
+        self._running.add(chunk)
+        return True
