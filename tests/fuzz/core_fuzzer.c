@@ -171,6 +171,12 @@ static void allow(struct map *map, uint64_t offset, uint32_t length)
         uint64_t places[] = {numbers[0], masks[chunk][0], numbers[1], masks[chunk][1], numbers[2], masks[chunk][2]};
         map_set(map, chunk, places, LAYERS, chunk << shift < WRITABLE_BYTES);
     }
+    uint64_t first = offset >> shift, rows[LAYERS][1 + 4] = {{numbers[0]}, {numbers[1]}, {numbers[2]}};
+    for (unsigned layer = 0; layer < LAYERS; layer++)
+        for (unsigned at = 0; at < 4 && first + at < CHUNKS_MAX; at++)
+            rows[layer][1 + at] = masks[first + at][layer];
+    if (choose(2))
+        map_prefill(map, first, 4, (uint64_t *)rows, LAYERS);
 }
 
 /* Plays Python. Returns the number of requests that were handed over. */

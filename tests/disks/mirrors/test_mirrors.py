@@ -373,6 +373,18 @@ def test_what_is_wrong_is_said(tmp_path: Path, mirror: Mirror, blobs: Blobs, blo
         Mirror.open(tmp_path / "other", blobs, QUIET)
 
 
+def test_read_ahead_grows_on_a_slow_link(tmp_path, blobs, blob, monkeypatch) -> None:
+    ahead, now_s = set(), 100.0
+    monkeypatch.setattr(Fetcher, "ahead", lambda _, chunks: ahead.update(chunks))
+    monkeypatch.setattr("lucos.disks.mirrors.lazy_disk.monotonic", lambda: now_s)
+    mirror = Mirror.create(tmp_path / "slow", blobs, blobs.open(blob))
+    for chunk in range(9):
+        now_s += 0.7
+        read(mirror, chunk * CHUNK, CHUNK)
+    mirror.close()
+    assert max(ahead) == 12
+
+
 def test_later_boots_read_ahead_only_what_earlier_ones_read(
     tmp_path: Path, blobs: Blobs, blob: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

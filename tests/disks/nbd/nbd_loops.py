@@ -33,6 +33,9 @@ class MappedFile(PlainFile):
     def places(self, chunk: int) -> Iterable[tuple[int, int]]:
         return [(self.fd, WHOLE)]
 
+    def group_places(self, first: int, count: int) -> Iterable[tuple[int, bytes]]:
+        return [(self.fd, WHOLE.to_bytes(8) * count)]
+
     def overwritable(self, chunk: int, begin: int, end: int) -> bool:
         return True
 

@@ -247,6 +247,17 @@ def test_a_flood_of_reads_is_answered_before_a_disconnect(guest: Guest) -> None:
 
 
 @compiled
+def test_one_miss_maps_the_neighbouring_chunks_of_all_layers(guest: Guest, monkeypatch) -> None:
+    guest.mirror.ready(0, len(BASE))
+    guest.mirror.seal("before")
+    at = 2 * CHUNK_BYTES
+    guest.mirror.write(at, memoryview(b"n" * BLOCK))
+    guest.read(0)
+    monkeypatch.setattr(guest.mirror, "has", Mock(side_effect=AssertionError))
+    assert guest.read(0, len(BASE)) == BASE[:at] + b"n" * BLOCK + BASE[at + BLOCK :]
+
+
+@compiled
 def test_known_blocks_need_no_interpreter(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     guest.warm()
     for method in ("has", "write", "places"):

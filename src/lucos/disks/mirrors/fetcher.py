@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from threading import Condition, Lock, Thread, current_thread
 from time import monotonic
 
-THREADS_MAX = 8
+THREADS_MAX = 16
+"""A chunk that many hosts want passes through several of them. This many in flight keep a link busy."""
 THREADS_NEAR = 2
 """Threads as long as a fetch takes less than `NEAR_S`: more of them only get into each other's way."""
 NEAR_S = 0.004
@@ -76,7 +77,8 @@ class Fetcher:
         self._threads: set[Thread] = set()
         self._idle = 0
         self._waiting = 0
-        self._usual_s = 0.0
+        self.usual_s = 0.0
+        """The moving average of a fetch's duration."""
         self._planned = 0
         self._closed = False
 
@@ -148,7 +150,7 @@ class Fetcher:
             self._buffers.append(buffer)
             with self._changed:
                 if not waited:
-                    self._usual_s += (monotonic() - begun_s - self._usual_s) / 8
+                    self.usual_s += (monotonic() - begun_s - self.usual_s) / 8
                 del self._running[chunk]
             own.running.release()
 
@@ -156,7 +158,7 @@ class Fetcher:
         """Have up to `wanted` threads look for work; called with the lock held."""
         if self._closed:
             return
-        threads = self._threads_max if self._usual_s > NEAR_S else THREADS_NEAR
+        threads = self._threads_max if self.usual_s > NEAR_S else THREADS_NEAR
         self._changed.notify(min(wanted, threads))
         for _ in range(min(wanted - self._idle, threads - len(self._threads))):
             thread = Thread(target=self._work, name="fetch", daemon=True)

@@ -147,6 +147,7 @@ class LazyDisk(ABC):
     def ready(self, offset: int, size_bytes: int) -> None:
         if missing := self._missing(offset, offset + size_bytes):
             self._fetcher.demand(missing)
+            self._touched[missing[-1]] = monotonic()  # a slow fetch does not end a sequential read
 
     def read_into(self, buffer: memoryview, offset: int) -> int:
         return self._layers.read_into(buffer, offset)
@@ -154,6 +155,15 @@ class LazyDisk(ABC):
     def places(self, chunk: int) -> Iterable[tuple[int, int]]:
         present = self._blocks[chunk]  # first: a block reaches the top layer before it is present
         return [(fd, mask & present) for fd, mask in self._layers.locate(chunk)]
+
+    def group_places(self, first: int, count: int) -> Iterable[tuple[int, bytes]]:
+        # Reads start the read-ahead of the chunks after them.
+        if not self._blocks.whole(first, min(first + count + self._run_max, self._local.chunks) - 1):
+            return ()
+        self._masks.visit(first)
+        page, at = divmod(first, PAGE_CHUNKS)
+        assert at + count <= PAGE_CHUNKS
+        return [(it.fd, it.blocks.pages[page][at : at + count].tobytes()) for it in self._layers.stack[::-1]]
 
     def overwritable(self, chunk: int, begin: int, end: int) -> bool:
         if self._gate.shut or self._tap or self._states[chunk] != DIRTY or chunk in self._local.failed:
@@ -338,12 +348,8 @@ class LazyDisk(ABC):
         """Read ahead by half the length of the current sequential run, which bounds the waste."""
         self._masks.visit(chunk)
         self._noticed(chunk)
-        since = monotonic() - AHEAD_S
-        if not chunk or self._touched[chunk - 1] <= since:
+        if not (run := self._sequential_run(chunk)):
             return
-        run = 1
-        while run < self._run_max and 2 * run <= chunk and self._touched[chunk - 2 * run] > since:
-            run *= 2
         # In long runs some chunks at a time; what is nearer was asked for before.
         if chunk % max(1, run // 8) == 0:
             wanted = range(chunk + 1 + run // 8, min(chunk + 1 + run // 2, self._local.chunks))
@@ -352,6 +358,15 @@ class LazyDisk(ABC):
                 missing = [ahead for ahead in missing if ahead in self._expected]
             if missing:
                 self._fetcher.ahead(missing)
+
+    def _sequential_run(self, chunk: int) -> int:
+        """The number of chunks that were just read before this one, rounded down to a power of two."""
+        run, back, now_s, pace_s = 0, 1, monotonic(), AHEAD_S + self._fetcher.usual_s
+        while back <= min(chunk, self._run_max) and self._touched[chunk - back] > max(
+            now_s - back * pace_s, 0
+        ):
+            run, back = back, 2 * back
+        return run
 
     def _modify(self, offset: int, end: int, change: _Change) -> None:
         """Apply a change to the part of the range in each chunk, and note what that means.

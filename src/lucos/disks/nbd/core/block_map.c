@@ -176,22 +176,16 @@ static void revoke_writes(struct map *map)
     }
 }
 
-void map_set(struct map *map, uint64_t chunk, const uint64_t *places, unsigned count, bool writable)
+/* Each row has `width` words: a file's number first, and the chunk's mask at `column`. */
+static void set_entry(struct map *map, uint64_t chunk, const uint64_t *rows, unsigned count, size_t width,
+                      size_t column)
 {
-    if (chunk >= map->chunks)
-        return;
     uint8_t files[BLOCKS] = {0};
     uint64_t left = UINT64_MAX;
-    map_lock(map);
-    for (const uint64_t *place = places; place != places + 2 * count; place += 2) {
-        for (uint64_t mask = place[1] & left; mask; mask &= mask - 1)
-            files[__builtin_ctzll(mask)] = place[0] <= map->file_count ? place[0] : 0;
-        left &= ~place[1];
-    }
-    writable = writable && count;
-    if (writable && map->top != places[0]) {
-        revoke_writes(map);
-        map->top = places[0];
+    for (const uint64_t *row = rows; row != rows + width * count; row += width) {
+        for (uint64_t mask = row[column] & left; mask; mask &= mask - 1)
+            files[__builtin_ctzll(mask)] = row[0] <= map->file_count ? row[0] : 0;
+        left &= ~row[column];
     }
     struct entry *entry = &map->entries[chunk];
     if (entry->where < FILES && memcmp(files, files + 1, BLOCKS - 1)) {
@@ -203,7 +197,32 @@ void map_set(struct map *map, uint64_t chunk, const uint64_t *places, unsigned c
         entry->where = files[0];
     else
         memcpy(map->details[entry->where - FILES], files, BLOCKS);
-    entry->write_epoch = writable ? map->write_epoch : 0;
+    entry->write_epoch = 0;
+}
+
+void map_set(struct map *map, uint64_t chunk, const uint64_t *places, unsigned count, bool writable)
+{
+    if (chunk >= map->chunks)
+        return;
+    map_lock(map);
+    writable = writable && count;
+    if (writable && map->top != places[0]) {
+        revoke_writes(map);
+        map->top = places[0];
+    }
+    set_entry(map, chunk, places, count, 2, 1);
+    if (writable)
+        map->entries[chunk].write_epoch = map->write_epoch;
+    map_unlock(map);
+}
+
+void map_prefill(struct map *map, uint64_t first, unsigned chunks, const uint64_t *rows, unsigned count)
+{
+    map_lock(map);
+    /* Guesses leave half of the details to the chunks in use. */
+    for (unsigned at = 0; at < chunks && first + at < map->chunks && map->detail_count < DETAILS_MAX / 2; at++)
+        if (!map->entries[first + at].where)
+            set_entry(map, first + at, rows, count, 1 + (size_t)chunks, 1 + at);
     map_unlock(map);
 }
 

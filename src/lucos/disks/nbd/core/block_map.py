@@ -15,7 +15,9 @@ from typing import Protocol
 
 from lucos.disks.nbd.core.library import NOTES_MAX, library
 
-_PAIR = Struct("=QQ")
+GROUP_CHUNKS = 64
+"""A read miss maps this many chunks. Else nearly each random read of a large disk would miss."""
+_WORD, _PAIR = Struct("=Q"), Struct("=QQ")
 
 
 class MappedDisk(Protocol):
@@ -25,6 +27,9 @@ class MappedDisk(Protocol):
 
     def places(self, chunk: int) -> Iterable[tuple[int, int]]:
         """The descriptor and block mask of each file, the writable one first. Earlier files win."""
+
+    def group_places(self, first: int, count: int) -> Iterable[tuple[int, bytes]]:
+        """Like `places`, with a mask for each chunk. Empty if the disk needs to see their first reads."""
 
     def overwritable(self, chunk: int, begin: int, end: int) -> bool:
         """Whether the writable file has this range's blocks, and changing any it has needs only a note."""
@@ -67,6 +72,11 @@ class BlockMap:
         with self._lock:
             for chunk in range(begin >> self._shift, ((end - 1) >> self._shift) + 1):
                 self._set(chunk, writable=False)
+            if not self._closed:
+                first = (begin >> self._shift) // GROUP_CHUNKS * GROUP_CHUNKS
+                places = self.disk.group_places(first, GROUP_CHUNKS)
+                if rows := [_WORD.pack(self._number(fd)) + masks for fd, masks in places]:
+                    self._core.map_prefill(self._address, first, GROUP_CHUNKS, b"".join(rows), len(rows))
 
     def allow_write(self, begin: int, end: int) -> bool:
         """Returns False if the disk has to do this write itself."""

@@ -32,6 +32,9 @@ EXPORTED void map_track(struct map *, double *touched);
 /* `places` has `count` pairs of a file's number and a mask of blocks; the first pair that has a block counts.
  * With `writable`, the blocks of the first pair may be overwritten. */
 EXPORTED void map_set(struct map *, uint64_t chunk, const uint64_t *places, unsigned count, bool writable);
+/* For reads only, sets those of `chunks` chunks from `first` on that have no entry. `rows` has `count` rows,
+ * each a file's number and a mask for each chunk. */
+EXPORTED void map_prefill(struct map *, uint64_t first, unsigned chunks, const uint64_t *rows, unsigned count);
 /* Returns when no write is running. */
 EXPORTED void map_revoke_writes(struct map *);
 /* Forgets all blocks and files. Reads in flight become EVENT_READ_FAILED. */

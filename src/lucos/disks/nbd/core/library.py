@@ -22,6 +22,7 @@ _FUNCTIONS: dict[str, tuple[Any, ...]] = {  # the result, then the arguments
     "map_add_file": (c_int, c_void_p, c_int),
     "map_track": (None, c_void_p, c_void_p),
     "map_set": (None, c_void_p, c_uint64, c_char_p, c_uint, c_bool),
+    "map_prefill": (None, c_void_p, c_uint64, c_uint, c_char_p, c_uint),
     "map_revoke_writes": (None, c_void_p),
     "map_clear": (None, c_void_p),
     "map_take_notes": (c_uint, c_void_p, c_void_p),
