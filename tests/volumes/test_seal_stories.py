@@ -74,6 +74,25 @@ def test_a_checkpoint_is_restored_after_the_loss_of_a_host(kind: tuple[str, str]
     story.end()
 
 
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("last", ["checkpoint", "stop"])
+def test_a_failover_after_the_end_of_replication_has_the_last_checkpoint_or_stop(last: str) -> None:
+    story = Sealed()
+    if last == "stop":
+        for request in (requests.Forget("a", 1), requests.Forget("a", 2), requests.Stop("a")):
+            story.do(request)
+        story.do(requests.Start("a"))
+    plain = described("a", "x", KINDS.index(('durability = "host"', RESTART)), "d")
+    story.type("apply", requests.Apply(plain, story.do(requests.Plan(plain)).plan))
+    story.pass_time(120.0)
+    assert story.ves()["a"].vms[0].durability == "host"
+    story.laws.allow([VM, "d+disk"])
+    story.luc.crash_host(story.home)
+    story.pass_time(60.0)
+    assert story.fleet.where(VM) != story.home
+    assert {*story.writes} <= {*story.laws.began[VM]}
+
+
 def test_a_degraded_vm_uploads_its_checkpoint() -> None:
     story = Sealed()
     story.luc.crash_host(story.replica)

@@ -186,7 +186,7 @@ def _drain(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:
     return drain_problem(survey.snapshots, rules)
 
 
-async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
+async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False) -> tuple[Outcome, ...]:
     """Record the goal, lift the old rules, carry out the plan, then set the new rules."""
     hosts = [node for step in request.plan.actions for node in nodes_of(step)]
     booting = {step.action.vm for step in request.plan.actions if isinstance(step.action, Boot)}
@@ -209,8 +209,6 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
     ve = await give_addresses(
         ctx, survey, with_durability(survey, keep_sizes(survey, with_rules(request.ve)))
     )
-    if known and await upload_for_unreplicated(ctx, known, ve):
-        return await apply(ctx, request)  # the survey is outdated
     await check_range(ctx, survey, ve)
     change = await _checked_difference(ctx, survey, ve, request)
     # Loads change from moment to moment, and make no plan invalid.
@@ -222,6 +220,8 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
     ve = with_owner(ctx, ve, known)
     if ctx.confined:
         await _check_moves(ctx, request)
+    if known and not uploaded and await upload_for_unreplicated(ctx, known, ve):
+        return await apply(ctx, request, uploaded=True)  # the survey is outdated
     life = known.life if known else ctx.calls.number()
     restored, sleep = (known.restored, known.sleep) if known else (0, 0)
     ve = with_boards(survey, replace(ve, life=life, restored=restored, sleep=sleep), ctx.calls.number())

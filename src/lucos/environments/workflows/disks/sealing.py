@@ -12,20 +12,24 @@ from msgspec.structs import replace
 from lucos.actors import address
 from lucos.actors.conversation import together
 from lucos.actors.keeping import SealDisk
+from lucos.actors.ports import Checkpoint
 from lucos.common.errors import LucError, OperationFailed
-from lucos.environments.context import TrackerContext
-from lucos.environments.durability import volumes_of
+from lucos.environments.context import TrackerContext, check_answers
+from lucos.environments.durability import has_kept_disks, may_roll_back, volumes_of
+from lucos.environments.name_lookup import instances_of, locations
 from lucos.environments.records.checkpoints import CHECKPOINTS, seals_of
 from lucos.environments.records.undo_log import PARKED
-from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
+from lucos.environments.workflows.terminate import unstored
+from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import sealed
+from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Lineage, Seal, Volume, said
 from lucos.volumes.manager import VOLUMES_TAG
 from lucos.volumes.records import AT_ONCE, STORE_S, read_named
-from lucos.volumes.seals import add_seal, change_seals, delete_seals, local_seals, store_seals
+from lucos.volumes.seals import add_seal, change_seals, delete_seals, store_seals
 from lucos.volumes.transfers import notify
 
 
@@ -37,11 +41,25 @@ async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[st
 async def upload_for_unreplicated(
     ctx: TrackerContext, before: VirtualEnvironment, after: VirtualEnvironment
 ) -> bool:
-    """Upload the seals of the VMs that lose their replicas. Returns whether it has uploaded any."""
-    plain = {vm.id for vm in after.vms if vm.durability != REPLICATED}
-    names = volumes_of(vm for vm in before.vms if vm.id in plain and vm.durability == REPLICATED)
-    local = await local_seals(ctx.calls, (await read_named(ctx.calls, names)).values())
-    return bool(local and local - (await upload_seals(ctx, names)).keys())
+    """Upload the seals and disks of the VMs that lose their replicas. Returns whether there were any.
+
+    A failover will start from the latest version, which neither a seal nor a stop has updated.
+    """
+    plain = {vm.id: vm for vm in after.vms if vm.durability != REPLICATED}
+    vms = [vm for vm in before.vms if vm.id in plain and vm.durability == REPLICATED and has_kept_disks(vm)]
+    names = {name for name, it in (await read_named(ctx.calls, volumes_of(vms))).items() if it.seals}
+    vms = [vm for vm in vms if may_roll_back(after, plain[vm.id]) or names.intersection(volumes_of([vm]))]
+    if not vms:
+        return False
+    await upload_seals(ctx, sorted(names))
+    survey, hint = await ctx.survey(before.name), "luc disk ls shows where its data is"
+    here, where = instances_of(survey, before.name), locations(survey)
+    for vm, why in (await unstored(ctx, [vm for vm in vms if vm.id not in here])).items():
+        raise OperationFailed(f"{vm} stays replicated: {why}", hint=hint)
+    awake = (vm.id for vm in vms if vm.id in here and here[vm.id].state is not VmState.SLEEPING)
+    orders = {vm: partial(Checkpoint, vm=vm, note="end of replication", by=ctx.by) for vm in awake}
+    check_answers(await ctx.ask_hosts(orders, where, SILENCE_S), where, "{vm} stays replicated: {why}", hint)
+    return True
 
 
 class NeedsUpload(OperationFailed):
