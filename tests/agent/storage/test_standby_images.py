@@ -32,3 +32,5 @@ def test_what_vms_would_start_again_from_is_held() -> None:
         VeCheckpoint(1, fresh, disks={"fresh.debian": "fresh.debian@2"}),
     ]
     assert images_to_hold([shop, fresh, *others], found) == ["debian", "shop.db@3"]
+    found.append(VeCheckpoint(3, shop, disks={"shop.db": "shop.db@seal-" + "1" * 16}))
+    assert images_to_hold([shop], found) == ["debian", "shop.db"]

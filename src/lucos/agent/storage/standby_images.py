@@ -14,6 +14,7 @@ from lucos.common.errors import Unreachable
 from lucos.environments.records import checkpoints
 from lucos.environments.records.ves import VES
 from lucos.model import Restart, RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
+from lucos.model.vm.volume import seal_of
 
 POLL_S = 10.0
 MANY_HOSTS = 10
@@ -28,9 +29,11 @@ def images_to_hold(ves: Iterable[VirtualEnvironment], found: Sequence[VeCheckpoi
             continue
         kept = ve.reliability.restart_from is RestartFrom.CHECKPOINT
         own = [checkpoint for checkpoint in found if kept and checkpoint.ve.name == ve.name]
-        last = checkpoints.last_with_each(own, ve)
+        last = {vm: each.disks[vm] for vm, each in checkpoints.last_with_each(own, ve).items()}
         for vm in ve.vms:
-            images[last[vm.id].disks[vm.id] if vm.id in last else vm.image] = None
+            image = last.get(vm.id, vm.image)
+            # The replica has a seal's data, over the latest version of the volume.
+            images[vm.id if vm.id in last and seal_of(image) else image] = None
     return [image for image in images if image]
 
 
