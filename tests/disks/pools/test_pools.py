@@ -4,7 +4,7 @@ import errno
 import os
 import shutil
 import subprocess
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from itertools import count
 from random import Random
 from threading import Event, Thread
@@ -305,6 +305,31 @@ def test_a_move_keeps_what_is_sealed_and_merged_meanwhile(cluster, monkeypatch):
         for at in range(0, SIZE, CHUNK):
             disk.read_chunk(at // CHUNK, data[at : at + CHUNK])
         assert data == sealed[name]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("stopped", [False, True])
+def test_deleted_checkpoints_free_a_full_drive(cluster, stopped):
+    host, seals = cluster.add(), ("1" * 16, "2" * 16)
+    cluster.start()
+    for seal in seals:
+        cluster.disk.seal(seal)
+        cluster.disk.write(0, memoryview(cluster.content))
+    cluster.disk.flush()
+    if stopped:
+        host.disks.shut("d")
+    with (host.drive.path / "filler").open("wb", buffering=0) as file:
+        for size_bytes in (1 << 20, 4096, 4096):
+            with suppress(OSError):
+                while file.write(bytes(size_bytes)):
+                    pass
+            os.fsync(file.fileno())
+    for seal in seals:
+        host.seals.release("d", seal)
+    if stopped:
+        host.disks.drop("d")
+    wait_until(lambda: os.statvfs(host.drive.path).f_bfree * 4096 >= SIZE, 30.0, "free space")
+    assert stopped or read(cluster.disk) == cluster.content
 
 
 @pytest.mark.slow

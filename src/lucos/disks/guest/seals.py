@@ -13,7 +13,9 @@ from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.guest.nvram import Files
 from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.local.chain import read_chain, write_chain
 from lucos.disks.mirrors.sealed_disk import SealedDisk
+from lucos.disks.mirrors.seals import recording
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import unpack_name
 from lucos.images.stores.base import Data, NoObject
@@ -77,7 +79,19 @@ class Seals:
         if self._is_awaited(seal):
             with self._turns.upload(disk, self._disks.opened(disk).unsaved_bytes) as abort:
                 self._store(disk, seal, abort)
-        self._disks.opened(disk).seals.drop(seal)
+        self._drop(disk, seal)
+
+    def _drop(self, disk: str, seal: str) -> None:
+        try:
+            self._disks.opened(disk).seals.drop(seal)
+        except (OSError, OperationFailed):
+            # A disk that is damaged, or on a full drive, does not open. It must still be deletable.
+            if (folder := self._disks.folder(disk)).served:
+                raise
+            with self._disks.locks.held(disk), recording():
+                if folder.served or seal not in folder.seals:
+                    raise
+                write_chain(folder.path, read_chain(folder.path).without(seal))
 
     def _store(self, disk: str, seal: str, abort: Event) -> None:
         mirror = self._disks.opened(disk)

@@ -101,8 +101,7 @@ class Seals:
     def drop(self, seal: str) -> None:
         """Delete a seal, if it exists. Its space is freed in the background."""
         with self._changing():
-            entries = self._layers.chain.entries
-            self._save(replace(it, bitmap=0) if it.seal and it.seal.id == seal else it for it in entries)
+            self._save(self._layers.chain.without(seal).entries)
 
     def keep_only(self, seals: Collection[str]) -> None:
         """Delete all other seals, and all bookmarks."""
@@ -193,8 +192,8 @@ class Seals:
 
     def _save(self, entries: Iterable[Entry]) -> None:
         before = self._layers.chain
-        if (after := replace(before, entries=tuple(entries))) != before:
-            self._layers.save(replace(after, released=before.released | (before.bases - after.bases)))
+        if (after := before.with_entries(entries)) != before:
+            self._layers.save(after)
             self._merge_soon()
 
     def _unpin(self) -> None:

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from array import array
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
+from lucos.common.atomic_files import rename_durably, write_durably
 from lucos.common.errors import OperationFailed
 from lucos.images.blobs import Version
 from lucos.model.ready import ready
 
 CHAIN = "layers.json"
+_SPARE, _SPARE_EXTRA_BYTES = "layers.spare", 256
+"""Holds the space for the next `CHAIN`, as a full drive is when seals must be dropped."""
 DISK = "disk"
 """The sparse file of the bottom layer. The process that has the mirror open holds a lock on it."""
 MASKS, FLUSHED, MODIFIED = "masks", "flushed", "modified"
@@ -76,6 +82,15 @@ class Chain(msgspec.Struct, frozen=True):
         """The blob and number of each version that the seals need."""
         return {(seal.base.blob, seal.base.number) for seal in self.seals}
 
+    def with_entries(self, entries: Iterable[Entry]) -> Chain:
+        after = replace(self, entries=tuple(entries))
+        return replace(after, released=self.released | (self.bases - after.bases))
+
+    def without(self, seal: str) -> Chain:
+        return self.with_entries(
+            replace(it, bitmap=0) if it.seal and it.seal.id == seal else it for it in self.entries
+        )
+
     def position(self, seal: str, *, bookmarked: bool = False) -> int | None:
         """The index of a seal's layer. With `bookmarked`, also of a dropped seal that has a bookmark."""
         for at, entry in enumerate(self.entries):
@@ -102,6 +117,23 @@ def read_chain(folder: Path) -> Chain:
         return Chain()
     except (msgspec.MsgspecError, UnicodeError) as error:
         raise OperationFailed(f"{folder / CHAIN} is damaged: {error}") from None
+
+
+def write_chain(folder: Path, chain: Chain) -> None:
+    """Replace the record durably. On a full drive, that fails only if the file system is copy-on-write."""
+    content, spare = msgspec.json.encode(chain), folder / _SPARE
+    try:
+        write_durably(folder / CHAIN, content)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not spare.exists():
+            raise
+        with spare.open("r+b") as file:
+            file.write(content)
+            file.truncate()
+            os.fdatasync(file.fileno())
+        rename_durably(spare, folder / CHAIN)
+    with suppress(OSError), spare.open("ab") as file:
+        file.write(b" " * (len(content) + _SPARE_EXTRA_BYTES - file.tell()))
 
 
 def read_seals(folder: Path) -> list[Seal]:

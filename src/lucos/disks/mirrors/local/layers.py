@@ -13,7 +13,7 @@ from threading import RLock
 
 import msgspec
 
-from lucos.common.atomic_files import sync_folder, write_durably
+from lucos.common.atomic_files import sync_folder
 from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.mirrors.local.blocks import BLOCKS, PAGE_CHUNKS, PAGE_SHIFT, WHOLE, Blocks, block_runs
 from lucos.disks.mirrors.local.chain import (
@@ -27,6 +27,7 @@ from lucos.disks.mirrors.local.chain import (
     layer_file,
     numbered_files,
     read_chain,
+    write_chain,
 )
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.images.disk import Extent
@@ -228,7 +229,7 @@ class Layers:
     def _write(self, chain: Chain) -> None:
         """Raises `OSError` only if the file is unchanged, so memory always agrees with it."""
         try:
-            write_durably(self.folder / CHAIN, msgspec.json.encode(chain))
+            write_chain(self.folder, chain)
         except OSError:
             if not (self.folder / CHAIN).exists() or read_chain(self.folder) != chain:
                 raise
