@@ -103,6 +103,22 @@ def test_a_disk_without_a_replica_gets_only_temporary_seals(vm: Vm) -> None:
     assert vm.listed().seals == (SECOND,)
 
 
+def test_a_save_that_a_backup_has_pinned_is_dropped_afterwards(vm: Vm) -> None:
+    def save() -> set[int]:
+        mirror.write(0, memoryview(vm.chance.randbytes(8)))
+        vm.checkpoint()
+        return {version.number for version in vm.blobs.log(mirror.base.blob) if version.interim}
+
+    mirror = vm.host.disks.mirror(disk := vm.names[ROOT])
+    (pinned,) = save()
+    assert vm.host.seals.seal(disk, FIRST, temporary=True)
+    assert pinned in save() & save()
+    vm.host.seals.release(disk, FIRST)
+    mirror.seals.merge()
+    assert save() == {mirror.base.number}
+    assert not vm.blobs.records.list("forgotten/")
+
+
 def test_a_probe_notices_that_a_stopped_disk_has_lost_its_replica(vm: Vm) -> None:
     node, probe = vm.listed().replica, ImageTask(Verb.PROBE, ROOT, fence=vm.names[ROOT])
     vm.host.disks.shut(vm.names[ROOT])

@@ -122,6 +122,7 @@ class VmImages:
         """Drop checkpoint versions (`NAME@NUMBER`), unless they are in use.
 
         Adjacent versions that only record a handover to another generation or host are dropped too.
+        A version that is pinned, as by a seal, is dropped by a later call for its image.
         """
         for image in images:
             name, _, number = image.partition("@")
@@ -129,10 +130,22 @@ class VmImages:
             if not blob or int(number) not in self._blobs.tags(blob).values():
                 self._forget_memory(image)
             if blob:
-                for each in self._blobs.versions.with_handovers(blob, int(number)):
-                    with suppress(UnknownObject, Refused):
-                        self._blobs.drop(blob, each)
-                        self.nvram.forget(blob, each)
+                self._drop(blob, {*self._blobs.versions.with_handovers(blob, int(number))})
+
+    def _drop(self, blob: str, numbers: set[int]) -> None:
+        records, prefix = self._blobs.records, f"forgotten/{blob}/"
+        earlier = {int(entry.key.removeprefix(prefix)) for entry in records.list(prefix)}
+        pinned = {int(entry.key.split("/")[2]) for entry in records.list(f"pins/{blob}/")}
+        for number in (numbers & pinned) - earlier:
+            # The latest version stays: it may become the last one before a revert.
+            if number != self._blobs.latest(blob).number:
+                records.put(f"{prefix}{number}", b"")
+        for number in sorted((numbers | earlier) - pinned):
+            with suppress(UnknownObject, Refused):
+                self._blobs.drop(blob, number)
+                self.nvram.forget(blob, number)
+            if number in earlier:
+                records.delete([f"{prefix}{number}"])
 
     def _forget_memory(self, image: str) -> None:
         with suppress(UnknownObject):

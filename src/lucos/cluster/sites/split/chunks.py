@@ -13,11 +13,12 @@ import msgspec
 
 from lucos.actors.ports import Record, RegistryGet, RegistryReply
 from lucos.actors.records import Request
-from lucos.cluster.sites.split.fates import BLOB_KINDS, Side
+from lucos.cluster.sites.split.fates import Side
 from lucos.cluster.sites.split.records import image_records
 from lucos.disks.store.storage_hosts import StorageHost
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.chunks import ChunkRef, check_packed, digest
+from lucos.images.blobs.maintenance.garbage_collection import BLOB_KINDS
 from lucos.images.blobs.maintenance.reachability import Traversal
 from lucos.images.blobs.providers import TRASH, BlobSettings
 from lucos.images.stores.base import ChunkStore, StoreAway, StoreFailed

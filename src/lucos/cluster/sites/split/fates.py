@@ -43,6 +43,7 @@ from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.intent import RENAMES
 from lucos.images.blobs.catalogue import unpack_name
+from lucos.images.blobs.maintenance.garbage_collection import BLOB_KINDS
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.model import VirtualEnvironment
 from lucos.model.vm.data_disk import OF_DISK
@@ -62,8 +63,6 @@ from lucos.volumes.lineage import Lineage
 from lucos.volumes.records import VOLUMES
 
 T = TypeVar("T")
-BLOB_KINDS = ("blobs", "tags", "labels", "nvram")
-"""The image records that belong to a blob. The site gets those that its images reach."""
 
 _NAME_IN_KEY: dict[Table[Any], Callable[[list[str]], str]] = {
     **dict.fromkeys((VES, VMS, VOLUMES, CHECKPOINTS, UNDO, TESTS), lambda parts: stem_of(parts[0])),

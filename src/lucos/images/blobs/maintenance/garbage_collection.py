@@ -44,13 +44,18 @@ ASKED_MAX = 1024
 RANGES_MAX = 8192
 """Limit on the ranges of unused versions in a record; the longest are kept."""
 
+BLOB_KINDS = ("blobs", "tags", "labels", "nvram", "forgotten")
+"""The records that belong to a blob, by the first part of their keys."""
+
 Range = tuple[str, int, int]
 """Versions of a blob: the first number and the last."""
 
 _CHUNKS = tuple(f"chunks/{byte:02x}/" for byte in range(256))
 _FOLDERS = {
     "chunks/": _CHUNKS,
-    TRASH: tuple(TRASH + folder for folder in ("blobs/", *_CHUNKS, "labels/", "nvram/", "tags/")),
+    TRASH: tuple(
+        TRASH + folder for folder in ("blobs/", *_CHUNKS, "forgotten/", "labels/", "nvram/", "tags/")
+    ),
 }
 
 _running: set[str] = set()
@@ -227,8 +232,8 @@ class _Collection:
         """Move unreferenced objects to the trash."""
         reach, versions = self._reach, self._blobs.versions
         records = []
-        for prefix in ("blobs/", "tags/", "labels/", "nvram/"):
-            for key in _keys(self._home, prefix):
+        for kind in BLOB_KINDS:
+            for key in _keys(self._home, f"{kind}/"):
                 blob = _blob(key)
                 new = blob not in reach.found and self._home.has([version_key(blob, 1)])
                 if new or blob in reach.live:
@@ -415,4 +420,4 @@ def _runs(record: _Record, node: str) -> bool:
 def _blob(key: str) -> str:
     """The blob a record belongs to; empty for chunks."""
     kind, _, rest = key.partition("/")
-    return rest.partition("/")[0] if kind in ("blobs", "tags", "labels", "nvram") else ""
+    return rest.partition("/")[0] if kind in BLOB_KINDS else ""

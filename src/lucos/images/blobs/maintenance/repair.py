@@ -26,6 +26,7 @@ RECORDS = (
     "pins/",
     "tags/",
     "labels/",
+    "forgotten/",
     "lives/",
     "ended/",
     "verdicts/",
