@@ -26,8 +26,12 @@ import lucos.images.serving.backup
 import lucos.images.serving.mender  # noqa: F401 - no fork has to import these
 from lucos.actors.real import sqlite_wal
 from lucos.backups.repository import target
+from lucos.common.errors import LucError
 from lucos.disks.mirrors import lazy_disk
+from lucos.disks.mirrors.local import merge
 from lucos.disks.nbd import protocol as nbd
+from lucos.disks.pools import mover
+from lucos.disks.pools.table import PoolChange
 from lucos.disks.replicas import primary
 from lucos.disks.replication import copy_counter
 from lucos.disks.service import control
@@ -40,11 +44,13 @@ from lucos.storage import daemon, protocol
 from lucos.storage.settings import ServiceSettings
 from support.images.memory_store import MemoryStore
 from support.images.nbd_client import Client
+from support.storage.breakpoint import Breakpoint
 from support.storage.forks import MS_BIND, fork, fork_programs, in_process, mount, private_mounts
 
 T = TypeVar("T")
 
 KIB, DRIVE_BYTES, PORT = 1024, 24 << 20, 7000
+POOL = "fast"
 BAD_SECTOR = b"<bad sector>"
 """A read that meets these bytes fails with EIO. A write over them repairs the sector, as on a real drive."""
 SCALED = (
@@ -53,6 +59,9 @@ SCALED = (
     (packindex, "STEP_BYTES", 8 * KIB),
     (target, "SPARE_BYTES", 128 * KIB),
     (sqlite_wal, "LOG_BYTES", 128 * KIB),
+    (merge, "STEP_BYTES", 64 * KIB),
+    (merge, "PAUSED_BYTES", 8 * KIB),
+    (mover.PoolMover, "start", lambda _: None),  # see `Tick`
     # No waiting for a lost host.
     (remote, "PAUSE_S", 0.0),
     (lazy_disk, "AWAY_S", 0.0),
@@ -70,9 +79,13 @@ PERIODIC = ("upkeep",)
 
 @control.request("tick")
 class Tick(control.Request[None]):
-    """Wait for replicas and background programs. With `upkeep`, first run one round of periodic work."""
+    """Wait for replicas, merges and background programs.
+
+    First, `upkeep` runs one round of periodic work, and `move` moves disks and replicas to their pools.
+    """
 
     upkeep: bool
+    move: bool = False
 
 
 class Drive:
@@ -110,6 +123,7 @@ class Host:
     def __init__(self, root: Path, number: int) -> None:
         self.name, self.pid = f"h{number}", 0
         self.drive = Drive(root / self.name)
+        self.drives, self.breakpoint = [self.drive], Breakpoint()
         self.state = self.drive.folder / "state"
         self.settings = ServiceSettings(
             node=self.name,
@@ -131,14 +145,25 @@ class Host:
             assert not os.waitpid(self.pid, os.WNOHANG)[0], f"the disk service of {self} does not start"
             return control.answers(self.settings.folder)
 
-        self.pid = fork(lambda: _serve(self.settings))
+        self.pid = fork(lambda: _serve(self.settings, self.breakpoint))
         wait_until(answers, PATIENCE_S, f"the disk service of {self}", 0.005)
 
+    def add_pool(self) -> None:
+        self.drives.append(drive := Drive(self.drive.folder.with_suffix(f".{POOL}")))
+        self.ask(protocol.Pools(PoolChange("add", POOL, str(drive.folder))))
+
+    @property
+    def free_bytes(self) -> int:
+        return min(drive.free_bytes for drive in self.drives)
+
     def kill(self) -> None:
+        if not self.pid:
+            return
         os.killpg(self.pid, signal.SIGKILL)
         with suppress(ChildProcessError):
             while True:
                 os.waitpid(-self.pid, 0)
+        self.pid = 0
 
     def ask(self, request: control.Request[T]) -> T:
         try:
@@ -157,13 +182,25 @@ class Host:
 
     def write(self, disk: str, offset: int, data: bytes) -> int:
         """Write and flush as a guest. Returns the errno, or 0."""
+        errors: list[int] = []
+
+        def is_answered() -> bool:
+            # Like QEMU, it reconnects: a disk that changes pools is closed for a moment.
+            with suppress(ConnectionError, EOFError, AssertionError), self._guest(disk) as (guest, _):
+                errors.append(
+                    guest.ask(nbd.WRITE, offset, len(data), data).error or guest.ask(nbd.FLUSH).error
+                )
+            return bool(errors)
+
+        wait_until(is_answered, PATIENCE_S, f"a write to {disk}", 0.02)
+        return errors[0]
+
+    def discard(self, disk: str, offset: int, size_bytes: int) -> int:
         with self._guest(disk) as (guest, _):
-            return guest.ask(nbd.WRITE, offset, len(data), data).error or guest.ask(nbd.FLUSH).error
+            return guest.ask(nbd.TRIM, offset, size_bytes).error or guest.ask(nbd.FLUSH).error
 
     def write_and_discard(self, disk: str, size_bytes: int) -> int:
-        failed = self.write(disk, 0, b"x" * size_bytes)
-        with self._guest(disk) as (guest, _):
-            return failed or guest.ask(nbd.TRIM, 0, size_bytes).error
+        return self.write(disk, 0, b"x" * size_bytes) or self.discard(disk, 0, size_bytes)
 
     def read(self, disk: str) -> bytes:
         """Read a whole disk as a guest. Raises `OSError`."""
@@ -224,18 +261,21 @@ class Cluster:
             private_mounts()
             mount("tmpfs", copy := self.root.with_name("copy"))
             kept = ["registry", *(f"{host}/state" for host in self.hosts)]
+            pools = (it for host in self.hosts for drive in host.drives for it in drive.folder.glob("luc-*"))
+            kept += (str(pool.relative_to(self.root)) for pool in pools)
             subprocess.run(["cp", "-a", "--parents", *kept, copy], cwd=self.root, check=True)
             mount(copy, self.root, flags=MS_BIND)
             logging.disable()
             return work()
 
-        for host in self.hosts:
+        running = [host for host in self.hosts if host.pid]
+        for host in running:
             os.killpg(host.pid, signal.SIGSTOP)
             os.waitpid(host.pid, os.WUNTRACED)
         try:
             return in_process(run)
         finally:
-            for host in self.hosts:
+            for host in running:
                 os.killpg(host.pid, signal.SIGCONT)
 
     def open_store(self, without: Host | None) -> Blobs:
@@ -246,7 +286,8 @@ class Cluster:
         return Blobs(stores or [MemoryStore()], BlobSettings(threads=1), records)
 
 
-def _serve(settings: ServiceSettings) -> None:
+def _serve(settings: ServiceSettings, stop: Breakpoint) -> None:
+    stop.install()
     os.setpgid(0, 0)
     logging.basicConfig(format=f"    {settings.node}: %(message)s", level=logging.INFO, force=True)
     os.nice = lambda _: 0  # a history waits for its background programs, also on a busy machine
@@ -264,8 +305,11 @@ def _serve(settings: ServiceSettings) -> None:
 
     def with_tick(folder: Path, operations: list[control.Operation]):
         (disks,) = (each.handler.__self__ for each in operations if each.kind is protocol.Names)
+        (pools,) = (each.handler.__self__ for each in operations if each.kind is protocol.Pools)
 
-        def tick(upkeep: bool) -> None:
+        def tick(upkeep: bool, move: bool = False) -> None:
+            if move:
+                pools.move_all()
             for idle, due in rounds.values() if upkeep else ():
                 due.release()
                 idle.acquire()
@@ -279,6 +323,9 @@ def _serve(settings: ServiceSettings) -> None:
                 for resync in [*each._resyncs]:
                     with suppress(RuntimeError):  # it is about to start
                         resync.join()
+            for mirror in (*disks.mirrors(), *disks.replication.secondaries._mirrors.values()):
+                with suppress(LucError):  # a full drive
+                    mirror.seals.merge()
 
         for idle, _ in rounds.values():
             idle.acquire()

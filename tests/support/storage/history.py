@@ -19,6 +19,7 @@ from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.backups.repository import Repository, Target, new_key
 from lucos.backups.repository.pages import sound
 from lucos.common.errors import LucError
+from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors import Mirror
 from lucos.disks.pools.layout import REPLICAS
@@ -27,6 +28,7 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.peer import Peer
 from lucos.images.salvage import DiskExport
+from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.volume import TRASH_SUFFIX, Token, seal_image, sealed
 from lucos.storage import protocol
 from lucos.storage.library import Library
@@ -49,6 +51,7 @@ class Guest:
     host: Host
     disk: str
     replicated: bool
+    pool: str = DEFAULT_POOL
 
 
 @dataclass
@@ -63,6 +66,9 @@ class Backup:
 
 class StorageHistory:
     """`data` has the content of each image, volume and checkpoint. `run` raises if an invariant breaks."""
+
+    first_hosts: tuple[int, ...] = (1, 2, 3, 3)
+    replicated_share, pools = 0.7, False
 
     def __init__(self, seed: int, folder: Path) -> None:
         self.random, self._numbers, self._host_numbers = Random(f"{seed}/storage"), count(1), count(1)
@@ -82,7 +88,7 @@ class StorageHistory:
 
     def run(self) -> None:
         in_process(lambda: Repository.create(self.target))
-        for _ in range(self.random.choice((1, 2, 3, 3))):
+        for _ in range(self.random.choice(self.first_hosts)):
             self._add_host()
         self.wait()
         # Each history leaves out some kinds of step, so that the others meet more often.
@@ -127,7 +133,7 @@ class StorageHistory:
         return [name for name in self.data if name.startswith("ve.") and "@" not in name]
 
     def _drives(self) -> list[Drive]:
-        return [self.cluster.nas, *(host.drive for host in self.hosts)]
+        return [self.cluster.nas, *(drive for host in self.hosts for drive in host.drives)]
 
     def _some_host(self) -> Host:
         return self.random.choice(self.hosts)
@@ -202,19 +208,21 @@ class StorageHistory:
         return errors
 
     def _read(self, blobs: Blobs, name: str, without: Host | None) -> bytes:
-        guest = self.guests.get(name)
-        if guest is None:
+        if name not in self.guests:
             return _read_image(blobs, name)
-        folder = guest.host.settings.folder / guest.disk
+        with closing(self._open(blobs, name, without)) as mirror:
+            return read(mirror)
+
+    def _open(self, blobs: Blobs, name: str, without: Host | None) -> Mirror:
+        guest = self.guests[name]
+        folder = DiskFolder(guest.host.settings.folder, guest.disk)
         if guest.host is without:
             records = Generations(blobs)
             node = records.replica(name)
             replica = next((each.replica for each in records.journals(name) if each.node == node), "none")
-            folder = self.cluster.root / node / "state" / REPLICAS / replica
+            folder = DiskFolder(self.cluster.root / node / "state" / REPLICAS, replica)
         # A read fills the disk's cache, which must not help the read without the next host.
-        copy = shutil.copytree(folder, self.cluster.root / self._token())
-        with closing(Mirror.open(copy, blobs, QUIET)) as mirror:
-            return read(mirror)
+        return Mirror.open(shutil.copytree(folder.path, self.cluster.root / self._token()), blobs, QUIET)
 
     @contextmanager
     def _background(self) -> Iterator[None]:
@@ -291,18 +299,23 @@ class StorageHistory:
             self.write(volume)
 
     def _attach(self, volume: str, host: Host, image: str = "", former: str = "") -> None:
-        guest = Guest(host, self._token(), bool(former) or self.random.random() < 0.7)
+        guest = Guest(host, self._token(), bool(former) or self.random.random() < self.replicated_share)
+        guest.pool = self.guests.get(volume, guest).pool
         disk, origin, on = guest.disk, image or volume, guest.replicated
         self._note("attach", volume, "on", host, "replicated" * on)
         self._make_space(host)
-        host.ask(protocol.Attach(disk, origin, volume, again=not image, replicated=on, former=former))
+        host.ask(
+            protocol.Attach(
+                disk, origin, volume, again=not image, replicated=on, former=former, pool=guest.pool
+            )
+        )
         self.guests[volume] = guest
         host.ask(protocol.Prepare(disk, volume, origin))
 
     def _make_space(self, host: Host) -> None:
         """The scheduler starts no VM on a full drive."""
-        if host.drive.free_bytes < HEADROOM_BYTES:
-            host.drive.fill(HEADROOM_BYTES)
+        for drive in (drive for drive in host.drives if drive.free_bytes < HEADROOM_BYTES):
+            drive.fill(HEADROOM_BYTES)
 
     def write(self, volume: str = "") -> None:
         volume = volume or self.random.choice([*self.guests])
@@ -310,10 +323,11 @@ class StorageHistory:
         data = self.random.randbytes(self.random.choice((BLOCK, CHUNK + BLOCK, 6 * CHUNK)))
         offset = self.random.randrange(0, len(old) - len(data) + 1, BLOCK)
         self._note("write", volume, f"{len(data) // KIB} KiB at {offset // KIB} KiB")
-        full = guest.host.drive.free_bytes < len(data) + 2 * CHUNK
+        full = guest.host.free_bytes < len(data) + 2 * CHUNK
         if (failed := guest.host.write(guest.disk, offset, data)) and full:
             self._note("write on a full drive")  # QEMU pauses the guest, and repeats the write
-            guest.host.drive.clear()
+            for drive in guest.host.drives:
+                drive.clear()
             failed = guest.host.write(guest.disk, offset, data)
         assert not failed, f"a write to {volume} failed: {os.strerror(failed)}"
         self.data[volume] = old[:offset] + data + old[offset + len(data) :]
@@ -350,7 +364,7 @@ class StorageHistory:
     def rename(self) -> None:
         """The task runs twice. What was safe stays safe while the VM is off, without an upload."""
         able = [name for name in self.volumes if name not in self.guests or self.guests[name].replicated]
-        if not able or any(host.drive.filled for host in self.hosts):
+        if not able or any(drive.filled for host in self.hosts for drive in host.drives):
             return
         new = f"{(old := self._renames.choice(able))}r"
         self._note("rename", old, "to", new)
@@ -488,6 +502,8 @@ class StorageHistory:
         host = Host(self.cluster.root, next(self._host_numbers))
         self._note("join", host)
         host.start()
+        if self.pools:
+            host.add_pool()
         self.hosts.append(host)
         self.cluster.introduce()
         host.ask(protocol.UseTargets([self.target]))
@@ -522,9 +538,9 @@ class StorageHistory:
         self._restart_ended()
         self.cluster.tick(5)
 
-    def lose_host(self) -> None:
+    def lose_host(self, host: Host | None = None) -> None:
         """Its replicated VMs fail over. The last `_check` has shown that nothing safe is lost."""
-        host = self._some_host()
+        host = host or self._some_host()
         self._note("lose host", host)
         lost = self.cluster.in_copy(lambda: self._unreadable(self.data, host))
         self._erase(host)
@@ -553,13 +569,13 @@ class StorageHistory:
             self._note("node remove", self.dead[-1])
             self._forget(self.dead.pop())
 
-    def crash(self) -> None:
-        host = self._some_host()
+    def crash(self, host: Host | None = None) -> None:
+        host = host or self._some_host()
         self._note("crash the disk service", "of", host)
         host.kill()
         host.start()
         self.cluster.introduce()
-        if host.drive.free_bytes < CHUNK:  # its guests wait until there is space to open their disks
+        if host.free_bytes < CHUNK:  # its guests wait until there is space to open their disks
             self._make_space(host)
             self.cluster.tick(5)
         disks = {host.name, *(guest.disk for guest in self.guests.values() if guest.host is host)}
@@ -586,7 +602,8 @@ class StorageHistory:
             (host, pack, offset + CHUNK // 2)
             for host in self.hosts
             for pack in host.settings.offered.glob("packs/*.pack")
-            if (offset := pack.read_bytes().find(chunk)) >= 0
+            if all(map(any, (chunk[:BLOCK], chunk[-BLOCK:])))  # or it may match the padding of another
+            and (offset := pack.read_bytes().find(chunk)) >= 0
         ]
         if copies and self.random.random() < 0.7:
             copies = [self.random.choice(copies)]

@@ -28,8 +28,8 @@ def history_runner() -> Iterator[Callable[..., Counter[str]]]:
     It returns how often each kind of step and check ran, or raises `AssertionError`.
     """
 
-    def run(seed: int, changes: Sequence[Change] = ()) -> Counter[str]:
-        pickle.dump((seed, changes), process.stdin)
+    def run(seed: int, changes: Sequence[Change] = (), kind: type = StorageHistory) -> Counter[str]:
+        pickle.dump((seed, changes, kind), process.stdin)
         process.stdin.flush()
         failure, counts = pickle.load(process.stdout)
         if failure:
@@ -53,10 +53,10 @@ def history_runner() -> Iterator[Callable[..., Counter[str]]]:
             process.kill()
 
 
-def _run(folder: Path, seed: int, changes: Sequence[Change]) -> tuple[str, Counter[str]]:
+def _run(folder: Path, seed: int, changes: Sequence[Change], kind: type) -> tuple[str, Counter[str]]:
     for change in changes:
         mutate(SimpleNamespace(setattr=setattr), *change)
-    history = StorageHistory(seed, folder)
+    history = kind(seed, folder)
     try:
         history.run()
     except Exception as error:
