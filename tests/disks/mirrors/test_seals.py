@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -13,7 +15,7 @@ import pytest
 
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.disks.mirrors import Mirror
-from lucos.disks.mirrors.local import merge
+from lucos.disks.mirrors.local import merge_pace
 from lucos.disks.mirrors.local.chain import SEALS_MAX, allocated_bytes
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.images import drive
@@ -84,11 +86,67 @@ def test_a_merge_needs_the_space_of_one_step(
     disk.seals.merge()
     disk.write(0, memoryview(b"b" * SIZE))
     sizes: list[int] = []
-    monkeypatch.setattr(merge, "STEP_BYTES", CHUNK)
+    monkeypatch.setattr(merge_pace, "STEP_MAX_BYTES", CHUNK)
     monkeypatch.setattr(os, "fdatasync", lambda _: sizes.append(allocated_bytes(tmp_path)))
     disk.seals.drop("empty")
     disk.seals.merge()
     assert SIZE < max(sizes) < SIZE + 2 * CHUNK
+
+
+def test_a_merge_on_a_full_drive_only_frees_space(
+    disk: Mirror, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk.write(0, memoryview(b"b" * SIZE))
+    disk.seal("second")
+    usage = shutil.disk_usage(tmp_path)._replace(free=CHUNK)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    disk.seals.drop("first")
+    with pytest.raises(OperationFailed, match="reserved for guests"):
+        disk.seals.merge()
+    assert allocated_bytes(tmp_path) < SIZE + CHUNK
+    assert read_seal(disk, "second") == b"b" * SIZE
+
+
+def test_merges_rest_adapt_their_steps_and_take_turns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spans_s: list[float] = []
+    monkeypatch.setattr(merge_pace, "monotonic", lambda: round(sum(spans_s), 6))
+    monkeypatch.setattr(merge_pace, "sleep", lambda span_s: spans_s.append(max(span_s, 1e-6)))
+
+    def rest_s(pace: merge_pace.MergePace, work_s: float) -> float:
+        spans_s.append(work_s)
+        before_s = sum(spans_s)
+        pace.next_step()
+        return round(sum(spans_s) - before_s, 3)
+
+    def start(name: str) -> closing[merge_pace.MergePace]:
+        (tmp_path / name).mkdir()
+        return closing(merge_pace.MergePace(tmp_path / name, lambda: None, lambda: False))
+
+    with start("a") as first, start("b") as second:
+        assert {rest_s(first, 0.01) for _ in range(9)} == {0.02}
+        assert first.step_bytes() == 32 << 20
+        assert rest_s(first, 2.0) == 4.0
+        assert first.step_bytes() == 4 << 20
+        assert rest_s(second, 0.01) == merge_pace.REST_MAX_S
+
+
+def test_a_disk_closes_while_its_merge_waits(
+    tmp_path: Path, blobs: Blobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits, turn = Event(), os.open(tmp_path, os.O_RDONLY)
+    monkeypatch.setattr(merge_pace, "sleep", lambda _: waits.set())
+    fcntl.flock(turn, fcntl.LOCK_EX)
+    with closing(create(tmp_path / "disk", blobs)) as disk:
+        disk.write(0, memoryview(b"b" * SIZE))
+        disk.seals.drop("first")
+        assert waits.wait(30)
+    assert not disk.local.layers.is_flat
+    os.close(turn)
+    with closing(Mirror.open(tmp_path / "disk", blobs, QUIET)) as disk:
+        wait_until(lambda: disk.local.layers.is_flat, 30, "the merge")
+        assert read(disk) == b"b" * SIZE
 
 
 def test_a_bookmark_keeps_the_changes_and_no_data(disk: Mirror, tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from lucos.actors.real import sqlite_wal
 from lucos.backups.repository import target
 from lucos.common.errors import LucError
 from lucos.disks.mirrors import lazy_disk
-from lucos.disks.mirrors.local import merge
+from lucos.disks.mirrors.local import merge, merge_pace
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.pools import mover
 from lucos.disks.pools.table import PoolChange
@@ -59,7 +59,7 @@ SCALED = (
     (packindex, "STEP_BYTES", 8 * KIB),
     (target, "SPARE_BYTES", 128 * KIB),
     (sqlite_wal, "LOG_BYTES", 128 * KIB),
-    (merge, "STEP_BYTES", 64 * KIB),
+    (merge_pace, "STEP_MAX_BYTES", 64 * KIB),
     (merge, "PAUSED_BYTES", 8 * KIB),
     (mover.PoolMover, "start", lambda _: None),  # see `Tick`
     # No waiting for a lost host.

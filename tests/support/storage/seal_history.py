@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from lucos.common.errors import LucError
-from lucos.disks.mirrors.local import merge
+from lucos.disks.mirrors.local import merge, merge_pace
 from lucos.disks.mirrors.local.chain import read_seals
 from lucos.disks.mirrors.seals import Seals
 from lucos.images import plain_file
@@ -36,8 +36,9 @@ class SealHistory(History):
 
     def __init__(self, chance: random.Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(Seals, "_merge_soon", lambda _: None)  # so that the seed decides
-        patch.setattr(merge, "STEP_BYTES", chance.choice((1, 1 << 20)))
+        patch.setattr(merge_pace, "STEP_MAX_BYTES", chance.choice((1, 1 << 20)))
         patch.setattr(merge, "PAUSED_BYTES", chance.choice((0, 1 << 20)))
+        patch.setattr(merge, "is_nearly_full", lambda _: chance.random() < 0.2)
         super().__init__(chance, folder, patch)
         self.contents: dict[str, bytes] = {}
         self.live: set[str] = set()

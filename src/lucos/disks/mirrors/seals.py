@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from threading import Event, Lock, Thread
+from time import monotonic
 
 from msgspec.structs import replace
 
@@ -25,6 +26,7 @@ from lucos.disks.mirrors.local.chain import (
 )
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.merge import Merge, next_layer
+from lucos.disks.mirrors.local.merge_pace import MergePace, is_nearly_full
 from lucos.disks.mirrors.local.unflushed import Unflushed
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.write_gate import Gate
@@ -32,6 +34,8 @@ from lucos.images.blobs import Blobs
 
 MERGE_S = 300.0
 """Interval at which an unfinished merge is retried, and overwritten blocks below a bookmark are freed."""
+FULL_S = 10.0
+"""That interval on a nearly full drive."""
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +61,7 @@ class Seals:
         self._base, self._blobs = base, blobs
         self._merging = Lock()
         self._merger: Thread | None = None
-        self._wake = Event()
+        self._wake, self._awaited = Event(), Event()
         self._paused = self._may_merge = True
 
     @property
@@ -132,16 +136,20 @@ class Seals:
             return self._layers.union(stack[first + 1 : last + 1]) if len(sizes) == 1 else None
 
     def merge(self) -> None:
-        """Free the space of dropped seals now, on the drive and in the store."""
+        """Free the space of dropped seals at full speed, on the drive and in the store."""
+        self._awaited.set()
+        try:
+            self._merge()
+        finally:
+            self._awaited.clear()
+
+    def _merge(self) -> None:
         with self._merging, recording():
             self._check_running()
             if not self._base.state.elsewhere:  # else only the top layer tells which chunks have arrived
-                merge = Merge(self._local, self._unflushed, self._check_running)
-                try:
-                    merge.run()
-                finally:
-                    self._check_running()
-                    merge.trim()
+                pace = MergePace(self._layers.folder, self._check_running, self._awaited.is_set)
+                with closing(pace):
+                    Merge(self._local, self._unflushed, pace).run()
             self._layers.sweep()
             self._unpin()
 
@@ -228,16 +236,23 @@ class Seals:
             self._merger = Thread(target=self._run, name="merge", daemon=True)
             self._merger.start()
 
+    def _wait(self) -> None:
+        due_s = monotonic() + MERGE_S
+        while not self._wake.wait(FULL_S) and monotonic() < due_s and not is_nearly_full(self._layers.folder):
+            pass
+        self._wake.clear()
+
     def _run(self) -> None:
+        failure = ""
         while True:
             with self._layers.lock:
                 if not self._has_work():
                     self._merger = None
                     return
-            self._wake.wait(MERGE_S)
-            self._wake.clear()
+            self._wait()
             try:
-                self.merge()
+                self._merge()
             except LucError as error:
-                if not self._paused:
+                if not self._paused and error.message != failure:
+                    failure = error.message
                     log.warning("%s: deleted checkpoints still take space: %s", self._layers.folder, error)

@@ -5,19 +5,21 @@ A merge overwrites only blocks that the higher layer hides durably. So it can st
 
 from __future__ import annotations
 
+import errno
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from math import inf
 
 from lucos.disks.mirrors.local.blocks import PAGE_SHIFT, Blocks
+from lucos.disks.mirrors.local.chain import Chain
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.layer import Layer
+from lucos.disks.mirrors.local.merge_pace import MergePace, is_nearly_full
 from lucos.disks.mirrors.local.unflushed import Unflushed
+from lucos.images.drive import unreserved_bytes
 from lucos.images.plain_file import drop_cached, write_all, zero_range
 
-STEP_BYTES = 32 << 20
-"""Data that is copied before its old space is freed: the free space that a merge needs."""
 PAUSED_BYTES = 2 << 20
 """A top layer up to this size is merged while the guest's writes wait."""
 
@@ -38,19 +40,27 @@ def next_layer(local: LocalCopy, unflushed: Unflushed) -> Iterator[Layer]:
 
 
 class Merge:
-    """One pass over a mirror's layers. `check` raises to stop it. Calls raise `OSError`."""
+    """One pass over a mirror's layers. Calls raise `OSError`."""
 
-    def __init__(self, local: LocalCopy, unflushed: Unflushed, check: Callable[[], None]) -> None:
+    def __init__(self, local: LocalCopy, unflushed: Unflushed, pace: MergePace) -> None:
         self._local, self._layers = local, local.layers
         self._unflushed = unflushed
-        self._check = check
+        self._pace, self._check = pace, pace.check
+        self._freed: Chain | None = None
         self._buffer = bytearray(local.chunk_bytes)
 
     def run(self) -> None:
+        try:
+            self._merge_all()
+        finally:
+            self._check()
+            self._free_hidden()
+
+    def _merge_all(self) -> None:
         """Merge all that can be merged.
 
         A large top layer is covered with a new one first, in rounds as in a live migration. It stays if the
-        guest writes too fast for the rounds to converge.
+        guest writes too fast for the rounds to converge, or if the drive lacks the space to write it again.
         """
         layers, last_bytes = self._layers, inf
         while pair := self._next_pair():
@@ -62,16 +72,18 @@ class Merge:
             if upper is not layers.top:
                 self._merge_sealed(lower, upper)
             elif not self._merge_top(lower, upper):
-                if (size_bytes := self._size_bytes(upper)) > last_bytes / 2:
+                size_bytes = self._size_bytes(upper)
+                if size_bytes > min(last_bytes / 2, unreserved_bytes(layers.folder)):
                     return
                 last_bytes = size_bytes
                 with next_layer(self._local, self._unflushed) as layer:
                     layers.push(layer, layers.chain.entries[-1])
             layers.sweep()
 
-    def trim(self) -> None:
+    def _free_hidden(self) -> None:
         """Free the blocks that neither the guest nor a seal can read. Needs no free space."""
         (chain, stack), failures = self._layers.view, self._unflushed.failures
+        self._freed = chain
         if all(entry.bitmap for entry in chain.entries[:-1]):
             return
         hidden = stack[-1].blocks.copy()
@@ -88,7 +100,7 @@ class Merge:
     def _trim(self, layer: Layer, hidden: Blocks) -> None:
         for number, page in hidden.filled():
             if page != layer.trimmed.pages[number]:
-                self._check()
+                self._pace.rest_if_due()
                 for chunk, mask in enumerate(page, number << PAGE_SHIFT):
                     if mask:
                         self._punch(layer, chunk, mask & layer.blocks[chunk] & ~layer.trimmed[chunk])
@@ -103,6 +115,9 @@ class Merge:
     def _merge_sealed(self, lower: Layer, upper: Layer) -> None:
         for step in self._steps(upper):
             self._check()
+            if self._freed != self._layers.chain and is_nearly_full(self._layers.folder):
+                self._free_hidden()  # the merge may take hours
+                lower.trimmed.clear()
             self._copy(lower, upper, step)
             drop_cached(lower.fd)  # or a large merge would fill the page cache
             for chunk, _ in step:
@@ -116,7 +131,7 @@ class Merge:
 
     def _merge_top(self, lower: Layer, top: Layer) -> bool:
         """Returns False if the layer is too large."""
-        if self._size_bytes(top) > PAUSED_BYTES:
+        if self._size_bytes(top) > min(PAUSED_BYTES, self._pace.space_bytes()):
             return False
         if not lower.saved:
             lower.save()
@@ -131,12 +146,18 @@ class Merge:
         return layer.blocks.count() * self._local.block_bytes
 
     def _steps(self, layer: Layer) -> Iterator[list[tuple[int, int]]]:
-        step, size_bytes = [], 0
+        step: list[tuple[int, int]] = []
+        left_bytes = 0
         for chunk, mask in layer.blocks.present():
+            if (size_bytes := mask.bit_count() * self._local.block_bytes) > left_bytes:
+                if step:
+                    yield step
+                    self._pace.next_step()
+                if size_bytes > self._pace.space_bytes():
+                    raise OSError(errno.ENOSPC, "the rest of its drive is reserved for guests")
+                step, left_bytes = [], self._pace.step_bytes()
             step.append((chunk, mask))
-            if (size_bytes := size_bytes + mask.bit_count() * self._local.block_bytes) >= STEP_BYTES:
-                yield step
-                step, size_bytes = [], 0
+            left_bytes -= size_bytes
         if step:
             yield step
 
