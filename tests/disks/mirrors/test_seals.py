@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 from random import Random
 from threading import Event
@@ -24,7 +25,7 @@ from lucos.images.stores.base import keys_in
 from lucos.lab.processes import wait_until
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import QUIET, read, read_seal, run
-from support.storage.seal_history import SealHistory
+from support.storage.seal_history import RevertHistory, SealHistory
 
 BLOCK, CHUNK, SIZE = 4096, 256 << 10, 4 << 20
 
@@ -51,12 +52,14 @@ def disk(tmp_path: Path, blobs: Blobs) -> Iterator[Mirror]:
         yield disk
 
 
-@pytest.mark.parametrize("seed", [*range(60), 69, 319, 719])
+@pytest.mark.parametrize(
+    ("kind", "seed"), [*product([RevertHistory], range(60)), *product([SealHistory], (69, 319, 719))]
+)
 @pytest.mark.sample(3)
 def test_seals_survive_crashes_and_failed_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[SealHistory], seed: int
 ) -> None:
-    SealHistory(Random(seed), tmp_path, monkeypatch).run()
+    kind(Random(seed), tmp_path, monkeypatch).run()
 
 
 def test_a_write_after_a_seal_takes_one_block(disk: Mirror, tmp_path: Path) -> None:

@@ -22,7 +22,6 @@ from support.images.mirrors import read, read_seal
 from support.storage.disk_history import ACTIONS, CELL, CHUNK, History
 
 RATES = ACTIONS | {"migrate": 0, "mend": 8, "seal": 14, "drop": 9, "bookmark": 3, "merge": 8, "interrupt": 14}
-RATES |= {"revert": 6}
 BLOCK = CHUNK // 64
 CALLS = [(os, "pwrite"), (os, "fdatasync"), (os, "fsync"), (os, "unlink"), (plain_file, "fallocate")]
 
@@ -34,11 +33,12 @@ class Killed(BaseException):
 class SealHistory(History):
     """`contents` has the data of every seal that was made, and `live` the seals that must exist."""
 
+    rates, interrupted = RATES, ("seal", "merge", "merge")
+
     def __init__(self, chance: random.Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(Seals, "_merge_soon", lambda _: None)  # so that the seed decides
         patch.setattr(merge_pace, "STEP_MAX_BYTES", chance.choice((1, 1 << 20)))
         patch.setattr(merge, "PAUSED_BYTES", chance.choice((0, 1 << 20)))
-        patch.setattr(merge, "is_nearly_full", lambda _: chance.random() < 0.2)
         super().__init__(chance, folder, patch)
         self.contents: dict[str, bytes] = {}
         self.live: set[str] = set()
@@ -46,7 +46,7 @@ class SealHistory(History):
 
     def run(self) -> None:
         try:
-            for action in self.chance.choices([*RATES], [*RATES.values()], k=50):
+            for action in self.chance.choices([*self.rates], [*self.rates.values()], k=50):
                 getattr(self, action)()
                 if action not in ("write", "poll", "flush"):
                     self.check_seals()
@@ -104,19 +104,6 @@ class SealHistory(History):
         with suppress(LucError):
             self.disk.seals.merge()
 
-    def revert(self) -> None:
-        if not self.live:
-            return
-        data = self.contents[seal := self.chance.choice(sorted(self.live))].ljust(self.cells * CELL, b"\0")
-        cells = [{*data[at * CELL : (at + 1) * CELL]} for at in range(self.cells)]
-        for now, since, cell in zip(self.now, self.since, cells, strict=True):
-            now |= cell
-            since |= cell
-        with suppress(LucError):
-            self.disk.revert(seal)
-            self.now, self.since = cells, [set(cell) for cell in cells]
-            self.poll()
-
     def interrupt(self) -> None:
         """One system call fails, or is the last of the process or of the host."""
         self.mend()
@@ -134,7 +121,7 @@ class SealHistory(History):
 
             return fail
 
-        if (action := self.chance.choice((self.seal, self.revert, self.merge, self.merge))) == self.merge:
+        if (action := getattr(self, self.chance.choice(self.interrupted))) == self.merge:
             self.drop()
         with self.patch.context() as patch, suppress(Killed):
             for module, name in CALLS:
@@ -142,3 +129,26 @@ class SealHistory(History):
             action()
         if fate != "error":
             getattr(self, fate)()
+
+
+class RevertHistory(SealHistory):
+    """Also reverts to seals, and its drive is nearly full at times."""
+
+    rates, interrupted = RATES | {"revert": 6}, (*SealHistory.interrupted, "revert")
+
+    def __init__(self, chance: random.Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
+        patch.setattr(merge, "is_nearly_full", lambda _: chance.random() < 0.2)
+        super().__init__(chance, folder, patch)
+
+    def revert(self) -> None:
+        if not self.live:
+            return
+        data = self.contents[seal := self.chance.choice(sorted(self.live))].ljust(self.cells * CELL, b"\0")
+        cells = [{*data[at * CELL : (at + 1) * CELL]} for at in range(self.cells)]
+        for now, since, cell in zip(self.now, self.since, cells, strict=True):
+            now |= cell
+            since |= cell
+        with suppress(LucError):
+            self.disk.revert(seal)
+            self.now, self.since = cells, [set(cell) for cell in cells]
+            self.poll()
