@@ -11,6 +11,6 @@ def test_what_is_called_safe_survives_any_host(storage_seed: int, storage_histor
     record_property("storage", dict(storage_history(storage_seed)))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 def test_checkpoints_survive_merges_and_moves(storage_seed: int, storage_history, record_property) -> None:
     record_property("storage", dict(storage_history(storage_seed, kind=LayerHistory)))

@@ -53,7 +53,8 @@ class LayerHistory(StorageHistory):
         return [*filter(seal_of, self.data)]
 
     def _local_checkpoints(self) -> list[str]:
-        seals = {seal for volume in self.guests for seal in self._listed(volume).seals}
+        folders = (DiskFolder(guest.host.settings.folder, guest.disk) for guest in self.guests.values())
+        seals = {seal for folder in folders for seal in folder.seals}
         return [name for name in self.checkpoints if seal_of(name) in seals]
 
     # --- Invariants -----------------------------------------------------------------------------------
@@ -179,8 +180,8 @@ class LayerHistory(StorageHistory):
             self._move_all()
 
     def _move_all(self) -> None:
-        self.cluster.tick()
         for host in self.hosts:
+            self.cluster.tick()  # here no flush waits for a moved replica to reconnect
             host.ask(Tick(upkeep=False, move=True))
 
     def _delete_image(self, name: str) -> None:
