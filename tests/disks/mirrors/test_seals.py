@@ -97,9 +97,10 @@ def test_a_merge_needs_the_space_of_one_step(
 
 
 def test_a_merge_on_a_full_drive_only_frees_space(
-    disk: Mirror, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    disk: Mirror, blobs: Blobs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk.write(0, memoryview(b"b" * SIZE))
+    disk.commit()
     disk.seal("second")
     usage = shutil.disk_usage(tmp_path)._replace(free=CHUNK)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
@@ -107,7 +108,18 @@ def test_a_merge_on_a_full_drive_only_frees_space(
     with pytest.raises(OperationFailed, match="reserved for guests"):
         disk.seals.merge()
     assert allocated_bytes(tmp_path) < SIZE + CHUNK
+    assert len(keys_in(blobs.records.home, "pins/")) == 1
     assert read_seal(disk, "second") == b"b" * SIZE
+
+
+def test_merges_keep_up_with_checkpoints(disk: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("REST_FACTOR", "REST_MAX_S"):
+        monkeypatch.setattr(merge_pace, name, 1e9)
+    disk.write(0, memoryview(b"b" * SIZE))
+    for seal in "1234567":
+        disk.seal(seal)
+        disk.seals.keep_only([seal])
+    wait_until(lambda: len(disk.local.layers.stack) == 2, 30, "the merges")
 
 
 def test_merges_rest_adapt_their_steps_and_take_turns(

@@ -134,7 +134,7 @@ class SealHistory(History):
 class RevertHistory(SealHistory):
     """Also reverts to seals, and its drive is nearly full at times."""
 
-    rates, interrupted = RATES | {"revert": 6}, (*SealHistory.interrupted, "revert")
+    rates, interrupted = RATES | {"revert_and_read": 6}, (*SealHistory.interrupted, "revert")
 
     def __init__(self, chance: random.Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(merge, "is_nearly_full", lambda _: chance.random() < 0.2)
@@ -151,4 +151,7 @@ class RevertHistory(SealHistory):
         with suppress(LucError):
             self.disk.revert(seal)
             self.now, self.since = cells, [set(cell) for cell in cells]
-            self.poll()
+
+    def revert_and_read(self) -> None:
+        self.revert()
+        self.poll()

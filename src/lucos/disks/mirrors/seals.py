@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from threading import Event, Lock, Thread
 from time import monotonic
 
@@ -36,6 +36,8 @@ MERGE_S = 300.0
 """Interval at which an unfinished merge is retried, and overwritten blocks below a bookmark are freed."""
 FULL_S = 10.0
 """That interval on a nearly full drive."""
+BACKLOG_MAX = 6
+"""With more layers to merge, a merge does not rest, or frequent checkpoints would reach `LAYERS_MAX`."""
 
 log = logging.getLogger(__name__)
 
@@ -146,8 +148,10 @@ class Seals:
     def _merge(self) -> None:
         with self._merging, recording():
             self._check_running()
+            with suppress(LucError, OSError):  # also first, as the merge may fail or take hours
+                self._unpin()
             if not self._base.state.elsewhere:  # else only the top layer tells which chunks have arrived
-                pace = MergePace(self._layers.folder, self._check_running, self._awaited.is_set)
+                pace = MergePace(self._layers.folder, self._check_running, self._is_urgent)
                 with closing(pace):
                     Merge(self._local, self._unflushed, pace).run()
             self._layers.sweep()
@@ -220,6 +224,10 @@ class Seals:
             state = self._base.state
             done = unused | {(state.blob, state.number)} | layers.chain.bases
             layers.save(replace(layers.chain, released=layers.chain.released - done))
+
+    def _is_urgent(self) -> bool:
+        backlog = sum(not entry.is_boundary for entry in self._layers.chain.entries[:-1])
+        return self._awaited.is_set() or backlog > BACKLOG_MAX
 
     def _has_work(self) -> bool:
         chain = self._layers.chain

@@ -34,8 +34,8 @@ class MergePace:
     A merge that waits for its turn still makes one step in `REST_MAX_S`, so a stuck one blocks no other.
     """
 
-    def __init__(self, folder: Path, check: Callable[[], None], is_awaited: Callable[[], bool]) -> None:
-        self.check, self._is_awaited, self._folder = check, is_awaited, folder
+    def __init__(self, folder: Path, check: Callable[[], None], is_urgent: Callable[[], bool]) -> None:
+        self.check, self._is_urgent, self._folder = check, is_urgent, folder
         self._turn = os.open(folder.parent, os.O_RDONLY | os.O_CLOEXEC)
         self._step_bytes, self._began_s = STEP_MIN_BYTES, monotonic()
 
@@ -63,7 +63,7 @@ class MergePace:
     def _rest(self) -> None:
         ended_s = monotonic()
         rest_s = min(REST_FACTOR * (ended_s - self._began_s), REST_MAX_S)
-        while not self._is_awaited():
+        while not self._is_urgent():
             self.check()
             if (left_s := ended_s + (rest_s if self._has_turn() else REST_MAX_S) - monotonic()) <= 0:
                 break
