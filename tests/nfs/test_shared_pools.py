@@ -1,4 +1,4 @@
-"""Three disk services with a shared pool on a real NFS server. Run by `make test-nfs`."""
+"""Three disk services with a shared pool on a real NFS or Ceph server. Run by `make test-nfs`."""
 
 from __future__ import annotations
 
@@ -15,23 +15,29 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.inventory import Inventory
+from lucos.disks.migration.disk_transfer import RemoteDisk
 from lucos.disks.mirrors.local.chain import allocated_bytes
+from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.mirrors.transfer import Transfer
 from lucos.disks.nbd import protocol as wire
-from lucos.disks.pools import shared
+from lucos.disks.pools import loan, snapshot
 from lucos.disks.pools.mover import PoolMover
+from lucos.disks.pools.shared import check_share
 from lucos.disks.pools.table import PoolChange
 from lucos.disks.replicas.link import Link
 from lucos.disks.replicas.resync import Resync
+from lucos.disks.replicas.secondaries import Secondaries
+from lucos.images.drive import Drive
 from lucos.images.plain_file import drop_cached
 from lucos.lab.processes import PATIENCE_S, wait_until
 from support.images import disk_hosts
 from support.images.disk_hosts import CELL, ROOT, Host, VmHistory
 from support.images.nbd_client import Client
-from support.storage.nfs import Share
+from support.storage.nfs import SHARES, Share
 
 STEPS = {"write": 12, "flush": 6, "migrate": 3, "lose_host": 3} | dict.fromkeys(
     (
@@ -80,7 +86,7 @@ class SharedHistory(VmHistory):
     def replica_bytes(self) -> int:
         folders = (it for host in self.hosts for it in host.disks.replication.secondaries.folders())
         recorded = {it.replica for it in self.host.disks.generations.journals()}
-        return sum(allocated_bytes(it.path) for it in folders if it.name in recorded)
+        return sum(snapshot.data_bytes(it.path) for it in folders if it.name in recorded)
 
     def move(self, pool: str) -> None:
         mover = PoolMover(self.host.disks)
@@ -115,6 +121,8 @@ def test_a_disk_changes_hosts_without_a_copy(vm: SharedHistory, replicated: bool
         vm.change_durability()
     h1, h2, h3 = vm.hosts
     name = vm.names[ROOT]
+    inode = (vm.on_server(h1, name) / "disk").stat().st_ino
+    vm.patch.setattr(snapshot, "_Copy", None)
     for cell, target in enumerate((h2, h3)):
         vm.precopy(name, target)
         vm.host.disks.outgoing.send(name, target.address)
@@ -128,14 +136,16 @@ def test_a_disk_changes_hosts_without_a_copy(vm: SharedHistory, replicated: bool
         vm.write()
         vm._stop_and_go_on(target)
     assert not vm.replica_bytes()
+    assert (vm.on_server(h1, vm.names[ROOT]) / "disk").stat().st_ino == inode
     vm.end(h1, ROOT, vm.names[ROOT])
     for host in vm.hosts:
         host.sweep()
     assert not [*vm.share.on_server.glob("*/*/*")]
 
 
-def test_a_guest_keeps_its_nbd_connection_when_the_clone_replaces_the_file(vm: SharedHistory) -> None:
+def test_a_guest_keeps_its_nbd_connection_when_the_files_change_hosts(vm: SharedHistory) -> None:
     name, target, size_bytes = vm.names[ROOT], vm.hosts[2], disk_hosts.CHUNK
+    vm.patch.setattr("lucos.disks.migration.source.LEAVING_S", PATIENCE_S)
     vm.precopy(name, target)
     vm.host.disks.outgoing.send(name, target.address)
     with Client(f"{vm.host.folder}/nbd") as before, Client(f"{target.folder}/nbd") as after:
@@ -143,7 +153,10 @@ def test_a_guest_keeps_its_nbd_connection_when_the_clone_replaces_the_file(vm: S
         after.choose(name)
         assert not before.ask(wire.WRITE, 0, size_bytes, b"a" * size_bytes).error
         assert not after.ask(wire.WRITE | wire.FUA, size_bytes, size_bytes, b"b" * size_bytes).error
-        assert before.ask(wire.WRITE, 0, size_bytes, b"c" * size_bytes).error
+        with Client(f"{vm.host.folder}/nbd") as again:  # as the source's QEMU does
+            again.choose(name)
+            assert again.ask(wire.WRITE, 0, size_bytes, b"c" * size_bytes).error
+            assert not again.ask(wire.FLUSH, 0, 0).error
         for _ in range(3):
             drop_cached(target.disks.mirror(name).fd)
             assert after.ask(wire.READ, 0, 2 * size_bytes).data == b"a" * size_bytes + b"b" * size_bytes
@@ -203,22 +216,22 @@ def test_an_outage_of_the_server_spares_other_disks_and_loses_nothing(vm: Shared
 
 @pytest.mark.parametrize("merges", [True, False])
 def test_a_clone_starts_again_if_the_former_host_changes_the_disk(vm: SharedHistory, merges: bool) -> None:
-    mirror, clone = vm.host.disks.mirror(vm.names[ROOT]), shared._clone_file
+    mirror, clone = vm.host.disks.mirror(vm.names[ROOT]), snapshot._Copy.file
     mirror.seal("0" * 16, temporary=True)
     vm.put(0, 5)
     vm.flush()
 
-    def change_after(source: Path, target: Path) -> None:
-        clone(source, target)
-        if source.name == "disk.1" and not merges:
+    def change_after(copy: snapshot._Copy, name: str) -> None:
+        clone(copy, name)
+        if name == "disk.1" and not merges:
             vm.models[ROOT].now[9].add(6)
             mirror.write(9 * CELL, memoryview(b"\6" * CELL))
             mirror.flush_at_rest()
-        elif source.name == "disk" and merges:
+        elif name == "disk" and merges:
             mirror.seals.drop("0" * 16)
             mirror.seals.merge()
 
-    vm.patch.setattr(shared, "_clone_file", change_after)
+    vm.patch.setattr(snapshot._Copy, "file", change_after)
     vm.host = vm.hosts[1]
     vm.promote(ROOT)
 
@@ -276,19 +289,81 @@ def test_a_replica_does_not_vouch_for_a_stopped_disk_that_left_the_pool(vm: Shar
         vm.promote(ROOT)
 
 
-@pytest.mark.parametrize(("options", "why"), [("vers=4.1", "cannot clone"), ("vers=4.2,soft", "with soft")])
-def test_an_unfit_mount_is_refused(vm: SharedHistory, tmp_path: Path, options: str, why: str) -> None:
-    (point := tmp_path / "mount").mkdir()
-    options += ",addr=10.0.1.1,clientaddr=10.0.1.1"
-    subprocess.run(
-        ["mount", "-it", "nfs4", "-o", options, f"10.0.1.1:/{Share().on_server.name}", point], check=True
+def test_a_pool_knows_what_its_server_can_do(vm: SharedHistory) -> None:
+    _, row = vm.host.mover.pools()
+    assert (row.shared, row.clones) == (True, SHARES == ["xfs-4.2"])
+    with pytest.raises(Refused, match="with soft"):
+        check_share(vm.paths["h1"], ["rw", "soft"])
+
+
+def test_a_source_cannot_open_files_that_it_has_passed_on(vm: SharedHistory) -> None:
+    (h1, _, h3), name = vm.hosts, vm.names[ROOT]
+    h1.disks.replication.seal(name, h1.disks.mirror(name), "1" * 16)
+    vm.precopy(name, h3)
+    h1.disks.outgoing.send(name, h3.address)
+    vm.patch.setattr(RemoteDisk, "release", Mock())
+    h3.disks.incoming.take(name)
+    vm.host = h3
+    vm.resize()
+    h1.stop()
+    h1.start()
+    with pytest.raises(Refused, match="taken over the files"):
+        h1.disks.opened(name)
+    assert [(it.left, it.seals) for it in Inventory(h1.disks_dir, h1.disks, vm.blobs).list()[0]] == [
+        (True, ())
+    ]
+    h1.disks.drop(name, left=True)
+    vm.introduce()
+    vm.lose_host(cut_off=False)
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_failed_takeover_gives_the_files_back(vm: SharedHistory, killed: bool) -> None:
+    (h1, _, h3), name = vm.hosts, vm.names[ROOT]
+    h1.disks.shut(name)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Secondary, "promote", Mock(side_effect=Refused("no store")))
+        if killed:
+            patch.setattr(Secondaries, "_empty_if_diskless", Mock())
+        with pytest.raises(Refused, match="no store"):
+            h3.disks.attach(Attach("disk99", "base", ROOT, again=True, former=name, source="h1", pool="nas"))
+    if killed:
+        with pytest.raises(Refused, match="taken over the files"):
+            h1.disks.opened("disk99")
+        h3.sweep()
+        h1.disks.outgoing.thaw("disk99")
+    vm.attach(ROOT, former="disk99")
+
+
+def test_a_destination_copies_files_that_the_source_has_opened_again(vm: SharedHistory) -> None:
+    h1, name, lend = vm.host, vm.names[ROOT], vm.host.disks.outgoing.lend
+    inode = (vm.on_server(h1, name) / "disk").stat().st_ino
+    vm.patch.setattr(loan, "RESERVED_S", 0.0)
+    vm.patch.setattr(h1.disks.outgoing, "lend", lambda *args: (lend(*args), h1.disks.opened(name))[0])
+    vm.precopy(name, target := vm.hosts[2])
+    vm.migrate(target)
+    assert (vm.on_server(target, name) / "disk").stat().st_ino != inode
+
+
+def test_a_failover_copies_only_data_and_needs_space_for_it(vm: SharedHistory) -> None:
+    (h1, h2, _), name, data = vm.hosts, vm.names[ROOT], Random(0).randbytes(5 << 20)
+    h1.disks.resize(name, 1 << 30)
+    vm.protect()
+    h1.served(name).write(1 << 29, memoryview(data))
+    vm.flush()
+    task, shown, copy = ImageTask(Verb.PROMOTE, ROOT, fence="heir"), [], snapshot._Copy.file
+    vm.patch.setattr(snapshot, "clone_file", lambda *_: False)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(snapshot, "measure_drive", lambda _: Drive(1 << 20, nearly_full=True))
+        with pytest.raises(Refused, match=r"space for 1\S* MiB, not for a copy of 5"):
+            h2.tasks.change(task)
+    vm.patch.setattr(
+        snapshot._Copy, "file", lambda *args: (copy(*args), shown.extend(h2.mover.pools()[1].disks))
     )
-    try:
-        with pytest.raises(Refused, match=why):
-            PoolMover(vm.host.disks).pools(PoolChange("add", "unfit", str(point)))
-        assert not [*point.glob("luc-*")]
-    finally:
-        subprocess.run(["umount", "-il", point], check=True)
+    h2.tasks.change(task)
+    assert "failover: 99 % of 5" in shown[-1].progress
+    assert h2.disks.opened("heir").read_surely(1 << 29, len(data)) == data
+    assert SHARES == ["cephfs"] or allocated_bytes(vm.on_server(h2, "heir")) < 2 * len(data)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "4"))))

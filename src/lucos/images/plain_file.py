@@ -6,6 +6,7 @@ import ctypes
 import errno
 import os
 from collections.abc import Iterator
+from itertools import groupby
 from pathlib import Path
 
 from lucos.images.disk import Extent
@@ -13,6 +14,7 @@ from lucos.images.disk import Extent
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 """Modes of fallocate(2), which Python's `os` leaves out."""
 _ZEROS = memoryview(bytes(1 << 20))
+_PAGE = bytes(4096)
 _SMALL_BYTES = 64 << 10
 """Up to here writing zeros is quicker than fallocate."""
 _WAIT_BEFORE, _WRITE = 1, 2
@@ -32,11 +34,21 @@ def reserved(path: Path, size_bytes: int) -> int:
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         if size_bytes:
-            os.posix_fallocate(fd, 0, size_bytes)
+            _preallocate(fd, size_bytes)
     except BaseException:
         os.close(fd)
         raise
     return fd
+
+
+def _preallocate(fd: int, size_bytes: int) -> None:
+    """On NFS 3 and CephFS, `posix_fallocate` would rewrite each block whenever the file is opened."""
+    if not _libc.fallocate(fd, 0, ctypes.c_int64(0), ctypes.c_int64(size_bytes)):
+        return
+    if ctypes.get_errno() != errno.EOPNOTSUPP:
+        os.posix_fallocate(fd, 0, size_bytes)
+    elif os.fstat(fd).st_size < size_bytes:
+        os.ftruncate(fd, size_bytes)
 
 
 def check_written(fd: int) -> None:
@@ -76,7 +88,20 @@ def zero_range(fd: int, offset: int, size_bytes: int, *, punch: bool) -> None:
         if error.errno != errno.EOPNOTSUPP:
             raise
         for at in range(offset, offset + size_bytes, len(_ZEROS)):
-            write_all(fd, at, _ZEROS[: offset + size_bytes - at])
+            zeros = _ZEROS[: offset + size_bytes - at]
+            if not (punch and os.pread(fd, len(zeros), at) == bytes(zeros)):  # a hole stays one
+                write_all(fd, at, zeros)
+
+
+def write_sparse(fd: int, offset: int, data: bytes) -> int:
+    """Write into a hole, except for pages of zeros. Returns the bytes written."""
+    written, view = 0, memoryview(data)
+    for zeros, pages in groupby(range(0, len(data), len(_PAGE)), lambda at: data.startswith(_PAGE, at)):
+        if not zeros:
+            run = [*pages]
+            write_all(fd, offset + run[0], part := view[run[0] : run[-1] + len(_PAGE)])
+            written += len(part)
+    return written
 
 
 def write_all(fd: int, offset: int, data: memoryview) -> None:

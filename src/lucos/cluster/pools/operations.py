@@ -29,6 +29,10 @@ from lucos.model.vm.pools import DEFAULT_POOL, PoolRow
 
 _LIST_S, _POLL_S = 5.0, 1.0
 _AT_ONCE = 64
+_COPIES = (
+    "{} cannot clone files. Migrations copy no disk, but a failover first copies the VM's data: it needs "
+    "that much free space, and 17 minutes for 100 GiB at 100 MiB/s. NFS 4.2 on XFS needs neither"
+)
 Answers = Mapping[str, HostPools]
 
 
@@ -45,7 +49,10 @@ async def add_pool(context: Context, request: requests.AddPool) -> list[PoolRow]
     agent = context.agent
     refuse_older_hosts(await agent.roster.hosts(), "luc pool add")
     hosts = await _hosts(agent, request.hosts)
-    return _rows(await _change(agent, hosts, PoolChange("add", request.name, request.path)), request.name)
+    rows = _rows(await _change(agent, hosts, PoolChange("add", request.name, request.path)), request.name)
+    if any(row.shared and not row.clones for row in rows):
+        await context.warn(request.name, _COPIES.format(request.path))
+    return rows
 
 
 @operation(requests.DrainPool, needs=Permission.GOVERN)

@@ -58,6 +58,10 @@ class DiskFolder:
         self.root = root
         self._home = root / name
         self.record_path = root / f"{name}{RECORD}"
+        self.reserved_until_s = 0.0
+        """See `loan.RESERVED_S`."""
+        self.progress = ""
+        """Of a failover that copies the disk, as text for users."""
         self._lock = RLock()
         self._record: DiskRecord | None = None
         self._written: DiskRecord | None = None

@@ -30,6 +30,7 @@ from lucos.disks.mirrors.local.chain import DISK, allocated_bytes, flushed_masks
 from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.nbd.faults import cause_of
 from lucos.disks.pools.layout import MOVING, is_mounted, is_shared, name_of, shared_pool_of
+from lucos.disks.pools.loan import free_if_taken
 from lucos.disks.pools.watchdog import SILENT, bounded
 from lucos.disks.replicas.state import read_state
 from lucos.disks.replication.copy_counter import (
@@ -259,6 +260,10 @@ class Inventory:
         )
 
     def _closed_content(self, folder: DiskFolder) -> _Content:
+        if folder.record.lent_to:
+            free_if_taken(folder)
+            size_bytes = Base(folder.path, self._blobs).state.size_bytes
+            return _Content(size_bytes, size_bytes)
         found = (folder.path / MIRROR_STATE).stat()
         stamp = found.st_ino, found.st_mtime_ns  # opening or closing a mirror replaces that file
         if folder.name not in self._closed or self._closed[folder.name][0] != stamp:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from lucos.common.atomic_files import sync_folder
-from lucos.common.errors import OperationFailed, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.disks.guest.folders import Label
 from lucos.disks.migration.disk_transfer import Expected, RemoteDisk
 from lucos.disks.migration.incoming_disk import IncomingDisk
@@ -110,6 +110,9 @@ class MigrationDestination:
             try:
                 folder.update(pool=secondaries.pin(here).pool)
                 lacking = frozen.handover if frozen.in_step else None
+                if secondaries.is_diskless(here) and not (lacking and lacking.modified):
+                    with suppress(LucError):  # then they are copied, as in a failover
+                        there.lend(here)
                 mirror = secondaries.promote(here, folder.path, base, epoch, own=own, lacking=lacking)
             except NoObject as error:
                 raise OperationFailed("the copy of the disk on this host has gone") from error

@@ -86,6 +86,7 @@ class DiskSource(Protocol):
 
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes: ...
     def freeze(self, disk: str, brief: bool, replica: str) -> Frozen: ...
+    def lend(self, disk: str, replica: str) -> None: ...
     def release(self, disk: str, replica: str, seals: frozenset[str]) -> None: ...
     def rename(self, former: str, disk: str, label: Label) -> dict[str, bytes]: ...
     def thaw(self, disk: str) -> None: ...
@@ -164,6 +165,13 @@ class RemoteDisk:
             raise StoreFailed(f"the other host sent an invalid handover: {error}") from None
         self._chunk_bytes = frozen.handover.chunk_bytes
         return frozen
+
+    def lend(self, replica: str) -> None:
+        """Ask for the files of the frozen disk, for a diskless replica; see `pools.loan`."""
+        with _answering(), closing(self._dialler.connect()) as connection:
+            connection.set_timeout(None)  # it is closed first
+            connection.send(Op.DISK_LEND, self._disk, 0, number_of(replica))
+            connection.answer()
 
     def read_chunk(self, index: int, into: memoryview) -> int:
         assert self._chunk_bytes, "known from `freeze`, or from the mirror's state"
@@ -263,6 +271,7 @@ def disk_handlers(source: DiskSource, destination: DiskDestination) -> Mapping[i
         Op.DISK_CANCEL: handler(lambda frame, meeting: destination.cancel(frame.key, meeting.decode())),
         Op.DISK_READ: handler(lambda frame, _: source.read(frame.key, frame.offset, frame.size_bytes)),
         Op.DISK_FREEZE: handler(freeze),
+        Op.DISK_LEND: handler(lambda frame, _: source.lend(frame.key, id_of(frame.size_bytes))),
         Op.DISK_RELEASE: handler(release),
         Op.DISK_THAW: handler(lambda frame, _: source.thaw(frame.key)),
         Op.DISK_RENAME: handler(rename),

@@ -9,10 +9,14 @@ from lucos.disks.guest.folders import Label
 from lucos.disks.guest.nvram import Files
 from lucos.disks.migration.disk_transfer import Expected, Frozen, RemoteDisk
 from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import listing
 from lucos.disks.mirrors.local.chain import read_chain
+from lucos.disks.mirrors.seals import recording
 from lucos.disks.pools.layout import is_shared
+from lucos.disks.pools.loan import lend, reclaim
 from lucos.disks.pools.shared import locate
+from lucos.disks.replicas.diskless import NOWHERE, make_diskless
 from lucos.disks.state.guest_disk import Departure
 from lucos.disks.state.record import DiskState
 from lucos.disks.state.served_disks import ServedDisks
@@ -111,6 +115,7 @@ class MigrationSource:
         with self._disks.locks.held(disk):
             if folder.state.withdrawn:
                 raise Refused(f"the disk {disk} stays on its host: the migration was given up")
+            folder.reserved_until_s = 0.0
             mirror = self._disks.opened(disk)
             folder.departure.freezing.set()  # its guest would wait for a save
             handover = mirror.freeze_unlisted()
@@ -128,6 +133,19 @@ class MigrationSource:
                 handover, mirror.epoch, base, mirror.own, begun, in_step, replicas, node, seals, shared
             )
 
+    def lend(self, disk: str, replica: str) -> None:
+        """Close a frozen disk in a shared pool, so that `replica` can take its files."""
+        folder, exports = self._disks.folder(disk), self._disks.exports
+        with self._disks.locks.held(disk):
+            if not (replica and folder.left and is_shared(folder.record.pool)):
+                raise Refused(f"the disk {disk} is not being handed over in a shared pool")
+            with exports.standing_in(disk, self._disks.mirror(disk).size_bytes):
+                self._disks.stop(disk)
+            with recording():
+                if Base(folder.path, self._disks.blobs).state.boot:  # a write may still be under way
+                    raise OperationFailed(f"the disk {disk} was not closed cleanly")
+                lend(folder, replica)
+
     def release(self, disk: str, replica: str = "", seals: frozenset[str] = frozenset()) -> None:
         """Delete a disk that the destination has copied completely, or keep it as `replica`.
 
@@ -144,6 +162,11 @@ class MigrationSource:
                 return
             if replica and folder.left and self._disks.is_whole(folder):
                 self._disks.stop(disk)
+                if folder.record.lent_to:
+                    base = Base(folder.path, self._disks.blobs)
+                    Mirror.disown(folder.path, self._disks.blobs, 0)
+                    base.state.own = False
+                    make_diskless(base, NOWHERE, base.snapshot().version)
                 self._disks.replication.secondaries.demote(folder, replica)
                 self._disks.forget(folder)
             else:
@@ -176,5 +199,7 @@ class MigrationSource:
         with self._disks.locks.held(disk):
             if folder.state is DiskState.STOPPED_HANDED_OVER:
                 self._disks.stop(disk)
+                folder.reserved_until_s = 0.0
+                reclaim(folder)
                 folder.apply("take back", offer="")
                 folder.departure = Departure()

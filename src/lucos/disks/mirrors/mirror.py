@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
 import shutil
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain, islice, takewhile
 from pathlib import Path
 from threading import Event, Lock, Thread
@@ -26,7 +27,7 @@ from lucos.disks.mirrors.lazy_disk import LazyDisk
 from lucos.disks.mirrors.local.activity_log import HOT
 from lucos.disks.mirrors.local.chain import CHAIN, Seal
 from lucos.disks.mirrors.local.copy import DISK, LocalCopy
-from lucos.disks.mirrors.local.layers import lock_mirror
+from lucos.disks.mirrors.local.layers import lock_mirror, open_lock
 from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN, WHOLE
 from lucos.disks.mirrors.pins import note_holder, pins_held
 from lucos.disks.mirrors.revert import Revert
@@ -49,12 +50,13 @@ class MirrorSettings(msgspec.Struct, frozen=True):
     """`fill_bytes_s` is the rate at which missing chunks are fetched in the background; 0 disables that.
 
     With `learn`, a new mirror prefetches by its image's boot profile, and updates the profile. `copy_bytes_s`
-    limits the copy from a migration source; 0 for no limit.
+    limits the copy from a migration source; 0 for no limit. Without `merge`, see `Seals.begin_merging`.
     """
 
     fill_bytes_s: int = 0
     learn: bool = True
     copy_bytes_s: float = 0.0
+    merge: bool = True
 
 
 DEFAULTS = MirrorSettings()
@@ -90,6 +92,8 @@ class Mirror(LazyDisk):
             self._local.close()
             raise
         self.seals = Seals(self._local, self._unflushed, self._visitors, self._base, blobs)
+        if not settings.merge:
+            self.seals.end_merging()
         self.seals.resume()
         self._puller = Thread(target=self._pull, args=(source,), name="pull", daemon=True)
         if source is not None:
@@ -182,8 +186,9 @@ class Mirror(LazyDisk):
     def delete(folder: Path, blobs: Blobs) -> None:
         """Remove a mirror, with all that was not committed. Raises `Refused` when somebody has it open."""
         pins = pins_held(folder, blobs)
-        with (folder / DISK).open("ab") as disk:
-            lock_mirror(disk.fileno(), folder)
+        with ExitStack() as files:
+            files.callback(os.close, locked := open_lock(folder))
+            lock_mirror(locked, folder)
             if pins:
                 blobs.records.delete(pins)
             (folder / FILE).unlink()  # first, so that nobody takes the rest for a mirror

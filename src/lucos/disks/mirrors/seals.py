@@ -162,6 +162,10 @@ class Seals:
             self._paused = False
             self._merge_soon()
 
+    def begin_merging(self) -> None:
+        self._may_merge = True
+        self.resume()
+
     def end_merging(self) -> None:
         """Merge no more in the background. The seals stay readable."""
         self._may_merge = False

@@ -117,6 +117,10 @@ class NbdServer:
             clients = [client for client in self._clients if client.uses(name)]
         self._end(clients, timeout_s)
 
+    def has_clients(self, name: str) -> bool:
+        with self._lock:
+            return any(client.uses(name) for client in self._clients)
+
     def wait_left(self, name: str, timeout_s: float) -> None:
         """Wait up to `timeout_s` for an export's current clients to disconnect."""
         until_s = monotonic() + timeout_s

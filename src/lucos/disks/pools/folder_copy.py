@@ -14,7 +14,7 @@ from lucos.common.atomic_files import sync_folder
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.chain import DISK
 from lucos.images.drive import unreserved_bytes
-from lucos.images.plain_file import drop_cached, file_extents, write_all, zero_range
+from lucos.images.plain_file import drop_cached, file_extents, write_all, write_sparse, zero_range
 
 PIECE_BYTES, SYNC_BYTES = 1 << 20, 64 << 20
 LAST_BYTES = 32 << 20
@@ -90,6 +90,8 @@ class FolderCopy:
             size_bytes = os.fstat(source.fileno()).st_size
             target = os.open(self._target / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
+                if chunks is None:
+                    os.ftruncate(target, 0)
                 os.ftruncate(target, size_bytes)
                 if chunks is None:
                     self._copy_range(source.fileno(), target, 0, size_bytes, punch=False)
@@ -108,9 +110,11 @@ class FolderCopy:
             while at < end and not extent.hole:
                 if not (data := os.pread(source, min(PIECE_BYTES, end - at), at)):
                     raise OSError(errno.EIO, "a file has shrunk")
-                write_all(target, at, memoryview(data))
+                if punch:
+                    write_all(target, at, memoryview(data))
+                # NFS before 4.2 and CephFS report no holes.
+                self._copied(target, len(data) if punch else write_sparse(target, at, data))
                 at += len(data)
-                self._copied(target, len(data))
             at = end
 
     def _copied(self, target: int, size_bytes: int) -> None:

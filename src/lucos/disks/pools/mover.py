@@ -20,6 +20,7 @@ from lucos.disks.mirrors.local.chain import allocated_bytes
 from lucos.disks.pools.folder_copy import FolderCopy
 from lucos.disks.pools.layout import MOVING, in_pool, is_shared, name_of
 from lucos.disks.pools.residents import DiskResidents, Residents
+from lucos.disks.pools.snapshot import data_bytes
 from lucos.disks.pools.switch import scratch_path, switch
 from lucos.disks.pools.table import PoolChange
 from lucos.disks.replicas.diskless import is_diskless
@@ -124,8 +125,8 @@ class PoolMover:
     def _contents(self, key: str) -> tuple[PoolDisk, ...]:
         def row(kind: Residents, folder: DiskFolder) -> PoolDisk:
             disk = PoolDisk(folder.record.volume or folder.name, kind is not self._kinds[0])
-            if not (to := self._destination(folder)):
-                return disk
+            if folder.progress or not (to := self._destination(folder)):
+                return replace(disk, progress=folder.progress)
             error, _ = self._failed.get(folder.name, ("", 0.0))
             return replace(disk, moving_to=to, progress=self._progress.get(folder.name, ""), error=error)
 
@@ -153,7 +154,7 @@ class PoolMover:
             self._disks.replication.secondaries.drop(name)
             return
         key, stamp, mirror = self._table.choose(to), _stamp(source), kind.open_mirror(name)
-        total_bytes = allocated_bytes(source)
+        total_bytes = (data_bytes if is_shared(folder.record.pool) else allocated_bytes)(source)
         if total_bytes >= (free_bytes := unreserved_bytes(in_pool(kind.root, key))):
             raise Refused(f"the pool {to} has space for {amount(free_bytes)}, not for {amount(total_bytes)}")
         self._failed.pop(name, None)

@@ -1,18 +1,17 @@
-"""Shared pools: each host has its own folder on one NFS export, and writes only there.
+"""Shared pools: each host has its own folder on one NFS export or CephFS.
 
-A disk changes hosts as a server-side clone (reflink) of its files. So no file ever has two writers, and a
-delayed write of the former host changes only that host's copy. This depends on no lock, lease or timeout.
+A migration passes on files that their host has closed (`loan`), and a failover copies them (`snapshot`).
+So no file has two writers, and a delayed write changes only the old files, without any lock or timeout.
 """
 
 from __future__ import annotations
 
 import errno
 import fcntl
-import hashlib
 import os
 import secrets
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
@@ -27,9 +26,11 @@ from lucos.disks.pools.layout import folder_name, shared_pool_of
 from lucos.model.ready import ready
 
 FICLONE = 0x40049409
-CLONE_TRIES = 5
 PROOF = "proof-"
-_UNSAFE_OPTIONS = ("soft", "softerr", "nocto")
+TOKEN = "loan-"
+BORROWED, TAKEN = f"{TOKEN}borrowed-", f"{TOKEN}taken"
+_UNSAFE_OPTIONS = ("soft", "softerr", "nocto", "proto=udp", "proto=udp6")
+_NO_CLONE = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL, errno.EXDEV, errno.EAGAIN)
 _Name = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,127}\Z")]
 
 
@@ -58,14 +59,14 @@ class Location(msgspec.Struct, frozen=True):
         disks = self.disks(own_disks)
         for name in sorted(os.listdir(disks), key=self.disk.__ne__):
             with suppress(FileNotFoundError, NotADirectoryError, msgspec.MsgspecError):
-                if FILE in os.listdir(disks / name) and _state(disks / name).id == self.mirror:
+                if FILE in os.listdir(disks / name) and read_state(disks / name).id == self.mirror:
                     return disks / name
         raise FileNotFoundError(errno.ENOENT, "the disk is no longer in the shared pool")
 
 
 def locate(folder: Path, proof: str) -> Location | None:
     """None unless the mirror in `folder` is whole, and in a shared pool."""
-    if (pool := shared_pool_of(folder)) and not (state := _state(folder)).elsewhere:
+    if (pool := shared_pool_of(folder)) and not (state := read_state(folder)).elsewhere:
         return Location(pool.name, folder.name, state.id, proof)
     return None
 
@@ -84,69 +85,47 @@ def proven(folder: Path) -> Iterator[Location | None]:
                 proof.unlink()
 
 
-def check_share(path: Path, options: list[str]) -> None:
-    """Raise `Refused` unless `path`, mounted with `options`, can hold a shared pool."""
+def check_share(path: Path, options: list[str]) -> bool:
+    """Whether the server clones files. Raises `Refused` unless the mount can hold a shared pool."""
     for option in (it for it in _UNSAFE_OPTIONS if it in options):
         raise Refused(
             f"{path} is mounted with {option}, which can corrupt disks", hint="mount it without that"
         )
-    with tempfile.TemporaryFile(dir=path) as source, tempfile.TemporaryFile(dir=path) as target:
-        os.write(source.fileno(), bytes(4096))
+    with tempfile.TemporaryDirectory(prefix="luc-test-", dir=path) as folder:
+        (source := Path(folder, "source")).write_bytes(secrets.token_bytes(4096))
         try:
-            fcntl.ioctl(target, FICLONE, source.fileno())
+            os.link(source, source.with_name("link"))
         except OSError as error:
-            raise Refused(
-                f"the server of {path} cannot clone files: {error.strerror}",
-                hint="export a file system with reflinks, such as XFS or Btrfs, and mount it with vers=4.2",
-            ) from None
+            why = f"the server of {path} cannot make hard links: {error.strerror}"
+            raise Refused(why, hint="export a file system such as ext4, XFS or ZFS") from None
+        with source.open("rb") as old, source.with_name("clone").open("xb") as new:
+            return clone_file(old.fileno(), new.fileno())
 
 
-def clone_mirror(source: Path, target: Path) -> MirrorState:
-    """Replace the data in `target` with a crash-consistent clone. Returns the source's state.
-
-    The source's host may still write. Its data is durable before the metadata that lists it, and is freed
-    only afterwards. So the clones fit together if that metadata has not changed meanwhile.
-    """
-    for _ in range(CLONE_TRIES):
-        delete_data(target)
-        try:
-            before, state = _metadata(source), _state(source)
-            for name in filter(_is_data, before):
-                _clone_file(source / name, target / name)
-            if _metadata(source) == before:
-                return state
-        except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ESTALE):
-                raise
-    raise OSError(errno.EBUSY, "its former host keeps changing the disk")
+def clone_file(source: int, target: int) -> bool:
+    """False if the file system has no reflinks."""
+    try:
+        fcntl.ioctl(target, FICLONE, source)
+    except OSError as error:
+        if error.errno not in _NO_CLONE:
+            raise
+        return False
+    return True
 
 
 def delete_data(folder: Path) -> None:
-    for name in filter(_is_data, os.listdir(folder)):
-        (folder / name).unlink()
+    for name in filter(is_data, os.listdir(folder)):
+        (folder / name).unlink(missing_ok=True)
 
 
-def _is_data(name: str) -> bool:
+def is_data(name: str) -> bool:
     return name == CHAIN or name.partition(".")[0] in (DISK, MASKS, FLUSHED, MODIFIED, ACTIVITY, "states")
 
 
-def _metadata(folder: Path) -> dict[str, bytes]:
-    """All file names, with digests of the metadata. NFS revalidates a file or folder when it is opened."""
-    found = dict.fromkeys(sorted(filter(_is_data, os.listdir(folder))), b"")
-    for name in (FILE, *(it for it in found if it.startswith((CHAIN, FLUSHED, ACTIVITY)))):
-        with (folder / name).open("rb") as file:
-            # A server with coarse timestamps may not report the latest change.
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            found[name] = hashlib.file_digest(file, "sha256").digest()
-    return found
+def has_moved(names: Iterable[str]) -> bool:
+    """Whether another host writes to the files of the folder with these `names`."""
+    return any(name.startswith((BORROWED, TAKEN)) for name in names)
 
 
-def _state(folder: Path) -> MirrorState:
+def read_state(folder: Path) -> MirrorState:
     return msgspec.json.decode((folder / FILE).read_bytes(), type=MirrorState)
-
-
-def _clone_file(source: Path, target: Path) -> None:
-    with source.open("rb") as old, target.open("xb") as new:
-        os.fchmod(new.fileno(), 0o600)
-        fcntl.ioctl(new, FICLONE, old.fileno())
-        os.fsync(new)

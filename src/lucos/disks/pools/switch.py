@@ -12,6 +12,7 @@ from lucos.common.errors import Refused
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.mirrors.base import UNSURE, Base
 from lucos.disks.pools.layout import MOVING, in_pool
+from lucos.disks.pools.loan import reclaim
 from lucos.images.blobs import Blobs
 
 
@@ -47,7 +48,8 @@ def _discard(folder: DiskFolder, key: str) -> None:
 
 
 def recover(folder: DiskFolder, blobs: Blobs, *, in_use: bool = False) -> None:
-    """Before a mirror is opened or renamed: clean up after a move, and after an outage of its pool."""
+    """Before a mirror is opened or renamed: clean up after a move, a loan, or an outage of its pool."""
+    reclaim(folder)
     drop_stray(folder)
     if not folder.record.pool_was_lost:
         return

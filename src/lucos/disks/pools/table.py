@@ -32,8 +32,8 @@ POOLS_MAX = 32
 HUNG_S, PROBE_WAIT_S = 120.0, 2.0
 NOT_MOUNTED = "is not mounted"
 _NOT_THE_DRIVE = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_SHARED = ("nfs", "nfs4")
-_NETWORK = ("ceph", "cifs", "smb", "9p", "fuse.")
+_SHARED = ("nfs", "nfs4", "ceph")
+_NETWORK = ("cifs", "smb", "9p", "fuse.")
 _HIDDEN = ("/home", "/root", "/run/user")
 """By `ProtectHome` in luc-disks.service."""
 
@@ -56,6 +56,7 @@ class PoolRecord(msgspec.Struct, frozen=True):
     path: str
     kind: Literal["local", "shared"] = "local"
     drain_to: str = ""
+    clones: bool = False
 
 
 class _Pool:
@@ -130,9 +131,9 @@ class PoolTable:
             _, used, free = shutil.disk_usage(self._disks)
             return PoolRow(DEFAULT_POOL, "", str(self._disks.parent), used + free, free)
         it = self._pools[key]
-        return PoolRow(
-            name_of(key), "", it.record.path, it.size_bytes, it.free_bytes, it.problem, it.record.drain_to
-        )
+        record, sizes = it.record, (it.size_bytes, it.free_bytes)
+        row = PoolRow(name_of(key), "", record.path, *sizes, it.problem, record.drain_to)
+        return replace(row, shared=record.kind == "shared", clones=record.clones)
 
     def problem(self, key: str) -> str:
         """Why the pool cannot be used now, as a clause; "" if it can."""
@@ -199,8 +200,8 @@ class PoolTable:
         if len(self._pools) >= POOLS_MAX:
             raise Refused(f"a host has at most {POOLS_MAX} pools", hint="luc pool rm removes one")
         self._check_path(path)
-        if shared := file_system(path) in _SHARED:
-            check_share(path, mount_options(path))
+        shared = file_system(path) in _SHARED
+        clones = shared and check_share(path, mount_options(path))
         if change.dry_run:
             return
         key = f"{name}.{SHARED * shared}{secrets.token_hex(6)}"
@@ -210,7 +211,9 @@ class PoolTable:
         write_durably(folder / MARKER, key.encode())
         sync_folder(path)
         sync_folder(self._folder.parent)
-        pool = _Pool(self._folder / key, PoolRecord(str(path), "shared" if shared else "local"))
+        pool = _Pool(
+            self._folder / key, PoolRecord(str(path), "shared" if shared else "local", clones=clones)
+        )
         pool.link.symlink_to(folder)
         self._save(pool, pool.record)
         pool.probe(PROBE_WAIT_S)
@@ -225,7 +228,7 @@ class PoolTable:
         if not path.is_dir():
             raise Refused(f"there is no folder {path}", hint=mount)
         if (kind := file_system(path)).startswith(_NETWORK):
-            raise Refused(f"{path} is on {kind}, and a pool needs a local file system or NFS")
+            raise Refused(f"{path} is on {kind}, and a pool needs a drive, NFS or the kernel's CephFS")
         taken = {f"the pool {name_of(key)}": it.link for key, it in self._pools.items() if not it.problem}
         for what, other in (taken | {f"the pool {DEFAULT_POOL}": self._disks, "/": Path("/")}).items():
             if path.stat().st_dev == other.stat().st_dev:

@@ -26,11 +26,19 @@ from lucos.disks.mirrors.handover import Handover, unpack
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.pools.layout import in_pool, is_shared
+from lucos.disks.pools.loan import keep
 from lucos.disks.pools.shared import Location
 from lucos.disks.pools.switch import drop_stray, recover
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.choice import Policy
-from lucos.disks.replicas.diskless import DISKLESS, fill_diskless, find_disk, is_diskless, make_diskless
+from lucos.disks.replicas.diskless import (
+    DISKLESS,
+    empty_diskless,
+    fill_diskless,
+    find_disk,
+    is_diskless,
+    make_diskless,
+)
 from lucos.disks.replicas.protocol import (
     CHANGE,
     OPENED,
@@ -219,7 +227,7 @@ class Secondaries:
     def probe(self, replica: str, over: Version | None) -> None:
         """See `Probe`."""
         folder = self._existing(replica)
-        if self._is_diskless(replica):
+        if self.is_diskless(replica):
             with _failing():
                 find_disk(folder, self._disks_beside(replica))
         state = Base(folder, self._blobs).state
@@ -261,7 +269,7 @@ class Secondaries:
 
     def busy(self, name: str) -> str:
         folder = self._folder(name)
-        if self._is_diskless(name) and self._is_silent(name):  # nothing would replace it
+        if self.is_diskless(name) and self._is_silent(name):  # nothing would replace it
             return "its disk to start, or to be stored"
         if monotonic() < self._pinned_s.get(name, 0.0) or any(
             it.stat().st_nlink > 1 for it in folder.glob(f"{DISK}*")
@@ -328,6 +336,7 @@ class Secondaries:
             if self._pools.problem(key) and not self._pools.is_removed(key):
                 return  # a sweep deletes it when the pool is back
             drop_stray(entry)
+            self._empty_if_diskless(replica)
             with suppress(UnknownObject):
                 Mirror.delete(folder, self._blobs)
             shutil.rmtree(folder, ignore_errors=True)
@@ -390,7 +399,7 @@ class Secondaries:
                 return OPENED + msgspec.msgpack.encode(
                     Opened(opening.base.root, opening.seals, diskless=True)
                 )
-            if shared or self._is_diskless(replica):
+            if shared or self.is_diskless(replica):
                 raise NoObject("the disk has moved into or out of a shared pool")
             return self._begin_session(replica, opening)
 
@@ -429,13 +438,13 @@ class Secondaries:
                 return key if location.is_visible(in_pool(self._disks, key)) else ""
         return ""
 
-    def _is_diskless(self, replica: str) -> bool:
+    def is_diskless(self, replica: str) -> bool:
         return is_shared(self._entry(replica).record.pool) and is_diskless(self._folder(replica))
 
     def _is_orphan(self, replica: str) -> bool:
         """Whether it is a diskless replica whose disk has left the share."""
         try:
-            if self._is_diskless(replica):
+            if self.is_diskless(replica):
                 find_disk(self._folder(replica), self._disks_beside(replica))
         except OSError as error:
             return isinstance(error, FileNotFoundError) and self.has(replica)
@@ -446,22 +455,44 @@ class Secondaries:
 
     def _make_diskless(self, replica: str, location: Location, base: Version) -> None:
         self._close(replica)
+        self._empty_if_diskless(replica)
         Mirror.disown(folder := self._folder(replica), self._blobs, 0)
         make_diskless(Base(folder, self._blobs), location, base)
 
     @contextmanager
     def _with_data(self, replica: str, size_bytes: int) -> Iterator[Secondary]:
-        """Like `_alone`. A diskless replica ends its session, and only then clones its disk."""
+        """Like `_alone`. A diskless replica ends its session, and only then gets the data of its disk."""
         with self.locks.held(replica), _failing():
-            folder = self._existing(replica)
-            if diskless := self._is_diskless(replica):
-                self._close(replica)
-                Mirror.disown(folder, self._blobs, 0)
-                fill_diskless(Base(folder, self._blobs), self._disks_beside(replica))
-            with self._alone(replica, size_bytes) as mirror:
-                if diskless:
+            folder, entry = self._existing(replica), self._entry(replica)
+            if not self.is_diskless(replica):
+                with self._alone(replica, size_bytes) as mirror:
+                    yield mirror
+                return
+
+            def note(done_bytes: int, total_bytes: int) -> None:
+                share = min(100 * done_bytes // (total_bytes or 1), 99)
+                entry.progress = f"copying the disk for a failover: {share} % of {amount(total_bytes)}"
+
+            self._close(replica)
+            Mirror.disown(folder, self._blobs, 0)
+            try:
+                lender = fill_diskless(Base(folder, self._blobs), self._disks_beside(replica), note)
+                with self._alone(replica, size_bytes, replace(_SETTINGS, merge=False)) as mirror:
                     mirror.seals.keep_only(mirror.seals.lasting)
-                yield mirror
+                    yield mirror
+                    if mirror.local.folder != folder:  # it was promoted
+                        if lender:
+                            keep(lender, replica)
+                        mirror.seals.begin_merging()
+            finally:
+                entry.progress = ""
+                with suppress(OSError):  # the next use does it
+                    self._empty_if_diskless(replica)
+
+    def _empty_if_diskless(self, replica: str) -> None:
+        if self.is_diskless(replica):
+            self._close(replica)
+            empty_diskless(self._folder(replica), self._disks_beside(replica))
 
     def _choose(self, pool: str) -> str:
         try:
@@ -532,7 +563,9 @@ class Secondaries:
         return session is None or monotonic() - session.used_s > SILENT_S
 
     @contextmanager
-    def _alone(self, replica: str, size_bytes: int) -> Iterator[Secondary]:
+    def _alone(
+        self, replica: str, size_bytes: int, settings: MirrorSettings = _SETTINGS
+    ) -> Iterator[Secondary]:
         """Lock and open a replica, end its session, and grow it to at least `size_bytes`."""
         with self.locks.held(replica), _failing():
             folder = self._existing(replica)
@@ -546,7 +579,7 @@ class Secondaries:
                 recover(self._entry(replica), self._blobs)
                 forget_state(folder)
                 Mirror.disown(folder, self._blobs, size_bytes)
-                self._mirrors[replica] = Secondary.open(folder, self._blobs, _SETTINGS)
+                self._mirrors[replica] = Secondary.open(folder, self._blobs, settings)
             yield self._mirrors[replica]
 
     def _close(self, replica: str) -> None:

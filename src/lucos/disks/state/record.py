@@ -85,5 +85,7 @@ class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The key of the pool that holds the disk's folder. `policy` names the pool that it belongs in."""
     stray_pool: str | None = None
     """The key of a pool in which a move may have left another copy."""
+    lent_to: str = ""
+    """The diskless replica that may have taken the disk's files; see `pools.loan`."""
     pool_was_lost: bool = False
     """The pool has been unavailable since the disk was last opened."""

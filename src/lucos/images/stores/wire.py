@@ -55,6 +55,7 @@ class Op(IntEnum):
     DISK_RELEASE = 34
     DISK_RENAME = 35
     DISK_THAW = 36
+    DISK_LEND = 37
     SEAL_READ = 39
     LIBVIRT = 40
     MEMORY = 41

@@ -25,7 +25,7 @@ class PoolDisk(msgspec.Struct, frozen=True):
 
     `volume`: a VM or `NAME+disk`; for a replica, its id.
     `moving_to`: the pool that it belongs in, if that is another one.
-    `progress`: how far that move is.
+    `progress`: how far that move is, or the copy of a failover.
     `error`: why that move does not succeed. The host keeps trying.
     """
 
@@ -41,6 +41,7 @@ class PoolRow(msgspec.Struct, frozen=True):
 
     `problem`: why the pool is unavailable, such as `is not mounted`.
     `drain_to`: the pool of this host that takes its disks, while it is drained.
+    `shared`: it is on NFS or CephFS. Unless the server `clones` files, a failover copies the VM's disks.
     """
 
     name: str
@@ -51,6 +52,8 @@ class PoolRow(msgspec.Struct, frozen=True):
     problem: str = ""
     drain_to: str = ""
     disks: tuple[PoolDisk, ...] = ()
+    shared: bool = False
+    clones: bool = False
 
     @property
     def room_mib(self) -> int:

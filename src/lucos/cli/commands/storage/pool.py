@@ -34,6 +34,7 @@ def _state(row: PoolRow) -> str:
 _POOLS = (
     Column("NAME", lambda r: r.name),
     Column("HOST", lambda r: r.host),
+    Column("TYPE", lambda r: "shared" + ", reflink" * r.clones if r.shared else "local"),
     Column("PATH", lambda r: r.path),
     Column("SIZE", lambda r: "" if r.problem else amount(r.size_bytes), right=True),
     Column("FREE", lambda r: "" if r.problem else amount(r.free_bytes), right=True),
@@ -52,7 +53,7 @@ _DISKS = (
 @pool.command(epilog=examples("luc pool add fast /mnt/nvme", "luc pool add bulk /srv/hdd --host h1"))
 def add(
     name: Name,
-    path: Annotated[str, typer.Argument(help="A folder on a mounted, local file system.")],
+    path: Annotated[str, typer.Argument(help="A folder on a mounted drive, NFS export or CephFS.")],
     hosts: Hosts = None,
     output: Output = Format.TABLE,
     socket: Socket = "",

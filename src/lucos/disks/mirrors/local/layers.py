@@ -30,6 +30,7 @@ from lucos.disks.mirrors.local.chain import (
     write_chain,
 )
 from lucos.disks.mirrors.local.layer import Layer
+from lucos.disks.pools.layout import shared_pool_of
 from lucos.images.disk import Extent
 from lucos.images.plain_file import file_extents, reserved
 
@@ -49,7 +50,7 @@ class Layers:
         self.moves = 0
         self.on_moved: Callable[[], None] = lambda: None
         with ExitStack() as files:
-            self._locked = reserved(folder / DISK, 0)
+            self._locked = open_lock(folder)
             files.callback(os.close, self._locked)
             lock_mirror(self._locked, folder)
             chain, stack = read_chain(folder), []
@@ -239,6 +240,11 @@ class Layers:
         self.chain, self.stack = self.view = chain, tuple(stack)
         self.top, self.is_flat, self._bottom_fd = stack[-1], len(stack) == 1, stack[0].fd
         self._upper = [(layer.blocks.pages, layer.fd) for layer in stack[:0:-1]]
+
+
+def open_lock(folder: Path) -> int:
+    """NFS locks a folder on this host alone. A file's lock can expire in an outage, which fails all I/O."""
+    return os.open(folder, os.O_RDONLY) if shared_pool_of(folder) else reserved(folder / DISK, 0)
 
 
 def lock_mirror(fd: int, folder: Path) -> None:
