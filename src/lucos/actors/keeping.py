@@ -61,6 +61,8 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `pool`: the pool that the disk belongs in.
     `unavailable`: why the pool that holds it cannot be used, or "". Its content is then unknown.
     `shared`: that pool is shared, so a `replica` on the same export is diskless.
+    `awaited`: the unavailable pool may only be slow, or down for all hosts, so the VM does not fail over.
+    `pool_full`: whether the pool that holds it is nearly full; None for the default pool.
     """
 
     disk: str
@@ -91,6 +93,8 @@ class LocalDisk(msgspec.Struct, frozen=True):
     pool: str = DEFAULT_POOL
     unavailable: str = ""
     shared: bool = False
+    awaited: bool = False
+    pool_full: bool | None = None
 
     @property
     def is_redundant(self) -> bool:

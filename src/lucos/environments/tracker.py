@@ -195,8 +195,8 @@ class Environments(Actor):
                 self._at_work[message] = self.world.after(UNDER_WAY_S, message)
             case InterruptFleet(ve=ve):
                 self._ctx.deploying.discard(ve)
-            case TendVolumes(full=full):
-                perform(self._expiry.tend(full))
+            case TendVolumes(full=full, spared=spared):
+                perform(self._expiry.tend(full, spared))
             case FreeSpace(lack_mib=lack_mib):
                 perform(self._relief.make_room(lack_mib))
             case Survey():

@@ -118,7 +118,8 @@ class VolumeManager(Actor):
         self._failed: dict[str, str] = {}
         self._again_s: dict[str, float] = {}  # disk -> when to try to store it again
         self._asking: list[tuple[str, CheckVolumes]] = []
-        self._polling = self._stopped = self._full = False
+        self._polling = self._stopped = False
+        self._crowded: set[str] = set()  # disks whose drive is nearly full
         self._drive = DriveMeasured({})
         self._poll_s = inf
         self._timer: Timer | None = None
@@ -260,8 +261,9 @@ class VolumeManager(Actor):
             for disk, seal in ((it, seal) for it in mine for seal in it.seals if seal in unreleased):
                 failed |= dict.fromkeys((seal, disk.volume), unreleased[seal])
             self._answer(sender, VolumesChecked(question.call_id, mine, failed, error))
-        if report and report.full and self._undoable:
-            self.world.send(ENVIRONMENTS, TendVolumes(self.world.node))
+        if any(it.disk in self._crowded and it.volume in self._undoable for it in disks):
+            spared = frozenset(it.disk for it in disks) - self._crowded
+            self.world.send(ENVIRONMENTS, TendVolumes(self.world.node, spared))
         again, self._polling = self._poll_s == 0.0, False
         self._poll_s = inf if again else self._poll_s
         if again or error or self._due or disks or self._drive.room_mib is not None:
@@ -271,18 +273,27 @@ class VolumeManager(Actor):
     def _schedule_uploads(self, report: DisksListed, questions: list[CheckVolumes]) -> None:
         now_s, idle = self.world.now_s(), [disk for disk in report.disks if not disk.vm]
         self._rest_s = {disk.disk: self._rest_s.get(disk.disk, now_s + REST_S) for disk in idle}
-        if report.full and not self._full:
-            self._due.update(disk.volume for disk in idle)
-        self._full = report.full
-        everything = self._full or any(question.stopped for question in questions) or not self._may_rest()
+        crowded = {it.disk for it in report.disks if (report.full if it.pool_full is None else it.pool_full)}
+        self._due.update(it.volume for it in idle if it.disk in crowded and it.disk not in self._crowded)
+        self._crowded = crowded
+        everything = any(question.stopped for question in questions) or not self._may_rest()
         named = {name for question in questions for name in question.store}
         for disk in (disk for disk in idle if self._rest_s[disk.disk]):
             rested = now_s >= self._rest_s[disk.disk]
-            if everything or disk.volume in named or (rested and not disk.is_redundant):
+            if (
+                everything
+                or self._must_leave(disk)
+                or disk.volume in named
+                or (rested and not disk.is_redundant)
+            ):
                 self._end_rest(disk)
             elif rested:
                 self._rest_s[disk.disk] = now_s + REST_S
                 perform(self._probe_replica(disk))
+
+    def _must_leave(self, disk: LocalDisk) -> bool:
+        """Another pool is not relieved by uploads: its data would fill the hosts' default pools."""
+        return disk.disk in self._crowded and disk.pool_full is None
 
     def _end_rest(self, disk: LocalDisk) -> None:
         self._rest_s[disk.disk] = 0.0
@@ -419,7 +430,7 @@ class VolumeManager(Actor):
             self._current.add(disk.disk)
         wanted = disk.disk in self._evacuating or (volume is not None and volume.id in self._wanted)
         if volume and volume is lineage.spare:
-            wanted |= self._full
+            wanted |= disk.disk in self._crowded
         elif volume and not volume.why:
             wanted |= not self._rest_s.get(disk.disk, inf)
         if volume and volume.came_from and not volume.why and _needs_first_upload(disk):
@@ -429,7 +440,7 @@ class VolumeManager(Actor):
             self._arrivals[disk.vm][name] = volume.id
         task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
         leaves = task in (Duty.STORE, Duty.DROP, Duty.RELEASE)
-        if disk.seals and self._releases.tend(lineage, disk, leaves=leaves or self._full):
+        if disk.seals and self._releases.tend(lineage, disk, leaves=leaves or self._must_leave(disk)):
             self._due.add(name)
             task = Duty.NOTHING if leaves else task
         if task is Duty.CLOSE and disk.ended and self._releases.is_reading(lineage, disk):
@@ -586,7 +597,7 @@ def _failing_over(report: DisksListed) -> dict[str, str]:
     """The VMs with `restart` that have lost a pool, but no data. The promotion checks the replica again."""
     failed = [it for it in report.disks if it.unavailable and it.vm and not (it.left or it.arriving)]
     unsafe = {it.vm for it in failed if not (it.fresh or it.replica or (it.replicated and not it.served))}
-    unsafe |= {it.vm for it in failed if it.shared}  # the server may be down for all hosts
+    unsafe |= {it.vm for it in failed if it.awaited}
     return {it.vm: it.unavailable for it in failed if it.leased and not it.asleep and it.vm not in unsafe}
 
 

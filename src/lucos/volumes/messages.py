@@ -41,7 +41,8 @@ class VolumesChecked(Message, frozen=True):
 class TendVolumes(Message, frozen=True):
     """To an environments tracker: delete expired volumes from the trash. No answer.
 
-    `full` names a host whose drive is nearly full.
+    `full` names a host with a nearly full drive. Its `spared` disks are on other drives.
     """
 
     full: str = ""
+    spared: frozenset[str] = frozenset()

@@ -29,8 +29,9 @@ from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.local.chain import DISK, allocated_bytes, flushed_masks
 from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.nbd.faults import cause_of
-from lucos.disks.pools.layout import MOVING, is_mounted, is_shared, name_of, shared_pool_of
+from lucos.disks.pools.layout import MOVING, in_all_pools, is_mounted, is_shared, link_of, name_of
 from lucos.disks.pools.loan import free_if_taken
+from lucos.disks.pools.outages import is_awaited
 from lucos.disks.pools.watchdog import SILENT, bounded
 from lucos.disks.replicas.state import read_state
 from lucos.disks.replication.copy_counter import (
@@ -86,13 +87,13 @@ class Inventory:
         with self._lock:
             for name in self._names():  # may wait for the store, so no rename waits for this
                 self._label(name, labels.get(name), writers)
-            with self._disks.renaming:
+            with self._disks.renaming.all(it.parent.name for it in in_all_pools(self._root)[1:]) as stuck:
                 names = self._names()
                 uploads, found = self._disks.locks.uploads(), []
                 for name in names:
                     with suppress(FileNotFoundError, UnknownObject):  # it is being made or deleted
                         label = self._label(name, labels.get(name), writers)
-                        found.append(self._describe_in_time(name, label, uploads.get(name)))
+                        found.append(self._describe_in_time(name, label, uploads.get(name), stuck))
             self._labels = {name: self._labels[name] for name in names if name in self._labels}
             self._closed = {name: self._closed[name] for name in names if name in self._closed}
         self._disks.sweep_soon()
@@ -163,16 +164,28 @@ class Inventory:
             return error
 
     def _describe_in_time(
-        self, name: str, label: Label, uploading: bool | None
+        self, name: str, label: Label, uploading: bool | None, stuck: set[str]
     ) -> tuple[LocalDisk, Version | None]:
-        """An unreachable NFS server must not block the list of the other disks."""
+        """A pool that hangs must not block the list of the other disks."""
         describe = partial(self._describe, name, label, uploading)
-        if pool := shared_pool_of(self._disks.folder(name).path):
-            try:
-                return bounded(pool, describe)
-            except TimeoutError:
-                return describe(f"the pool {name_of(pool.name)} {SILENT}")
-        return describe()
+        if not (key := self._disks.folder(name).record.pool):
+            return describe()
+        with suppress(TimeoutError):
+            if key not in stuck:
+                return bounded(link_of(self._root, key), describe)
+        return describe(f"the pool {name_of(key)} {SILENT}")
+
+    def _with_pool(self, disk: LocalDisk, key: str, mirror: Mirror | None) -> LocalDisk:
+        if disk.unavailable:
+            return replace(disk, awaited=is_awaited(self._disks, self._disks.folder(disk.disk)))
+        drive = measure_drive(link_of(self._root, key))
+        if mirror and disk.shared and disk.replica and not disk.ended and disk.local_bytes > drive.room_bytes:
+            listed = sum(layer.blocks.count() for layer in mirror.local.layers.stack)
+            if listed * mirror.local.block_bytes > drive.room_bytes and not self._disks.pools.row(key).clones:
+                disk = replace(
+                    disk, at_risk=f"the pool {name_of(key)} lacks space for the copy of a failover"
+                )
+        return replace(disk, pool_full=drive.nearly_full)
 
     def _describe(
         self, name: str, label: Label, uploading: bool | None, unavailable: str = ""
@@ -236,6 +249,10 @@ class Inventory:
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
         )
+        if record.pool:
+            disk = replace(disk, pool_full=False)
+            with suppress(OSError):  # the next list reports the pool
+                disk = self._with_pool(disk, record.pool, mirror)
         if not unavailable and (seals := tuple(folder.seals)):
             disk = self._with_seals(disk, seals)
         if self._fetched and content.base and content.whole and not (label.fresh or left):

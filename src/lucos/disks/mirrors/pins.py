@@ -15,6 +15,7 @@ from lucos.common.errors import OperationFailed, UnknownObject
 from lucos.disks.mirrors.base import FILE, STRAY_PINS, Base, MirrorState
 from lucos.disks.mirrors.local.chain import CHAIN, Chain
 from lucos.disks.pools.layout import in_all_pools
+from lucos.disks.pools.watchdog import bounded
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.blobs import pin_key
 from lucos.images.blobs.pins import REMOVED, all_named, release_removed
@@ -59,7 +60,8 @@ def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
     """
     seen: set[Path] = set()
     pooled = in_all_pools(roots[0])[1:] if roots else []
-    roots, whole, pinned = [*roots, *pooled], all(map(_is_readable, pooled)), True
+    readable = [*filter(_is_readable, pooled)]
+    roots, whole, pinned = [*roots, *readable], readable == pooled, True
     # Twice: a folder that is renamed meanwhile may be missed once.
     for _ in range(2):
         found = {Path(folder) for root in roots for folder, _, files in os.walk(root) if FILE in files}
@@ -81,7 +83,7 @@ def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
 
 def _is_readable(root: Path) -> bool:
     try:
-        os.listdir(root)
+        bounded(root.parent, partial(os.listdir, root))
     except OSError:
         return False
     return True

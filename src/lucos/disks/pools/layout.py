@@ -42,18 +42,22 @@ def name_of(key: str) -> str:
 
 def in_pool(root: Path, key: str) -> Path:
     """A pool's counterpart of `root`, which is the default pool's folder of disks or of replicas."""
-    return root.with_name(POOLS) / key / root.name if key else root
+    return link_of(root, key) / root.name if key else root
 
 
 def in_all_pools(root: Path) -> list[Path]:
     return [root, *(in_pool(root, record.stem) for record in root.with_name(POOLS).glob("*.json"))]
 
 
+def link_of(root: Path, key: str) -> Path:
+    return root.with_name(POOLS) / key
+
+
 def is_mounted(root: Path, key: str) -> bool:
-    if is_shared(key):
-        pool = root.with_name(POOLS) / key
-        try:  # unlike stat, this always asks the server
-            return bool(bounded(pool, lambda: os.statvfs(pool / MARKER)))
-        except OSError:
-            return False
-    return not key or os.path.exists(root.with_name(POOLS) / key / MARKER)
+    if not key:
+        return True
+    pool = link_of(root, key)
+    try:  # unlike stat, this always asks a server
+        return bool(bounded(pool, lambda: os.statvfs(pool / MARKER)))
+    except OSError:
+        return False

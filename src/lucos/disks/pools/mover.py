@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from concurrent.futures import Future, wait
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from threading import Event, Lock, Thread
 from time import monotonic
@@ -19,10 +21,12 @@ from lucos.disks.mirrors.base import FILE, Base
 from lucos.disks.mirrors.local.chain import allocated_bytes
 from lucos.disks.pools.folder_copy import FolderCopy
 from lucos.disks.pools.layout import MOVING, in_pool, is_shared, name_of
+from lucos.disks.pools.outages import Outages
 from lucos.disks.pools.residents import DiskResidents, Residents
 from lucos.disks.pools.snapshot import data_bytes
 from lucos.disks.pools.switch import scratch_path, switch
 from lucos.disks.pools.table import PoolChange
+from lucos.disks.pools.watchdog import in_background
 from lucos.disks.replicas.diskless import is_diskless
 from lucos.disks.replicas.state import forget_state
 from lucos.disks.state.served_disks import ServedDisks
@@ -47,10 +51,12 @@ class PoolMover:
         self._progress: dict[str, str] = {}
         self._failed: dict[str, tuple[str, float]] = {}  # why, and when to try again
         self._changing, self._closing = Lock(), Event()
+        self._stuck: dict[Future[None], tuple[str, set[str]]] = {}
+        self._outages = Outages(disks)
         self._threads: list[Thread] = []
 
     def start(self) -> None:
-        for work in (self.watch, self.move_all):
+        for work in (self._table.probe, self.watch, self.move_all):
             self._threads.append(Thread(target=self._repeat, args=(work,), name="pools", daemon=True))
             self._threads[-1].start()
 
@@ -71,6 +77,7 @@ class PoolMover:
         for name, pool in pools.items():
             folder = self._disks.folder(name)
             if folder.record.policy.pool != pool:
+                self._disks.check_answers(folder)
                 with self._disks.locks.held(name):
                     folder.update(policy=replace(folder.record.policy, pool=pool), best_effort=True)
                     if primary := self._disks.replication.primaries.get(name):
@@ -80,10 +87,13 @@ class PoolMover:
     def watch(self) -> None:
         """Probe the pools, and act on those that have failed or returned."""
         self._table.probe()
+        self._outages.watch()
         for kind, folder in self._all():
-            if self._table.problem(folder.record.pool):
+            if self._table.hangs(folder.record.pool):  # it still has its page cache
+                continue
+            if self._table.has_failed(folder.record.pool):
                 folder.update(pool_was_lost=True, best_effort=True)
-                if kind.open_mirror(folder.name) and not is_shared(folder.record.pool):  # that would block
+                if kind.open_mirror(folder.name):
                     kind.let_go(folder.name)
             elif folder.record.pool_was_lost and kind.open_mirror(folder.name):
                 folder.update(pool_was_lost=False, best_effort=True)  # open files have kept the page cache
@@ -105,8 +115,12 @@ class PoolMover:
             if began_s < self._failed.get(name, ("", 0.0))[1] or self._closing.is_set():
                 continue
             try:
+                self._table.check(key := folder.record.pool)
+                keys = {key, self._table.choose(self._destination(folder) or name_of(key))}
+                if any(disk == name or it <= keys for disk, it in self._still_stuck()):
+                    raise Refused("an earlier move still waits for its pool")
                 with suppress(_Outdated):
-                    self._move(kind, folder)
+                    self._attend(partial(self._move, kind, folder), keys, name)
             except (LucError, OSError) as error:
                 why = error.message if isinstance(error, LucError) else str(error.strerror)
                 self._failed[name] = why, monotonic() + RETRY_S + RETRY_FACTOR * (monotonic() - began_s)
@@ -143,7 +157,9 @@ class PoolMover:
     def _sweep(self) -> None:
         for key in self._table.keys:
             for kind in () if self._table.problem(key) else self._kinds:
-                shutil.rmtree(in_pool(kind.root, key) / MOVING, ignore_errors=True)
+                if not any(key in it for _, it in self._still_stuck()):
+                    scratch = in_pool(kind.root, key) / MOVING
+                    self._attend(partial(shutil.rmtree, scratch, ignore_errors=True), {key})
 
     def _move(self, kind: Residents, folder: DiskFolder) -> None:
         name, source, to = folder.name, folder.path, self._destination(folder)
@@ -197,12 +213,30 @@ class PoolMover:
                     if folder.ended and is_shared(folder.record.pool):
                         forget_state(source)  # its replica cannot reach it any more
                     copy.finish()
-                    with self._changing, self._disks.renaming:
-                        self._table.check(key)
-                        if key == folder.record.pool:  # a drain began as the move did
-                            raise _Outdated
-                        switch(folder, target, key)
+                    if key == folder.record.pool:  # a drain began as the move did
+                        raise _Outdated
+                    switch(folder, target, key, self._switching(folder, key))
         log.info("%s has moved to the pool %s", name, to)
+
+    @contextmanager
+    def _switching(self, folder: DiskFolder, key: str) -> Iterator[None]:
+        with self._disks.renaming[folder.record.pool], self._changing:
+            self._table.check(key)
+            yield
+
+    def _attend(self, work: Callable[[], None], keys: set[str], name: str = "") -> None:
+        """Run `work`, and stop waiting for it once one of its pools hangs."""
+        result = in_background(work)
+        while not wait([result], POLL_S).done:
+            if any(map(self._table.hangs, keys)):
+                self._stuck[result] = name, keys
+                return
+        result.result()
+
+    def _still_stuck(self) -> list[tuple[str, set[str]]]:
+        """The disk and pools of each move or sweep that is no longer waited for, but may continue."""
+        self._stuck = {work: it for work, it in self._stuck.items() if not work.done()}
+        return [*self._stuck.values()]
 
     def _waits(self, kind: Residents, name: str) -> bool:
         if work := kind.busy(name):

@@ -12,7 +12,7 @@ from lucos.common.plain import amount
 from lucos.disks.mirrors.base import FILE, MirrorState
 from lucos.disks.mirrors.local.activity_log import FILE as ACTIVITY
 from lucos.disks.mirrors.local.blocks import BLOCKS, Blocks, block_runs
-from lucos.disks.mirrors.local.chain import CHAIN, DISK, FLUSHED, MASKS
+from lucos.disks.mirrors.local.chain import CHAIN, DISK, FLUSHED, MASKS, allocated_bytes
 from lucos.disks.pools.shared import clone_file, delete_data, has_moved, is_data, read_state
 from lucos.images.drive import measure_drive
 from lucos.images.mounts import mount_options
@@ -113,7 +113,7 @@ class _Copy:
     def _copy(self, path: Path, old: int, new: int) -> None:
         if self._total_bytes is None:
             self._total_bytes = data_bytes(self._source)
-            self._check_space(self._total_bytes)
+            _check_space(self._target, self._total_bytes)
         drop_cached(old)
         os.ftruncate(new, size_bytes := os.fstat(old).st_size)
         if path.stem == DISK:
@@ -132,7 +132,7 @@ class _Copy:
                 os.fdatasync(new)
                 drop_cached(old)
                 drop_cached(new)
-                self._check_space(self._total_bytes - self._done_bytes)  # other disks fail over, too
+                _check_space(self._target, self._total_bytes - self._done_bytes)  # others copy, too
 
     def _copy_range(self, old: int, new: int, at: int, end: int) -> None:
         while at < end:
@@ -146,9 +146,14 @@ class _Copy:
             at += size_bytes
             self._done_bytes += written
 
-    def _check_space(self, size_bytes: int) -> None:
-        if size_bytes > (free_bytes := measure_drive(self._target).room_bytes):
-            why = (
-                f"the shared pool has space for {amount(free_bytes)}, not for a copy of {amount(size_bytes)}"
-            )
-            raise OSError(errno.ENOSPC, why)
+
+def check_fits(source: Path, target: Path) -> None:
+    """Raise `OSError` unless a copy fits in place of the data in `target`."""
+    if allocated_bytes(source) > measure_drive(target).room_bytes:  # which reads no masks
+        _check_space(target, data_bytes(source) - data_bytes(target))
+
+
+def _check_space(target: Path, size_bytes: int) -> None:
+    if size_bytes > (free_bytes := measure_drive(target).room_bytes):
+        why = f"the shared pool has space for {amount(free_bytes)}, not for a copy of {amount(size_bytes)}"
+        raise OSError(errno.ENOSPC, why)

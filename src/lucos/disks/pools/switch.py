@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import secrets
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from lucos.actors.boot import boot_id
@@ -11,7 +12,7 @@ from lucos.common.atomic_files import rename_durably, sync_folder
 from lucos.common.errors import Refused
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.mirrors.base import UNSURE, Base
-from lucos.disks.pools.layout import MOVING, in_pool
+from lucos.disks.pools.layout import MOVING, in_pool, is_mounted, name_of
 from lucos.disks.pools.loan import reclaim
 from lucos.images.blobs import Blobs
 
@@ -21,13 +22,17 @@ def scratch_path(root: Path, key: str) -> Path:
     return folder / secrets.token_hex(8)
 
 
-def switch(folder: DiskFolder, copy: Path, key: str) -> None:
-    """Make the complete `copy` in the pool `key` the disk. At each step, the record names a whole copy."""
+def switch(folder: DiskFolder, copy: Path, key: str, guard: AbstractContextManager[object]) -> None:
+    """Make the complete `copy` in the pool `key` the disk. At each step, the record names a whole copy.
+
+    `guard` is held only while the record changes, as a pool may hang.
+    """
     drop_stray(folder)
     folder.update(stray_pool=key)
     _discard(folder, key)  # left by an earlier move, while that pool was unavailable
     rename_durably(copy, in_pool(folder.root, key) / folder.name)
-    folder.update(pool=key, stray_pool=folder.record.pool)
+    with guard:
+        folder.update(pool=key, stray_pool=folder.record.pool)
     drop_stray(folder)
 
 
@@ -42,6 +47,8 @@ def drop_stray(folder: DiskFolder) -> None:
 
 def _discard(folder: DiskFolder, key: str) -> None:
     assert key != folder.record.pool
+    if not is_mounted(folder.root, key):
+        raise FileNotFoundError(errno.ENOENT, f"the pool {name_of(key)} is unavailable")
     if (stray := in_pool(folder.root, key) / folder.name).exists():
         stray.rename(scratch_path(folder.root, key))
     sync_folder(stray.parent)

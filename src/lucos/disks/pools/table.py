@@ -23,13 +23,15 @@ from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Unknown
 from lucos.common.plain import counted
 from lucos.disks.pools.layout import MARKER, POOLS, REPLICAS, SHARED, folder_name, is_mounted, name_of
 from lucos.disks.pools.shared import PROOF, check_share
-from lucos.disks.pools.watchdog import SILENT, is_silent
+from lucos.disks.pools.watchdog import SILENT, bounded, is_silent
 from lucos.images.mounts import file_system, mount_options, unmounted
 from lucos.model.ready import ready
 from lucos.model.vm.pools import DEFAULT_POOL, PoolName, PoolRow
 
 POOLS_MAX = 32
-HUNG_S, PROBE_WAIT_S = 120.0, 2.0
+SLOW_S, HUNG_S = 30.0, 120.0
+"""A pool whose test write takes so long is unavailable, and then counts as failed."""
+PROBE_WAIT_S = 2.0
 NOT_MOUNTED = "is not mounted"
 _NOT_THE_DRIVE = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _SHARED = ("nfs", "nfs4", "ceph")
@@ -68,13 +70,16 @@ class _Pool:
         if record.kind == "shared":
             avoid_vfork()
         self.size_bytes = self.free_bytes = 0
-        self._problem = "does not answer"
+        self._problem = SILENT
         self._thread, self._began_s = Thread(), 0.0
 
     @property
     def problem(self) -> str:
-        hangs = self._thread.is_alive() and monotonic() - self._began_s > HUNG_S
-        return "does not answer" if hangs else self._problem
+        return SILENT if self.silent_s > SLOW_S else self._problem
+
+    @property
+    def silent_s(self) -> float:
+        return monotonic() - self._began_s if self._thread.is_alive() else 0.0
 
     def probe(self, wait_s: float) -> None:
         if not self._thread.is_alive():
@@ -106,7 +111,7 @@ class PoolTable:
 
     def __init__(self, disks: Path) -> None:
         self._disks, self._folder = disks, disks.with_name(POOLS)
-        self._lock = RLock()
+        self._lock, self._probing = RLock(), RLock()
         self._pools: dict[str, _Pool] = {}  # replaced as a whole, so readers need no lock
         for file in self._folder.glob("*.json"):
             try:
@@ -118,7 +123,7 @@ class PoolTable:
         self.probe(5 * PROBE_WAIT_S)
 
     def probe(self, wait_s: float = PROBE_WAIT_S) -> None:
-        with self._lock:
+        with self._probing:
             for pool in self._pools.values():
                 pool.probe(wait_s)
 
@@ -145,6 +150,16 @@ class PoolTable:
         else:
             why = "was removed" if self.is_removed(key) else "has an unreadable record"
         return why and f"the pool {name_of(key)} {why}"
+
+    def hangs(self, key: str) -> bool:
+        """Whether a call to the pool would block. Asks no drive."""
+        return (pool := self._pools.get(key)) is not None and (pool.problem == SILENT or is_silent(pool.link))
+
+    def has_failed(self, key: str) -> bool:
+        """Whether the pool has a problem, and is not merely slow."""
+        if not (why := self.problem(key)):
+            return False
+        return not (why.endswith(SILENT) and (pool := self._pools.get(key)) and pool.silent_s < HUNG_S)
 
     def is_removed(self, key: str) -> bool:
         return key not in self.keys and not (self._folder / f"{key}.json").exists()
@@ -188,7 +203,7 @@ class PoolTable:
     def _add(self, change: PoolChange) -> None:
         if not (change.path.startswith("/") and change.path.isprintable()):
             raise Refused(f"{change.path!r} is not an absolute path", hint="write it as /mnt/nvme")
-        name, path = change.name, Path(os.path.realpath(change.path))
+        name, path = change.name, Path(bounded(Path(change.path), lambda: os.path.realpath(change.path)))
         for key in (key for key in self._pools if name_of(key) == name):
             if why := self.problem(key):
                 raise AlreadyExists(
@@ -199,9 +214,9 @@ class PoolTable:
             return
         if len(self._pools) >= POOLS_MAX:
             raise Refused(f"a host has at most {POOLS_MAX} pools", hint="luc pool rm removes one")
-        self._check_path(path)
+        bounded(path, lambda: self._check_path(path))
         shared = file_system(path) in _SHARED
-        clones = shared and check_share(path, mount_options(path))
+        clones = shared and bounded(path, lambda: check_share(path, mount_options(path)))
         if change.dry_run:
             return
         key = f"{name}.{SHARED * shared}{secrets.token_hex(6)}"

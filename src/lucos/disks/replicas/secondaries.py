@@ -28,6 +28,7 @@ from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.pools.layout import in_pool, is_shared
 from lucos.disks.pools.loan import keep
 from lucos.disks.pools.shared import Location
+from lucos.disks.pools.snapshot import check_fits
 from lucos.disks.pools.switch import drop_stray, recover
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.choice import Policy
@@ -229,7 +230,9 @@ class Secondaries:
         folder = self._existing(replica)
         if self.is_diskless(replica):
             with _failing():
-                find_disk(folder, self._disks_beside(replica))
+                source, entry = find_disk(folder, self._disks_beside(replica)), self._entry(replica)
+                if not (entry.progress or self._pools.row(entry.record.pool).clones):
+                    check_fits(source, folder)  # before a failover fences the disk's host
         state = Base(folder, self._blobs).state
         if state.elsewhere or (over and (folder / PARTIAL).exists()):
             raise Refused("it was catching up, so it is not the disk as it was at any one time")
@@ -354,7 +357,7 @@ class Secondaries:
         Deletes those that were never on record, and returns the others.
         """
         now_s = monotonic()
-        for replica in [*self._mirrors]:
+        for replica in self._closable():
             if self._is_silent(replica):
                 with self.locks.held(replica):
                     if self._is_silent(replica):
@@ -375,8 +378,11 @@ class Secondaries:
                 self.drop_idle(replica)
         return counted
 
+    def _closable(self) -> list[str]:
+        return [it for it in [*self._mirrors] if not self._pools.hangs(self._entry(it).record.pool)]
+
     def close(self) -> None:
-        for replica in [*self._mirrors]:
+        for replica in self._closable():
             with self.locks.held(replica):
                 self._close(replica)
 
@@ -599,6 +605,8 @@ class Secondaries:
 
     def _existing(self, replica: str) -> Path:
         if not self.has(replica):
+            if self._pools.hangs(key := self._entry(replica).record.pool) and not self._pools.has_failed(key):
+                raise StoreFailed(self._pools.problem(key))
             raise NoObject("it has no such replica")
         return self._folder(replica)
 

@@ -37,6 +37,8 @@ class GuestDisk(DiskFolder):
     def __init__(self, root: Path, name: str) -> None:
         super().__init__(root, name)
         self.served: Mirror | IncomingDisk | None = None
+        self.cut_off = False
+        """Only this host has lost the disk's shared pool."""
         self.departure = Departure()
         self.retry: Literal["open", "delete"] | None = None
         """What failed for lack of the store or of a writable drive."""

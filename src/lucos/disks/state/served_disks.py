@@ -28,8 +28,10 @@ from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.nbd.exports import Exports
 from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.layout import name_of
 from lucos.disks.pools.switch import drop_stray, recover
 from lucos.disks.pools.table import PoolTable
+from lucos.disks.pools.watchdog import SILENT, PoolLocks
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State
 from lucos.disks.replication.roles import Replication
@@ -81,7 +83,7 @@ class ServedDisks:
         self.mirror_settings = MirrorSettings(copy_bytes_s=copy_bytes_s)
         self.peers = peers
         self.locks = DiskLocks()
-        self.renaming = Lock()
+        self.renaming = PoolLocks()
         """Held while a disk is renamed."""
         self._known: dict[str, GuestDisk] = {}
         self._referenced = WeakValueDictionary[str, GuestDisk]()
@@ -138,6 +140,11 @@ class ServedDisks:
             raise UnknownObject(f"no disk {folder.name} is on this host")
         if not folder.ended and not folder.left:
             raise Refused(f"the disk {folder.name} is in use", hint="luc disk ls shows which VM has it")
+
+    def check_answers(self, folder: DiskFolder) -> None:
+        """Raise instead of blocking on a hung pool."""
+        if (key := folder.record.pool) and self.pools.hangs(key):
+            raise OperationFailed(f"the pool {name_of(key)} {SILENT}", hint="luc pool ls shows the pools")
 
     def check_writable(self, folder: GuestDisk) -> None:
         """Raise `LucError` if the disk's drive is read-only, so that no migration from or to it begins."""
@@ -243,6 +250,8 @@ class ServedDisks:
         is not renamed, deleted or opened during a write.
         """
         folder = self.folder(name)
+        if folder.served:
+            self.check_answers(folder)
         disk, folder.served = folder.served, None
         if disk is None:
             return
@@ -260,6 +269,7 @@ class ServedDisks:
 
     def rename(self, former: GuestDisk, folder: GuestDisk, label: Label) -> None:
         """Close a stopped disk, and rename it."""
+        self.check_answers(former)
         vm = label.volume
         with self.locks.held(former.name):
             self.check_over(former)
@@ -277,7 +287,7 @@ class ServedDisks:
             folder.mark_untold(label)
             recover(former, self.blobs)
             folder.update(pool=former.record.pool)
-            with self.renaming:
+            with self.renaming[folder.record.pool]:
                 former.path.rename(folder.path)
             sync_folder(folder.path.parent)
             self.forget(former)
@@ -325,6 +335,7 @@ class ServedDisks:
                 hint = "its host uploads them; luc checkpoint rm deletes one"
                 raise Refused(f"the disk {disk} has checkpoints", hint=hint)
 
+        self.check_answers(folder)
         check()  # before its upload is aborted
         with self.locks.held(disk):
             check()
@@ -390,6 +401,7 @@ class ServedDisks:
         """Delete a stopped fresh disk, now or when the store is reachable again."""
         if folder.fresh and folder.ended and not folder.left:
             try:
+                self.check_answers(folder)
                 with self.locks.held(folder.name):
                     self.delete(folder)
             except (LucError, OSError) as error:

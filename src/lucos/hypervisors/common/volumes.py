@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from threading import Thread
 from typing import Any, TypeVar
@@ -41,6 +42,7 @@ from lucos.hypervisors.timeouts import report_pause_s
 
 _CALLS_MAX = 8
 """Maximum concurrent calls to the disk service, per request type."""
+_HUNG_POLL_S = 10.0
 
 log = logging.getLogger(__name__)
 
@@ -71,6 +73,7 @@ class Storage:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._uploads: dict[tuple[str, str], asyncio.Task[int]] = {}  # by disk and image
         self._queued: set[tuple[str, str]] = set()
+        self._hung: set[str] = set()
         self._listed: dict[str, LocalDisk] = {}
 
     def receive(self, request: Request, sender: str) -> None:
@@ -118,15 +121,15 @@ class Storage:
                     raise Refused(f"{holder.spec.id} has the disk {disk}", hint=f"luc stop {holder.spec.id}")
                 for key in [key for key in self._queued if key[0] == disk]:
                     self._uploads[key].cancel()
-                await self._ask(CloseDisk, partial(disks.shut, disk))
+                await self._change(request, partial(disks.shut, disk))
             case RelabelDisk():
-                await self._ask(RelabelDisk, partial(disks.relabel, request.disk, request.volume))
+                await self._change(request, partial(disks.relabel, request.disk, request.volume))
             case SealDisk():
-                await self._ask(SealDisk, partial(disks.seal_stopped, request.disk, request.seal))
+                await self._change(request, partial(disks.seal_stopped, request.disk, request.seal))
             case ReleaseSeal():  # one for each disk at most
                 await _in_thread(partial(disks.release_seal, request.disk, request.seal))
             case DropDisk():
-                await self._ask(DropDisk, partial(disks.drop, request.disk, left=request.left))
+                await self._change(request, partial(disks.drop, request.disk, left=request.left))
             case LookUpImages():
                 return ImagesFound(
                     call_id, *await self._ask(LookUpImages, partial(disks.look_up, request.names))
@@ -188,6 +191,29 @@ class Storage:
     def _step(self, disk: str) -> str:
         listed = self._listed.get(disk)
         return listed.progress if listed and listed.progress else "waiting for the store"
+
+    async def _change(
+        self, request: CloseDisk | RelabelDisk | SealDisk | DropDisk, call: Callable[[], object]
+    ) -> None:
+        """Like `_ask`. Fails once the disk's pool is unavailable, so that a hung call holds up no other."""
+        disk = request.disk
+        if disk not in self._hung:
+            async with self._turns.setdefault(type(request), asyncio.Semaphore(_CALLS_MAX)):
+                work = self._spawn(_in_thread(call))
+                while not (await asyncio.wait({work}, timeout=_HUNG_POLL_S))[0]:
+                    with suppress(LucError):
+                        if any(it.disk == disk and it.unavailable for it in (await self._list(0)).disks):
+                            break
+                else:
+                    work.result()
+                    return
+            self._hung.add(disk)
+            self._spawn(self._outlast(disk, work))
+        raise OperationFailed(f"the disk {disk} waits for its pool", hint="luc pool ls shows the pools")
+
+    async def _outlast(self, disk: str, work: asyncio.Task[object]) -> None:
+        await asyncio.gather(work, return_exceptions=True)
+        self._hung.discard(disk)
 
     async def _ask(self, kind: type[Request], call: Callable[[], T]) -> T:
         async with self._turns.setdefault(kind, asyncio.Semaphore(_CALLS_MAX)):

@@ -41,18 +41,18 @@ class Expiry:
         self._seen: dict[str, tuple[float, float]] = {}  # `_trash_key` or key -> its `kept_s`, since when
         self._busy = False
 
-    async def tend(self, full: str) -> None:
-        """Run one expiry pass. `full` names a host that needs free space."""
+    async def tend(self, full: str, spared: frozenset[str]) -> None:
+        """Run one expiry pass; see `TendVolumes`."""
         if self._busy:
             return
         self._busy = True
         with suppress(LucError):  # the next pass retries
-            await self._tend(full)
+            await self._tend(full, spared)
         with suppress(LucError):
             await release_pins(self._ctx.calls)
         self._busy = False
 
-    async def _tend(self, full: str) -> None:
+    async def _tend(self, full: str, spared: frozenset[str]) -> None:
         calls = self._ctx.calls
         lineages, undos = await read_lineages(calls), await read_undos(calls)
         aside = [
@@ -76,7 +76,7 @@ class Expiry:
                 continue
             if _is_needed(lineages[name], volume):
                 continue
-            crowded = full in volume.hosts or (store_full and volume.stored)
+            crowded = (full in volume.hosts and volume.disk not in spared) or (store_full and volume.stored)
             if crowded and volume.undoable and not volume.wanted:
                 why = "to free space"
             elif self._is_due(_trash_key(volume), volume.kept_s) and await self._age(name, volume):
