@@ -15,6 +15,8 @@ from lucos.agent.disks import open_images
 from lucos.api import requests as r
 from lucos.common.errors import AlreadyExists, LucError, Refused, Unreachable
 from lucos.model import VmSpec
+from lucos.model.ve.edits import Edits
+from lucos.resources.host.inventory import Inventory
 from support.web.owners import OwnedLuc, ve_file
 
 JANUARY_S = 4_102_444_800  # of 2100
@@ -163,3 +165,35 @@ def test_the_kept_versions_of_a_disk_count(luc: OwnedLuc) -> None:
         library.blobs.succeed(blob, library.blobs.versions.get(blob, 2))
         luc.anna(r.DeleteImage("web.web@3"))
         assert used(luc)[2] == 0.003
+
+
+@pytest.mark.slow
+def test_each_way_into_a_pool_ends_at_its_limit(luc: OwnedLuc, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        Inventory,
+        "reported_node",
+        lambda self, real=Inventory.reported_node: msgspec.structs.replace(
+            real(self), pools={"fast": 1 << 20}
+        ),
+    )
+    for pools, limits in (((), {"fast": 3}), (("default",), {"default": 3})):
+        with pytest.raises(LucError, match="limit"):
+            luc.root(r.SetQuota("anna", pools=pools, pool_gib=limits))
+    luc.root(r.SetQuota("anna", -1, -1, -1, pools=("fast",), pool_gib={"fast": 3}))
+    luc.anna(r.Run(file=ve_file("shop", 'pool = "fast"\ndisk_gib = 2')))
+    (vm,) = (row.vm for row in luc.anna(r.Ps()))
+    luc.anna(r.Launch("mini", "other", disk_gib=9))
+    for disk in ("small", "more"):
+        luc.anna(r.CreateDisk(disk, 1))
+    assert luc.anna(r.AttachDisk("small", vm)).ok
+    assert luc.anna(r.Quotas())[0].used_pool_gib == {"fast": 3}
+    for request in (
+        r.Launch("mini", "x", pool="fast"),
+        r.AttachDisk("more", vm),
+        r.ResizeDisk("small", 2),
+        r.Edit("other", Edits(pool="fast")),
+        r.Clone("shop", "copy"),
+    ):
+        with pytest.raises(Refused, match="3 GiB in the pool fast"):
+            luc.anna(request)
+    assert luc.anna(r.ResizeDisk("more", 2)).ok

@@ -16,7 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.common.errors import Refused
+from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.migration.disk_transfer import RemoteDisk
@@ -24,7 +24,7 @@ from lucos.disks.mirrors.local.chain import allocated_bytes
 from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.mirrors.transfer import Transfer
 from lucos.disks.nbd import protocol as wire
-from lucos.disks.pools import loan, snapshot
+from lucos.disks.pools import loan, outages, snapshot
 from lucos.disks.pools.mover import PoolMover
 from lucos.disks.pools.shared import check_share
 from lucos.disks.pools.table import PoolChange
@@ -212,6 +212,30 @@ def test_an_outage_of_the_server_spares_other_disks_and_loses_nothing(vm: Shared
     vm.put(1, 4)
     vm.flush()
     vm.lose_host(cut_off=False)
+
+
+def test_a_vm_fails_over_only_if_the_other_host_has_the_server(vm: SharedHistory) -> None:
+    h1, name = vm.host, vm.names[ROOT]
+    inventory = Inventory(h1.disks_dir, h1.disks, vm.blobs)
+    vm.patch.setattr(outages, "ALONE_S", 0.0)
+    vm.patch.setattr(outages, "ASK_S", 0.0)
+
+    def fails_over() -> bool:
+        h1.mover.watch()
+        (disk,) = inventory.list()[0]
+        assert (disk.unavailable, disk.replica) == ("the pool nas does not answer", "h2")
+        return not disk.awaited
+
+    with vm.share.cut_off("h1"):
+        with vm.share.cut_off("h2"):
+            assert not fails_over()
+        wait_until(fails_over, PATIENCE_S, "h2 to reach the server", poll_s=1.0)
+        with pytest.raises(OperationFailed, match="does not answer"):
+            h1.disks.shut(name)
+        assert inventory.list()[0][0].ended
+        vm.host = vm.hosts[1]
+        vm.promote(ROOT)
+    wait_until(lambda: not h1.disks.pools.hangs(h1.disks.pools.keys[1]), PATIENCE_S, "the server", poll_s=1.0)
 
 
 @pytest.mark.parametrize("merges", [True, False])

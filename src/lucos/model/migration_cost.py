@@ -85,6 +85,37 @@ def pool_obstacle(vm: Instance, node: Node) -> str:
     return pool_shortage(node, vm.spec, copied_by_pool(vm, node.name)) if vm.spec.pools else ""
 
 
+def pool_needs_mib(vm: Instance, destination: str = "") -> dict[str, int]:
+    """The least of `Node.pools` that a migration needs. A full or drained pool takes no VM at all."""
+    copied = copied_by_pool(vm, destination)
+    return {pool: MoveCost(0.0, copied.get(pool, 0)).drive_mib + 1 for pool in vm.spec.pools}
+
+
+class DriveSpace(NamedTuple):
+    """A host's free space by pool, after planned migrations. A departing disk frees its space much later."""
+
+    host: str
+    default_mib: float
+    pools_mib: Mapping[str, int]
+
+    @classmethod
+    def of(cls, node: Node) -> DriveSpace:
+        return cls(node.name, node.drive_room_mib, node.pools or {})
+
+    def fits(self, vm: Instance) -> bool:
+        after = self.after(vm)
+        return after.default_mib >= 0 and all(mib >= 0 for mib in after.pools_mib.values())
+
+    def after(self, vm: Instance, times: int = 1) -> DriveSpace:
+        """The space that is left once the VM has come. `times=-1` undoes that."""
+        if not (vm.disk_mib or vm.spec.pools):
+            return self
+        pools_mib = dict(self.pools_mib)
+        for pool, mib in pool_needs_mib(vm, self.host).items():
+            pools_mib[pool] = pools_mib.get(pool, 0) - times * mib
+        return DriveSpace(self.host, self.default_mib - times * move_cost(vm, self.host).drive_mib, pools_mib)
+
+
 def favours_replica(vm: Instance) -> bool:
     """Whether the VM's replica is large enough to make its host the preferred migration destination."""
     return vm.replica_mib >= LARGE_MIB

@@ -134,9 +134,13 @@ class Cluster(msgspec.Struct, frozen=True):
         return None
 
 
+POOL_SPACE = "pool_mib_"
+"""With a pool's name, the resource for its space."""
 _UNITS = {"cpu_pct": "% CPU", "memory_mib": "MiB", "drive_mib": "MiB of its drive"}
 
 
 def amount_text(amount: float, resource: str) -> str:
     """Format an amount, such as `30 uCpu`. Resources of a live cluster get units: `26 % CPU`, `512 MiB`."""
+    if resource.startswith(POOL_SPACE):
+        return f"{amount:.10g} MiB of its pool {resource.removeprefix(POOL_SPACE)}"
     return f"{amount:.10g} {_UNITS.get(resource, resource)}"

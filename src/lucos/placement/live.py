@@ -21,12 +21,13 @@ from lucos.model.migration_cost import (
     MoveCost,
     favours_replica,
     move_cost,
+    pool_needs_mib,
     pool_obstacle,
 )
 from lucos.model.rules.terms import EARLIER_RELEASE, Bar
 from lucos.model.signature import Role
 from lucos.model.vm.features import features_of, lacked_feature
-from lucos.placement.cluster import Cluster, Node, Quantities, Vm
+from lucos.placement.cluster import POOL_SPACE, Cluster, Node, Quantities, Vm
 from lucos.placement.constraints import KINDS, meaning_of
 from lucos.placement.constraints.amounts import virtual
 from lucos.placement.durations import Durations, Linear
@@ -176,6 +177,10 @@ def _with_disks(problem: Problem, configuration: Configuration) -> Problem:
         # balance.
         objective = (Objective.MIGRATED_MEMORY, *(objective if len(objective) > 1 else ()))
     problem = replace(problem, cluster=replace(problem.cluster, vms=vms), objective=objective)
+    for pool in sorted({pool for vm in costs for pool in instances[vm].spec.pools}):
+        problem = _with_pool(
+            problem, configuration, pool, [vm for vm in costs if pool in instances[vm].spec.pools]
+        )
     return _with_drives(problem, configuration, {vm: cost.drive_mib for vm, cost in costs.items()})
 
 
@@ -228,6 +233,30 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
         nodes = {name: replace(n, capacity={**n.capacity, DRIVE: offered[name]}) for name, n in nodes.items()}
     cluster = replace(problem.cluster, nodes=nodes, vms=vms)
     return replace(problem, cluster=cluster, constraints=(*problem.constraints, *bans))
+
+
+def _with_pool(problem: Problem, configuration: Configuration, pool: str, names: Sequence[str]) -> Problem:
+    """Make a pool a resource if these VMs together could fill it. `_without_pools` looks at one at a time."""
+    instances = [configuration.instances[name] for name in names]
+    needs_mib = {vm.spec.id: pool_needs_mib(vm)[pool] for vm in instances}
+    total_mib, nodes, vms = sum(needs_mib.values()), dict(problem.cluster.nodes), dict(problem.cluster.vms)
+    offered = {
+        name: min((it.pools or {}).get(pool, 0), total_mib) for name, it in configuration.nodes.items()
+    }
+    takers = [name for name, mib in offered.items() if mib and not configuration.nodes[name].draining]
+    resource = f"{POOL_SPACE}{pool}"
+    for vm in instances:
+        name, mib = vm.spec.id, needs_mib[vm.spec.id]
+        vms[name] = replace(vms[name], demand={**vms[name].demand, resource: mib})
+        offered[vm.node or ""] += mib
+        if vm.replica in offered:
+            offered[vm.replica] += mib - pool_needs_mib(vm, vm.replica)[pool]
+    if all(offered[name] >= total_mib for name in takers):
+        return problem
+    nodes = {
+        name: replace(it, capacity={**it.capacity, resource: offered[name]}) for name, it in nodes.items()
+    }
+    return replace(problem, cluster=replace(problem.cluster, nodes=nodes, vms=vms))
 
 
 def _unfit(configuration: Configuration) -> Iterator[Constraint]:

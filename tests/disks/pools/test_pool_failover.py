@@ -120,3 +120,19 @@ def test_a_checkpoint_is_restored_from_its_replica(shop):
     shop.call(requests.Kill("shop.db"))
     shop.call(requests.Restore("shop"))
     assert shop.disk.written == written
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool_full", [True, False])
+def test_only_its_own_drive_purges_a_disk_from_the_trash(shop, monkeypatch, pool_full):
+    host, _ = shop.run()
+    disks = shop.agent.luc.fleet.disks
+    real = disks.report
+    monkeypatch.setattr(
+        disks, "report", lambda at: tuple(replace(it, pool_full=pool_full) for it in real(at))
+    )
+    if not pool_full:
+        disks.full.add(host)
+    shop.call(requests.Delete("shop"))
+    shop.agent.pass_time(300.0)
+    assert len(shop.call(requests.Disks(set_aside=True))) == (not pool_full)

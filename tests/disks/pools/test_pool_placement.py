@@ -12,13 +12,16 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.errors import Forbidden, LucError
 from lucos.environments.vefile.reader import parse_ve
-from lucos.model import Instance, Node, Resources, VmState
-from lucos.model.migration_cost import move_cost, pool_obstacle
+from lucos.model import Configuration, Instance, Node, Resources, VmState
+from lucos.model.migration_cost import DriveSpace, move_cost, pool_obstacle
 from lucos.model.ve.edits import DiskEdit, Edits
 from lucos.model.vefile import VeFile
 from lucos.model.vm.pools import PoolRow
+from lucos.placement import solve
+from lucos.placement.live import problem_of
 from lucos.resources.host.drives import Drive
 from lucos.resources.messages import HOST, PoolsMeasured
+from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -101,3 +104,28 @@ def test_an_owner_needs_a_grant(check, text):
     with pytest.raises(Forbidden, match='pool = "fast"'):
         check(Reach(Account("anna", 0.0), {"mini"}, ()), parse_ve(text), None)
     check(Reach(Account("anna", 0.0, Quota(pools=("fast",))), {"mini"}, ()), parse_ve(text), None)
+
+
+def test_planned_migrations_share_the_space_of_a_pool():
+    vms = {
+        spec.id: Instance(spec, "h1", VmState.RUNNING, Resources(1, 1), 1000, pool_mib={"fast": 1000})
+        for spec in parse_ve(FILE).vms
+    }
+    h1, h2, h3 = (Node(name, Resources(100, 100)) for name in ("h1", "h2", "h3"))
+    nodes = {"h1": replace(h1, draining=True), "h2": replace(h2, pools={"fast": 1500}), "h3": h3}
+    plan = solve(problem_of(Configuration(nodes, vms), (), partly=True)).plan
+    assert [step.action.destination for step in plan.actions] == ["h2"]
+    space, vm = DriveSpace.of(nodes["h2"]), vms["shop.db1"]
+    assert [it.fits(vm) for it in (space, space.after(vm), DriveSpace.of(h3))] == [True, False, False]
+
+
+@pytest.mark.parametrize(("free_mib", "moves"), [(0, 0), (1500, 0), (2500, 2)])
+def test_consolidation_empties_a_host_only_into_its_pools(free_mib, moves):
+    hosts = [HostRoom(name, 100.0, watts=(200.0, 210.0)) for name in ("h1", "h2")]
+    hosts[1] = replace(hosts[1], pools_mib=(("fast", free_mib),))
+    vms = [
+        VmLoad(f"vm{n}", host, 1.0, 2.0, pools_mib=(("fast", 1000),))
+        for n, host in enumerate(("h1", "h1", "h2"))
+    ]
+    consolidator = Consolidator(ConsolidationSettings())
+    assert max(len(consolidator.decide(300.0 * step, hosts, vms)) for step in range(50)) == moves

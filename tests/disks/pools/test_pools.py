@@ -16,7 +16,7 @@ from lucos.common.errors import LucError, Refused
 from lucos.disks.guest import folders
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.inventory import Inventory
-from lucos.disks.pools import folder_copy
+from lucos.disks.pools import folder_copy, table, watchdog
 from lucos.disks.pools.folder_copy import FolderCopy
 from lucos.disks.pools.table import PoolChange
 from lucos.disks.replicas import primary
@@ -437,3 +437,31 @@ def test_random_histories(tmp_path, monkeypatch, seed):
         monkeypatch.setattr(PoolHistory, "drives", drive.path, raising=False)
         with closing(PoolHistory(Random(seed), tmp_path, monkeypatch)) as history:
             history.run()
+
+
+@pytest.mark.slow
+def test_a_hung_drive_costs_only_its_own_copies(cluster, monkeypatch):
+    host, other = cluster.add(), cluster.add()
+    cluster.start(replicated=True)
+    host.replica("d")
+    host.disks.attach(Attach("moving", "base", "shop.cache"))
+    host.mover.place({"moving": "fast"})
+    monkeypatch.setattr(table, "SLOW_S", 1.0)
+    monkeypatch.setattr(watchdog, "ANSWER_S", 3.0)
+    key = host.disks.pools.keys[1]
+    with host.drive.hanging(), host.disks.renaming[key]:  # as by a rename that hangs
+        moves = watchdog.in_background(host.mover.move_all)
+        wait_until(lambda: host.mover.watch() or host.disks.pools.hangs(key), 60.0, "the probe")
+        moves.result(60.0)
+        host.disks.attach(Attach("local", "base", "shop.web"))
+        host.disks.shut("local")
+        host.disks.attach(Attach("again", "base", "shop.web", again=True, former="local"))
+        found = {name: (bool(it.unavailable), it.awaited) for name, it in listed(host).items()}
+        assert found == {"d": (True, True), "again": (False, False), "moving": (False, False)}
+        monkeypatch.setattr(table, "HUNG_S", 0.0)
+        assert not listed(host)["d"].awaited
+        with pytest.raises(LucError, match="does not answer"):
+            host.disks.shut("d")
+        assert cluster.promoted(other) == cluster.content
+        monkeypatch.setattr(table, "SLOW_S", 600.0)
+    wait_until(lambda: host.mover.move_all() or host.disks.folder("moving").record.pool, 60.0, "the move")

@@ -9,6 +9,8 @@ from threading import Event
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
+
 from lucos.actors import Message, UnderWay
 from lucos.actors.keeping import Attachment, CloseDisk, DiskStored, ListDisks, LocalDisk, StoreDisk
 from lucos.disks.guest.locks import UPLOADS_MAX
@@ -97,6 +99,24 @@ def test_the_disk_of_a_vm_that_is_starting_is_that_vms() -> None:
             assert (await host.ask(ListDisks(1))).disks[0].vm == "shop.db"
             assert (await host.ask(CloseDisk(2, "a"))).kind == "Refused"
         assert (await host.ask(CloseDisk(3, "a"))).ok
+        await host.storage.close()
+
+    asyncio.run(story())
+
+
+def test_calls_that_hang_in_a_pool_hold_up_no_other_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lucos.hypervisors.common.volumes._HUNG_POLL_S", 0.001)
+
+    async def story() -> None:
+        host = Host()
+        hung = [LocalDisk(f"disk{n}", "shop.db", unavailable="it hangs") for n in range(20)]
+        host.disks.local.return_value = hung, False, 0
+        host.disks.shut.side_effect = lambda disk: disk == "a" or host.go.wait(120.0)
+        for number, disk in enumerate(2 * hung):
+            assert "waits for its pool" in (await host.ask(CloseDisk(number, disk.disk))).error
+        assert (await host.ask(CloseDisk(99, "a"))).ok
+        assert host.disks.shut.call_count <= len(hung) + 1
+        host.go.set()
         await host.storage.close()
 
     asyncio.run(story())

@@ -11,9 +11,11 @@ from lucos.api import requests
 from lucos.model.vm.pools import PoolDisk, PoolRow
 
 MOVING = PoolDisk("shop.db", moving_to="default", progress="40 % of 800 GiB")
+COPIED = PoolDisk("5f0c9a1e77b2d340", True, progress="copying the disk for a failover: 12 % of 90 GiB")
 ROWS = [
     PoolRow("default", "h1", "/var/lib/luc", 4 << 40, 3 << 40),
     PoolRow("fast", "h1", "/mnt/nvme", 2 << 40, 1 << 40, drain_to="default", disks=(MOVING,)),
+    PoolRow("nas", "h1", "/mnt/nas", 9 << 40, 5 << 40, disks=(COPIED,), shared=True),
     PoolRow("fast", "h2", "/mnt/<b>nvme", problem="is not mounted"),
 ]
 
@@ -33,5 +35,5 @@ def test_pools_are_listed_added_and_drained(simulated, visit, monkeypatch):
     expect(page.get_by_role("row", name="draining")).to_contain_text("40 %")
     check(page, "pools")
     assert done(page, "Add a pool", fields={"Name": "bulk", "Path": "/srv"}) == "luc pool add bulk /srv"
-    assert done(page, "Drain") == "luc pool drain fast --host h2 --to default"
-    assert {requests.AddPool("bulk", "/srv"), requests.DrainPool("fast", ("h2",))} <= {*asked}
+    assert done(page, "Drain") == "luc pool drain nas --host h1 --to default"
+    assert {requests.AddPool("bulk", "/srv"), requests.DrainPool("nas", ("h1",))} <= {*asked}

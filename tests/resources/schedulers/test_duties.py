@@ -12,7 +12,8 @@ from lucos.actors import Message, address
 from lucos.actors.ports import SetSpec, Solve, Solved
 from lucos.actors.simulated.solver import SimulatedSolver, SimulatedThought
 from lucos.model import Constraint
-from lucos.resources.messages import HOST, KEEPER, SCHEDULER, SetDraining, VolumesChanged
+from lucos.model.vm.pools import PoolRow
+from lucos.resources.messages import HOST, KEEPER, SCHEDULER, PoolsMeasured, SetDraining, VolumesChanged
 from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.none import Nobody
 from lucos.resources.schedulers.queue import QueueSettings
@@ -225,6 +226,31 @@ def test_a_drain_fills_no_drive_and_names_those_that_lack_room(large: Story) -> 
     assert sorted(large.luc.fleet.where(f"ve.h2{letter}") for letter in "abc") == ["h1", "h2", "h3"]
     assert not large.events("migration.failed")
     assert "free space on its drive" in large.events("violation.unresolved")[-1].text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("drains", [True, False])
+def test_no_plan_overfills_a_pool(large: Story, monkeypatch: pytest.MonkeyPatch, drains: bool) -> None:
+    """h3 lacks the pool, and that of h1 takes one of the large VMs."""
+    fleet, vms = large.luc.fleet, [f"ve.h2{letter}" for letter in "abc"]
+    report = fleet.disks.report
+    monkeypatch.setattr(
+        fleet.disks, "report", lambda at: tuple(replace(it, pool="fast") for it in report(at))
+    )
+    for vm in vms:
+        order = SetSpec(0, replace(fleet.lives(vm)[0].spec, pool="fast"))
+        large.simulation.transmit("h2", "test", address("h2", HOST), order)
+    give_drives(large, h2=10**6)
+    for step in range(100):
+        for node, size_mib in (("h1", 35_000), ("h2", 99_000)):
+            free_mib = size_mib - 20_000 * [*map(fleet.where, vms)].count(node)
+            pools = PoolsMeasured((PoolRow("fast", node, "", size_mib << 20, free_mib << 20),))
+            large.simulation.transmit(node, "test", address(node, HOST), pools)
+        if step == 2:
+            drain(large, "h2") if drains else large.load("h2", 80, 80, 80, 1)
+        large.pass_time(5.0)
+    assert sorted(map(fleet.where, vms)) == ["h1", "h2", "h2"]
+    assert not large.events("migration.failed")
 
 
 @pytest.mark.sample(7)

@@ -93,6 +93,8 @@ mon cluster log to file = false
 osd objectstore = memstore
 memstore device bytes = 16G
 osd pool default size = 1
+osd class update on start = false
+osd crush update on start = false
 erasure code dir = $CEPH/usr/lib/x86_64-linux-gnu/ceph/erasure-code
 plugin dir = $CEPH/usr/lib/x86_64-linux-gnu/ceph
 osd class dir = $CEPH/usr/lib/x86_64-linux-gnu/rados-classes
@@ -104,6 +106,7 @@ ceph-mon -i a --mkfs --monmap /run/monmap
 ceph-mon -i a
 ceph <<END
 osd new $cluster
+osd crush add osd.0 1 root=default host=a
 osd pool create data 1
 osd pool create metadata 1
 fs new vms metadata data

@@ -6,6 +6,8 @@ import fcntl
 import os
 import struct
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from lucos.disks.pools.table import PoolChange
@@ -38,6 +40,16 @@ class Drive:
             fcntl.ioctl(fd, _EXT4_SHUTDOWN, struct.pack("I", _WITHOUT_FLUSH))
         finally:
             os.close(fd)
+
+    @contextmanager
+    def hanging(self) -> Iterator[None]:
+        """All changes block."""
+        assert self.path.is_mount()
+        _run("fsfreeze", "--freeze", self.path)
+        try:
+            yield
+        finally:
+            _run("fsfreeze", "--unfreeze", self.path)
 
     def unmount(self) -> None:
         """Continues with a copy, as other mount namespaces may keep the file system alive."""

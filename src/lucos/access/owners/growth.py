@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 import io
 import secrets
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from lucos.access.owners.admission import admitted, taken
 from lucos.access.owners.ledger import names_in
 from lucos.access.owners.scope import Scope
-from lucos.access.owners.stock import amounts_of, images_in, of_upload, sizes_of
+from lucos.access.owners.stock import Stock, amounts_of, images_in, of_upload, sizes_of
 from lucos.access.quotas.accounts import ACCOUNTS
-from lucos.access.quotas.amounts import Amount, Amounts, merged, of_disk, of_vms
+from lucos.access.quotas.amounts import Amount, Amounts, in_pool, merged, of_disk, of_vms
 from lucos.access.quotas.fields import check_earlier, check_fields, check_ve
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.arguments.selection import selected
@@ -167,6 +167,23 @@ async def start(scope: Scope, request: requests.Start | requests.AttachDisk) -> 
     return await (keep(scope, request) if request.from_store else scope.handle(request))
 
 
+async def attach(scope: Scope, request: requests.AttachDisk) -> Any:
+    """The disk is already counted, but not in the pool of its new VM."""
+    live, name = scope.view.live, request.disk + OF_DISK
+    disk = live.disks[name].disk if name in live.disks else None
+    vms = (vm for ve in live.ves.values() for vm in ve.vms if request.vm in (vm.id, ve.name))
+    if amounts := merged(*(in_pool(name, vm.pool_of(it)) for vm in vms for it in (None, disk))):
+        return await scope.make(request, (), merged(amounts, _SOME_DISK if request.from_store else {}))
+    return await start(scope, request)
+
+
+def _returning(stock: Stock, ids: Collection[str], vms: Iterable[VmSpec]) -> Amounts:
+    """Count these volumes of the trash in the pools that they return to."""
+    pools = {disk.kept if disk else vm.id: vm.pool_of(disk) for vm in vms for disk in (None, *vm.disks)}
+    found = ((of, it) for of, it in stock.volumes if it.id in ids and of.name in pools)
+    return merged(*(in_pool(of.image_of(it), pools[of.name]) for of, it in found))
+
+
 async def restore(scope: Scope, request: requests.Restore) -> Any:
     found = [
         each for each in (await scope.stock()).checkpoints if each.ve.name == request.ve and not each.void
@@ -197,6 +214,7 @@ async def undo(scope: Scope, request: requests.Undo) -> Any:
         n: it if n in fresh else it._replace(disk_bytes=0)
         for n, it in (await _amounts(scope, ve.vms)).items()
     }
+    amounts |= _returning(await scope.stock(), last.volumes.values(), ve.vms)
     # Without the lease, a concurrent undo would be checked against this record but undo the previous one.
     agent, owner = scope.context.whole_agent, scope.view.account.owner
     async with registry.leased(agent, ACCOUNTS.key(owner), f"another luc trash restore ve of {owner}"):
@@ -217,7 +235,9 @@ async def recover(scope: Scope, request: requests.Recover) -> Any:
     if name in scope.view.live.disks:
         await scope.disk(name.removesuffix(OF_DISK))
     if not request.disk:
-        return await scope.handle(request)
+        vms = (vm for ve in scope.view.live.ves.values() for vm in ve.vms)
+        amounts = _returning(await scope.stock(), [request.id], vms)
+        return await (scope.make(request, (), amounts) if amounts else scope.handle(request))
     size_bytes = (await sizes_of(scope.context.agent, [volume.image]))[volume.image]
     new = request.disk + OF_DISK
     return await scope.make(request, [new], {new: Amount(disk_bytes=size_bytes)})

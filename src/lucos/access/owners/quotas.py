@@ -21,7 +21,7 @@ from lucos.access.owners.ledger import (
 from lucos.access.owners.rules import Owners
 from lucos.access.owners.stock import Stock, amounts_of, read_live, read_stock
 from lucos.access.quotas.accounts import ACCOUNTS_MAX, Account, Division, Quota, ports_in, stem_of
-from lucos.access.quotas.amounts import GIB, Amount, check_quota, total
+from lucos.access.quotas.amounts import GIB, Amount, check_quota, pool_bytes, total
 from lucos.access.records import read_records
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
@@ -34,7 +34,7 @@ from lucos.cluster.sites.shared.changes import change_account, is_shared
 from lucos.cluster.sites.shared.quotas import AskUsage, Divider, usage_of
 from lucos.cluster.sites.spans.coordinator import repeat_in_other_parts
 from lucos.cluster.sites.summary import OUTAGES
-from lucos.common.errors import Refused
+from lucos.common.errors import InputError, Refused
 from lucos.common.plain import listed
 from lucos.compat.host_records import refuse_older_hosts
 from lucos.compat.older_hosts import check_upgraded
@@ -42,6 +42,7 @@ from lucos.environments.messages import ChangeOwner
 from lucos.environments.name_lookup import unknown
 from lucos.model.ve.owners import NO_LIMIT, QuotaRow, ShareRow
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.volume import may_be_volume
 
 
@@ -59,7 +60,13 @@ async def quotas(context: Context, _: requests.Quotas) -> list[QuotaRow]:
     used = await usage_of(agent, cells - lost, AskUsage(among=own))
     if silent := sorted(cells - used.keys()):
         await context.warn("sites", f"the usage in {listed(silent, 10)} is unknown, and is not counted")
-    return [_row(account, _cells_of(agent.sites, account), used) for _, account in sorted(accounts.items())]
+    rows, stock = [], None
+    for _, account in sorted(accounts.items()):
+        rows.append(_row(account, _cells_of(agent.sites, account), used))
+        if pools := account.quota.pool_gib:
+            amounts = await amounts_of(agent, stock := stock or await read_stock(agent), account)
+            rows[-1].used_pool_gib.update({it: round(pool_bytes(amounts, it) / GIB, 3) for it in pools})
+    return rows
 
 
 def _cells_of(sites: Sites, account: Account) -> list[str]:
@@ -89,6 +96,15 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
         raise Refused(f"a cluster has at most {ACCOUNTS_MAX} quotas", hint="luc quota rm removes one")
     if request.backups or request.backup_targets:
         refuse_older_hosts(await agent.roster.hosts(), "backups by owners")
+    for pool in request.pool_gib or ():
+        if pool == DEFAULT_POOL:
+            raise InputError(
+                f"the pool {pool} has no limit of its own", hint="--disk-gib limits all pools together"
+            )
+        if pool not in (request.pools or ()):
+            raise InputError(
+                f"the pool {pool!r} has a limit, but is not granted", hint="name it in pools, too"
+            )
     if request.pools:
         refuse_older_hosts(await agent.roster.hosts(), "pools")
     if not agent.sites.federated:  # else the target may be another site's

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from lucos.access.owners.ledger import names_in
 from lucos.access.owners.versions import seals_bytes, versions_bytes
 from lucos.access.quotas.accounts import Account, stem_of
-from lucos.access.quotas.amounts import Amount, Amounts, merged, of_disk, of_vms
+from lucos.access.quotas.amounts import Amount, Amounts, in_pool, merged, of_disk, of_vms
 from lucos.agent.components import AgentComponents
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import open_images
@@ -187,6 +187,7 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
     hosts = {host for each in volumes.values() for host in each.hosts} - absent
     reports, running = await asyncio.gather(reports_of(agent, hosts), specs_on(agent, hosts))
     on_hosts = {disk.disk: disk.size_bytes for report in reports.values() for disk in report.disks}
+    pools = {disk.disk: disk.pool for report in reports.values() for disk in report.disks}
     layers = {disk.disk: disk.sealed_bytes for report in reports.values() for disk in report.disks}
     if seals := {name: [seal.id for seal in it.seals] for name, it in volumes.items() if it.seals}:
         for name, size_bytes in (await asyncio.to_thread(seals_bytes, agent.config, seals)).items():
@@ -198,6 +199,7 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
         *(of_disk(disk, sizes.__getitem__) for disk in disks),
         {name: Amount(disk_bytes=max(sizes[name], room.get(name, 0))) for name in stored},
         {name: Amount(disk_bytes=on_hosts.get(it.disk, it.unsaved_bytes)) for name, it in volumes.items()},
+        *(in_pool(name, pools[it.disk]) for name, it in volumes.items() if it.disk in pools),
         *map(of_upload, uploads),
     )
 

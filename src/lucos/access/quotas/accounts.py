@@ -28,6 +28,7 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
     backups: int = 0
     backup_targets: tuple[str, ...] = ()
     pools: tuple[str, ...] = ()
+    pool_gib: dict[str, int] = {}
 
     @property
     def limits(self) -> tuple[int | None, ...]:

@@ -9,6 +9,7 @@ from lucos.access.quotas.accounts import Account
 from lucos.access.quotas.shares import UNITS
 from lucos.common.errors import Refused
 from lucos.model import DataDisk, VmSpec
+from lucos.model.vm.pools import DEFAULT_POOL
 
 GIB = 2**30
 
@@ -23,6 +24,24 @@ Amounts = Mapping[str, Amount]
 """Amounts by VM, volume or image name, so that an object both requested and recorded counts once."""
 
 
+def in_pool(name: str, pool: str) -> Amounts:
+    """An empty entry, by which the amount of `name` also counts in a pool."""
+    return {} if pool == DEFAULT_POOL else {f"{name} {pool}": Amount()}
+
+
+def in_pools(vms: Iterable[VmSpec]) -> Amounts:
+    found: dict[str, Amount] = {}
+    for vm in vms:
+        found |= in_pool(vm.id, vm.pool_of())
+        for disk in vm.disks:
+            found |= in_pool(disk.kept, vm.pool_of(disk))
+    return found
+
+
+def pool_bytes(amounts: Amounts, pool: str) -> int:
+    return sum(it.disk_bytes for name, it in amounts.items() if f"{name} {pool}" in amounts)
+
+
 def of_disk(disk: DataDisk, size_bytes: Callable[[str], int]) -> Amounts:
     return {disk.kept: Amount(disk_bytes=max(disk.size_gib * GIB, size_bytes(disk.image)))}
 
@@ -35,6 +54,7 @@ def of_vms(vms: Iterable[VmSpec], size_bytes: Callable[[str], int]) -> Amounts:
         found[vm.id] = Amount(max(vm.cpu, vm.cpu_max), max(vm.memory_mib, vm.memory_max_mib), disk_bytes)
         for disk in vm.disks:
             found |= of_disk(disk, size_bytes)
+        found |= in_pools([vm])
     return found
 
 
@@ -55,10 +75,21 @@ def check_quota(account: Account, had: Amounts, wanted: Amounts, site: str = "")
 
     An owner over quota may still do anything else.
     """
-    limits = zip(account.quota_in(site).limits, account.quota.limits, (1, 1, GIB), UNITS, strict=True)
-    for before, after, (limit, whole, unit, what) in zip(
-        total(had), total(merged(had, wanted)), limits, strict=True
-    ):
+    both, quota = merged(had, wanted), account.quota
+    rows = [
+        *zip(
+            total(had),
+            total(both),
+            account.quota_in(site).limits,
+            quota.limits,
+            (1, 1, GIB),
+            UNITS,
+            strict=True,
+        )
+    ]
+    for pool, gib in quota.pool_gib.items():
+        rows.append((pool_bytes(had, pool), pool_bytes(both, pool), gib, gib, GIB, f"GiB in the pool {pool}"))
+    for before, after, limit, whole, unit, what in rows:
         if limit is not None and after > max(before, limit * unit):
             has, more = (f"{round(each / unit, 2):.10g}" for each in (before, after - before))
             kept = "disks in the trash" if unit == GIB else "stopped VMs and waiting jobs"

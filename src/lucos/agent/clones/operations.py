@@ -16,6 +16,7 @@ from lucos.access.owners.parts import as_in_file
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.access.owners.stock import amounts_of
+from lucos.access.quotas.amounts import in_pools
 from lucos.access.quotas.fields import check_ve
 from lucos.agent.clones.drafts import Draft, draft_of, only
 from lucos.agent.operations.context import Context, Permission
@@ -56,6 +57,7 @@ async def _clone_within_quota(scope: Scope, request: requests.Clone) -> Any:
     amounts = {new: had[old] for old, new in draft.volumes.items() if old in had}
     if len(amounts) < len(draft.volumes):
         raise _changed(draft.original)
+    amounts |= in_pools(draft.clone.vms)
     admitted = dataclasses.replace(scope, handler=lambda context, _: _create(context, draft))
     return await admitted.make(request, names_in(draft.clone), amounts)
 

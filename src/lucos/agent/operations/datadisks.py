@@ -38,7 +38,7 @@ async def create_disk(context: Context, request: requests.CreateDisk) -> Outcome
 @operation(
     requests.AttachDisk,
     needs=Permission.OPERATE,
-    owners=rule("from_store", growth.start, disk=Scope.disk, vm=Scope.vm),
+    owners=rule("from_store", growth.attach, disk=Scope.disk, vm=Scope.vm),
 )
 async def attach_disk(context: Context, request: requests.AttachDisk) -> Outcome:
     return await _manage(

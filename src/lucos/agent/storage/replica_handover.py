@@ -19,6 +19,7 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
 from lucos.volumes.lineage import Lineage, said
 from lucos.volumes.messages import CheckVolumes
@@ -120,7 +121,11 @@ def _check_successor(me: str, survey: Surveyed, host: str, disk: LocalDisk, size
     if others and any(vm.spec.id == disk.vm and vm.spec.other_site for vm in there.instances):
         others = [node for node in others if node.site != there.node.site]
         which, setting = f"no other host of another site than {host}'s answers", 'replica = "near"'
-    if others:
+    if others and disk.pool != DEFAULT_POOL:
+        needed_mib = 0 if disk.shared else size_bytes >> 20
+        others = [node for node in others if (node.pools or {}).get(disk.pool, 0) > needed_mib]
+        which = f"no other host has the pool {disk.pool} with enough free space"
+    elif others:
         others = [node for node in others if node.drive_room_mib >= size_bytes >> 20]
         which = f"no other host has free space for {amount(size_bytes)}"
     if not others:

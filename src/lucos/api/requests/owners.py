@@ -22,6 +22,7 @@ class SetQuota(Request[None], frozen=True):
 
     `inherit`: with the first quota, take over the resources already recorded under this owner.
     `shares`: the weights by which autonomous sites divide the limits; empty for equal shares.
+    `pool_gib`: limits for some of the `pools`, in each autonomous site. It replaces all such limits.
     """
 
     owner: str
@@ -41,6 +42,7 @@ class SetQuota(Request[None], frozen=True):
         | None
     ) = None
     pools: Annotated[tuple[PoolName, ...], msgspec.Meta(max_length=64)] | None = None
+    pool_gib: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**40)]] | None = None
 
     @property
     def subject(self) -> str:

@@ -56,6 +56,7 @@ class QuotaRow(msgspec.Struct, frozen=True):
     `backups`: how many backups the owner may keep on each target; 0 for no access to backups.
     `backup_targets`: the targets that the owner may use; empty for all.
     `pools`: the storage pools that the owner may use, besides the default pool.
+    `pool_gib`: limits for some of those, in each autonomous site. `used_pool_gib` is of the asked site.
     """
 
     owner: str
@@ -72,6 +73,8 @@ class QuotaRow(msgspec.Struct, frozen=True):
     backups: int = 0
     backup_targets: tuple[str, ...] = ()
     pools: tuple[str, ...] = ()
+    pool_gib: dict[str, int] = {}
+    used_pool_gib: dict[str, float] = {}
 
 
 @ready

@@ -44,13 +44,14 @@ class HostRoom(msgspec.Struct, frozen=True):
     watts: tuple[float, ...] = (1.0, 1.0)
     vm_cpu_max: float = inf
     drive_mib: float = inf
+    pools_mib: tuple[tuple[str, int], ...] = ()
 
 
 class VmLoad(msgspec.Struct, frozen=True):
     """A VM that runs on `host`: it wants `cpu` now, and `cpu_max` at most.
 
     It moves only once the reason has lasted `worth_after_s`, and to a host with `drive_mib` for its disks.
-    It goes to the host of its `replica` if it fits there.
+    It goes to the host of its `replica` if it fits there. `pools_mib` is the space for other pools, by name.
     """
 
     name: str
@@ -61,6 +62,7 @@ class VmLoad(msgspec.Struct, frozen=True):
     worth_after_s: float = 0.0
     drive_mib: float = 0.0
     replica: str = ""
+    pools_mib: tuple[tuple[str, int], ...] = ()
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -197,6 +199,11 @@ class _Round:
         self._vm_memory_mib = [vm.memory_mib for vm in vms]
         self._drive_mib = np.array([host.drive_mib for host in hosts], float)
         self._vm_drive_mib = [vm.drive_mib for vm in vms]
+        self._vm_pools_mib = [vm.pools_mib for vm in vms]
+        self._pools_mib = {
+            pool: np.array([dict(host.pools_mib).get(pool, 0) for host in hosts])
+            for pool in {pool for vm in vms for pool, _ in vm.pools_mib}
+        }
         index = {host.name: n for n, host in enumerate(hosts)}
         self._vm_replica = [index.get(vm.replica, -1) for vm in vms]
         self._vms_of: list[list[int]] = [[] for _ in hosts]
@@ -296,6 +303,8 @@ class _Round:
         fits = (self._vm_cpu_max >= self._vm_size[vm]) & (self._memory_mib >= self._vm_memory_mib[vm])
         if self._vm_drive_mib[vm]:
             fits &= self._drive_mib >= self._vm_drive_mib[vm]
+        for pool, mib in self._vm_pools_mib[vm]:
+            fits &= self._pools_mib[pool] >= mib
         hosts = np.flatnonzero(among & fits)
         margin = np.sqrt(self.squares[hosts] + self._vm_squares[vm])
         room = self.cpu[hosts] - self.mean[hosts] - self._vm_mean[vm] - margin
@@ -312,6 +321,9 @@ class _Round:
         self._memory_mib[to] -= self._vm_memory_mib[vm]
         self._drive_mib[source] += self._vm_drive_mib[vm]
         self._drive_mib[to] -= self._vm_drive_mib[vm]
+        for pool, mib in self._vm_pools_mib[vm]:  # a departing disk frees its space much later
+            self._pools_mib[pool][source] += mib * (source != self._where[vm])
+            self._pools_mib[pool][to] -= mib * (to != self._where[vm])
         self.mean[source] -= self._vm_mean[vm]
         self.mean[to] += self._vm_mean[vm]
         # Rounding must not make the argument of a square root negative.

@@ -12,7 +12,7 @@ import msgspec
 
 from lucos.actors import World
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
-from lucos.model.migration_cost import move_cost, pool_obstacle
+from lucos.model.migration_cost import DriveSpace, move_cost
 from lucos.placement.problem import Problem
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import (
@@ -109,7 +109,7 @@ class _Moves:
             for name, s in snapshots.items()
         }
         self._whole = {name for name, s in snapshots.items() if len(self._vms[name]) == len(s.vms)}
-        self._drive_mib = {name: s.node.drive_room_mib for name, s in snapshots.items()}
+        self._space = {name: DriveSpace.of(s.node) for name, s in snapshots.items()}
         self.drive_lacked = False
         self._deferred = {name for name, snapshot in snapshots.items() if deferred(snapshot)}
         self.waiting: set[str] = set()  # hosts whose load has not lasted long enough for a VM to move
@@ -139,12 +139,12 @@ class _Moves:
             if host in self._touched or self.share(host) >= self._settings.lower:
                 continue
             before = len(self._actions), dict(self._held), dict(self._cpu_pct), set(self._touched)
-            drive_mib = dict(self._drive_mib)
+            space = dict(self._space)
             for vm in sorted(self._vms[host], key=lambda i: (-i.demand.cpu_pct, i.spec.id)):
                 if not (to := self._best(vm, self._worth(vm, host, others))):
                     del self._actions[before[0] :]
                     self._held, self._cpu_pct, self._touched = before[1:]
-                    self._drive_mib = drive_mib
+                    self._space = space
                     break
                 self._move(vm, host, to, f"{host} is below {self._settings.lower:.0%} of its CPU")
             else:
@@ -164,11 +164,11 @@ class _Moves:
         """A destination that stays within the threshold: the replica host, else the fullest; "" if none."""
         fitting = []
         for host in hosts:
-            if self._nodes[host].refusal(vm.spec.ve) or pool_obstacle(vm, self._nodes[host]):
+            if self._nodes[host].refusal(vm.spec.ve) or self._nodes[host].lacked_pool(vm.spec):
                 continue
             room, after = self._capacity[host], self._held[host] + vm.demand
             if after.fits(Resources(room.cpu_pct * self._settings.upper, room.memory_mib)):
-                if move_cost(vm, host).drive_mib <= self._drive_mib[host]:
+                if self._space[host].fits(vm):
                     fitting.append((host == vm.replica, after.cpu_pct - room.cpu_pct, host))
                 else:
                     self.drive_lacked = True
@@ -177,7 +177,7 @@ class _Moves:
     def _move(self, vm: Instance, source: str, to: str, why: str) -> None:
         self._touched |= {source, to}
         self._held[to] += vm.demand
-        self._drive_mib[to] -= move_cost(vm, to).drive_mib
+        self._space[to] = self._space[to].after(vm)
         self._cpu_pct[to] += vm.demand.cpu_pct
         self._cpu_pct[source] -= vm.demand.cpu_pct
         self._actions.append(PlannedAction(len(self._actions), Migrate(vm.spec.id, source, to), (), why))

@@ -70,6 +70,20 @@ def _share(used: float | None, limit: int | None) -> str:
     return ("?" if used is None else f"{used:.10g}") + ("" if limit is None else f" of {limit}")
 
 
+def _pool_usage(row: QuotaRow, pool: str) -> str:
+    return (
+        f"{pool} {_share(row.used_pool_gib.get(pool), row.pool_gib[pool])} GiB"
+        if pool in row.pool_gib
+        else pool
+    )
+
+
+def _pool_limit(text: str) -> tuple[str, int]:
+    if not (found := re.fullmatch(r"([^=]+)=([0-9]{1,12})", text)):
+        raise InputError(f"--pool {text!r} is not POOL=GIB", hint="write it as --pool fast=100")
+    return found[1], int(found[2])
+
+
 _QUOTAS = (
     Column("OWNER", lambda r: r.owner),
     Column("CPUS", lambda r: _share(r.used_cpus, r.cpus)),
@@ -78,7 +92,7 @@ _QUOTAS = (
     Column("UPLINK", lambda r: "yes" if r.uplink else "no"),
     Column("PORTS", lambda r: ", ".join(r.ports)),
     Column("LANS", lambda r: ", ".join(r.lans)),
-    Column("POOLS", lambda r: ", ".join(r.pools)),
+    Column("POOLS", lambda r: ", ".join(_pool_usage(r, pool) for pool in r.pools)),
     Column(
         "BACKUPS",
         lambda r: f"{r.backups} on {', '.join(r.backup_targets) or 'each target'}" if r.backups else "",
@@ -149,7 +163,8 @@ def set_quota(
         list[str] | None, typer.Option(help='A backup target to use; "" for all. May be repeated.')
     ] = None,
     pool: Annotated[
-        list[str] | None, typer.Option(help='A storage pool to use; "" for none. May be repeated.')
+        list[str] | None,
+        typer.Option(help='A storage pool to use, or POOL=GIB with a limit; "" for none. May be repeated.'),
     ] = None,
     socket: Socket = "",
 ) -> None:
@@ -158,8 +173,22 @@ def set_quota(
         _given(each) if each else None for each in (lan, port, backup_target, pool)
     )
     shares = dict(map(_weight, filter(None, share))) if share else None
+    pool_gib = None if pools is None else dict(_pool_limit(it) for it in pools if "=" in it)
+    pools = pools and tuple(it.partition("=")[0] for it in pools)
     request = requests.SetQuota(
-        owner, cpus, memory_mib, disk_gib, lans, ports, uplink, inherit, shares, backups, targets, pools
+        owner,
+        cpus,
+        memory_mib,
+        disk_gib,
+        lans,
+        ports,
+        uplink,
+        inherit,
+        shares,
+        backups,
+        targets,
+        pools,
+        pool_gib,
     )
     act(request, "setting the quota", False, socket)
     say("the quota is set; luc quota ls shows it")

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from lucos.model import Instance, Migrate, Node, Plan, PlannedAction, VmState
-from lucos.model.migration_cost import move_cost, pool_obstacle
+from lucos.model.migration_cost import DriveSpace, move_cost
 from lucos.model.vm.features import lacked_feature
 from lucos.placement.constraints import meaning_of
 from lucos.resources.host.snapshots import Room
@@ -41,7 +41,7 @@ class _Host:
         self.room_pct = room.cpu_pct
         self.most_pct = min(room.cpu_pct, self.node.capacity.cpu_pct) * (1.0 - policy.headroom)
         self.load_pct, self.free_mib = 0.0, room.memory_mib
-        self.drive_mib = self.node.drive_room_mib
+        self.space = DriveSpace.of(self.node)
         self.plain = self.node.online and not self.node.draining and room.cpu_pct > 0.0
         self.vms: list[Instance] = []
         self.guests: set[str] = set()
@@ -79,18 +79,14 @@ class _Host:
     def free_pct(self) -> float:
         return self.most_pct - self.load_pct + _ROUNDING_PCT
 
-    def drive_needed_mib(self, vm: Instance) -> int:
-        return move_cost(vm, self.node.name).drive_mib if vm.disk_mib else 0
-
     def suits(self, vm: Instance, source: _Host) -> bool:
         spec, there = vm.spec, source.node.platform
         if (vm.tethered and self.node.name != vm.replica) or self.node.refusal(spec.ve):
             return False
-        fits = vm.demand.memory_mib <= self.free_mib and self.drive_needed_mib(vm) <= self.drive_mib
+        fits = vm.demand.memory_mib <= self.free_mib and self.space.fits(vm)
         fits = fits and all(
             meaning_of(rule).admits(rule, self.node.name, self.guests) for rule in spec.constraints
         )
-        fits = fits and not pool_obstacle(vm, self.node)
         fits = fits and not lacked_feature(self.node.platform, spec, moves=True)
         return fits and not self.node.platform.lacks(
             spec.cpu_model, spec.machine, there.processor, spec.lan_names, there.vendor
@@ -159,12 +155,12 @@ def _relieve(source: _Host, goals: list[_Host], *, partly: bool) -> list[tuple[I
             while moves and not (partly and moves[-1][0].demand.cpu_pct >= _WORTH * lacked_pct):
                 vm, goal = moves.pop()
                 goal.lose(vm)
-                goal.drive_mib += goal.drive_needed_mib(vm)
+                goal.space = goal.space.after(vm, -1)
             break
         vm, goal = best
         source.vms.remove(vm)
         source.lose(vm)
         goal.take(vm)
-        goal.drive_mib -= goal.drive_needed_mib(vm)
+        goal.space = goal.space.after(vm)
         moves.append(best)
     return moves

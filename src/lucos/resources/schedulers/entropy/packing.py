@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lucos.model import Instance, Migrate, Plan, PlannedAction, VmState
-from lucos.model.migration_cost import move_cost
+from lucos.model.migration_cost import move_cost, pool_needs_mib
 from lucos.model.rules.terms import word_of
 from lucos.resources.messages import Snapshot
 from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
@@ -31,7 +31,12 @@ class Packing:
             room = snapshot.node.capacity
             hosts.append(
                 HostRoom(
-                    name, room.cpu_pct, room.memory_mib, self._watts, drive_mib=snapshot.node.drive_room_mib
+                    name,
+                    room.cpu_pct,
+                    room.memory_mib,
+                    self._watts,
+                    drive_mib=snapshot.node.drive_room_mib,
+                    pools_mib=(*(snapshot.node.pools or {}).items(),),
                 )
             )
         vms = [_load(vm, name) for name, snapshot in free.items() for vm in snapshot.instances]
@@ -51,7 +56,7 @@ class Packing:
 
 def _load(vm: Instance, host: str) -> VmLoad:
     spec, demand, cost = vm.spec, vm.demand, move_cost(vm)
-    disks = cost.worth_after_s, cost.drive_mib, vm.replica
+    disks = cost.worth_after_s, cost.drive_mib, vm.replica, (*pool_needs_mib(vm).items(),)
     return VmLoad(spec.id, host, demand.cpu_pct, 100.0 * spec.cpu, demand.memory_mib, *disks)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
-from lucos.model.migration_cost import move_cost, pool_obstacle
+from lucos.model.migration_cost import DriveSpace, move_cost
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import deferred, unwanted
 from lucos.resources.schedulers.snooze.messages import Charge, charge_of
@@ -21,7 +21,7 @@ class _Loads:
         self._snapshots = snapshots
         self._mid_share = mid_share
         self.of = {name: charge_of(snapshot).load for name, snapshot in snapshots.items()}
-        self._drive_mib = {name: snapshot.node.drive_room_mib for name, snapshot in snapshots.items()}
+        self._space = {name: DriveSpace.of(snapshot.node) for name, snapshot in snapshots.items()}
         self.moves: list[PlannedAction] = []
 
     def share(self, node: str) -> float:
@@ -41,13 +41,13 @@ class _Loads:
         The host of its replica comes first.
         """
         for node in sorted(destinations, key=lambda node: node != vm.replica):
-            if (host := self._snapshots[node].node).refusal(vm.spec.ve) or pool_obstacle(vm, host):
+            if self._snapshots[node].node.refusal(vm.spec.ve):
                 continue
             capacity = self._snapshots[node].node.capacity
             after = self.of[node] + vm.demand
             room = Resources(self._mid_share * capacity.cpu_pct, self._mid_share * capacity.memory_mib)
-            if after.fits(room) and (needed_mib := move_cost(vm, node).drive_mib) <= self._drive_mib[node]:
-                self._drive_mib[node] -= needed_mib
+            if after.fits(room) and self._space[node].fits(vm):
+                self._space[node] = self._space[node].after(vm)
                 self.of[node] = after
                 self.of[source] = self.of[source] - vm.demand
                 action = Migrate(vm.spec.id, source, node)

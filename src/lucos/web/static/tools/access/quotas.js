@@ -12,6 +12,7 @@ const FIRST_QUOTA = {
   disk_gib: 100,
   lans: [],
   pools: [],
+  pool_gib: {},
   ports: [],
   uplink: false,
   backups: 0,
@@ -27,6 +28,14 @@ const METERS = [
 const QUOTA_COLUMNS = [
   { title: "Owner", cell: ({ owner }) => html`<strong>${owner}</strong>` },
   ...METERS,
+  {
+    title: "Pools",
+    cell: ({ pools, pool_gib, used_pool_gib }) =>
+      pools
+        .map((it) => (Object.hasOwn(pool_gib, it) ? `${it} ${used_pool_gib[it]} of ${pool_gib[it]} GiB` : it))
+        .join(", "),
+    wide: true,
+  },
   {
     title: "Network",
     cell: ({ uplink, ports, lans }) => [uplink ? "uplink" : "no uplink", ...ports, ...lans].join(", "),
@@ -129,7 +138,15 @@ const fieldsOf = (quota) => [
     value: quota.ports.join(", "),
   },
   { name: "lans", label: "LANs to join", placeholder: "none", value: quota.lans.join(", ") },
-  { name: "pools", label: "Storage pools", placeholder: "only default", value: quota.pools.join(", ") },
+  {
+    name: "pools",
+    label: "Storage pools",
+    hint: "Such as bulk, or fast=100 for at most 100 GiB",
+    placeholder: "only default",
+    value: quota.pools
+      .map((it) => (Object.hasOwn(quota.pool_gib, it) ? `${it}=${quota.pool_gib[it]}` : it))
+      .join(", "),
+  },
   { name: "backups", label: "Backups on each target", type: "number", min: 0, value: quota.backups },
   {
     name: "backup_targets",
@@ -151,12 +168,14 @@ function requestOf(values) {
     name,
     values[name] === "" ? NO_LIMIT : Number(values[name]),
   ]);
+  const pools = words(values.pools).map((it) => it.split("="));
   return {
     ...values,
     ...Object.fromEntries(limits),
     ports: words(values.ports),
     lans: words(values.lans),
-    pools: words(values.pools),
+    pools: pools.map(([name]) => name),
+    pool_gib: Object.fromEntries(pools.filter((it) => it.length > 1).map(([name, gib]) => [name, +gib])),
     backups: Number(values.backups),
     backup_targets: words(values.backup_targets),
   };
@@ -164,8 +183,7 @@ function requestOf(values) {
 
 /** @param {Record<string, any>} values */
 function commandOf(values) {
-  const { owner, ports, lans, pools, uplink, inherit, backups, backup_targets, ...limits } =
-    requestOf(values);
+  const { owner, ports, lans, uplink, inherit, backups, backup_targets, ...limits } = requestOf(values);
   /** @type {(name: string, all: string[]) => string[]} */
   const exactly = (name, all) => (all.length ? option(name, ...all) : [`${name}=`]);
   return luc(
@@ -175,7 +193,7 @@ function commandOf(values) {
     ...Object.keys(LIMITS).map((name) => `--${name.replace("_", "-")}=${limits[name]}`),
     ...exactly("--port", ports),
     ...exactly("--lan", lans),
-    ...exactly("--pool", pools),
+    ...exactly("--pool", words(values.pools)),
     `--backups=${backups}`,
     ...exactly("--backup-target", backup_targets),
     uplink ? "--uplink" : "--no-uplink",

@@ -10,6 +10,11 @@ import { link } from "../parts/cells.js";
 const COLUMNS = [
   { title: "Pool", cell: (pool) => html`<strong>${pool.name}</strong>` },
   { title: "Host", cell: (pool) => link("hosts", pool.host) },
+  {
+    title: "Type",
+    wide: true,
+    cell: ({ shared, clones }) => (shared ? `shared${clones ? ", reflink" : ""}` : "local"),
+  },
   { title: "Path", wide: true, cell: (pool) => pool.path },
   {
     title: "Used",
@@ -40,8 +45,8 @@ function state({ problem, drain_to, disks }) {
   const drained = drain_to && `${disks.length ? "draining" : "drained"} to ${drain_to}`;
   const text = problem.replace(/^is /, "") || drained;
   const moves = disks
-    .filter((disk) => disk.moving_to)
-    .map((disk) => `${disk.volume} to ${disk.moving_to}: ${disk.error || disk.progress || "waiting"}`);
+    .filter((disk) => disk.moving_to || disk.progress)
+    .map((it) => `${it.volume}${it.moving_to && " to "}${it.moving_to}: ${it.error || it.progress || "waiting"}`);
   return html`<${Badge} tone=${text ? "warn" : "ok"}>${text || "ready"}<//>
     <${LongList} label="Moves" items=${moves} />`;
 }
@@ -50,7 +55,7 @@ function state({ problem, drain_to, disks }) {
 const ADD = {
   needs: "govern",
   label: "Add a pool",
-  text: "Mount the drive on each host first, and enter it in /etc/fstab.",
+  text: "Mount the drive, NFS export or CephFS on each host first, and enter it in /etc/fstab.",
   fields: [
     { name: "name", label: "Name", required: true, half: true },
     { name: "path", label: "Path", required: true, half: true, placeholder: "/mnt/nvme" },
