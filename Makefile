@@ -91,7 +91,7 @@ test-servers-readme: deb  ## the README's commands on three stock servers, with 
 test-servers-mixed: deb  ## stock servers with Debian 12 and 13 in one LUC (as root)
 	@$(BIN)/pytest -q tests/servers/release/both_releases.py </dev/null
 
-test-nfs: setup  ## shared pools and a backup target on a real NFS server, in User-Mode Linux (as root); SEEDS=4 random histories
+test-nfs: image  ## shared pools and a backup target on a real NFS server, in User-Mode Linux (as root); SEEDS=4 random histories; SHARES="cephfs ext4-4.1": other servers
 	@$(BIN)/python tests/support/storage/nfs.py -q tests/nfs/test_*.py
 
 test-backups: deb image  ## backups of real guests to a folder and to S3, and the loss of all servers (as root; needs minio and mc)

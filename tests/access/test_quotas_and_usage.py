@@ -181,7 +181,7 @@ def test_each_way_into_a_pool_ends_at_its_limit(luc: OwnedLuc, monkeypatch: pyte
             luc.root(r.SetQuota("anna", pools=pools, pool_gib=limits))
     luc.root(r.SetQuota("anna", -1, -1, -1, pools=("fast",), pool_gib={"fast": 3}))
     luc.anna(r.Run(file=ve_file("shop", 'pool = "fast"\ndisk_gib = 2')))
-    (vm,) = (row.vm for row in luc.anna(r.Ps()))
+    (vm,) = (row.id for row in luc.anna(r.Ps()))
     luc.anna(r.Launch("mini", "other", disk_gib=9))
     for disk in ("small", "more"):
         luc.anna(r.CreateDisk(disk, 1))

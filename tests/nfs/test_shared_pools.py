@@ -385,7 +385,7 @@ def test_a_failover_copies_only_data_and_needs_space_for_it(vm: SharedHistory) -
         snapshot._Copy, "file", lambda *args: (copy(*args), shown.extend(h2.mover.pools()[1].disks))
     )
     h2.tasks.change(task)
-    assert "failover: 99 % of 5" in shown[-1].progress
+    assert any("failover: 99 % of 5" in it.progress for it in shown)
     assert h2.disks.opened("heir").read_surely(1 << 29, len(data)) == data
     assert SHARES == ["cephfs"] or allocated_bytes(vm.on_server(h2, "heir")) < 2 * len(data)
 

@@ -46,7 +46,9 @@ function state({ problem, drain_to, disks }) {
   const text = problem.replace(/^is /, "") || drained;
   const moves = disks
     .filter((disk) => disk.moving_to || disk.progress)
-    .map((it) => `${it.volume}${it.moving_to && " to "}${it.moving_to}: ${it.error || it.progress || "waiting"}`);
+    .map(
+      (it) => `${it.volume}${it.moving_to && " to "}${it.moving_to}: ${it.error || it.progress || "waiting"}`,
+    );
   return html`<${Badge} tone=${text ? "warn" : "ok"}>${text || "ready"}<//>
     <${LongList} label="Moves" items=${moves} />`;
 }
