@@ -79,6 +79,13 @@ class SharedHistory(VmHistory):
             self.paths[host.name]
         )
 
+    def promote(self, vm: str, how: str = "") -> None:
+        """Ceph blocks readers until it has evicted the writer. A cluster repeats the failover meanwhile."""
+        if SHARES == ["cephfs"]:
+            for folder in self.share.on_server.glob("*/disks/*/state.json"):
+                folder.read_bytes()
+        super().promote(vm, how)
+
     def put(self, cell: int, value: int) -> None:
         self.host.served(self.names[ROOT]).write(cell * CELL, memoryview(bytes([value]) * CELL))
         self.models[ROOT].now[cell] = {value}
@@ -179,9 +186,10 @@ def test_the_delayed_write_of_a_former_host_misses_the_restarted_vm(vm: SharedHi
         vm.put(1, 2)
         vm.flush()
         assert b"late" not in (old / "disk").read_bytes()
-    with pytest.raises(OSError, match="began again"):
+    evicted = SHARES == ["cephfs"]
+    with pytest.raises(OSError, match=None if evicted else "began again"):
         late.result()
-    assert b"late" in (old / "disk").read_bytes()
+    assert evicted or b"late" in (old / "disk").read_bytes()
     assert (vm.on_server(h2, vm.names[ROOT]) / "disk").read_bytes()[: 2 * CELL] == b"\1" * CELL + b"\2" * CELL
     vm.lose_host(cut_off=False)
 

@@ -323,6 +323,7 @@ class DriveMeasured(Message, frozen=True):
     `at_risk`: by VM, why its replication is degraded, as in `LocalDisk`.
     `stopped_at_risk`: the same by volume, for disks without a VM.
     `pool_mib`: by VM, its `Instance.pool_mib`.
+    `unfetched_mib`: by pool, the data that migrated VMs have yet to fetch from their former hosts.
     `failing_over`: by VM, the failure of a pool after which it can restart from its replicas.
     """
 
@@ -333,6 +334,7 @@ class DriveMeasured(Message, frozen=True):
     stopped_at_risk: dict[str, str] = {}
     pool_mib: dict[str, dict[str, int]] = {}
     failing_over: dict[str, str] = {}
+    unfetched_mib: dict[str, int] = {}
 
 
 class PoolsMeasured(Message, frozen=True):

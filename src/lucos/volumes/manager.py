@@ -572,6 +572,7 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
     replica_mib: dict[str, dict[str, int]] = {}
     at_risk: dict[str, str] = {}
     coming_bytes = 0
+    unfetched_mib: dict[str, int] = {}
     pool_mib: dict[str, dict[str, int]] = {}
     for disk in report.disks:
         if disk.vm and not (disk.arriving or disk.left):
@@ -584,13 +585,18 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
             if disk.pool != DEFAULT_POOL:
                 pools = pool_mib.setdefault(disk.vm, {})
                 pools[disk.pool] = pools.get(disk.pool, 0) + (disk.moved_bytes >> 20)
+                if not (disk.whole or disk.shared):
+                    left_mib = (disk.moved_bytes - disk.local_bytes) >> 20
+                    unfetched_mib[disk.pool] = unfetched_mib.get(disk.pool, 0) + left_mib
             elif not disk.whole:
                 coming_bytes += disk.moved_bytes - disk.local_bytes
     room_mib = None if report.room_bytes is None else max(report.room_bytes - coming_bytes, 0) >> 20
     stopped = {
         it.volume: it.at_risk for it in report.disks if it.at_risk and it.disk in current and not it.vm
     }
-    return DriveMeasured(disk_mib, room_mib, replica_mib, at_risk, stopped, pool_mib, _failing_over(report))
+    return DriveMeasured(
+        disk_mib, room_mib, replica_mib, at_risk, stopped, pool_mib, _failing_over(report), unfetched_mib
+    )
 
 
 def _failing_over(report: DisksListed) -> dict[str, str]:

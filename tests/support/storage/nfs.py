@@ -18,6 +18,7 @@ from pathlib import Path
 TOOLS = Path("/var/cache/luc-lab/nfs")
 PACKAGES = ("user-mode-linux", "nfs-kernel-server", "xfsprogs", "kmod")
 CEPH_TOOLS, CEPH_PACKAGES = TOOLS.with_name("ceph"), ("ceph-mon", "ceph-osd", "ceph-mds", "ceph-mgr")
+MINI = TOOLS / "mini.raw"
 SHARES = (os.environ.get("SHARES") or "xfs-4.2 ext4-3").split()
 """Each is `cephfs`, or the exported file system and the version of NFS."""
 HUNG_S = 1800
@@ -168,6 +169,8 @@ def run(share: str, *command: str) -> bool:
     """The guest sees the host's files read-only, and has no network to the host."""
     if not TOOLS.exists():
         unpack_tools(TOOLS, PACKAGES)
+    if not MINI.exists():
+        subprocess.run([sys.executable, "-m", "lucos.cli", "image", "export", "mini", MINI], check=True)
     server = _CEPH if share == "cephfs" else _NFS
     if server == _CEPH and not CEPH_TOOLS.exists():
         unpack_tools(CEPH_TOOLS, CEPH_PACKAGES)

@@ -21,6 +21,7 @@ class Drive:
         self._measured = DriveMeasured({})
         self.redundancy: Redundancy | UnsetType = UNSET
         self._arrived_mib: dict[str, int] = {}
+        self._arrived_pool_mib: dict[str, dict[str, int]] = {}
         self._before: tuple[dict[str, int], int | None] = {}, None  # incoming disks, earlier free space
         self.pools: tuple[PoolRow, ...] = ()
         self._pools_before: dict[str, tuple[int, int]] = {}  # by pool: incoming MiB, earlier free space
@@ -35,11 +36,14 @@ class Drive:
 
     def pool_room_mib(self, coming_mib: Counter[str]) -> dict[str, int]:
         """Like `room_besides_mib`, for `Node.pools`."""
-        found = {}
+        found, unfetched_mib = {}, Counter(self._measured.unfetched_mib)
+        for arrived in self._arrived_pool_mib.values():
+            unfetched_mib.update(arrived)
         for pool in (it for it in self.pools if it.name != DEFAULT_POOL and not it.problem):
             coming, before_mib = self._pools_before.get(pool.name, (0, 0))
             start_mib = before_mib if coming and coming == coming_mib[pool.name] else pool.room_mib
-            found[pool.name] = max(min(pool.room_mib, start_mib - coming_mib[pool.name]), 0)
+            room_mib = min(pool.room_mib, start_mib - coming_mib[pool.name])
+            found[pool.name] = max(room_mib - unfetched_mib[pool.name], 0)
         return found
 
     def awaited_pool(self, spec: VmSpec) -> str:
@@ -57,18 +61,23 @@ class Drive:
             self._before = coming_mib, self.room_mib
         self._measured = reading
         self._arrived_mib = {vm: mib for vm, mib in self._arrived_mib.items() if vm not in reading.disk_mib}
+        for vm in self._arrived_pool_mib.keys() & reading.disk_mib.keys():
+            del self._arrived_pool_mib[vm]
         self.probed(self.redundancy or Redundancy())
 
     def probed(self, report: Redundancy) -> None:
         report = replace(report, stopped=self._measured.stopped_at_risk)
         self.redundancy = UNSET if report == Redundancy() else report
 
-    def arrived(self, vm: str, disk_mib: int) -> None:
+    def arrived(self, vm: str, disk_mib: int, pool_mib: dict[str, int] | None = None) -> None:
+        if pool_mib and vm not in self._measured.disk_mib:
+            self._arrived_pool_mib[vm] = pool_mib
         if disk_mib and vm not in self._measured.disk_mib:
             self._arrived_mib[vm] = disk_mib
 
     def gone(self, vm: str) -> None:
         self._arrived_mib.pop(vm, None)
+        self._arrived_pool_mib.pop(vm, None)
 
     @property
     def room_mib(self) -> int | None:

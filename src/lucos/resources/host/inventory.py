@@ -331,7 +331,7 @@ class Inventory:
         reservation = self.reservations.pop(vm, None)
         if reservation is not None:
             self.demands.arrived(vm, reservation.demand, now_s)
-            self.drive.arrived(vm, reservation.disk_mib)
+            self.drive.arrived(vm, reservation.disk_mib, reservation.pool_mib)
             spec = spec or reservation.spec
         if spec is not None:
             self._samples[vm] = VmSample(spec, VmState.RUNNING)
