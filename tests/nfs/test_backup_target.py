@@ -46,7 +46,7 @@ def test_a_writer_is_cut_off_and_returns_after_a_backup_and_a_prune(tmp_path: Pa
             assert not late.done()
         site.target = h3
         if abandoned:
-            with pytest.raises(LucError):
+            with pytest.raises(LucError, match="abandoned"):
                 late.result()
             with site.open("h3") as repository:
                 assert [it.id for it in repository.backups()] == [other.id]

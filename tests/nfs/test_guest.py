@@ -80,6 +80,7 @@ def test_a_guest_migrates_and_fails_over(tmp_path: Path, monkeypatch: pytest.Mon
         old = vm.on_server(second, "a") / "disk"
         assert old.stat().st_ino == inode
         assert second.replica("a") == third.name
+        second.served("a").flush()  # on FAT, the guest's sync sends no flush
 
         late = b"written-while-cut-off"
         with vm.share.cut_off(second.name):

@@ -108,6 +108,7 @@ class Sessions:
 
     def check(self, session: str) -> None:
         """Raise `Refused` if another process has ended the session."""
+        self._names()  # on NFS, a listing drops the cached names, by which `has` would answer
         # In this order, which is the reverse of `sweep`.
         if self._objects.has(SESSIONS + session + _ENDED) or not self._objects.has(
             SESSIONS + session + _BEGUN
