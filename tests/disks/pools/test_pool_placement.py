@@ -20,7 +20,7 @@ from lucos.model.vm.pools import PoolRow
 from lucos.placement import solve
 from lucos.placement.live import problem_of
 from lucos.resources.host.drives import Drive
-from lucos.resources.messages import HOST, PoolsMeasured
+from lucos.resources.messages import HOST, DriveMeasured, PoolsMeasured
 from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
@@ -94,6 +94,15 @@ def test_an_incoming_disk_counts_once_while_it_is_copied():
     assert drive.pool_room_mib(coming) == {"fast": FAST.room_mib - 1000}
     drive.pools_measured((replace(FAST, free_bytes=FAST.free_bytes - (600 << 20)),), coming)
     assert drive.pool_room_mib(coming) == {"fast": FAST.room_mib - 1000}
+
+
+def test_a_disk_that_follows_its_vm_counts_until_it_is_whole():
+    drive = Drive()
+    drive.pools_measured((FAST,), Counter())
+    drive.arrived("shop.db", 0, {"fast": 1000})
+    assert drive.pool_room_mib(Counter()) == {"fast": FAST.room_mib - 1000}
+    drive.measured(DriveMeasured({"shop.db": 1000}, unfetched_mib={"fast": 400}), {})
+    assert drive.pool_room_mib(Counter()) == {"fast": FAST.room_mib - 400}
 
 
 @pytest.mark.parametrize("check", [check_ve, check_earlier])

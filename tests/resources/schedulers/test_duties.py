@@ -241,14 +241,14 @@ def test_no_plan_overfills_a_pool(large: Story, monkeypatch: pytest.MonkeyPatch,
         order = SetSpec(0, replace(fleet.lives(vm)[0].spec, pool="fast"))
         large.simulation.transmit("h2", "test", address("h2", HOST), order)
     give_drives(large, h2=10**6)
-    for step in range(100):
+    for step in range(2000):
         for node, size_mib in (("h1", 35_000), ("h2", 99_000)):
-            free_mib = size_mib - 20_000 * [*map(fleet.where, vms)].count(node)
+            free_mib = size_mib - sum(it.local_bytes >> 20 for it in report(fleet.host(node)))
             pools = PoolsMeasured((PoolRow("fast", node, "", size_mib << 20, free_mib << 20),))
             large.simulation.transmit(node, "test", address(node, HOST), pools)
         if step == 2:
             drain(large, "h2") if drains else large.load("h2", 80, 80, 80, 1)
-        large.pass_time(5.0)
+        large.pass_time(0.25)
     assert sorted(map(fleet.where, vms)) == ["h1", "h2", "h2"]
     assert not large.events("migration.failed")
 
