@@ -54,7 +54,7 @@ class LayerHistory(StorageHistory):
 
     def _local_checkpoints(self) -> list[str]:
         folders = (DiskFolder(guest.host.settings.folder, guest.disk) for guest in self.guests.values())
-        seals = {seal for folder in folders for seal in folder.seals}
+        seals = {seal for folder in folders for seal in read_chain(folder.path).lasting}
         return [name for name in self.checkpoints if seal_of(name) in seals]
 
     # --- Invariants -----------------------------------------------------------------------------------
