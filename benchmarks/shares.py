@@ -82,7 +82,8 @@ def slow_disk(h1: Host, group: Path) -> None:
     device = h1.root_dir.stat().st_dev
     limit = f"{os.major(device)}:{os.minor(device)} {DISK_MIBPS << 20}"
     (group / "blkio.throttle.write_bps_device").write_text(limit)
-    (group / "cgroup.procs").write_text(str(cgroups.main_pid(host.disks_group(h1))))
+    for pid in cgroups.pids(host.disks_group(h1)):
+        (group / "cgroup.procs").write_text(str(pid))
 
 
 def slow_link(h1: Host) -> None:

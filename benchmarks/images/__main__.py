@@ -17,6 +17,7 @@ from benchmarks.images import (
     store,
     streams,
     terabytes,
+    workers,
     years,
 )
 from benchmarks.parts import Part, run_parts
@@ -37,6 +38,7 @@ PARTS: dict[str, Part] = {
     "layers": layers.show_layers,
     "localseal": layers.show_seal,
     "streams": streams.show_streams,
+    "workers": workers.show_workers,
     "moves": moves.show_moves,
     "durability": durability.show_durability,
     "powercuts": durability.show_power_cuts,

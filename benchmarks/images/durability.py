@@ -95,6 +95,11 @@ class Host:
         assert self._process
         return self._process.pid
 
+    @property
+    def pids(self) -> list[int]:
+        """The service and its workers."""
+        return [self.pid, *{*control.ask(self.settings.folder, protocol.Workers()).values()}]
+
     def start(self, hosts: list[Host]) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
         self._process = subprocess.Popen(
@@ -264,8 +269,8 @@ def targets(size_bytes: int) -> Iterator[dict[str, Target]]:
         other = host.protected("b", hosts)
         with quorum(keys.with_name("peer"), keys, size_bytes) as peer:
             found = {
-                HOST: Target(local, [host.pid]),
-                REPLICATED: Target(uri, [host.pid, other.pid]),
+                HOST: Target(local, host.pids),
+                REPLICATED: Target(uri, [*host.pids, other.pid]),
                 PEER: peer,
             }
             for target in found.values():

@@ -172,7 +172,8 @@ def guest(host: Host) -> Iterator[Callable[[], None]]:
 
 
 def peak_mib(host: Host) -> float:
-    return int(Path(f"/proc/{host.pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+    texts = (Path(f"/proc/{pid}/status").read_text() for pid in host.pids)
+    return max(int(text.partition("VmHWM:")[2].split()[0]) for text in texts) / 1024
 
 
 def move_and_cut(host: Host, other: Host, hosts: list[Host]) -> dict[str, float]:

@@ -118,7 +118,7 @@ def test_a_replicated_vm_runs_on_alone_and_gets_a_replica_again(three: GuestLab)
     first, host = boot(three), three.host
     replicate(three)
     record = read_record(three.name).host(host)
-    (service,) = cgroups.pids(disks_group(record))
+    service = cgroups.main_pid(disks_group(record))
     os.kill(service, signal.SIGKILL)
     write(three, "one")
     here, others = Client(record.agent_socket), {"h1", "h2", "h3"} - {host}

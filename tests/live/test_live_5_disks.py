@@ -59,8 +59,13 @@ def test_a_disk_moves_with_its_vm(luc: LiveLuc) -> None:
 def test_guests_outlive_the_process_that_serves_their_disks(luc: LiveLuc) -> None:
     host = luc.where()["live.c"]
     group = disks_group(read_record(luc.name).host(host))
-    (served_by,) = cgroups.pids(group)
+    served_by = cgroups.main_pid(group)
     luc.ask("live.c", "write kept yes")
+    (worker,) = (
+        pid for pid in cgroups.pids(group) if Path(f"/proc/{pid}/comm").read_text() == "luc:live.c\n"
+    )
+    os.kill(worker, signal.SIGKILL)
+    assert luc.ask("live.c", "write again yes") == "again"
     arguments = Path(f"/proc/{served_by}/cmdline").read_bytes().split(b"\0")[1:3]
     os.kill(served_by, signal.SIGKILL)
     assert luc.ask("live.c", "write new yes") == "new"

@@ -59,7 +59,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `sealed_bytes`: the drive space of all its layers, if it has seals.
     `resyncing`: it has seals, and is being copied to a replica.
     `pool`: the pool that the disk belongs in.
-    `unavailable`: why the pool that holds it cannot be used, or "". Its content is then unknown.
+    `unavailable`: why its pool or its worker cannot be used, or "". Its content is then unknown.
     `shared`: that pool is shared, so a `replica` on the same export is diskless.
     `awaited`: the unavailable pool may only be slow, or down for all hosts, so the VM does not fail over.
     `pool_full`: whether the pool that holds it is nearly full; None for the default pool.

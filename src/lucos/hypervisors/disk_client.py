@@ -74,7 +74,12 @@ class Disks:
         """
         if request.source and (host := self.locate(request.source)):
             request = msgspec.structs.replace(request, source_address=f"{host}:{self._port}")
-        about = self._ask(request)
+        try:
+            about = self._ask(request)
+        except control.Unsupported:
+            if request.replicated or not request.group:
+                raise
+            about = self._ask(msgspec.structs.replace(request, group=""))  # that release has no workers
         disk, vm, image = request.disk, request.vm, request.image
         try:
             if request.replicated:
@@ -172,7 +177,7 @@ class Disks:
         if version or not how.former:
             self._ask(protocol.Make(disk=disk.kept, size_bytes=size, image=version or disk.image))
         data = protocol.Attach(
-            how.disk, version or disk.kept, disk.kept, size_bytes=size, pool=spec.pool_of(disk)
+            how.disk, version or disk.kept, disk.kept, size_bytes=size, group=spec.id, pool=spec.pool_of(disk)
         )
         self.attach(_as_durable_as(spec, data if version else _again(data, how)))
         return msgspec.structs.replace(disk, life=how.disk)

@@ -15,33 +15,26 @@ import msgspec
 
 from lucos.actors.process import set_up_process, termination_event
 from lucos.backups.store.restores import with_restores
-from lucos.backups.store.sealed_disks import seal_handlers
 from lucos.disks.guest.cds import Cds
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
-from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.memory_images import Memories
-from lucos.disks.guest.seals import Seals
-from lucos.disks.guest.uploads import Uploads
-from lucos.disks.migration.crossing import DiskCrossings
-from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.migration.tunnel import Tunnel
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.disks.nbd.server import NbdServer
 from lucos.disks.pools.layout import in_all_pools, is_shared
-from lucos.disks.pools.mover import PoolMover
 from lucos.disks.replication.copy_counter import (
     COPY_COUNT,
     ConfiguredHosts,
     ConfiguredStore,
     CopyCounter,
 )
-from lucos.disks.replication.durability import Durability
 from lucos.disks.service import control
 from lucos.disks.service.control import operation
 from lucos.disks.service.qemu_user import known_user, open_way
 from lucos.disks.service.revocation import RevokedCertificates
 from lucos.disks.service.succession import PREDECESSOR, announce, notify_starter, succeed, write_out
+from lucos.disks.state.ownership import Ownership
 from lucos.disks.store.background_fetch import BackgroundFetch
 from lucos.disks.store.collector import Collector
 from lucos.disks.store.repair import Repairer
@@ -54,24 +47,28 @@ from lucos.images.stores import StoreAway, StoreFailed
 from lucos.images.stores.chunk_server import ChunkServer, Handler, store_handlers, taking_handlers
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.packs import begin_packs
-from lucos.images.stores.wire import Dialler, Timeouts
 from lucos.storage import protocol
 from lucos.storage.backup_jobs import BackupJobs
+from lucos.storage.disk_stack import DiskStack
 from lucos.storage.settings import ServiceSettings as ServiceSettings
+from lucos.storage.workers.fork_server import ForkServer
+from lucos.storage.workers.host import Host
+from lucos.storage.workers.host_views import HostInventory, HostMover
+from lucos.storage.workers.owners import Owners, disks_in_use
+from lucos.storage.workers.routes import AgentRoutes, PeerRoutes
 
 COPIES = "copies"
 """The folder, beside the disks' folder, for local copies of a remote store."""
 
 
-def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None:
+def serve(
+    settings: ServiceSettings, ended: Event, predecessor: int = 0, forks: ForkServer | None = None
+) -> None:
     """Serve until `ended`, in place of the process `predecessor`. Raises classes of lucos.common.errors."""
     certificates = settings.certificates
 
-    def dial(address: str) -> Dialler:
-        host, _, port = address.rpartition(":")
-        return Dialler(host, int(port), certificates, Timeouts())
-
     with ExitStack() as stack:
+        forks = stack.enter_context(closing(forks or ForkServer()))
         copies = settings.folder.with_name(COPIES)
         registry = [*settings.registry]
         storage_hosts = settings.find_keepers(registry, copies) if settings.shared else None
@@ -117,32 +114,39 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         cds = Cds(settings.folder.with_name("cds"), blobs, peers)
         server = NbdServer([], f"unix:{settings.socket}", user, cds.lend, queued, opening=True)
         stack.enter_context(closing(server))
-        address = f"{settings.migration or settings.listen}:{settings.port}"
+        in_use = disks_in_use(settings.folder)
         disks = GuestDisks(
-            settings.folder, blobs, server, address, dial, peers, settings.bandwidth_mibps * 2**20
+            settings.folder,
+            blobs,
+            server,
+            settings.migration_address,
+            settings.dial,
+            peers,
+            settings.bandwidth_mibps * 2**20,
+            owned=Ownership(in_use, others=True),
         )
         stack.enter_context(closing(disks))
-        server.opened()
-        mover = stack.enter_context(closing(PoolMover(disks)))
-        mover.start()
-        handlers: dict[int, Handler] = {**disk_handlers(disks.outgoing, disks.incoming), **peers.handlers}
+        owners = Owners(Host(settings, disks, peers, server.shares), forks, ended, in_use)
+        stack.callback(owners.close)
+        server.opened(owners.pass_client)
+        handlers: dict[int, Handler] = {**peers.handlers}
         handlers |= {**disks.replication.journals.handlers, **disks.replication.secondaries.handlers}
         fetch = None
         if blobs.fetched:
             rate_bytes_s = settings.fetch_mibps * 2**20
-            fetch = BackgroundFetch(settings.folder, blobs, blobs.fetched, disks.busy, rate_bytes_s)
+            fetch = BackgroundFetch(settings.folder, blobs, blobs.fetched, owners.busy, rate_bytes_s)
             stack.callback(fetch.close)
         upkeep: Upkeep | SharedUpkeep
         counter: CopyCounter | ConfiguredStore
         if storage_hosts:
             repairer = Repairer(storage_hosts, partial(command, "mender"))
-            upkeep = SharedUpkeep(blobs, disks, peers, storage_hosts, repairer, offered, settings.own_store)
+            upkeep = SharedUpkeep(blobs, owners, peers, storage_hosts, repairer, offered, settings.own_store)
             counter = CopyCounter(
                 blobs, storage_hosts, repairer.request, settings.folder.with_name(COPY_COUNT)
             )
             stack.callback(counter.close)
         else:
-            upkeep, counter = Upkeep(blobs, disks, peers), ConfiguredStore(blobs)
+            upkeep, counter = Upkeep(blobs, owners, peers), ConfiguredStore(blobs)
             if counter.hosts and settings.replicas > 1:
                 hosts = ConfiguredHosts(blobs, offers=bool(offered))
                 counter = CopyCounter(blobs, hosts, file=settings.folder.with_name(COPY_COUNT))
@@ -152,11 +156,12 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             handlers |= taking_handlers(offered, upkeep.takes)
         elif offered:
             handlers |= store_handlers(offered)
-        durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
-        uploads, crossings = Uploads(disks, blobs), DiskCrossings(disks.mirror, disks.borrowed)
-        seals = stack.enter_context(closing(Seals(disks, blobs)))
-        handlers |= seal_handlers(seals)
-        inventory = Inventory(settings.folder, disks, blobs, counter, fetch.status if fetch else None)
+        tasks, mover = ImageTasks(blobs, disks.replication), HostMover(disks, owners)
+        inventory = HostInventory(disks, counter, fetch.status if fetch else None, owners)
+        owners.local = stack.enter_context(closing(DiskStack(disks, server, inventory, mover)))
+        stack.enter_context(closing(mover)).start()
+        routes = AgentRoutes(owners)
+        handlers |= PeerRoutes(owners).handlers
         memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
         backups = stack.enter_context(
             closing(BackupJobs(blobs, settings.targets, partial(command, "backup")))
@@ -168,6 +173,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
                 settings.socket.with_name("leaving"),
                 settings.libvirt,
                 partial(known_user, settings.folder),
+                owner=routes.disks_with,
             )
             handlers |= tunnel.handlers
         voided = RevokedCertificates(settings.folder)
@@ -183,6 +189,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
                 begin_packs(own)
 
         stack.callback(disks.replication.secondaries.hang_up)
+        stack.callback(owners.close)  # before the servers, whose requests may wait for a stuck worker
 
         def know(others: list[Peer], site: str = "", leaves: bool = False) -> None:
             peers.know(others, site)
@@ -207,48 +214,17 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             return repairer.sites() if storage_hosts else None
 
         operations = [
-            control.request_operation(protocol.Attach, disks.attach),
+            *routes.operations,
+            operation(protocol.Workers)(owners.pids),
             operation(protocol.Pools)(mover.pools),
-            operation(protocol.Place)(mover.place),
-            operation(protocol.Resize)(disks.resize),
-            operation(protocol.End)(disks.end),
-            operation(protocol.Detach)(disks.end),
-            operation(protocol.Store)(uploads.store),
-            operation(protocol.Shut)(disks.shut),
-            operation(protocol.Drop)(disks.drop),
-            operation(protocol.Names)(disks.names),
-            operation(protocol.Relabel)(inventory.relabel),
             operation(protocol.ListDisks)(inventory.list),
-            operation(protocol.Health)(server.health),
             operation(protocol.Core)(server.missing_core),
-            operation(protocol.Transfers)(disks.transfers),
             operation(protocol.Share)(server.shares.set),
-            operation(protocol.Save)(durability.save),
-            operation(protocol.Unsaved)(durability.unsaved),
-            operation(protocol.Replicate)(durability.replicate),
-            operation(protocol.Replicas)(durability.replicas),
-            operation(protocol.Prepare)(disks.prepare_checkpoint),
-            operation(protocol.Mark)(disks.mark),
-            operation(protocol.Seal)(seals.seal),
-            operation(protocol.SealStopped)(seals.seal_stopped),
-            operation(protocol.ReleaseSeal)(seals.release),
-            operation(protocol.Kept)(disks.kept),
             operation(protocol.Remember)(disks.images.remember),
             operation(protocol.Recall)(disks.images.recall),
             operation(protocol.AbortTransfer)(disks.images.abort_transfer),
             operation(protocol.RecallShared)(memories.copy),
             operation(protocol.Forget)(disks.images.forget),
-            operation(protocol.SaveNvram)(disks.save_nvram),
-            operation(protocol.RestoreNvram)(disks.images.nvram.restore),
-            operation(protocol.Precopy)(disks.outgoing.precopy),
-            operation(protocol.Send)(disks.outgoing.send),
-            operation(protocol.SendDisks)(crossings.send),
-            operation(protocol.ReceiveDisks)(crossings.receive),
-            operation(protocol.DiskBacklog)(crossings.backlog),
-            operation(protocol.Keep)(disks.outgoing.keep),
-            operation(protocol.Gone)(disks.outgoing.gone),
-            operation(protocol.Take)(disks.incoming.take),
-            operation(protocol.ElsewhereBytes)(disks.incoming.elsewhere_bytes),
             operation(protocol.Describe)(disks.describe),
             operation(protocol.Make)(disks.images.make),
             operation(protocol.Revert)(disks.images.revert),
@@ -275,6 +251,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operations.append(operation(protocol.Stay)(upkeep.stay))
         if tunnel:
             operations.append(operation(protocol.Leave)(tunnel.open))
+        owners.wait_started()
         stack.enter_context(control.answering(settings.folder, operations))
         gc.freeze()
         announce()
@@ -305,5 +282,6 @@ def _begin_log() -> None:
 def main() -> None:
     _begin_log()
     set_up_process()
+    forks = ForkServer()
     ended = termination_event()
-    serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)))
+    serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)), forks)

@@ -111,6 +111,11 @@ class Health(Request[dict[str, ExportHealth]]):
     """The last error of each disk, and how long its guest has been waiting."""
 
 
+@request("workers")
+class Workers(Request[dict[str, int]]):
+    """The process id of each disk's worker; 0 while it restarts."""
+
+
 @request("core")
 class Core(Request[Unavailable | None]):
     """Why the service runs without the compiled core; None if it uses it."""

@@ -21,7 +21,7 @@ from lucos.images.stores.addresses import SHARED, open_stores
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.registry import RegistryStore
 from lucos.images.stores.remote import RemoteStore
-from lucos.images.stores.wire import Certificates
+from lucos.images.stores.wire import Certificates, Dialler, Timeouts
 from lucos.model.host_port import at_port
 from lucos.storage.registry_bar import BAR, BarredConnection
 
@@ -71,6 +71,14 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         wanted = dict.fromkeys(filter(None, (self.listen, self.migration, self.storage)))
         everywhere = [address for address in wanted if address in ("0.0.0.0", "::")]
         return tuple(everywhere[:1] or wanted)
+
+    @property
+    def migration_address(self) -> str:
+        return f"{self.migration or self.listen}:{self.port}"
+
+    def dial(self, address: str) -> Dialler:
+        host, _, port = address.rpartition(":")
+        return Dialler(host, int(port), self.certificates, Timeouts())
 
     def command(self, part: str = "service") -> list[str]:
         """The command line of the service, or of another program in `lucos.images.serving`."""

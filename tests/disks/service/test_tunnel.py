@@ -100,8 +100,9 @@ def read_all(sock: socket.socket) -> bytes:
         return came.read()
 
 
-def test_a_destination_whose_drive_turns_read_only_aborts_the_migration(
-    hosts: tuple[MovingHost, MovingHost], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("fault", ["read-only drive", "restarted worker"])
+def test_a_destination_that_cannot_take_the_disk_aborts_the_migration(
+    hosts: tuple[MovingHost, MovingHost], monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     h1, h2 = hosts
     with h2.listen("libvirt"):
@@ -114,7 +115,12 @@ def test_a_destination_whose_drive_turns_read_only_aborts_the_migration(
         ):
             guest.sendall(b"page")
             assert incoming.recv(4) == b"page"
-            monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(errno.EROFS, "read-only")))
+            if fault == "restarted worker":
+                h2.disks.discard_incoming("a")
+            else:
+                monkeypatch.setattr(
+                    "tempfile.TemporaryFile", Mock(side_effect=OSError(errno.EROFS, "read-only"))
+                )
             assert guest.recv(1) == incoming.recv(1) == b""
 
 

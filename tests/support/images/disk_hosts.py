@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.backups.store.sealed_disks import seal_handlers
+from lucos.backups.store.sealed_disks import seal_reader
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
@@ -29,8 +29,8 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.disk import Disk
 from lucos.images.peers import Peer, Peers
-from lucos.images.stores.chunk_server import ChunkServer, Handler
-from lucos.images.stores.wire import Dialler, Timeouts
+from lucos.images.stores.chunk_server import ChunkServer, Handler, handler
+from lucos.images.stores.wire import Dialler, Op, Timeouts
 from lucos.lab.processes import wait_until
 from support.images.medium import Medium
 from support.images.memory_store import MemoryStore
@@ -90,7 +90,7 @@ class Host:
         self.durability = Durability(self.disks, self.blobs)
         self.store = Uploads(self.disks, self.blobs).store
         self.seals = stack.enter_context(closing(Seals(self.disks, self.blobs)))
-        handlers |= seal_handlers(self.seals)
+        handlers[Op.SEAL_READ] = handler(seal_reader(self.seals))
         self.tasks = ImageTasks(self.blobs, self.disks.replication)
 
     def stop(self) -> None:

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -27,7 +27,7 @@ import lucos.images.serving.mender  # noqa: F401 - no fork has to import these
 from lucos.actors.real import sqlite_wal
 from lucos.backups.repository import target
 from lucos.common.errors import LucError
-from lucos.disks.mirrors import lazy_disk
+from lucos.disks.mirrors import Mirror, lazy_disk
 from lucos.disks.mirrors.local import merge, merge_pace
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.pools import mover
@@ -41,7 +41,9 @@ from lucos.images.stores import FileStore, packindex, remote
 from lucos.images.stores.addresses import SHARED
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage import daemon, protocol
+from lucos.storage.disk_stack import DiskStack
 from lucos.storage.settings import ServiceSettings
+from lucos.storage.workers.fork_server import ForkServer
 from support.images.memory_store import MemoryStore
 from support.images.nbd_client import Client
 from support.storage.breakpoint import Breakpoint
@@ -165,6 +167,15 @@ class Host:
                 os.waitpid(-self.pid, 0)
         self.pid = 0
 
+    def kill_workers(self) -> None:
+        """Kill all workers, and wait for their successors."""
+        for pid in (old := {*self.ask(protocol.Workers()).values()} - {0}):
+            with suppress(ProcessLookupError):  # it has retired
+                os.kill(pid, signal.SIGKILL)
+        wait_until(
+            lambda: old.isdisjoint(self.ask(protocol.Workers()).values()), PATIENCE_S, "new workers", 0.005
+        )
+
     def ask(self, request: control.Request[T]) -> T:
         try:
             return control.ask(self.settings.folder, request, PATIENCE_S)
@@ -286,11 +297,32 @@ class Cluster:
         return Blobs(stores or [MemoryStore()], BlobSettings(threads=1), records)
 
 
+def _settle(stack: DiskStack, upkeep: bool) -> None:
+    disks = stack.disks
+    if upkeep:
+        with suppress(LucError, OSError):
+            disks.catch_up()
+    for each in [*disks.replication.primaries.values()] * 3:  # notice a loss, copy, put on record
+        each.poll()
+        for resync in [*each._resyncs]:
+            with suppress(RuntimeError):  # it is about to start
+                resync.join()
+    _merge(disks.mirrors())
+
+
+def _merge(mirrors: Iterable[Mirror]) -> None:
+    for mirror in [*mirrors]:
+        with suppress(LucError):  # a full drive
+            mirror.seals.merge()
+
+
 def _serve(settings: ServiceSettings, stop: Breakpoint) -> None:
     stop.install()
     os.setpgid(0, 0)
     logging.basicConfig(format=f"    {settings.node}: %(message)s", level=logging.INFO, force=True)
     os.nice = lambda _: 0  # a history waits for its background programs, also on a busy machine
+    DiskStack.settle = _settle
+    forks = ForkServer()
     programs, wait, answering = fork_programs(), threading.Event.wait, control.answering
     rounds = {name: (threading.Semaphore(0), threading.Semaphore(0)) for name in PERIODIC}
 
@@ -304,12 +336,11 @@ def _serve(settings: ServiceSettings, stop: Breakpoint) -> None:
         return event.is_set()
 
     def with_tick(folder: Path, operations: list[control.Operation]):
-        (disks,) = (each.handler.__self__ for each in operations if each.kind is protocol.Names)
-        (pools,) = (each.handler.__self__ for each in operations if each.kind is protocol.Pools)
+        (owners,) = (each.handler.__self__ for each in operations if each.kind is protocol.Workers)
 
         def tick(upkeep: bool, move: bool = False) -> None:
             if move:
-                pools.move_all()
+                owners.local.mover.move_all()
             for idle, due in rounds.values() if upkeep else ():
                 due.release()
                 idle.acquire()
@@ -318,21 +349,18 @@ def _serve(settings: ServiceSettings, stop: Breakpoint) -> None:
                     thread.join()
             while programs:
                 programs.pop().wait()
-            for each in [*disks.replication.primaries.values()] * 3:  # notice a loss, copy, put on record
-                each.poll()
-                for resync in [*each._resyncs]:
-                    with suppress(RuntimeError):  # it is about to start
-                        resync.join()
-            for mirror in (*disks.mirrors(), *disks.replication.secondaries._mirrors.values()):
-                with suppress(LucError):  # a full drive
-                    mirror.seals.merge()
+            owners.local.settle(False)
+            for disk in owners.pids():
+                with owners.using(disk) as stack:
+                    stack.settle(upkeep)
+            _merge(owners.local.disks.replication.secondaries._mirrors.values())
 
         for idle, _ in rounds.values():
             idle.acquire()
         return answering(folder, [*operations, control.Operation(Tick, tick)])
 
     threading.Event.wait, control.answering = pause, with_tick
-    daemon.serve(settings, threading.Event())
+    daemon.serve(settings, threading.Event(), forks=forks)
 
 
 def _shift_clocks(skipped_s: memoryview) -> None:

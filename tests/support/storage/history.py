@@ -572,10 +572,13 @@ class StorageHistory:
             self._forget(self.dead.pop())
 
     def crash(self, host: Host | None = None) -> None:
-        host = host or self._some_host()
-        self._note("crash the disk service", "of", host)
-        host.kill()
-        host.start()
+        if host is None and len(self.steps) % 2:
+            self._note("crash the workers", "of", host := self._some_host())
+            host.kill_workers()
+        else:
+            self._note("crash the disk service", "of", host := host or self._some_host())
+            host.kill()
+            host.start()
         self.cluster.introduce()
         if host.free_bytes < CHUNK:  # its guests wait until there is space to open their disks
             self._make_space(host)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from typing import Annotated
@@ -21,7 +21,6 @@ from lucos.images.blobs.chunks import CODECS, digest, pack, unpack, zeros_digest
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.peer import Peer
 from lucos.images.stores.base import Data, NoObject, StoreFailed
-from lucos.images.stores.chunk_server import Handler, handler
 from lucos.images.stores.wire import Certificates, Dialler, Frame, Op, Timeouts
 from lucos.model.ready import ready
 
@@ -80,7 +79,8 @@ _REQUESTS = msgspec.msgpack.Decoder(_Request)
 _LEAVES = msgspec.msgpack.Decoder(dict[int, _Hashes])
 
 
-def seal_handlers(seals: Seals) -> dict[int, Handler]:
+def seal_reader(seals: Seals) -> Callable[[Frame, bytearray], bytes]:
+    """Answers `Op.SEAL_READ`."""
     # Opening reads a bitmap of the whole disk. A reader fails once its seal is dropped or its disk is closed.
     opened = lru_cache(maxsize=OPEN_MAX)(seals.open)
 
@@ -97,7 +97,7 @@ def seal_handlers(seals: Seals) -> dict[int, Handler]:
         except OSError as error:
             raise OperationFailed(error.strerror or str(error), hint="luc doctor --all") from None
 
-    return {Op.SEAL_READ: handler(answer)}
+    return answer
 
 
 def _answer(seals: Seals, seal: str, mirror: Mirror, disk: SealedDisk, request: _Request) -> bytes:

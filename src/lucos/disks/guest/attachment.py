@@ -69,7 +69,7 @@ class Attacher:
         folder, label = self._disks.folder(request.disk), Label(request.vm, request.image, request.fresh)
         revived = request.again and request.former and not request.source  # it starts where it lies
         key = "" if revived else self._disks.pools.choose(request.pool)
-        record = label.record(pool=key, policy=Policy(pool=request.pool))
+        record = label.record(pool=key, policy=Policy(group=request.group, pool=request.pool))
         if request.replicated:
             policy = Policy(request.other_site, request.group, request.pool)
             record = label.record(owner=f"{request.vm}\n{request.image}", policy=policy, pool=key)

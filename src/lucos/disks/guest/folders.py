@@ -18,6 +18,7 @@ from lucos.compat.disk_markers import MARKERS, delete_markers, read_markers, wri
 from lucos.disks.guest.cloud_init_seeds import SEED
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.pools.layout import MOVING, in_all_pools, in_pool, is_mounted
+from lucos.disks.state.ownership import NotOwned
 from lucos.disks.state.record import DiskEvent, DiskRecord, DiskState, next_state
 from lucos.disks.state.record_file import read_record, write_record
 from lucos.model.ready import ready
@@ -62,6 +63,7 @@ class DiskFolder:
         """See `loan.RESERVED_S`."""
         self.progress = ""
         """Of a failover that copies the disk, as text for users."""
+        self.disowned = False
         self._lock = RLock()
         self._record: DiskRecord | None = None
         self._written: DiskRecord | None = None
@@ -85,6 +87,16 @@ class DiskFolder:
             if not key:
                 raise
         return True
+
+    @property
+    def has_files(self) -> bool:
+        """Whether it has a record or a folder. Unlike `exists`, this asks no other pool."""
+        return self.record_path.exists() or self._home.exists()
+
+    @property
+    def known_state(self) -> DiskState | None:
+        """None until the record has been read."""
+        return record.state if (record := self._record) else None
 
     @property
     def record(self) -> DiskRecord:
@@ -185,6 +197,8 @@ class DiskFolder:
         return self._written
 
     def _write(self, record: DiskRecord) -> None:
+        if self.disowned:
+            raise NotOwned(self.name)
         first = self._written is None
         write_record(self.record_path, msgspec.json.encode(record))
         self._record = self._written = record

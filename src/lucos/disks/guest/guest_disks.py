@@ -1,6 +1,6 @@
 """The disks of a host's VMs: each the mirror of a clone of the image that the VM boots from, served over NBD.
 
-One process does this for all VMs of a host, apart from the agent: guests run on while an agent restarts.
+The disk service and its workers do this, apart from the agent: guests run on while an agent restarts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ from lucos.disks.migration.source import MigrationSource
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
 from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.choice import Policy
+from lucos.disks.replication.roles import HostReplicas
+from lucos.disks.state.ownership import Ownership
 from lucos.disks.state.served_disks import Dial, ServedDisks
 from lucos.images.blobs import Blobs, Version
 from lucos.images.peers import Peers
@@ -40,12 +43,28 @@ class GuestDisks(ServedDisks):
         dial: Dial,
         peers: Peers | None = None,
         copy_bytes_s: float = 0.0,
+        *,
+        owned: Ownership | None = None,
+        pools: PoolTable | None = None,
+        replicas: HostReplicas | None = None,
     ) -> None:
         """Reopen the disks that the previous process served. Other hosts reach this one at `address`.
 
         With `peers`, hosts read images from each other. `copy_bytes_s` throttles disk migration.
+        A worker has only the `owned` disks, and uses the service's `pools` and `replicas`.
         """
-        super().__init__(folder, blobs, server, address, dial, peers, copy_bytes_s)
+        super().__init__(
+            folder,
+            blobs,
+            server,
+            address,
+            dial,
+            peers,
+            copy_bytes_s,
+            owned=owned,
+            pools=pools,
+            replicas=replicas,
+        )
         self._saving = Committer(self.images, blobs)
         self.outgoing = MigrationSource(self)
         self.incoming = MigrationDestination(self)
@@ -64,7 +83,7 @@ class GuestDisks(ServedDisks):
                 self.creator.claim(folder, owner.partition("\n")[0])
             elif not owner:
                 self.replication.replicate(disk, mirror, None, policy)
-            policy = replace(policy if owner else Policy(), pool=folder.record.policy.pool)
+            policy = replace(policy if owner else Policy(group=policy.group), pool=folder.record.policy.pool)
             folder.update(owner=owner, policy=policy)
             self.apply_replication(folder, mirror)
 

@@ -41,6 +41,7 @@ from lucos.disks.replication.copy_counter import (
     ConfiguredStore,
     CopyCounter,
 )
+from lucos.disks.state.ownership import NotOwned
 from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
 from lucos.images.stores import StoreFailed
@@ -55,6 +56,9 @@ class _Content(NamedTuple):
 
 
 _UNKNOWN = _Content(0, 0, whole=False)
+
+Row = tuple[LocalDisk, Version | None]
+"""A disk and its base."""
 
 
 class Inventory:
@@ -82,8 +86,15 @@ class Inventory:
         `machines` has the labels of VMs' disks. Raises `StoreFailed` if the store is needed to identify a
         disk, and fails.
         """
+        found = [(self._with_fetched(disk, base), base) for disk, base in self.rows(machines or {})]
+        fetched = self._blobs.fetched
+        drive = measure_drive(self._root, fetched.reclaimable_bytes(self._root) if fetched else 0)
+        return self._with_store_risks(found), drive.nearly_full, drive.room_bytes
+
+    def rows(self, machines: Mapping[str, object]) -> Sequence[Row]:
+        """The disks that this process owns."""
         self._disks.resolve_handovers()
-        labels, writers = msgspec.convert(machines or {}, dict[str, Label]), cache(self._writers)
+        labels, writers = msgspec.convert(machines, dict[str, Label]), cache(self._writers)
         with self._lock:
             for name in self._names():  # may wait for the store, so no rename waits for this
                 self._label(name, labels.get(name), writers)
@@ -91,15 +102,16 @@ class Inventory:
                 names = self._names()
                 uploads, found = self._disks.locks.uploads(), []
                 for name in names:
-                    with suppress(FileNotFoundError, UnknownObject):  # it is being made or deleted
+                    with suppress(FileNotFoundError, UnknownObject, NotOwned):  # it is being made or deleted
                         label = self._label(name, labels.get(name), writers)
                         found.append(self._describe_in_time(name, label, uploads.get(name), stuck))
             self._labels = {name: self._labels[name] for name in names if name in self._labels}
             self._closed = {name: self._closed[name] for name in names if name in self._closed}
         self._disks.sweep_soon()
-        fetched = self._blobs.fetched
-        drive = measure_drive(self._root, fetched.reclaimable_bytes(self._root) if fetched else 0)
-        return self._with_store_risks(found), drive.nearly_full, drive.room_bytes
+        return found
+
+    def refill(self, disk: str) -> None:
+        self._disks.mirror(disk).refill_store()
 
     def relabel(self, disk: str, volume: str) -> None:
         """Record the new name of a disk's volume."""
@@ -133,14 +145,16 @@ class Inventory:
             for disk in disks:
                 # The disk was closed, or the store is full. It stays degraded, so this runs again.
                 with suppress(LucError, OSError, ValueError):
-                    self._disks.mirror(disk).refill_store()
+                    self.refill(disk)
         finally:
             self._refill_s = monotonic() + max(REPAIR_S, REST_FACTOR * (monotonic() - began_s))
 
     def _names(self) -> Sequence[str]:
         """The names of the disk folders."""
         with os.scandir(self._root) as found:
-            names = {entry.name for entry in found if entry.is_dir()} - {MOVING}
+            names = {entry.name for entry in found if entry.name in self._disks.owned and entry.is_dir()} - {
+                MOVING
+            }
         return sorted(names | {disk.name for disk in self._disks.all() if disk.record.pool})
 
     def _label(self, name: str, labels: Label | None, writers: Writers) -> Label:
@@ -255,9 +269,12 @@ class Inventory:
                 disk = self._with_pool(disk, record.pool, mirror)
         if not unavailable and (seals := tuple(folder.seals)):
             disk = self._with_seals(disk, seals)
-        if self._fetched and content.base and content.whole and not (label.fresh or left):
-            disk = replace(disk, fetched=self._fetched(name, content.base))
         return disk, content.base
+
+    def _with_fetched(self, disk: LocalDisk, base: Version | None) -> LocalDisk:
+        if self._fetched and base and disk.whole and not (disk.fresh or disk.left):
+            return replace(disk, fetched=self._fetched(disk.disk, base))
+        return disk
 
     def _with_seals(self, disk: LocalDisk, seals: tuple[str, ...]) -> LocalDisk:
         folder, replication = self._disks.folder(disk.disk), self._disks.replication

@@ -28,10 +28,10 @@ log = logging.getLogger(__name__)
 
 
 class Seals:
-    def __init__(self, disks: GuestDisks, blobs: Blobs) -> None:
+    def __init__(self, disks: GuestDisks, blobs: Blobs, turns: DiskLocks | None = None) -> None:
         self._disks = disks
         self._blobs = blobs
-        self._turns = DiskLocks()  # not the disks' own locks, as their guests run on
+        self._turns = turns or DiskLocks()  # not the disks' own locks, as their guests run on
 
     def close(self) -> None:
         self._turns.close()

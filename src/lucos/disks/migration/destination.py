@@ -72,6 +72,17 @@ class MigrationDestination:
             raise Refused(f"no VM with the disk {disk} is expected here")
         return arriving.meeting
 
+    def check_arrival(self, disk: str) -> None:
+        """Raise `LucError` if a VM that arrived now would not get this disk."""
+        folder = self._disks.folder(disk)
+        if not (folder.served or folder.exists):
+            raise OperationFailed("its disk is no longer expected on this host", hint="try again")
+        self._disks.check_writable(folder)
+
+    def has_arrived(self, disk: str) -> bool:
+        folder = self._disks.folder(disk)
+        return bool(folder.mirror) if folder.served else folder.exists
+
     def take(self, disk: str) -> None:
         """Take over an incoming disk, because its VM now runs on this host."""
         arriving = self._disks.served(disk)
@@ -106,7 +117,8 @@ class MigrationDestination:
             here = secondaries.create_diskless(frozen.shared, frozen.base, folder.record.policy.pool)
         if here and secondaries.has(here):
             base, epoch, own = self._disks.creator.succeed(folder, frozen)
-            (folder.path / DISK).unlink(missing_ok=True)
+            if not folder.exists:  # else an earlier try has promoted it, and failed to open it
+                (folder.path / DISK).unlink(missing_ok=True)
             try:
                 folder.update(pool=secondaries.pin(here).pool)
                 lacking = frozen.handover if frozen.in_step else None

@@ -11,7 +11,7 @@ import os
 import secrets
 import socket
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from threading import Event, Thread
 
@@ -56,6 +56,7 @@ class Tunnel:
 
     `folder` holds root-only sockets, and QEMU listens in `meeting`. `libvirt` lists candidate paths of
     libvirtd's socket; the first that exists is used. `user` returns the user that QEMU runs as.
+    `owner` lends the disks of the process that owns a disk, if that may be another.
     """
 
     def __init__(
@@ -65,7 +66,9 @@ class Tunnel:
         libvirt: tuple[Path, ...],
         user: Callable[[], QemuUser | None],
         meeting: Path = MEETING,
+        owner: Callable[[str], AbstractContextManager[GuestDisks]] | None = None,
     ) -> None:
+        self._owner = owner or (lambda _: nullcontext(disks))
         self._disks = disks
         self._folder = folder
         self._libvirt = libvirt
@@ -81,13 +84,13 @@ class Tunnel:
         """
         meeting = meeting_name(vm, disk, self._meeting)
         dialler = self._disks.reach(address)
-        with closing(_connect(dialler)) as connection:
-            self._disks.outgoing.send(disk, address, meeting)
+        with closing(_connect(dialler)) as connection, self._owner(disk) as disks:
+            disks.outgoing.send(disk, address, meeting)
             try:
                 _ask(connection, Op.LIBVIRT, disk)
             except LucError:
                 with suppress(LucError):
-                    self._disks.outgoing.keep(disk, address, meeting)
+                    disks.outgoing.keep(disk, address, meeting)
                 raise
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._open_meeting()
@@ -119,15 +122,15 @@ class Tunnel:
         """The handlers for incoming tunnels. They accept only VMs that are expected on this host."""
 
         def libvirt(connection: Connection, frame: Frame) -> None:
-            self._disks.incoming.meeting(frame.key)
+            self._meeting_of(frame.key)
             self._open_meeting()
             place = next((path for path in self._libvirt if path.exists()), self._libvirt[0])
             with _let_in(connection, place, "libvirtd") as libvirtd:
                 relay(libvirtd, connection.sock)
 
         def memory(connection: Connection, frame: Frame) -> None:
-            place, done = self._meeting / self._disks.incoming.meeting(frame.key), Event()
-            self._disks.check_writable(self._disks.folder(frame.key))
+            place, done = self._meeting / self._meeting_of(frame.key), Event()
+            self._check_drive(frame.key)
             with _let_in(connection, place, "QEMU") as qemu:
                 watch = Thread(target=self._watch_drive, args=(frame.key, qemu, done), daemon=True)
                 watch.start()
@@ -139,16 +142,25 @@ class Tunnel:
 
         return {Op.LIBVIRT: libvirt, Op.MEMORY: memory}
 
+    def _meeting_of(self, disk: str) -> str:
+        with self._owner(disk) as disks:
+            return disks.incoming.meeting(disk)
+
+    def _check_drive(self, disk: str) -> None:
+        with self._owner(disk) as disks:
+            disks.incoming.check_arrival(disk)
+
     def _watch_drive(self, disk: str, qemu: socket.socket, done: Event) -> None:
-        """Abort an incoming migration when the drive turns read-only. The VM keeps running on its source."""
-        try:
-            while not done.wait(DRIVE_CHECK_S):
-                self._disks.check_writable(self._disks.folder(disk))
-        except LucError as error:
-            with suppress(Refused, OSError):
-                self._disks.incoming.meeting(disk)  # refused in post-copy, where the guest needs the rest
-                log.error("the migration of the VM with disk %s is aborted: %s", disk, error)
-                qemu.shutdown(socket.SHUT_RDWR)
+        """Abort an incoming migration when the drive or the worker fails. The VM runs on at its source."""
+        while not done.wait(DRIVE_CHECK_S):
+            try:
+                self._check_drive(disk)
+            except LucError as error:
+                with suppress(LucError, OSError), self._owner(disk) as disks:
+                    if not disks.incoming.has_arrived(disk):  # in post-copy, the guest needs the rest
+                        log.error("the migration of the VM with disk %s is aborted: %s", disk, error)
+                        qemu.shutdown(socket.SHUT_RDWR)
+                    return
 
     def _open_meeting(self) -> None:
         """The folder is QEMU's, and closed to all others."""

@@ -210,6 +210,10 @@ class Mirror(LazyDisk):
             write_state(folder, state)
 
     @property
+    def id(self) -> str:
+        return self._base.state.id
+
+    @property
     def local(self) -> LocalCopy:
         """The local copy, for replication and migration."""
         return self._local

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from struct import error as struct_error
 from struct import pack, unpack_from
+from typing import NamedTuple
 
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.nbd.core.transmission import loop_for
@@ -21,6 +23,19 @@ _CAN = Feature.HAS_FLAGS | Feature.FLUSH | Feature.CACHE | Feature.MULTI_CONN
 _CAN_WRITE = Feature.FUA | Feature.TRIM | Feature.WRITE_ZEROES | Feature.FAST_ZERO
 
 
+class Negotiation(NamedTuple):
+    """A handshake that another process continues, by answering the `option`."""
+
+    flags: int
+    structured: bool
+    option: int
+    data: bytes
+
+
+Route = Callable[[str, socket.socket, Negotiation], bool]
+"""Passes a client to the process that has the named export. Returns False if that is this process."""
+
+
 class Handshake:
     """Negotiates one client's options. `run` returns the `Transmission` that serves the client."""
 
@@ -34,19 +49,14 @@ class Handshake:
         self._allocation: str | None = None
         """The export for which the client negotiated block status."""
 
-    def run(self) -> Transmission | None:
-        """None when the client leaves without an export. Raises `Malformed`, or `OSError` from the socket."""
-        self._sock.sendall(
-            wire.GREETING.pack(wire.NBD_MAGIC, wire.OPTION_MAGIC, wire.FIXED_NEWSTYLE | wire.NO_ZEROES)
-        )
-        (flags,) = wire.CLIENT_FLAGS.unpack(self._receive(wire.CLIENT_FLAGS.size))
-        if flags & ~(wire.FIXED_NEWSTYLE | wire.NO_ZEROES):
-            raise Malformed("unknown flags")
-        for _ in range(MAX_OPTIONS):
-            magic, option, length = wire.OPTION.unpack(self._receive(wire.OPTION.size))
-            if magic != wire.OPTION_MAGIC or length > MAX_OPTION_BYTES:
-                raise Malformed("not an option")
-            data = self._receive(length)
+    def run(self, route: Route | None = None, begun: Negotiation | None = None) -> Transmission | None:
+        """None when the client leaves or is passed on. Raises `Malformed`, or `OSError` from the socket."""
+        flags, self._structured = (begun.flags, begun.structured) if begun else (self._greet(), False)
+        for number in range(MAX_OPTIONS):
+            option, data = (begun.option, begun.data) if begun and not number else self._next_option()
+            name = _export_in(option, data)
+            if route and name and route(name, self._sock, Negotiation(flags, self._structured, option, data)):
+                return None
             if option == Option.EXPORT_NAME:
                 return self._export_name(data, zeroes=not flags & wire.NO_ZEROES)
             if option == Option.ABORT:
@@ -60,6 +70,21 @@ class Handshake:
             if export is not None:
                 return self._transmission(export)
         raise Malformed("too many options")
+
+    def _greet(self) -> int:
+        self._sock.sendall(
+            wire.GREETING.pack(wire.NBD_MAGIC, wire.OPTION_MAGIC, wire.FIXED_NEWSTYLE | wire.NO_ZEROES)
+        )
+        (flags,) = wire.CLIENT_FLAGS.unpack(self._receive(wire.CLIENT_FLAGS.size))
+        if flags & ~(wire.FIXED_NEWSTYLE | wire.NO_ZEROES):
+            raise Malformed("unknown flags")
+        return int(flags)
+
+    def _next_option(self) -> tuple[int, bytes]:
+        magic, option, length = wire.OPTION.unpack(self._receive(wire.OPTION.size))
+        if magic != wire.OPTION_MAGIC or length > MAX_OPTION_BYTES:
+            raise Malformed("not an option")
+        return option, self._receive(length)
 
     def _answer(self, option: int, data: bytes) -> Export | None:
         """Answer one option. Returns the export if the client selects one."""
@@ -157,6 +182,15 @@ class Handshake:
                 raise Malformed("disconnected during the handshake")
             data += part
         return bytes(data)
+
+
+def _export_in(option: int, data: bytes) -> str:
+    with suppress(struct_error, UnicodeDecodeError):
+        if option == Option.EXPORT_NAME:
+            return data.decode()
+        if option in (Option.INFO, Option.GO, Option.LIST_META_CONTEXT, Option.SET_META_CONTEXT):
+            return _text(data)[0]
+    return ""
 
 
 def _text(data: bytes) -> tuple[str, bytes]:

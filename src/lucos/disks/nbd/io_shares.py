@@ -50,6 +50,10 @@ class Shares:
             }
 
     @property
+    def are_set(self) -> bool:
+        return bool(self._shares)
+
+    @property
     def unasked_s(self) -> float:
         """How long a disk may be served without `begin`, after that has returned False."""
         return CONTEST_S / 5 if self._shares else WAIT_MAX_S

@@ -15,7 +15,7 @@ from urllib.parse import quote
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.disks.nbd.core.library import Unavailable, unavailable
 from lucos.disks.nbd.faults import ExportHealth
-from lucos.disks.nbd.handshake import Handshake
+from lucos.disks.nbd.handshake import Handshake, Negotiation, Route
 from lucos.disks.nbd.io_shares import Shares
 from lucos.disks.nbd.transmission import Export, Malformed, Transmission
 from lucos.disks.service.qemu_user import QemuUser, reserve
@@ -40,20 +40,20 @@ class NbdServer:
     supply an export for an unknown name, for the duration of a connection. The server takes over the path and
     the pending clients of the listener `queued`. While `opening`, clients wait for missing exports, because
     QEMU would sleep for seconds before a retry. Raises `InputError` for an invalid address and `Refused` for
-    an unavailable one.
+    an unavailable one. Without an address, it serves only the clients of `let_in`.
     """
 
     def __init__(
         self,
         exports: Iterable[Export],
-        address: str,
+        address: str | None,
         user: QemuUser | None = None,
         lend: Callable[[str], AbstractContextManager[Export | None]] = lambda _: nullcontext(),
         queued: socket.socket | None = None,
         *,
         opening: bool = False,
     ) -> None:
-        if missing := unavailable():
+        if address and (missing := unavailable()):
             log.info("disks are served without the compiled core: %s", missing.reason)
         self._lend = lend
         self.shares = Shares()
@@ -64,6 +64,12 @@ class NbdServer:
         self._opening = opening
         self._closing = Event()
         self._path: Path | None = None
+        self._route: Route | None = None
+        self._thread = Thread(target=self._accept, name="nbd", daemon=True)
+        if address is not None:
+            self._listen(address, user, queued)
+
+    def _listen(self, address: str, user: QemuUser | None, queued: socket.socket | None) -> None:
         kind, _, place = address.partition(":")
         host, _, port = place.rpartition(":")
         try:
@@ -83,18 +89,17 @@ class NbdServer:
                 raise InputError(f"cannot serve at '{address}'", hint="write unix:PATH or tcp:HOST:PORT")
         except (OSError, OverflowError) as error:
             raise Refused(f"cannot serve at {address}: {getattr(error, 'strerror', None) or error}") from None
-        self._thread = Thread(target=self._accept, name="nbd", daemon=True)
         self._thread.start()
         if queued:
             with queued, suppress(BlockingIOError):
                 queued.setblocking(False)
                 while True:
-                    self._let_in(queued.accept()[0])
+                    self.let_in(queued.accept()[0])
 
-    def opened(self) -> None:
-        """End the `opening` phase: all previous exports have been added again."""
+    def opened(self, route: Route | None = None) -> None:
+        """End the `opening` phase: all previous exports have been added again, or `route` knows them."""
         with self._lock:
-            self._opening = False
+            self._opening, self._route = False, route
             self._added.notify_all()
 
     def add(self, export: Export) -> None:
@@ -148,9 +153,10 @@ class NbdServer:
         """As `remove` for all exports; no thread and no socket is left."""
         self._closing.set()
         self.opened()
-        self._listener.shutdown(socket.SHUT_RDWR)
-        self._thread.join()
-        self._listener.close()
+        if self._thread.ident:
+            self._listener.shutdown(socket.SHUT_RDWR)
+            self._thread.join()
+            self._listener.close()
         if self._path is not None:
             self._path.unlink(missing_ok=True)
         with self._lock:
@@ -161,30 +167,35 @@ class NbdServer:
         while not self._closing.is_set():
             try:
                 sock, _ = self._listener.accept()
-                self._let_in(sock)
+                self.let_in(sock)
             except (OSError, RuntimeError) as error:
                 if not self._closing.is_set():
                     log.error("an NBD client cannot be accepted: %s", error)
                     self._closing.wait(1.0)  # out of files, threads or memory, most likely
 
-    def _let_in(self, sock: socket.socket) -> None:
+    def let_in(self, sock: socket.socket, begun: Negotiation | None = None) -> None:
         with self._lock:
             self._clients = {client for client in self._clients if client.thread.is_alive()}
             if self._closing.is_set() or len(self._clients) >= MAX_CLIENTS:
                 sock.close()
                 return
             client = _Client(sock)
-            client.thread = Thread(target=self._serve, args=(client,), name="nbd-client", daemon=True)
+            client.thread = Thread(target=self._serve, args=(client, begun), name="nbd-client", daemon=True)
             client.thread.start()
             self._clients.add(client)
 
-    def _serve(self, client: _Client) -> None:
+    def _serve(self, client: _Client, begun: Negotiation | None) -> None:
         """One client, from its handshake to its end."""
         sock, loans = client.sock, ExitStack()
 
-        def borrow(name: str) -> Export | None:
+        def route(name: str, sock: socket.socket, negotiation: Negotiation) -> bool:
             with self._lock:
                 self._added.wait_for(lambda: name in self._exports or not self._opening)
+                other = self._route
+            return other is not None and other(name, sock, negotiation)
+
+        def borrow(name: str) -> Export | None:
+            with self._lock:
                 if name in self._exports:
                     return self._exports[name]
             client.borrowed = loans.enter_context(self._lend(name))
@@ -196,7 +207,7 @@ class NbdServer:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             sock.settimeout(HANDSHAKE_S)
-            transmission = Handshake(sock, self._exports, borrow).run()
+            transmission = Handshake(sock, self._exports, borrow).run(route, begun)
             sock.settimeout(None)
             if transmission is not None and self._admit(client, transmission):
                 transmission.run(self.shares)

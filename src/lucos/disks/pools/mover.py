@@ -45,9 +45,11 @@ class _Outdated(Exception):
 
 
 class PoolMover:
-    def __init__(self, disks: ServedDisks) -> None:
+    def __init__(self, disks: ServedDisks, *, replicas: bool = True) -> None:
         self._disks, self._table = disks, disks.pools
-        self._kinds: tuple[Residents, ...] = DiskResidents(disks), disks.replication.secondaries
+        self._kinds: tuple[Residents, ...] = (DiskResidents(disks),)
+        if replicas:
+            self._kinds += (disks.replication.secondaries,)
         self._progress: dict[str, str] = {}
         self._failed: dict[str, tuple[str, float]] = {}  # why, and when to try again
         self._changing, self._closing = Lock(), Event()
@@ -69,7 +71,7 @@ class PoolMover:
         with self._changing:
             if change:
                 self._table.probe()
-                self._table.apply(change, lambda key: len(self._contents(key)))
+                self._table.apply(change, self._count)
                 self._failed = {}
             return tuple(replace(self._table.row(key), disks=self._contents(key)) for key in self._table.keys)
 
@@ -83,6 +85,20 @@ class PoolMover:
                     if primary := self._disks.replication.primaries.get(name):
                         primary.policy = folder.record.policy
                 self._failed.pop(name, None)
+
+    def retry_now(self, name: str) -> None:
+        self._failed.pop(name, None)
+
+    def progress(self) -> dict[str, str]:
+        return dict(self._progress)
+
+    def move(self, disk: str, key: str) -> None:
+        """Move one disk, if it still belongs in the pool `key`."""
+        try:
+            with suppress(_Outdated):
+                self._move(self._kinds[0], self._disks.folder(disk), key)
+        finally:
+            self._progress = {name: it for name, it in self._progress.items() if it.startswith("waits")}
 
     def watch(self) -> None:
         """Probe the pools, and act on those that have failed or returned."""
@@ -107,7 +123,7 @@ class PoolMover:
 
     def move_all(self) -> None:
         self._sweep()
-        due = {folder.name: (kind, folder) for kind, folder in self._all() if self._destination(folder)}
+        due = {folder.name: (kind, folder) for kind, folder in self._listed() if self._destination(folder)}
         self._progress = {}
         self._failed = {name: it for name, it in [*self._failed.items()] if name in due}
         for name, (kind, folder) in due.items():
@@ -136,6 +152,13 @@ class PoolMover:
     def _all(self) -> Iterator[tuple[Residents, DiskFolder]]:
         return ((kind, folder) for kind in self._kinds for folder in kind.folders())
 
+    def _listed(self) -> Iterator[tuple[Residents, DiskFolder]]:
+        """Like `_all`, but it may include disks of other processes."""
+        return self._all()
+
+    def _count(self, key: str) -> int:
+        return len(self._contents(key))
+
     def _contents(self, key: str) -> tuple[PoolDisk, ...]:
         def row(kind: Residents, folder: DiskFolder) -> PoolDisk:
             disk = PoolDisk(folder.record.volume or folder.name, kind is not self._kinds[0])
@@ -144,7 +167,7 @@ class PoolMover:
             error, _ = self._failed.get(folder.name, ("", 0.0))
             return replace(disk, moving_to=to, progress=self._progress.get(folder.name, ""), error=error)
 
-        return tuple(row(kind, folder) for kind, folder in self._all() if folder.record.pool == key)
+        return tuple(row(kind, folder) for kind, folder in self._listed() if folder.record.pool == key)
 
     def _destination(self, folder: DiskFolder) -> str:
         """The name of the pool to move to, or "". A disk whose own pool is missing still leaves a drain."""
@@ -161,7 +184,7 @@ class PoolMover:
                     scratch = in_pool(kind.root, key) / MOVING
                     self._attend(partial(shutil.rmtree, scratch, ignore_errors=True), {key})
 
-    def _move(self, kind: Residents, folder: DiskFolder) -> None:
+    def _move(self, kind: Residents, folder: DiskFolder, only_to: str | None = None) -> None:
         name, source, to = folder.name, folder.path, self._destination(folder)
         self._table.check(folder.record.pool)
         if not to or self._waits(kind, name):
@@ -171,6 +194,8 @@ class PoolMover:
             return
         key, stamp, mirror = self._table.choose(to), _stamp(source), kind.open_mirror(name)
         total_bytes = (data_bytes if is_shared(folder.record.pool) else allocated_bytes)(source)
+        if only_to not in (None, key):
+            raise _Outdated
         if total_bytes >= (free_bytes := unreserved_bytes(in_pool(kind.root, key))):
             raise Refused(f"the pool {to} has space for {amount(free_bytes)}, not for {amount(total_bytes)}")
         self._failed.pop(name, None)

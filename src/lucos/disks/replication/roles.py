@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event, Thread
+from typing import NamedTuple
 
 from lucos.common.errors import LucError, Refused
 from lucos.compat.disk_journals import Journals
@@ -37,6 +38,13 @@ SWEEP_S = 60.0
 log = logging.getLogger(__name__)
 
 
+class HostReplicas(NamedTuple):
+    """The parts of `Replication` that only one process of a host may have."""
+
+    secondaries: Secondaries
+    recovery: Recovery
+
+
 class Replication:
     """`folder` has this host's disks, which others reach at `address`. Callers have the lock of a disk.
 
@@ -53,10 +61,13 @@ class Replication:
         copy_bytes_s: float,
         set_aside: Callable[[str], None],
         pools: PoolTable,
+        borrowed: HostReplicas | None = None,
     ) -> None:
         self.journals = Journals(folder.with_name(JOURNALS))
-        self.secondaries = Secondaries(folder.with_name(REPLICAS), folder, blobs, pools)
-        self.recovery = Recovery(blobs, self._reach_record, folder.with_name(REPLAYS))
+        self.secondaries, self.recovery = borrowed or HostReplicas(
+            Secondaries(folder.with_name(REPLICAS), folder, blobs, pools),
+            Recovery(blobs, self._reach_record, folder.with_name(REPLAYS)),
+        )
         self.lives = Generations(blobs)
         self.primaries: dict[str, Primary] = {}
         self.node = peers.name if peers else ""
@@ -67,7 +78,8 @@ class Replication:
         self._set_aside = set_aside
         self._closing = Event()
         self._thread = Thread(target=self._run, name="replicas", daemon=True)
-        self._thread.start()
+        if not borrowed:
+            self._thread.start()
 
     # --- Other hosts ------------------------------------------------------------------------------------
 
@@ -202,9 +214,10 @@ class Replication:
 
     def close(self) -> None:
         self._closing.set()
-        self._thread.join()
-        self.journals.close()
-        self.secondaries.close()
+        if self._thread.ident:
+            self._thread.join()
+            self.journals.close()
+            self.secondaries.close()
 
     def _run(self) -> None:
         while not self._closing.wait(SWEEP_S):

@@ -69,6 +69,9 @@ class Operation(NamedTuple):
     handler: Callable[..., object]
     takes_request: bool = False
 
+    def perform(self, asked: Request[Any]) -> object:
+        return self.handler(asked) if self.takes_request else self.handler(**msgspec.structs.asdict(asked))
+
 
 def operation(kind: Callable[P, Request[T]]) -> Callable[[Callable[P, T]], Operation]:
     """A row of a server's table: `operation(Kind)(handler)`. The handler gets the request's fields by name.
@@ -217,8 +220,7 @@ class _Handler(BaseRequestHandler):
         # Agents of 0.2.0 look for the words "KeyError: 'OP'" and "unexpected keyword".
         if call.op not in self.server.operations:
             raise Unsupported(f"no such operation (KeyError: '{call.op}')")
-        kind, handler, takes_request = self.server.operations[call.op]
+        kind = (found := self.server.operations[call.op]).kind
         if unknown := sorted(call.args.keys() - kind.__struct_fields__):
             raise Unsupported(f"{call.op} got an unexpected keyword: {', '.join(unknown)}")
-        asked = msgspec.convert(kind.upgrade(call.args), kind)
-        return handler(asked) if takes_request else handler(**msgspec.structs.asdict(asked))
+        return found.perform(msgspec.convert(kind.upgrade(call.args), kind))

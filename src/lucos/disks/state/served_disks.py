@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 
 from lucos.common.atomic_files import sync_folder
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.retries import Attempts, retry
 from lucos.disks.guest.creation import DiskCreator
 from lucos.disks.guest.folders import DiskFolder, Label, disk_names
 from lucos.disks.guest.generations import Generations, said
@@ -26,6 +27,7 @@ from lucos.disks.migration.incoming_disk import IncomingDisk
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.local.chain import read_chain
+from lucos.disks.mirrors.local.layers import MirrorLocked
 from lucos.disks.nbd.exports import Exports
 from lucos.disks.nbd.server import NbdServer
 from lucos.disks.pools.layout import name_of
@@ -34,8 +36,9 @@ from lucos.disks.pools.table import PoolTable
 from lucos.disks.pools.watchdog import SILENT, PoolLocks
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State
-from lucos.disks.replication.roles import Replication
+from lucos.disks.replication.roles import HostReplicas, Replication
 from lucos.disks.state.guest_disk import Departure, GuestDisk
+from lucos.disks.state.ownership import NotOwned, Ownership
 from lucos.disks.state.record import DiskRecord, DiskState
 from lucos.images.blobs import Blobs
 from lucos.images.peers import Peers
@@ -45,6 +48,8 @@ from lucos.model.vm.volume import NAMELESS, may_commit, token_of
 
 COMMITS_MAX = 1024
 """Limit on concurrent commits. High, because a guest stays paused until its commit has started."""
+EXIT_S = 2.0
+"""How long a disk waits for a killed worker of the previous service. Then it is opened in the background."""
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +57,7 @@ Dial = Callable[[str], Dialler]
 
 
 class ServedDisks:
-    """This host's disks, by names that are never reused. Thread-safe."""
+    """The disks that this process owns, by names that are never reused. Thread-safe."""
 
     def __init__(
         self,
@@ -63,17 +68,22 @@ class ServedDisks:
         dial: Dial,
         peers: Peers | None,
         copy_bytes_s: float,
+        *,
+        owned: Ownership | None = None,
+        pools: PoolTable | None = None,
+        replicas: HostReplicas | None = None,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.root = folder
-        self.pools = PoolTable(folder)
+        self.owned = owned or Ownership(others=True)
+        self.pools = pools or PoolTable(folder)
         self.blobs = blobs
         self.generations = Generations(blobs)
         self.handovers = Handovers(blobs)
         self._hosts = Hosts(dial)
         self.reach = self._hosts.reach
         self.replication = Replication(
-            folder, blobs, self._hosts, address, peers, copy_bytes_s, self._set_aside, self.pools
+            folder, blobs, self._hosts, address, peers, copy_bytes_s, self._set_aside, self.pools, replicas
         )
         self.images = VmImages(blobs, self.generations)
         self.nvram = self.images.nvram
@@ -91,7 +101,7 @@ class ServedDisks:
         self._lookup = Lock()
         self._background = ThreadPoolExecutor(COMMITS_MAX, "commit")
         self._sweep: Future[None] | None = None
-        for name in disk_names(folder):
+        for name in filter(self.owned.__contains__, disk_names(folder)):
             self._recover_at_start(self._known.setdefault(name, self.folder(name)))
         self.sweep_soon()
 
@@ -105,9 +115,44 @@ class ServedDisks:
         self._hosts.close()
 
     def folder(self, disk: str) -> GuestDisk:
-        """The disk of that name, which need not exist."""
+        """The disk of that name, which need not exist. Raises `NotOwned`."""
         with self._lookup:
+            if disk not in self.owned:
+                raise NotOwned(disk)
             return self._referenced.get(disk) or self._referenced.setdefault(disk, GuestDisk(self.root, disk))
+
+    def adopt(self, disk: str, *, reopen: bool = False) -> None:
+        """Own a disk that no other process owns any more."""
+        if disk in self.owned:
+            return
+        self.owned.change(disk, owned=True)
+        if (folder := self.folder(disk)).has_files:
+            self._recover_at_start(self._known.setdefault(disk, folder))
+            if reopen and folder.exists:
+                self.reopen(folder)
+
+    def disown(self, disk: str) -> bool:
+        """Close a disk and leave it to another process. Returns whether it was open."""
+        with self.locks.held(disk):
+            folder = self.folder(disk)
+            folder.persist()
+            was_open = folder.served is not None
+            self.stop(disk)
+            with self._lookup:
+                folder.disowned = True
+                self.owned.change(disk, owned=False)
+                self._known.pop(disk, None)
+                self._referenced.pop(disk, None)
+            return was_open
+
+    def is_resting(self, disk: str) -> bool:
+        """Whether a disk is deleted, or is stopped with no work that closing it would abort. No I/O."""
+        if (folder := self._known.get(disk)) is None:
+            return True
+        mirror, primary = folder.mirror, self.replication.primaries.get(disk)
+        if folder.known_state not in (DiskState.STOPPED, DiskState.STOPPED_WITHDRAWN) or folder.checkpoint:
+            return False
+        return not (primary and primary.risk) and (mirror.whole if mirror else not folder.served)
 
     def all(self) -> list[GuestDisk]:
         return [*self._known.values()]
@@ -440,10 +485,10 @@ class ServedDisks:
         if folder.retry:
             return
         try:
-            self.opened(folder.name)
+            retry(partial(self.opened, folder.name), MirrorLocked, Attempts(0.02, EXIT_S))
         except (LucError, OSError) as error:
             log.error("the disk %s cannot be served: %s", folder.name, error)
-            if isinstance(error, StoreAway | OSError):
+            if isinstance(error, StoreAway | OSError | MirrorLocked):
                 folder.retry = "open"
 
     def resolve_handovers(self) -> None:

@@ -7,12 +7,12 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from threading import Event, Lock, Thread
+from typing import Protocol
 
 from lucos.common.errors import LucError, Refused
-from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.store.repair import Repairer
 from lucos.disks.store.storage_hosts import StorageHosts
-from lucos.images.blobs import Blobs
+from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.maintenance.evacuation import evacuate
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead
 from lucos.images.blobs.maintenance.repair import stand_alone
@@ -38,6 +38,14 @@ WHOLE, GIVEN = "whole", "given"
 log = logging.getLogger(__name__)
 
 
+class HostDisks(Protocol):
+    """See `GuestDisks`."""
+
+    def busy(self) -> bool: ...
+    def bases(self) -> list[Version]: ...
+    def catch_up(self) -> None: ...
+
+
 def release(blobs: Blobs, node: str) -> None:
     """End the intents of a removed host, and a collection that it ran. Its pins wait for `Verb.UNPIN`."""
     mark_removed(blobs, node)
@@ -48,7 +56,7 @@ def release(blobs: Blobs, node: str) -> None:
 class Upkeep:
     """Maintains local copies of a remote store until `close`. Does nothing for a local store."""
 
-    def __init__(self, blobs: Blobs, disks: GuestDisks, peers: Peers) -> None:
+    def __init__(self, blobs: Blobs, disks: HostDisks, peers: Peers) -> None:
         self._blobs = blobs
         self._disks = disks
         self._peers = peers
@@ -98,7 +106,7 @@ class SharedUpkeep:
     def __init__(
         self,
         blobs: Blobs,
-        disks: GuestDisks,
+        disks: HostDisks,
         peers: Peers,
         storage_hosts: StorageHosts,
         repairer: Repairer,

@@ -6,6 +6,7 @@ This is a cache: all disks share it, and each read is verified. It may have the 
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
@@ -151,6 +152,13 @@ class Fetched:
             return _LocalSnapshot(base, self, found, self._since(mirror, found, base.version.root))
         return base
 
+    def leaf_of(self, mirror: str, base: Snapshot, number: int, chunks: range) -> tuple[bytes, bool]:
+        """See `LeafSnapshot.leaf`. Also returns whether the leaf is right for all its chunks."""
+        if isinstance(local := self.over(mirror, base), _LocalSnapshot):
+            return local.leaf(number, chunks), not local.is_changed(number, range(FANOUT))
+        pointer = base.tree.leaf_pointer(number * FANOUT)
+        return b"" if pointer == NOTHING else base.tree.load(pointer, LEAF_BYTES), True
+
     def put_leaf(self, ref: ChunkRef, leaf: bytes) -> None:
         """Prefers a file of its own: the image store cannot confirm a leaf, so a leaf would pin its pack."""
         if not self.store.create(ref.key, leaf):
@@ -220,36 +228,52 @@ class Fetched:
         self.store.close()
 
 
-class _LocalSnapshot(Snapshot):
+class LeafSnapshot(Snapshot, ABC):
+    """The same version as `base`, with another source for the leaves of its tree."""
+
+    def __init__(self, base: Snapshot) -> None:
+        super().__init__(base.version, base.tree, base._providers, base._threads, base._pending)
+
+    @abstractmethod
+    def leaf(self, number: int, chunks: range) -> bytes:
+        """A leaf whose entries for `chunks` are those of this version; empty for zeros."""
+
+    def refs(self, first: int, count: int) -> list[ChunkRef | None]:
+        found: list[ChunkRef | None] = []
+        while len(found) < count:
+            number, at = divmod(first + len(found), FANOUT)
+            chunks = range(at, min(FANOUT, at + count - len(found)))
+            leaf = self.leaf(number, chunks)
+            found += (ref_in(leaf, index) for index in chunks) if leaf else [None] * len(chunks)
+        return found
+
+
+class _LocalSnapshot(LeafSnapshot):
     def __init__(
         self, base: Snapshot, fetched: Fetched, leaves: LeafMap, commits: dict[bytes, Changes] | None
     ) -> None:
-        super().__init__(base.version, base.tree, base._providers, base._threads, base._pending)
+        super().__init__(base)
         self._fetched = fetched
         self._leaves = leaves.leaves
         self._commits = commits
 
     def _entry(self, number: int, chunks: range) -> bytes:
         entry = self._leaves.get(number, NOTHING)
-        if self._commits is not None and not any(it.touch(number, chunks) for it in self._commits.values()):
+        if self._commits is not None and not self.is_changed(number, chunks):
             return entry
         pointer = self.tree.leaf_pointer(number * FANOUT)
         return entry if entry.startswith(pointer) else pointer
 
-    def refs(self, first: int, count: int) -> list[ChunkRef | None]:
-        found: list[ChunkRef | None] = []
-        while len(found) < count:
-            number, at = divmod(first + len(found), FANOUT)
-            size = min(FANOUT - at, count - len(found))
-            if (entry := self._entry(number, range(at, at + size))) == NOTHING:
-                found += [None] * size
-                continue
-            try:
-                leaf = self._fetched.cached_leaf(entry)
-            except NoObject:
-                leaf = self.tree.load(entry[:POINTER_BYTES], LEAF_BYTES)
-            found += (ref_in(leaf, index) for index in range(at, at + size))
-        return found
+    def is_changed(self, number: int, chunks: range) -> bool:
+        return any(it.touch(number, chunks) for it in (self._commits or {}).values())
+
+    def leaf(self, number: int, chunks: range) -> bytes:
+        if (entry := self._entry(number, chunks)) == NOTHING:
+            return b""
+        try:
+            return self._fetched.cached_leaf(entry)
+        except NoObject:
+            return self.tree.load(entry[:POINTER_BYTES], LEAF_BYTES)
 
     def here(self, ref: ChunkRef) -> bool:
         try:

@@ -211,9 +211,19 @@ class Providers:
             provider.leaves = store.name in leaving
             providers.append(provider)
         self.settings, self.quorum, self.all = settings, quorum, providers
+        self.in_use = (
+            [it.store for it in providers],
+            settings,
+            {it.store.name for it in providers if it.leaves},
+        )
+        """The arguments of the last `use`, as one value."""
         waits = any(store.waits for store in stores)
         self.readers = settings.threads if waits else min(settings.threads, os.cpu_count() or 1)
         """How many chunks are best read at once."""
+
+    def named(self, name: str) -> ChunkStore:
+        """A store that is or was in use."""
+        return next(store for store in self._stores if store.name == name)
 
     def close(self) -> None:
         self._threads.shutdown()

@@ -247,8 +247,12 @@ def open_lock(folder: Path) -> int:
     return os.open(folder, os.O_RDONLY) if shared_pool_of(folder) else reserved(folder / DISK, 0)
 
 
+class MirrorLocked(Refused):
+    """Another process has the mirror open."""
+
+
 def lock_mirror(fd: int, folder: Path) -> None:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise Refused(f"the mirror in {folder} is open in another process") from None
+        raise MirrorLocked(f"the mirror in {folder} is open in another process") from None

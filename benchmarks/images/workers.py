@@ -1,0 +1,46 @@
+"""What a worker for each VM costs a host: CPU to start, memory, CPU at rest, and CPU for a list of all disks.
+
+The disk services are those of `durability`. LUC_BENCH_VMS sets the number of VMs.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from benchmarks.images.durability import three_hosts
+from rich.console import Console
+
+from lucos.model.vm.durability import HOST
+
+VMS, REST_S, LISTS = int(os.environ.get("LUC_BENCH_VMS", "200")), 10.0, 5
+
+
+def proportional_mib(pids: list[int]) -> float:
+    texts = (Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids)
+    return sum(int(text.partition("Pss:")[2].split()[0]) for text in texts) / 1024
+
+
+def show_workers(console: Console) -> None:
+    with three_hosts() as (host, *_):
+
+        def used_ms() -> float:
+            return 1000 * sum(
+                time.clock_gettime(~pid << 3 | 2) for pid in host.pids
+            )  # clock_getcpuclockid(3)
+
+        def cpu_ms(work: Callable[[], object]) -> float:
+            before_ms = used_ms()
+            work()
+            return (used_ms() - before_ms) / VMS
+
+        before_mib = proportional_mib(host.pids)
+        start_ms = cpu_ms(lambda: [host.attach(f"d{n}", f"ve.vm{n}", 16 << 30, HOST) for n in range(VMS)])
+        console.print(f"for each of {VMS} VMs\nattach a disk: {start_ms:.0f} ms of CPU")
+        console.print(f"at rest: {cpu_ms(lambda: time.sleep(REST_S)) / REST_S:.2f} ms of CPU a second")
+        console.print(
+            f"list: {cpu_ms(lambda: [host.disks.local({}) for _ in range(LISTS)]) / LISTS:.1f} ms of CPU"
+        )
+        console.print(f"memory: {(proportional_mib(host.pids) - before_mib) / VMS:.1f} MiB")

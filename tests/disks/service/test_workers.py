@@ -1,0 +1,304 @@
+"""Real disk services with a worker for each VM. Workers and services are killed and stopped under I/O."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from random import Random
+from threading import Event
+
+import pytest
+
+from lucos.actors.keeping import LocalDisk
+from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Unreachable
+from lucos.disks.nbd import protocol as nbd
+from lucos.disks.service import control
+from lucos.images.blobs import Blobs
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.peers import Peer
+from lucos.images.stores.addresses import open_store
+from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.storage import protocol
+from lucos.storage.settings import ServiceSettings
+from support.images.nbd_client import Client
+
+BLOCK, BLOCKS = 4096, 256
+IMAGE = Random(1).randbytes(BLOCK * BLOCKS)
+PROGRAM = """
+from lucos.storage import daemon
+from lucos.storage.workers import owners
+{}
+daemon.main()
+"""
+
+
+class Service:
+    def __init__(self, folder: Path, name: str, changes: str = "") -> None:
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self.peer = Peer(name, *probe.getsockname())
+        guests, store = folder / name / "guests", str(folder / "store")
+        self.settings = ServiceSettings(
+            name, guests, folder / f"{name}.nbd", "127.0.0.1", self.peer.port, (store,)
+        )
+        self._program = PROGRAM.format(changes)
+        self.start()
+
+    def start(self) -> None:
+        self.process = subprocess.Popen([sys.executable, "-c", self._program, self.settings.command()[-1]])
+        wait_until(lambda: control.answers(self.settings.folder), PATIENCE_S, "the service")
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def ask(self, request):
+        return control.ask(self.settings.folder, request, PATIENCE_S)
+
+    def attach(self, disk: str, vm: str = "", **options) -> None:
+        self.ask(protocol.Attach(disk, "base", vm or f"shop.{disk}", **options))
+
+    def pids(self) -> dict[str, int]:
+        return self.ask(protocol.Workers())
+
+    def listed(self) -> dict[str, LocalDisk]:
+        return {it.disk: it for it in self.ask(protocol.ListDisks())[0]}
+
+    def kill_worker(self, disk: str) -> None:
+        os.kill(old := self.pids()[disk], signal.SIGKILL)
+        wait_until(lambda: self.pids()[disk] not in (0, old), PATIENCE_S, "a new worker")
+
+    def wait_replica(self, disk: str) -> None:
+        wait_until(lambda: self.listed()[disk].replica, PATIENCE_S, "the replica")
+
+    @contextmanager
+    def guest(self, disk: str) -> Iterator[Client]:
+        with Client(str(self.settings.socket)) as guest:
+            guest.sock.settimeout(PATIENCE_S)
+            guest.choose(disk)
+            yield guest
+
+    def write(self, disk: str, block: int, value: int) -> None:
+        with self.guest(disk) as guest:
+            write(guest, block, value)
+
+    def read(self, disk: str, block: int) -> bytes:
+        with self.guest(disk) as guest:
+            return guest.ask(nbd.READ, block * BLOCK, BLOCK).data
+
+
+def filled(value: int) -> bytes:
+    return value.to_bytes(4) * (BLOCK // 4)
+
+
+def write(guest: Client, block: int, value: int) -> None:
+    assert not (guest.ask(nbd.WRITE, block * BLOCK, BLOCK, filled(value)).error)
+    assert not (guest.ask(nbd.FLUSH).error)
+
+
+@contextmanager
+def services(folder: Path, number: int, changes: str = "") -> Iterator[list[Service]]:
+    with closing(Blobs([open_store(str(folder / "store"))])) as blobs, blobs.keeping():
+        blobs.write(blob := blobs.create(), 0, IMAGE)
+        Catalogue(blobs).add("base", blob)
+    with ExitStack() as stack:
+        found = [stack.enter_context(closing(Service(folder, f"h{n}", changes))) for n in range(number)]
+        for each in found:
+            each.ask(protocol.Know([it.peer for it in found if it is not each]))
+        yield found
+
+
+@contextmanager
+def exiting(pid: int) -> Iterator[None]:
+    with open(os.pidfd_open(pid), "rb", buffering=0) as process:
+        yield
+        assert select.select([process], [], [], PATIENCE_S)[0]
+
+
+@pytest.fixture(scope="module")
+def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Service]]:
+    with services(tmp_path_factory.mktemp("workers"), 2, "owners.IDLE_S = 0.0") as found:
+        yield found
+
+
+def test_a_killed_worker_loses_no_flushed_write_and_disturbs_no_other_vm(hosts: list[Service]) -> None:
+    host, values, flushed = hosts[0], count(1), {}
+    host.attach("db", replicated=True)
+    host.attach("data", "data+disk", group="shop.db")
+    host.attach("web")
+    before = host.pids()
+    assert before["db"] == before["data"] != before["web"]
+
+    def commit_until_cut(busy: Event) -> None:
+        with host.guest("db") as guest, suppress(EOFError, ConnectionError):
+            for value in values:
+                flushed.pop(block := value * 37 % BLOCKS, None)
+                write(guest, block, value)
+                flushed[block] = value
+                if value % 10 == 0:
+                    busy.set()
+
+    with host.guest("web") as other, ThreadPoolExecutor() as threads:
+        for _ in range(3):
+            writing = threads.submit(commit_until_cut, busy := Event())
+            assert busy.wait(PATIENCE_S)
+            host.kill_worker("db")
+            writing.result()
+            write(other, 0, 1)
+            assert all(host.read("db", block) == filled(value) for block, value in flushed.items())
+    assert host.pids()["web"] == before["web"]
+    host.wait_replica("db")
+
+
+def test_a_stopped_disk_needs_no_worker(hosts: list[Service]) -> None:
+    host = hosts[0]
+    host.attach("first", "shop.cron")
+    host.write("first", 3, 7)
+    with host.guest("first") as guest:
+        with pytest.raises(Refused, match="in use"):
+            host.attach("early", "shop.other", again=True, former="first")
+        with pytest.raises(AlreadyExists):
+            host.attach("first", "shop.other")
+        write(guest, 4, 8)  # the refusals have not closed the disk
+    with exiting(host.pids()["first"]):
+        host.ask(protocol.End("first"))
+        wait_until(
+            lambda: host.listed()["first"].ended and "first" not in host.pids(), PATIENCE_S, "its rest"
+        )
+    host.attach("second", "shop.cron", again=True, former="first")
+    assert host.pids()["second"]
+    assert "first" not in host.listed()
+    assert host.read("second", 3) == filled(7)
+    host.ask(protocol.End("second"))
+    hosts[1].attach("third", "shop.cron", again=True, former="second", source=host.peer.name)
+    assert hosts[1].read("third", 4) == filled(8)
+
+
+@pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_disk_migrates_between_workers(hosts: list[Service], killed: bool) -> None:
+    (source, target), disk = hosts, f"moving{killed:d}"
+    source.attach(disk, replicated=True)
+    source.write(disk, 1, 1)
+    source.wait_replica(disk)
+    precopy = protocol.Precopy(disk, target.peer.address)
+    wait_until(lambda: source.ask(precopy) is None, PATIENCE_S, "the copy")
+    source.ask(protocol.Send(disk, target.peer.address))
+    assert target.read(disk, 1) == filled(1)
+    if killed:
+        source.kill_worker(disk)
+    source.write(disk, 2, 2)
+    target.write(disk, 3, 3)
+    assert [target.read(disk, block) for block in range(4)] == [IMAGE[:BLOCK], *map(filled, (1, 2, 3))]
+    wait_until(lambda: disk not in source.listed(), PATIENCE_S, "the release of the source")
+    target.wait_replica(disk)
+
+
+FAILS_TO_OPEN_ONCE = """
+from unittest.mock import DEFAULT, Mock
+from lucos.storage.workers import host_proxies
+host_proxies.Secondary = Mock(wraps=host_proxies.Secondary)
+host_proxies.Secondary.open.side_effect = [OSError(28, "No space left on device"), DEFAULT]
+"""
+
+
+@pytest.mark.slow
+def test_a_promoted_replica_that_fails_to_open_keeps_its_data(tmp_path: Path) -> None:
+    with services(tmp_path, 2, FAILS_TO_OPEN_ONCE) as (source, target):
+        source.attach("db")
+        source.write("db", 1, 1)
+        wait_until(
+            lambda: source.ask(protocol.Precopy("db", target.peer.address)) is None, PATIENCE_S, "the copy"
+        )
+        source.ask(protocol.Send("db", target.peer.address))
+        with pytest.raises(OperationFailed, match="full"):
+            target.ask(protocol.Take("db"))
+        target.ask(protocol.Take("db"))
+        assert target.read("db", 1) == filled(1)
+
+
+@pytest.mark.slow
+def test_disks_of_two_workers_cross_to_another_site_together(hosts: list[Service], tmp_path: Path) -> None:
+    """Disks from an earlier release do not know their VM."""
+    host, path = hosts[0], str(tmp_path / "s")
+    for disk in ("old1", "old2"):
+        host.attach(disk)
+        host.write(disk, 0, 5)
+    assert host.ask(protocol.Unsaved(["old1", "old2"]))[0] == 2 * host.ask(protocol.Unsaved(["old1"]))[0] > 0
+    with socket.create_server(path, family=socket.AF_UNIX) as agent, ThreadPoolExecutor() as threads:
+        agent.settimeout(PATIENCE_S)
+        sending = threads.submit(host.ask, protocol.SendDisks({"a": "old1", "b": "old2"}, path))
+        with agent.accept()[0] as connection:
+            assert connection.recv(1)
+            assert host.ask(protocol.DiskBacklog(path)).total_bytes == 2 * len(IMAGE)
+        with pytest.raises(Unreachable, match="other site"):
+            sending.result()
+    assert host.pids()["old1"] == host.pids()["old2"]
+    assert host.read("old2", 0) == filled(5)
+
+
+@pytest.mark.slow
+def test_guests_with_different_shares_outlive_each_others_workers(hosts: list[Service]) -> None:
+    host = hosts[1]
+    host.ask(protocol.Share({"rich": 1000}))
+    for disk in ("rich", "poor"):
+        host.attach(disk)
+    with host.guest("rich") as rich, host.guest("poor") as poor:
+        for value in range(20):
+            write(poor if value % 2 else rich, 0, value)
+        host.kill_worker("rich")
+        write(poor, 0, 20)
+    assert host.read("rich", 0) == filled(18)
+
+
+@pytest.mark.slow
+def test_a_stuck_worker_holds_up_one_vm_and_is_replaced(tmp_path: Path) -> None:
+    with services(tmp_path, 1) as (host,):
+        host.attach("db")
+        host.write("db", 200, 9)
+        assert host.read("db", 0) == IMAGE[:BLOCK]
+        server = {"type": "unix", "path": str(host.settings.socket)}
+        source = json.dumps({"driver": "nbd", "server": server, "export": "db", "reconnect-delay": 300})
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+        with subprocess.Popen(["qemu-io", f"json:{source}"], **pipes) as qemu:
+            qemu.stdin.write("write -P 1 512k 4k\n")
+            assert "wrote" in qemu.stdout.readline()
+            with exiting(stuck := host.pids()["db"]):
+                os.kill(stuck, signal.SIGSTOP)
+                qemu.stdin.write("write -P 2 516k 4k\n")
+                host.attach("web")
+                assert host.read("web", 0) == IMAGE[:BLOCK]  # a chunk that the stuck worker holds
+                listed, health = host.listed(), host.ask(protocol.Health())
+                assert listed["db"].awaited
+                assert not listed["db"].whole
+                assert not listed["web"].unavailable
+                assert "worker does not answer" in health["db"].fault.message
+                assert not health["web"].fault
+                assert host.ask(protocol.Names()) == ["db", "web"]
+            assert "wrote" in qemu.communicate(timeout=PATIENCE_S)[0]
+        assert [host.read("db", it) for it in (128, 129, 200)] == [b"\1" * BLOCK, b"\2" * BLOCK, filled(9)]
+        assert not host.listed()["db"].unavailable
+
+
+@pytest.mark.slow
+def test_no_worker_outlives_its_service(tmp_path: Path) -> None:
+    with services(tmp_path, 1) as (host,):
+        host.attach("db")
+        for value, victim in enumerate(("service", "fork server", "stop")):
+            host.write("db", 0, value)
+            with exiting(worker := host.pids()["db"]):
+                os.kill(worker, signal.SIGSTOP)
+                forks = int(Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[1])
+                pid = forks if victim == "fork server" else host.process.pid
+                os.kill(pid, signal.SIGTERM if victim == "stop" else signal.SIGKILL)
+            host.process.wait(PATIENCE_S)
+            host.start()
+            assert host.read("db", 0) == filled(value)
