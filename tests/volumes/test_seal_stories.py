@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from lucos.api import requests
+from lucos.environments.messages import ENVIRONMENTS
+from lucos.environments.records.checkpoints import FOR_BACKUP
+from lucos.environments.workflows.checkpoint import SnapshotVms
 from lucos.model.vm.volume import seal_of
 from support.storage.volume_story import VM, Story
 from support.volume_history import KINDS, RESTART, described
@@ -91,6 +96,30 @@ def test_a_failover_after_the_end_of_replication_has_the_last_checkpoint_or_stop
     story.pass_time(60.0)
     assert story.fleet.where(VM) != story.home
     assert {*story.writes} <= {*story.laws.began[VM]}
+
+
+def test_the_image_of_a_running_vm_is_its_last_checkpoint() -> None:
+    story = Sealed()
+    last = story.laws.copies_of(story.checkpoints()[-1].disks[VM])[story.home].writes
+    for image in (VM, story.first):
+        story.wait(requests.Store(image))
+        assert story.store.get(VM).data.writes == last
+
+
+def test_a_start_from_the_store_names_the_newer_copies() -> None:
+    story = Sealed(REPLICATED, "")
+    back_up = partial(SnapshotVms, ve="a", vms=(), note=FOR_BACKUP, time_s=1.0, temporary=True)
+    assert story.type("backup", lambda agent: agent.runtime.ask(ENVIRONMENTS, back_up, 60.0)).ok
+    story.do(requests.Stop("a"))
+    for host in (story.home, story.replica):
+        story.luc.crash_host(host)
+    story.pass_time(30.0)
+    refusal = story.type("start", requests.Start("a")).error
+    story.wait(requests.Start("a", from_store=True), VM, "d+disk")
+    for text in (refusal, next(line for line in story.lines if "volume.behind" in line)):
+        assert "luc backup restore a" in text
+        assert "luc checkpoint restore a" in text
+    story.do(requests.Store(VM))
 
 
 def test_a_degraded_vm_uploads_its_checkpoint() -> None:

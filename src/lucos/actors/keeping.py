@@ -158,6 +158,7 @@ class SealDisk(Message, frozen=True):
 class ReleaseSeal(Message, frozen=True):
     """Upload a seal if its image exists and is empty, then drop it from the disk; answered by `Performed`.
 
+    The seal also becomes the latest version of the volume, unless that has newer data or another writer.
     The port sends `UnderWay` while it works. The request is idempotent.
     """
 
@@ -242,7 +243,7 @@ class Verb(StrEnum):
     fenced.
     `remove`: delete the image of a volume in the trash, with its saved memory, or the image of a seal.
     `seal`: create the empty `image` of a seal of the volume `source`, unless that volume has no image.
-    A temporary seal has no `source`.
+    A temporary seal has no `source`. Its version gets the `note`.
     `forget`: delete the store's writer records for `image`, unless that image exists.
     `recover`: commit another host's replica of `image`. Fails if the replica cannot be read.
     `promote`: turn the replica of `image` into an `ended` disk named `fence` on its host, and make that disk
@@ -295,6 +296,7 @@ class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):
     unless: str = ""
     held: bool = False
     owner: str = ""
+    note: str = ""
 
 
 class ChangeImage(Message, frozen=True):

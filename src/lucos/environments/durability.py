@@ -14,6 +14,7 @@ from lucos.model import RestartFrom, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.volumes.lineage import Lineage, said
+from lucos.volumes.safety import newer_copies
 
 REPLICATING_HOSTS = 2
 """Minimum number of hosts for default replication. With fewer, the VM would always be degraded."""
@@ -101,6 +102,7 @@ def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[
             risk = f"; its replica is on {volume.replica}, which does not answer"
         if site := volume.came_from:
             risk += f"; this site's store lacks the data that came from {site}, whose trash keeps a copy"
+        risk += newer_copies(volume, vm.ve)
         data = f"the newest data of {said(name)}"
         if volume.state is VolumeState.LOST:
             return f"{data} was on {listed(volume.removed) or 'a host that is gone'}{risk}"

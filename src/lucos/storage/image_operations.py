@@ -22,6 +22,7 @@ from lucos.backups.store.known_targets import KnownTargets
 from lucos.backups.store.recovery import Recovery
 from lucos.common.errors import InputError, LucError, Refused, UnknownObject
 from lucos.disks.guest.generations import Generations
+from lucos.disks.guest.vm_images import numbered
 from lucos.images.blobs import Version
 from lucos.images.blobs.catalogue import Named
 from lucos.images.blobs.chunks import check_codec
@@ -71,7 +72,7 @@ class ImageOperations:
         return result
 
     def bring_up_to_date(self, reference: str, *, older_will_do: bool = False) -> None:
-        """If it is a seal or the disk of a stopped VM, wait until the store has all that the VM wrote."""
+        """Wait until the store has a seal, a stopped VM's disk, or a running VM's last checkpoint."""
         self._upload_seal(reference)
         if not (self.images.blobs.node and may_be_volume(reference)):
             return
@@ -259,10 +260,10 @@ class ImageOperations:
 
     @_answer.register
     def _tag_version(self, request: requests.TagVersion) -> ImageVersion:
-        _check_no_seal(request.reference)
         self.bring_up_to_date(request.reference)
-        found = self.images.catalogue.resolve(request.reference)
-        self.images.catalogue.tag(request.reference, request.tag)
+        reference = numbered(self.images.blobs, request.reference)
+        found = self.images.catalogue.resolve(reference)
+        self.images.catalogue.tag(reference, request.tag)
         return self._version_answer(*found)
 
     @_answer.register

@@ -22,6 +22,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
+from lucos.volumes.safety import newer_copies
 from lucos.volumes.seals import is_frozen, store_seals
 from lucos.volumes.transfers import OnProgress, check, store_images, wait_stored
 
@@ -151,6 +152,7 @@ class Acquisition:
             leased=spec.leased,
             replicated=spec.durability == REPLICATED,
             asleep=False,
+            seals=volume.seals if way.former else tuple(replace(it, abandoned=True) for it in volume.seals),
         )
         return replace(lineage.put(volume), epoch=lineage.epoch + 1)
 
@@ -289,7 +291,9 @@ class Acquisition:
                     return await self._promoted(name, volume, hosts, behind=bool(how))
         if source == LEFT and volume:
             lost = f"the newest data of {said(name)} was on {listed(volume.removed) or 'a host that is gone'}"
-            raise Refused(why or lost, hint=from_store_hint(name, self._spec.id))
+            raise Refused(
+                (why or lost) + newer_copies(volume, self._spec.ve), hint=from_store_hint(name, self._spec.id)
+            )
         return _OpenPlan(volume, force=True, behind=not untracked)
 
     async def _promoted(
@@ -351,6 +355,7 @@ class Acquisition:
             else ""
         )
         text = f"{said(lineage.name)} goes back in time: it lacks {lacks}{rest}"
+        text += newer_copies(before, self._spec.ve)
         self._world.emit(
             EventKind.VOLUME_BEHIND, self._spec.id, text, id=kept, unsaved_bytes=before.unsaved_bytes
         )

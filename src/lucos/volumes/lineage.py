@@ -35,6 +35,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `replica`: the host whose replica had it then. `pending`: its checkpoint may not be recorded.
     `temporary`: a backup reads it on its host. `parked`: its checkpoint went to the trash with its VE.
+    `abandoned`: the volume has since started from the store.
     """
 
     id: str
@@ -43,6 +44,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     pending: bool = False
     temporary: bool = False
     parked: bool = False
+    abandoned: bool = False
 
     def without_host(self, node: str) -> Seal:
         hosts = tuple(host for host in self.hosts if host != node)
@@ -65,6 +67,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `unsaved_bytes`: the approximate amount not yet uploaded at the last report.
     `came_from`: the site that its VM migrated from, until this site's store has the data that arrived.
     `seals`: those of its checkpoints, oldest first. They stay here when its disk goes to the trash.
+    `backed_up`: a backup has read its disk on a host since that disk was last stored.
 
     In the trash: `why` is the reason, `undo` the key of the undo record, and `kept_s` the time spent there.
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
@@ -100,6 +103,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     departed: bool = False
     span: str = ""
     seals: tuple[Seal, ...] = ()
+    backed_up: bool = False
 
     @property
     def image(self) -> str:
@@ -121,6 +125,12 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         return (
             self.state is VolumeState.CLOSED and len(self.hosts) == 1 and not (self.partial or self.removed)
         )
+
+    @property
+    def last_seal(self) -> str:
+        """The id of the newest seal, unless the volume has continued without it."""
+        seals = [seal for seal in self.seals if not (seal.temporary or seal.pending or seal.abandoned)]
+        return seals[-1].id if seals and self.hosts else ""
 
     def is_among(self, disks: Container[str]) -> bool:
         return bool(self.hosts) and self.disk in disks
@@ -337,7 +347,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Record that a volume's disk is fully uploaded. Its hosts may then drop the disk."""
         spare = disk if volume.is_closed else ""
         safe = volume.off_hosts("store", version=version, stored=bool(volume.why), removed=(), spare=spare)
-        safe = replace(safe, came_from="")
+        safe = replace(safe, came_from="", backed_up=False)
         return self.put(safe).add(VolumeState.DELETED, disk=disk, hosts=volume.hosts, why=Why.REPLACED)
 
     def delete(self, volume: Volume) -> Lineage:

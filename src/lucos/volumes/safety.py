@@ -76,6 +76,16 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
     ) + risk
 
 
+def newer_copies(volume: Volume, ve: str) -> str:
+    """A suffix for messages about older data: the commands that give what the image store may lack."""
+    text = ""
+    if any(seal.hosts and not (seal.temporary or seal.pending or seal.abandoned) for seal in volume.seals):
+        text += f"; checkpoints on its hosts may be newer than the store (luc checkpoint restore {ve})"
+    if volume.backed_up:
+        text += f"; its last backup may be newer than the store (luc backup restore {ve} --as NAME)"
+    return text
+
+
 def _is_single(seal: Seal, disk: LocalDisk) -> bool:
     return seal.id in disk.seals and not (seal.temporary or seal.id in disk.replicated_seals)
 

@@ -29,17 +29,18 @@ from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, l
 _POLLS = Backoff(0.05, 1.0, factor=1.5)
 
 
-async def add_seal(calls: Calls, name: str, seal: Seal) -> bool:
+async def add_seal(calls: Calls, name: str, seal: Seal, note: str = "") -> bool:
     """Record a seal and create its image, before a host makes it. Returns whether the host may do that."""
 
     def step(lineage: Lineage) -> Lineage:
         if lineage.current is None or seal.id in lineage.seals:
             return lineage
-        return lineage.with_current(seals=(*lineage.current.seals, seal))
+        backed_up = lineage.current.backed_up or seal.temporary
+        return lineage.with_current(seals=(*lineage.current.seals, seal), backed_up=backed_up)
 
     if seal.id not in (await change(calls, name, step)).seals:
         return False
-    task = ImageTask(Verb.SEAL, seal_image(seal.id), "" if seal.temporary else name)
+    task = ImageTask(Verb.SEAL, seal_image(seal.id), "" if seal.temporary else name, note=note)
     return bool((await change_image(calls, task)).version)
 
 

@@ -128,7 +128,7 @@ async def store_images(
 ) -> None:
     """Update each image that is a seal or the disk of a stopped VM, before the image is read.
 
-    Raises `Refused` if that is impossible. A running VM's image stays at its last uploaded version.
+    Raises `Refused` if that is impossible. A running VM's image gets its last checkpoint.
     """
     if seals := {*filter(None, map(seal_of, images))}:
         # The name of an image in the trash does not lead to its record.
@@ -144,6 +144,9 @@ async def store_images(
             raise Refused(obstacles[name].text, hint=f"try again when that is fixed; {older}")
         if volume and volume.state is VolumeState.LOST and volume.removed:
             raise Refused(f"the newest data of {said(name)} was on {listed(volume.removed)}", hint=older)
+        if volume and (seal := volume.last_seal):
+            for why in (await store_seals(calls, [name], tell, gone, [seal])).values():
+                raise Refused(why, hint=f"try again when that is fixed; {older}")
 
 
 def _obstacle(

@@ -12,6 +12,7 @@ import pytest
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.common.errors import Refused, UnknownObject
 from lucos.disks.guest.inventory import Inventory
+from lucos.disks.guest.vm_images import numbered
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.model.vm.volume import seal_image, sealed
 from support.images.disk_hosts import DATA, ROOT, VmHistory
@@ -30,7 +31,10 @@ class Vm(VmHistory):
         return read(self.host.served(self.names[ROOT]))
 
     def stored(self, seal: str, volume: str = ROOT) -> bytes:
-        version = Catalogue(self.blobs).resolve(sealed(volume, seal)).version
+        return self.content(sealed(volume, seal))
+
+    def content(self, reference: str) -> bytes:
+        version = Catalogue(self.blobs).resolve(reference).version
         return bytes(self.blobs.snapshot(version).read(0, version.size_bytes))
 
     def listed(self) -> LocalDisk:
@@ -56,6 +60,7 @@ def test_seals_are_uploaded_as_they_were_taken(vm: Vm, seed: int) -> None:
     def release(seal: str) -> None:
         vm.host.seals.release(vm.names[ROOT], seal)
         assert vm.stored(seal) == taken[seal]
+        vm.poll(ROOT)
 
     vm.detach_or_attach()
     vm.chance.seed(seed)
@@ -80,6 +85,28 @@ def test_a_seal_is_readable_only_after_its_upload_and_under_the_name_of_its_volu
     vm.host.seals.release(vm.names[ROOT], FIRST)
     with pytest.raises(UnknownObject, match="has no seal"):
         vm.stored(FIRST, DATA)
+
+
+def test_the_volumes_latest_version_follows_its_seals_and_never_goes_back(vm: Vm) -> None:
+    disk, taken = vm.names[ROOT], {seal: vm.take(seal) for seal in (digit * 16 for digit in "1234")}
+    first, second, third, fourth = taken
+    for seal, latest in ((first, first), (third, third), (second, third)):
+        vm.host.seals.release(disk, seal)
+        assert vm.content(ROOT) == taken[latest]
+    vm.take("5" * 16)
+    vm.host.disks.mirror(disk).commit()
+    vm.host.seals.release(disk, fourth)
+    references = {seal: numbered(vm.blobs, sealed(ROOT, seal)) for seal in taken}
+    assert {seal: vm.content(reference) for seal, reference in references.items()} == taken
+    assert vm.content(ROOT) == read(vm.host.served(disk))
+    vm.host.disks.mirror(disk).commit()
+
+    Catalogue(vm.blobs).tag(references[second], "good")
+    for seal in taken:
+        vm.host.tasks.change(ImageTask(Verb.REMOVE, seal_image(seal)))
+    assert vm.content(f"{ROOT}@good") == taken[second]
+    with pytest.raises(UnknownObject):
+        vm.content(references[first])
 
 
 def test_a_disk_stays_until_its_seals_are_uploaded_or_deleted(vm: Vm) -> None:

@@ -11,6 +11,7 @@ from lucos.agent.disks import open_images
 from lucos.common.errors import InputError
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
+from lucos.images.blobs.seal_versions import seal_versions
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
 
 STEPS_KEPT = 20_000
@@ -35,7 +36,9 @@ def seals_bytes(config: AgentConfig, seals: Mapping[str, Sequence[str]]) -> dict
         for image, ids in seals.items():
             with suppress(InputError):  # deleted meanwhile
                 versions = [library.blobs.versions.first(library.catalogue.get(image).blob)]
-                sealed = map(library.catalogue.resolve, filter(library.catalogue.has, map(seal_image, ids)))
+                counted = seal_versions(library.blobs, versions[0].blob)  # by `versions_bytes`
+                names = (seal_image(seal) for seal in ids if seal not in counted)
+                sealed = map(library.catalogue.resolve, filter(library.catalogue.has, names))
                 versions += [version for _, version in sealed if version.number != EMPTY_SEAL_VERSION]
                 found[image] = sum(_step_bytes(library.blobs, *step) for step in pairwise(versions))
     return found

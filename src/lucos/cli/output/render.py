@@ -163,7 +163,7 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
             yield (
                 lambda event: (
                     say(f"warning: {one_line(event.text)}")
-                    if event.kind == EventKind.WARNING
+                    if event.kind in (EventKind.WARNING, EventKind.VOLUME_BEHIND)
                     else tell(event)
                 )
             )

@@ -21,9 +21,10 @@ from lucos.disks.replication.roles import Replication
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
 from lucos.images.blobs.pins import release_removed
+from lucos.images.blobs.seal_versions import seal_versions
 from lucos.images.blobs.tree import place
 from lucos.images.stores import NoObject, StoreFailed
-from lucos.model.vm.volume import SEAL_SUFFIX, TRASH_SUFFIX, is_later, may_move, published_names
+from lucos.model.vm.volume import SEAL_SUFFIX, TRASH_SUFFIX, is_later, may_move, published_names, seal_image
 
 FULL_BYTES = 2 << 30
 """A store with less free space is nearly full. Stores do not report their total size."""
@@ -88,7 +89,7 @@ class ImageTasks:
                 case Verb.PROMOTE:
                     published = self._recovery.promote(task.image, task.fence, behind=task.source == BEHIND)
                 case Verb.SEAL:
-                    self._seal(task.source, task.image)
+                    self._seal(task.source, task.image, task.note)
                 case Verb.SNAPSHOT:
                     return self._snapshot(task.image), ()
                 case Verb.PUBLISH:
@@ -237,14 +238,26 @@ class ImageTasks:
     def _remove(self, image: str) -> None:
         if not image.endswith((TRASH_SUFFIX, SEAL_SUFFIX)):
             raise Refused(f"{image} is not in the trash", hint=f"luc image rm {image}")
-        for named in (*self._memories(image).values(), self._named(image)):
+        for named in (*self._memories(image).values(), found := self._named(image)):
             if named:
                 self._unname(named)
+        if found and (blob := found.about.get("volume")):
+            with suppress(UnknownObject):  # the volume was deleted first
+                self._drop_seal_versions(blob)
 
-    def _seal(self, source: str, image: str) -> None:
+    def _drop_seal_versions(self, blob: str) -> None:
+        """Drop the versions of all deleted seals, as some were still in use at their deletion."""
+        for seal, version in seal_versions(self._blobs, blob).items():
+            if version.number > 1 and not self._named(seal_image(seal)):
+                with suppress(Refused):
+                    self._blobs.drop(blob, version.number)
+                    self._nvram.forget(blob, version.number)
+
+    def _seal(self, source: str, image: str, note: str) -> None:
         volume = self._named(source) if source else None
         if volume or not source:
-            self._add(image, self._blobs.create(), {"of": "seal", "volume": volume.blob if volume else ""})
+            about = volume.plain_about | {"volume": volume.blob} if volume else {"volume": ""}
+            self._add(image, self._blobs.create(note=note), about | {"of": "seal"})
 
     def _snapshot(self, image: str) -> int:
         self._check_stored(image)

@@ -8,21 +8,29 @@ from contextlib import suppress
 from itertools import compress, count
 from threading import Event
 
+from msgspec.structs import replace
+
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
+from lucos.disks.guest.generations import Superseded
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.guest.nvram import Files
 from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.local.chain import read_chain, write_chain
+from lucos.disks.mirrors.local.masks import DIRTY
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.seals import recording
 from lucos.images.blobs import Blobs, Version
-from lucos.images.blobs.catalogue import unpack_name
+from lucos.images.blobs.catalogue import Catalogue, unpack_name
+from lucos.images.blobs.seal_versions import append_seal
 from lucos.images.stores.base import Data, NoObject
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
 
 _BOOKMARK = "+store"
 """Marks the seal that was uploaded last."""
+_OVERTAKEN = "overtaken"
+"""Tags the image of a seal once a later seal is a version of the volume."""
 
 log = logging.getLogger(__name__)
 
@@ -97,12 +105,48 @@ class Seals:
         mirror = self._disks.opened(disk)
         with self._blobs.keeping():
             if (image := self._image(seal)) and image.number == EMPTY_SEAL_VERSION:
-                version = self._commit(disk, mirror, seal, abort)
+                version = replace(self._commit(disk, mirror, seal, abort), note=image.note)
+                with suppress(Superseded):  # first, as commands wait only for the seal's image
+                    self._publish(disk, mirror, seal, version)
                 with suppress(Refused):  # another host has uploaded its copy
-                    self._blobs.succeed(image.blob, version, "checkpoint", after=image.number)
+                    self._blobs.succeed(image.blob, version, image.note, after=image.number)
                 mirror.seals.bookmark(seal, _BOOKMARK)
         if self._is_awaited(seal):
             raise OperationFailed(f"the store has not recorded the seal {seal}", hint="try again")
+
+    def _publish(self, disk: str, mirror: Mirror, seal: str, content: Version) -> None:
+        """Make the seal the latest version of its volume, unless that has newer data."""
+        folder, catalogue = self._disks.folder(disk), Catalogue(self._blobs)
+        label, seals = folder.label, [*folder.seals]
+        if folder.left or label is None or self._disks.generations.writer(label.volume) != disk:
+            return
+        with self._blobs.records.surely():
+            if _OVERTAKEN in catalogue.image_tags(catalogue.get(seal_image(seal))):
+                return
+
+        def successor(base: Version) -> Version:
+            if base.seal == seal or folder.left or not self._may_follow(mirror, seal, content):
+                return base
+            for earlier in filter(None, map(self._image, seals[: seals.index(seal)])):
+                catalogue.set_image_tags(earlier.blob, [_OVERTAKEN])
+            writer = bytes.fromhex(Base(folder.path, self._blobs).state.id)
+            return append_seal(self._blobs, replace(base, epoch=mirror.epoch), content, seal, writer)
+
+        self._disks.prepare(disk, label.volume, label.origin, mirror)
+        mirror.rebase(successor, latest=True)
+        if (base := mirror.base).seal == seal:
+            self._disks.nvram.keep(self.nvram(seal), base)
+
+    def _may_follow(self, mirror: Mirror, seal: str, content: Version) -> bool:
+        """Whether the disk has no commit since the seal, and so reads the same on top of its `content`."""
+        base, blobs = self._blobs.snapshot(mirror.base), self._blobs
+        if not base.version.seal and any(blobs.diff(blobs.snapshot(mirror.seals.open(seal).base), base)):
+            return False
+        dirty = mirror.local.masks.flags(DIRTY)
+        return all(
+            0 not in dirty[offset // base.chunk_bytes : -(-(offset + size_bytes) // base.chunk_bytes)]
+            for offset, size_bytes in blobs.diff(base, blobs.snapshot(content))
+        )
 
     def _commit(self, disk: str, mirror: Mirror, seal: str, abort: Event) -> Version:
         folder, sealed = self._disks.folder(disk), mirror.seals.open(seal)

@@ -11,9 +11,10 @@ from lucos.disks.guest.generations import Generations, said
 from lucos.disks.guest.nvram import Nvram
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.seal_versions import insert_seal
 from lucos.images.formats.reader import DiskFile
 from lucos.images.formats.writer import export_disk
-from lucos.model.vm.volume import TRASH_SUFFIX
+from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
 
 AS_LEFT, SNAPSHOT = "as the VM left it", "snapshot"
 """Notes of versions that stay until somebody removes them."""
@@ -150,6 +151,19 @@ class VmImages:
     def _forget_memory(self, image: str) -> None:
         with suppress(UnknownObject):
             self._catalogue.remove(memory_of(image))
+
+
+def numbered(blobs: Blobs, reference: str) -> str:
+    """Turn the reference of an uploaded seal into `NAME@NUMBER`. Other references stay as they are."""
+    if not (seal := seal_of(reference)):
+        return reference
+    catalogue, nvram, name = Catalogue(blobs), Nvram(blobs), reference.partition("@")[0]
+    with blobs.keeping(), blobs.records.surely():
+        version, latest = catalogue.resolve(reference).version, catalogue.resolve(name).version
+        if version.blob != latest.blob:
+            files, version = nvram.of(reference, version), insert_seal(blobs, latest, version, seal)
+            nvram.keep(files, version)
+    return f"{name}@{version.number}"
 
 
 def about_for(image: str, about: dict[str, str]) -> dict[str, str]:

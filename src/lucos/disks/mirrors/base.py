@@ -157,6 +157,8 @@ class Base:
             return
         with self._blobs.records.surely():
             latest = self._blobs.latest(self.state.blob)
+        if latest.number > self.state.number and latest.root == self.snapshot().version.root:
+            self.move(latest)  # past the versions of `insert_seal`
         for number in range(self.state.number + 1, latest.number + 1):
             version = self._blobs.open(self.state.blob, number).version
             if version.writer[:8].hex() != self.state.id and version.root != self.snapshot().version.root:

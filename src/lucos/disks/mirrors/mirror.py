@@ -390,9 +390,15 @@ class Mirror(LazyDisk):
         """The fencing epoch under which the disk is held."""
         return self._base.state.epoch
 
-    def rebase(self, version: Version | Callable[[Version], Version]) -> None:
-        """Rebase onto a version with equal data, and take its epoch. A callable is given the base."""
+    def rebase(self, version: Version | Callable[[Version], Version], *, latest: bool = False) -> None:
+        """Rebase onto a version that differs only in modified blocks, and take its epoch.
+
+        A callable is given the base; with `latest`, after `Base.catch_up`.
+        """
         with self._changing:
+            if latest:
+                self._check_open()
+                self._base.catch_up()
             if (successor := version(self.base) if callable(version) else version) != self.base:
                 self._base.move(successor, successor.epoch)
 

@@ -23,6 +23,7 @@ from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import Handover, unpack
+from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.pools.layout import in_pool, is_shared
@@ -236,7 +237,8 @@ class Secondaries:
         state = Base(folder, self._blobs).state
         if state.elsewhere or (over and (folder / PARTIAL).exists()):
             raise Refused("it was catching up, so it is not the disk as it was at any one time")
-        if over and (state.version is None or state.version.root != over.root):
+        has_seal = over and over.seal and over.seal in read_chain(folder).lasting
+        if over and not has_seal and (state.version is None or state.version.root != over.root):
             raise Refused("the store has newer data")
 
     def has(self, replica: str) -> bool:

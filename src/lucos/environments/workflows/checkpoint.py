@@ -113,7 +113,7 @@ async def make_checkpoint(
         return seal_stopped and vm.durability == REPLICATED
 
     name = request.ve
-    async with ctx.lock(name) as lock, Sealing(ctx, temporary=void) as sealing:
+    async with ctx.lock(name) as lock, Sealing(ctx, request.note, temporary=void) as sealing:
         stored: set[str] = set()
         # More VMs may stop while the disks of the first ones are uploaded.
         while (ve := await ves.read(ctx.calls, name)) and (ve.on or request.time_s):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from functools import partial
-from itertools import count
+from itertools import count, takewhile
 from random import Random
 
 import msgspec
@@ -472,9 +472,11 @@ class Disks:
         disk, store = self.on.get(host, {}).get(name), self._store
 
         def uploaded(error: LucError | None) -> None:
-            if not error and disk and (version := disk.seals.pop(seal, None)):
+            if not error and disk and (version := disk.seals.get(seal)):
                 if store.awaits(seal):
                     store.add(seal_image(seal), version.data, version.instant)
+                    self._publish(disk, seal)
+                del disk.seals[seal]
                 if disk.replica:
                     disk.replica.seals.pop(seal, None)
                 store.changes += 1
@@ -482,6 +484,16 @@ class Disks:
 
         needs_store = store.awaits(seal) or not store.answers(host)
         self.upload([disk] if disk and seal in disk.seals and needs_store else [], tell, uploaded)
+
+    def _publish(self, disk: HostDisk, seal: str) -> None:
+        store, version = self._store, disk.seals[seal]
+        if version.overtaken or disk.left or store.writer(disk.volume) != disk.name:
+            return
+        for earlier in takewhile(seal.__ne__, disk.seals):
+            disk.seals[earlier].overtaken = True
+        store.add(disk.volume, version.data, passing=True)
+        if (replica := store.replicas.get(disk.volume)) and not (replica.in_step or seal in replica.seals):
+            del store.replicas[disk.volume]
 
     # --- Commits --------------------------------------------------------------------------------------
 
@@ -533,6 +545,8 @@ class Disks:
         if volume in store.replicas and store.replicas[volume].data is not disk.data:
             del store.replicas[volume]
         disk.saved, disk.untold = version.data, False
+        for seal in disk.seals.values():
+            seal.overtaken = True
         store.changes += 1
         self._keep_copy(disk.host, volume, version)
         return version

@@ -36,6 +36,7 @@ class Version(msgspec.Struct):
 
     A `passing` version is transient: its number was never reported, so the next version reuses it.
     `changed_s` is the time of the last version that changed the data.
+    A seal is `overtaken` once its volume's image has newer data.
     """
 
     number: int
@@ -43,6 +44,7 @@ class Version(msgspec.Struct):
     changed_s: float
     instant: Instant | None = None
     passing: bool = False
+    overtaken: bool = False
 
 
 class Image(msgspec.Struct):

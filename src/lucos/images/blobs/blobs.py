@@ -173,6 +173,7 @@ class Blobs:
         note: str = "",
         writer: bytes = b"",
         interim: bool = False,
+        seal: str | msgspec.UnsetType = msgspec.UNSET,
     ) -> Version:
         """Publish version `base` with these whole chunks (by index) changed.
 
@@ -187,7 +188,7 @@ class Blobs:
             size = before.size_bytes if size_bytes is None else size_bytes
             if size < before.size_bytes:
                 raise InputError(f"blob {blob} has {before.size_bytes} bytes and cannot shrink to {size}")
-            after = msgspec.structs.replace(before, size_bytes=size, epoch=epoch, note=note)
+            after = msgspec.structs.replace(before, size_bytes=size, epoch=epoch, note=note, seal=seal)
             draft, rest = self._drafted(after, before, chunks)
             version = self.versions.create(after, before, rest, writer, interim=interim, draft=draft)
             if version is None:
@@ -211,6 +212,7 @@ class Blobs:
             size_bytes=size_bytes,
             note=f"{size_bytes >> 20} MiB instead of {version.size_bytes >> 20}",
             writer=writer,
+            seal=version.seal,
         )
 
     def fence(self, blob: str, epoch: int) -> Version:

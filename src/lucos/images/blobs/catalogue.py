@@ -16,6 +16,7 @@ import msgspec
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
+from lucos.images.blobs.seal_versions import seal_versions
 from lucos.images.stores.base import NoObject
 from lucos.model.image_source import BUILT_IN
 from lucos.model.ready import ready
@@ -46,7 +47,7 @@ class Named(msgspec.Struct, frozen=True):
     @property
     def plain_about(self) -> dict[str, str]:
         """The metadata without the keys that mark the image as internal."""
-        return {key: value for key, value in self.about.items() if key not in ("of", "copy_of")}
+        return {key: value for key, value in self.about.items() if key not in ("of", "copy_of", "volume")}
 
     @property
     def shown_about(self) -> dict[str, str]:
@@ -155,7 +156,7 @@ class Catalogue:
             ) from None
 
     def _sealed(self, volume: Named, seal: str) -> Reference:
-        """A seal's image, with its volume's metadata. No other name may grant access to it."""
+        """A seal's numbered version, or else its image. No other name may grant access to it."""
         image = self.get(seal_image(seal)) if self.has(seal_image(seal)) else None
         if image is None or image.about.get("volume", "") not in (volume.blob, volume.about.get("copy_of")):
             raise UnknownObject(
@@ -166,6 +167,9 @@ class Catalogue:
             raise UnknownObject(
                 f"{reference} is not in the store", hint=f"luc image show {reference} uploads it"
             )
+        numbered = seal_versions(self._blobs, volume.blob).get(seal)
+        if numbered and numbered.size_bytes == version.size_bytes:
+            return Reference(volume, numbered)
         return Reference(msgspec.structs.replace(image, about=volume.about, parts=volume.parts), version)
 
     def tag(self, reference: str, tag: str) -> None:

@@ -48,6 +48,8 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     """The version is deleted, but other versions may still refer to its tree nodes."""
     interim: bool = False
     """A background save whose number was never exposed. It may be dropped once a version follows it."""
+    seal: str | msgspec.UnsetType = msgspec.UNSET
+    """The seal of a checkpoint whose data this is."""
 
     @property
     def by_mirror(self) -> bool:

@@ -8,7 +8,7 @@ from functools import partial
 from lucos.environments.context import TrackerContext
 from lucos.model import VmSpec
 from lucos.model.events import EventKind
-from lucos.model.vm.volume import may_be_volume
+from lucos.model.vm.volume import may_be_on_host
 from lucos.volumes.records import read_named
 from lucos.volumes.transfers import store_images
 
@@ -20,7 +20,7 @@ def origins_of(vms: Collection[VmSpec]) -> dict[str, str]:
 
 async def store_origins(ctx: TrackerContext, origins: Mapping[str, str]) -> None:
     """Upload the disks of stopped VMs from which new volumes are created. Call it before locking the VE."""
-    if copies := {name: image for name, image in origins.items() if may_be_volume(image)}:
+    if copies := {name: image for name, image in origins.items() if may_be_on_host(image)}:
         for name, lineage in (await read_named(ctx.calls, copies)).items():
             if (volume := lineage.current) and volume.begun and not volume.fresh:
                 del copies[name]

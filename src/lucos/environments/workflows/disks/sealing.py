@@ -69,7 +69,8 @@ class NeedsUpload(OperationFailed):
 class Sealing:
     """On exit, it deletes the seals that no checkpoint has got. `ready` has the ids by VM and volume."""
 
-    def __init__(self, ctx: TrackerContext, *, temporary: bool) -> None:
+    def __init__(self, ctx: TrackerContext, note: str, *, temporary: bool) -> None:
+        self._note = note
         self._ctx = ctx
         self._unused: dict[str, str] = {}
         self.temporary = temporary
@@ -122,7 +123,9 @@ class Sealing:
         """Record a new seal. Returns its id, or "" if the disk must be uploaded instead."""
         seal = self._unused[name] = f"{self._ctx.world.random.randrange(2**64):016x}"
         with suppress(LucError):
-            if await add_seal(self._ctx.calls, name, Seal(seal, (host,), "", True, self.temporary)):
+            if await add_seal(
+                self._ctx.calls, name, Seal(seal, (host,), "", True, self.temporary), self._note
+            ):
                 return seal
         return ""
 
