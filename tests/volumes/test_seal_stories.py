@@ -10,6 +10,7 @@ from lucos.api import requests
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.records.checkpoints import FOR_BACKUP
 from lucos.environments.workflows.checkpoint import SnapshotVms
+from lucos.hypervisors.simulated.disks import TORN
 from lucos.model.vm.volume import seal_of
 from support.storage.volume_story import VM, Story
 from support.volume_history import KINDS, RESTART, described
@@ -122,6 +123,55 @@ def test_a_start_from_the_store_names_the_newer_copies() -> None:
     story.do(requests.Store(VM))
 
 
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("stopped", [True, False])
+def test_restores_and_their_undo_upload_nothing(stopped: bool) -> None:
+    story = Sealed()
+    if stopped:
+        story.do(requests.Stop("a"))
+        story.do(requests.Checkpoint("a"))
+    before = story.laws.latest[VM]
+    story.roll_back()
+    story.do(requests.Undo("a"), VM, "d+disk")
+    story.do(requests.Start("a"))
+    assert story.laws.began[VM] == before.writes
+    story.do(requests.Restore("a", 2), VM, "d+disk")
+    story.roll_back()
+    story.pass_time(70.0)
+    assert story.holders == {story.home, story.replica}
+    assert not any(image.latest.data.writes for image in story.store.images.values())
+    story.wait(requests.Store(VM))
+    assert story.store.get(VM).data.writes == story.writes
+
+
+@pytest.mark.slow
+def test_a_restore_continues_on_the_replica_and_keeps_the_replaced_data() -> None:
+    story = Sealed()
+    before = story.laws.latest[VM]
+
+    def cut_power() -> None:
+        if TORN in story.store.replicas[VM].data.writes:
+            story.simulation.after_each.remove(cut_power)
+            story.fault(story.home, "off", 9000.0)
+
+    story.simulation.after_each.append(cut_power)
+    assert not story.type("restore", requests.Restore("a", 1), [VM, "d+disk"], story.third).ok
+    story.pass_time(1500.0)
+    assert story.laws.began[VM] == story.writes
+    story.wait(requests.Undo("a"), VM, "d+disk")
+    assert story.laws.began[VM] == before.writes
+    story.end()
+
+
+@pytest.mark.slow
+def test_a_host_that_returns_after_a_failover_uploads_no_checkpoint() -> None:
+    story = Sealed()
+    story.fault(story.home, "off", 60.0)
+    story.pass_time(600.0)
+    assert len(story.holders - {""}) == 2
+    assert not any(disk.seals for disk in story.fleet.disks.on[story.fleet.host(story.home)].values())
+
+
 def test_a_degraded_vm_uploads_its_checkpoint() -> None:
     story = Sealed()
     story.luc.crash_host(story.replica)
@@ -159,7 +209,7 @@ def test_no_command_leaves_a_checkpoint_with_one_copy(verb: str) -> None:
     for request in commands[verb]:
         story.type(verb, request, [VM, "a.y", "d+disk"], story.replica)
         story.pass_time(590.0)
-    assert ("" in story.holders) == (verb not in ("migrate", "leave"))
+    assert ("" in story.holders) == (verb not in ("migrate", "leave", "restore"))
     assert not single
 
 

@@ -148,11 +148,28 @@ class DiskStored(Message, frozen=True):
 
 
 class SealDisk(Message, frozen=True):
-    """Give an `ended` disk a temporary seal; answered by `Performed`. Other hosts ask the volume manager."""
+    """Seal an `ended` disk; answered by `Performed`. Other hosts ask the volume manager.
+
+    It fails unless the replica confirms the seal, or that is `temporary`.
+    """
 
     call_id: int
     disk: str
     seal: str
+    temporary: bool = True
+
+
+class RevertDisk(Message, frozen=True):
+    """Give an `ended` disk and its replica the data of one of its seals; answered by `Performed`.
+
+    After a failure the disk is inconsistent until a request succeeds. The port sends `UnderWay`.
+    A `dry_run` only checks, even while a VM has the disk. Other hosts ask the volume manager for that.
+    """
+
+    call_id: int
+    disk: str
+    seal: str
+    dry_run: bool = False
 
 
 class ReleaseSeal(Message, frozen=True):
@@ -165,6 +182,8 @@ class ReleaseSeal(Message, frozen=True):
     call_id: int
     disk: str
     seal: str
+    upload: bool = True
+    drop: bool = True
 
 
 class CloseDisk(Message, frozen=True):

@@ -257,11 +257,14 @@ class Disks:
         except control.Unsupported:
             return False
 
-    def seal_stopped(self, disk: str, seal: str) -> None:
-        self._ask(protocol.SealStopped(disk, seal))
+    def seal_stopped(self, disk: str, seal: str, *, temporary: bool) -> None:
+        self._ask(protocol.SealStopped(disk, seal, temporary))
 
-    def release_seal(self, disk: str, seal: str) -> None:
-        self._ask(protocol.ReleaseSeal(disk, seal))
+    def revert_disk(self, disk: str, seal: str, *, dry_run: bool) -> None:
+        self._ask(protocol.RevertDisk(disk, seal, dry_run))
+
+    def release_seal(self, disk: str, seal: str, *, upload: bool, drop: bool) -> None:
+        self._ask(protocol.ReleaseSeal(disk, seal, upload, drop))
 
     def kept(self, disk: str) -> int:
         """Wait until the disk's checkpoint is in the store, and return its version number."""

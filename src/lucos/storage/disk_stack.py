@@ -58,6 +58,7 @@ class DiskStack:
             operation(protocol.Seal)(seals.seal),
             operation(protocol.SealStopped)(seals.seal_stopped),
             operation(protocol.ReleaseSeal)(seals.release),
+            operation(protocol.RevertDisk)(seals.revert),
             operation(protocol.Kept)(disks.kept),
             operation(protocol.SaveNvram)(disks.save_nvram),
             operation(protocol.RestoreNvram)(disks.images.nvram.restore),

@@ -202,10 +202,20 @@ class Seal(Request[bool]):
 
 @request("seal_stopped")
 class SealStopped(Request[None]):
-    """Give a stopped VM's disk a temporary seal."""
+    """Seal a stopped VM's disk, and its replica unless the seal is `temporary`."""
 
     disk: str
     seal: str
+    temporary: bool = True
+
+
+@request("revert_disk")
+class RevertDisk(Request[None]):
+    """Give a stopped VM's disk and its replica the data of a seal."""
+
+    disk: str
+    seal: str
+    dry_run: bool = False
 
 
 @request("release_seal")
@@ -214,6 +224,8 @@ class ReleaseSeal(Request[None]):
 
     disk: str
     seal: str
+    upload: bool = True
+    drop: bool = True
 
 
 @request("kept")

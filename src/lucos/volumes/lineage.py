@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState, after_volume_event
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import TRASH_SUFFIX, Token, seal_image
+from lucos.model.vm.volume import TRASH_SUFFIX, Token, seal_image, sealed
 from lucos.volumes.handover import Handover, check_not_given
 
 
@@ -36,6 +36,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     `replica`: the host whose replica had it then. `pending`: its checkpoint may not be recorded.
     `temporary`: a backup reads it on its host. `parked`: its checkpoint went to the trash with its VE.
     `abandoned`: the volume has since started from the store.
+    `head`: it has no checkpoint, but is the result of a revert. The next checkpoint or revert deletes it.
     """
 
     id: str
@@ -45,6 +46,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     temporary: bool = False
     parked: bool = False
     abandoned: bool = False
+    head: bool = False
 
     def without_host(self, node: str) -> Seal:
         hosts = tuple(host for host in self.hosts if host != node)
@@ -68,11 +70,13 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `came_from`: the site that its VM migrated from, until this site's store has the data that arrived.
     `seals`: those of its checkpoints, oldest first. They stay here when its disk goes to the trash.
     `backed_up`: a backup has read its disk on a host since that disk was last stored.
+    `reverting`: the seal whose data the disk is getting. Until then the disk is inconsistent.
 
     In the trash: `why` is the reason, `undo` the key of the undo record, and `kept_s` the time spent there.
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
     `wanted`: a command has recently waited to recover it. `departed`: its VM migrated to another site.
     `span`: the id of the spanning VE whose next migration to this site may reuse the volume's blocks.
+    `snapshot`: the seal that has its data, on the disk that was reverted, until the volume is `stored`.
     """
 
     id: str
@@ -104,6 +108,8 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     span: str = ""
     seals: tuple[Seal, ...] = ()
     backed_up: bool = False
+    reverting: str = ""
+    snapshot: str = ""
 
     @property
     def image(self) -> str:
@@ -133,7 +139,8 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         return seals[-1].id if seals and self.hosts else ""
 
     def is_among(self, disks: Container[str]) -> bool:
-        return bool(self.hosts) and self.disk in disks
+        """A disk that is being reverted always counts, as its replica must not be committed."""
+        return bool(self.reverting) or (bool(self.hosts) and self.disk in disks)
 
     def after(self, event: str, **fields: Any) -> Volume:
         return replace(self, state=after_volume_event(self.state, event), **fields)
@@ -144,6 +151,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         # A replica outlasts a host that is lost, and may have been promoted meanwhile.
         gone["replica"] = self.replica if event == "lose" else ""
         gone["heir"] = self.heir if event in ("lose", "untrack") else ""
+        gone["reverting"] = self.reverting if event == "lose" else ""
         return self.after(event, **gone | {"spare": ""} | fields)
 
     def is_offered(self, node: str, disk: LocalDisk) -> bool:
@@ -259,7 +267,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     def tidy(self) -> Lineage:
         """Drop the trash entries that have no data left."""
         awaited = {task.image for task in self.tasks}
-        aside = tuple(v for v in self.aside if v.hosts or v.stored or v.removed or v.image in awaited)
+        aside = tuple(
+            v for v in self.aside if v.hosts or v.stored or v.removed or v.snapshot or v.image in awaited
+        )
         return self if len(aside) == len(self.aside) else replace(self, aside=aside)
 
     # --- Events of the volume that has the name ---------------------------------------------------------
@@ -279,6 +289,8 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         volume = self.current
         if volume is None or volume.fresh:
             return self
+        if volume.reverting:  # its data is in the trash already
+            return self.add(VolumeState.DELETED, disk=volume.disk, hosts=volume.hosts, why=why)
         kept = ("disk", "former", "hosts", "partial", "removed", "unsaved_bytes")
         fields = {field: getattr(volume, field) for field in kept if volume.hosts or volume.removed}
         lineage = self.add(after_volume_event(volume.state, "set aside"), why=why, undo=undo, **fields)
@@ -293,6 +305,23 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         changes = {"origin": source, "begun": False, "asleep": False, "removed": (), "version": 0}
         volume = lineage.current.off_hosts("revert", came_from="", **changes)
         return lineage.put(volume).queue(Verb.REVERT, self.name, source)
+
+    def with_snapshot(self, seal: str, why: Why, undo: str) -> Lineage:
+        """Put the volume's data in the trash as this seal, which must be its newest."""
+        assert self.current
+        moved, size_bytes = replace(self.seals[seal], pending=False), self.current.unsaved_bytes
+        lineage = self.with_seals(lambda it: None if it.id == seal else it)
+        return lineage.add(
+            VolumeState.ASIDE, why=why, undo=undo, snapshot=seal, seals=(moved,), unsaved_bytes=size_bytes
+        )
+
+    def reverted(self, disk: str, seal: str, *, done: bool) -> Lineage:
+        """End a disk's revert. If it is not `done`, the disk lacks the seal, and the store takes over."""
+        for volume in (it for it in self.volumes if (it.disk, it.reverting) == (disk, seal)):
+            if done or volume.why:
+                return self.put(replace(volume, reverting=""))
+            return self.revert(sealed(self.name, seal), Why.REPLACED)
+        return self
 
     def with_heir(self) -> Lineage:
         """Reserve a disk name for the replica before promotion, so that its host can recognise the disk."""
@@ -310,9 +339,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         if volume is None or volume.heir != heir:
             return self
         lineage = self.fork(Why.LOST) if volume.hosts or volume.removed else self
-        unsaved_bytes = volume.unsaved_bytes
+        unsaved_bytes, reverting = volume.unsaved_bytes, volume.reverting
         volume = volume.off_hosts("open", disk=heir, hosts=(node,), removed=(), begun=True, asleep=False)
-        return lineage.put(volume.after("close", unsaved_bytes=unsaved_bytes))
+        return lineage.put(volume.after("close", unsaved_bytes=unsaved_bytes, reverting=reverting))
 
     def with_current(self, **fields: Any) -> Lineage:
         """Change fields of the current volume, unless that is missing or fresh."""
@@ -352,7 +381,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def delete(self, volume: Volume) -> Lineage:
         """Delete a volume from the trash. This is the only way to delete a volume."""
-        lineage = self.put(volume.after("delete", stored=False, removed=(), seals=()))
+        lineage = self.put(
+            volume.after("delete", stored=False, removed=(), seals=(), snapshot="", reverting="")
+        )
         return lineage.queue(Verb.REMOVE, volume.image)
 
     def left_by(self, volume: Volume, node: str) -> Lineage:
@@ -384,7 +415,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         lineage = self._without(task)
         for volume in lineage.volumes:
             if lineage.image_of(volume) == task.image and volume.state is not VolumeState.DELETED:
-                lineage = lineage.put(replace(volume, version=version, stored=bool(version and volume.why)))
+                copied = volume.snapshot and version
+                after = replace(volume, snapshot="", seals=(), unsaved_bytes=0) if copied else volume
+                lineage = lineage.put(replace(after, version=version, stored=bool(version and volume.why)))
         return lineage
 
     def failed(self, task: ImageTask) -> Lineage:

@@ -25,6 +25,7 @@ from lucos.actors.keeping import (
     ListDisks,
     LocalDisk,
     RelabelDisk,
+    RevertDisk,
     SealDisk,
     StoreDisk,
     Verb,
@@ -129,7 +130,7 @@ class VolumeManager(Actor):
     def receive(self, message: Message, sender: str) -> None:
         # An acquisition may send a request to this same actor. Do not mistake that request for its answer.
         if self._stopped or (
-            not isinstance(message, CheckVolumes | SealDisk) and self._calls.settle(message)
+            not isinstance(message, CheckVolumes | SealDisk | RevertDisk) and self._calls.settle(message)
         ):
             return
         match message:
@@ -150,8 +151,8 @@ class VolumeManager(Actor):
                 if message.call_id:
                     self._keep_waiting(_StillAtWork(sender, message.call_id))
                 self._poll_in(0.0)
-            case SealDisk():
-                perform(self._seal(message, sender))
+            case SealDisk() | RevertDisk(dry_run=True):
+                perform(self._forward(message, sender))
             case PrepareVolumes():
                 perform(self._prepare(message, sender))
             case _StillAtWork() if message in self._at_work:
@@ -163,9 +164,8 @@ class VolumeManager(Actor):
             case _:
                 pass
 
-    async def _seal(self, request: SealDisk, sender: str) -> None:
-        order = partial(SealDisk, disk=request.disk, seal=request.seal)
-        if answer := await self._calls.reply(HYPERVISOR, order, STORE_S):
+    async def _forward(self, request: SealDisk | RevertDisk, sender: str) -> None:
+        if answer := await self._calls.reply(HYPERVISOR, lambda id_: replace(request, call_id=id_), STORE_S):
             self.world.send(sender, replace(answer, call_id=request.call_id))
 
     def _keep_waiting(self, asker: _StillAtWork) -> None:
@@ -245,13 +245,14 @@ class VolumeManager(Actor):
         self.world.send(HOST, self._drive)
         if report and not error:
             self._schedule_uploads(report, [question for _, question in asking])
-            self._releases.listed(disks, {seal for _, question in asking for seal in question.seals})
+            self._releases.listed(disks)
         for _, question in asking:
             self._due.update(question.names, (disk.volume for disk in disks if question.evacuate))
             self._wanted.update({*question.store} - {*question.names})
             self._evacuating.update(disk.disk for disk in disks if question.evacuate)
         if not error:
             await self._compare(disks)
+            self._releases.upload(disks, {seal for _, question in asking for seal in question.seals})
         unreleased = self._releases.failed
         for sender, question in (each for each in asking if each[1].call_id):
             mine = tuple(disk for disk in disks if question.everything or disk.volume in question.names)
@@ -428,6 +429,9 @@ class VolumeManager(Actor):
         self._current.discard(disk.disk)
         if volume and not volume.why:
             self._current.add(disk.disk)
+        if self._releases.revert(lineage, disk):
+            self._due.add(name)
+            return
         wanted = disk.disk in self._evacuating or (volume is not None and volume.id in self._wanted)
         if volume and volume is lineage.spare:
             wanted |= disk.disk in self._crowded

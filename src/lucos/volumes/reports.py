@@ -79,17 +79,19 @@ def reported(
     for volume in lineage.aside:  # two may have waited for one disk of a removed host
         if node in volume.removed and not volume.hosts and volume.disk in held:
             lineage = lineage.put(replace(volume, removed=tuple(n for n in volume.removed if n != node)))
-    return lineage.with_seals(partial(_located, node, disks))
+    return lineage.with_seals(partial(_located, node, disks, held))
 
 
-def _located(node: str, disks: Sequence[LocalDisk], seal: Seal) -> Seal:
+def _located(node: str, disks: Sequence[LocalDisk], trashed: Container[str], seal: Seal) -> Seal:
     mine = [disk for disk in disks if seal.id in disk.seals]
     if not mine and any(disk.unavailable for disk in disks):
         return seal
     if not mine:
         seal = replace(seal, replica="") if seal.hosts == (node,) else seal
         return replace(seal, hosts=tuple(host for host in seal.hosts if host != node))
-    replica = next((disk.replica for disk in mine if seal.id in disk.replicated_seals), "")
+    current = [disk for disk in mine if disk.disk not in trashed]
+    known = seal.replica if not current and {*seal.hosts} - {node} else ""
+    replica = next((disk.replica for disk in current if seal.id in disk.replicated_seals), known)
     return replace(seal, hosts=tuple(sorted({*seal.hosts, node})), replica=replica)
 
 

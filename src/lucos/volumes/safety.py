@@ -41,6 +41,8 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
     risk = risk and AT_RISK + risk
     if volume.state is VolumeState.UNTRACKED:
         return UNTRACKED
+    for seal in volume.seals if volume.snapshot else ():
+        return f"a layer of the restored disk on {listed(seal.hosts)}" if seal.hosts else "in the store"
     if not volume.hosts:
         if volume.state is VolumeState.LOST or volume.removed:
             rest = (
@@ -64,6 +66,8 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
         return f"{way}; {disk.progress}" if disk and disk.progress else way
     if disk and disk.progress:
         return disk.progress
+    if volume.reverting:
+        return f"being restored on {host}"
     if disk and (single := [s for s in volume.seals if _is_single(s, disk)]):
         risk = f"; {counted(len(single), 'checkpoint')} only on {host}{risk}"
     if disk and disk.shared and disk.replica and not volume.why:
@@ -87,7 +91,7 @@ def newer_copies(volume: Volume, ve: str) -> str:
 
 
 def _is_single(seal: Seal, disk: LocalDisk) -> bool:
-    return seal.id in disk.seals and not (seal.temporary or seal.id in disk.replicated_seals)
+    return seal.id in disk.seals and not (seal.temporary or seal.head or seal.id in disk.replicated_seals)
 
 
 def seal_losses(
@@ -97,7 +101,9 @@ def seal_losses(
     found = {}
     for lineage in lineages:
         replica = lineage.current.replica if lineage.current else ""
-        for seal in (seal for seal in lineage.seals.values() if seal.id in local and not seal.parked):
+        for seal in (
+            seal for seal in lineage.seals.values() if seal.id in local and not (seal.parked or seal.head)
+        ):
             holders = {*seal.hosts, *({seal.replica} & {replica})} - {""}
             if node in holders and all(host in absent for host in holders - {node}):
                 found[seal.id] = f"a checkpoint of {said(lineage.name)}: {sealed(lineage.name, seal.id)}"

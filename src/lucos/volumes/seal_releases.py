@@ -1,20 +1,25 @@
-"""The volume manager's part of seals: decides which layers leave this host, and has them released."""
+"""The volume manager's part of seals: has layers released from this host, and disks reverted."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
-from lucos.actors import Calls, World, perform
-from lucos.actors.keeping import LocalDisk, ReleaseSeal
+from lucos.actors import Calls, Message, World, address, perform
+from lucos.actors.keeping import LocalDisk, ReleaseSeal, RevertDisk
 from lucos.actors.ports import HYPERVISOR, Performed
+from lucos.common.errors import LucError, OperationFailed
 from lucos.model.events import EventKind
-from lucos.volumes.lineage import Lineage, said
-from lucos.volumes.records import STORE_S
+from lucos.resources.messages import KEEPER
+from lucos.volumes.lineage import Lineage, Volume, said
+from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
+from lucos.volumes.records import STORE_S, change
 
 GRACE_S = 60.0
 """How long a seal waits for a replica to reconnect or to start copying, before it is uploaded."""
 RETRY_S = 5.0
+
+_Work = Callable[[LocalDisk, str], Awaitable[None]]
 
 
 class SealReleases:
@@ -25,6 +30,7 @@ class SealReleases:
         self._calls = calls
         self._changed = changed
         self._running: dict[str, str] = {}  # disk -> seal
+        self._reverting: dict[str, str] = {}  # disk -> the seal that it must keep
         self._single_s: dict[str, float] = {}  # seal -> since when it has one copy
         self._failures: dict[str, tuple[str, float]] = {}  # seal -> why, when to try again
 
@@ -34,16 +40,31 @@ class SealReleases:
         running = {*self._running.values()}
         return {seal: why for seal, (why, _) in self._failures.items() if seal not in running}
 
-    def listed(self, disks: Sequence[LocalDisk], wanted: Collection[str]) -> None:
-        """Take note of all disks, and upload the seals that commands wait for."""
+    def listed(self, disks: Sequence[LocalDisk]) -> None:
+        """Take note of all disks."""
+        self._reverting = {it.disk: self._reverting[it.disk] for it in disks if it.disk in self._reverting}
         here = {seal for disk in disks for seal in disk.seals}
         single = (seal for disk in disks for seal in disk.seals if seal not in disk.replicated_seals)
         self._single_s = {seal: self._single_s.get(seal, self._world.now_s()) for seal in single}
         for disk in (disk for disk in disks if disk.vm and disk.resyncing):
             self._single_s |= dict.fromkeys(disk.seals, self._world.now_s())
         self._failures = {seal: failure for seal, failure in self._failures.items() if seal in here}
+
+    def upload(self, disks: Sequence[LocalDisk], wanted: Collection[str]) -> None:
+        """Upload the seals that commands wait for."""
         for disk in disks:
-            self._start(disk, [seal for seal in disk.seals if seal in wanted])
+            self._start(disk, [seal for seal in disk.seals if seal in wanted], self._release)
+
+    def revert(self, lineage: Lineage, disk: LocalDisk) -> bool:
+        """Continue the disk's revert. Returns whether one is unfinished."""
+        volume = lineage.of_disk(disk.disk, self._world.node)
+        if not (volume and volume.reverting and disk.ended):
+            self._reverting.pop(disk.disk, None)
+            return False
+        self._reverting[disk.disk] = volume.reverting
+        if not disk.unavailable:
+            self._start(disk, [volume.reverting], self._revert)
+        return True
 
     def tend(self, lineage: Lineage, disk: LocalDisk, *, leaves: bool) -> bool:
         """Release the seals that must not stay. Returns whether the disk has to be looked at again.
@@ -65,7 +86,7 @@ class SealReleases:
                 waits = True
                 if not disk.replicated or now_s >= self._single_s[name] + GRACE_S:
                     due.append(name)
-        self._start(disk, due)
+        self._start(disk, due, partial(self._release, successor=lineage.current if in_trash else None))
         return waits or bool(due)
 
     def is_reading(self, lineage: Lineage, disk: LocalDisk) -> bool:
@@ -73,22 +94,58 @@ class SealReleases:
         seals = filter(None, map(lineage.seals.get, disk.seals))
         return disk.disk in self._running or any(seal.temporary for seal in seals)
 
-    def _start(self, disk: LocalDisk, seals: list[str]) -> None:
+    def _start(self, disk: LocalDisk, seals: list[str], work: _Work) -> None:
         """One at a time and the oldest first, so that each upload can build on the last."""
         now_s = self._world.now_s()
         ready = [seal for seal in seals if now_s >= self._failures.get(seal, ("", now_s))[1]]
         if ready and disk.disk not in self._running:
             self._running[disk.disk] = ready[0]
-            perform(self._release(disk, ready[0]))
+            perform(self._run(disk, ready[0], work))
 
-    async def _release(self, disk: LocalDisk, seal: str) -> None:
-        order = partial(ReleaseSeal, disk=disk.disk, seal=seal)
-        answer: Performed | None = await self._calls.reply(HYPERVISOR, order, STORE_S)
-        del self._running[disk.disk]
-        if not (answer and answer.ok):
-            why = answer.error if answer else "its disk service does not answer"
+    async def _run(self, disk: LocalDisk, seal: str, work: _Work) -> None:
+        try:
+            await work(disk, seal)
+            self._failures.pop(seal, None)
+        except LucError as error:
             if seal not in self._failures:
-                text = f"{self._world.node} cannot upload a checkpoint of {said(disk.volume)}: {why}"
+                verb = "restore" if work == self._revert else "upload"
+                text = (
+                    f"{self._world.node} cannot {verb} a checkpoint of {said(disk.volume)}: {error.message}"
+                )
                 self._world.emit(EventKind.VOLUME_UNSAVED, disk.volume, text)
-            self._failures[seal] = why, self._world.now_s() + RETRY_S
+            self._failures[seal] = error.message, self._world.now_s() + RETRY_S
+        del self._running[disk.disk]
         self._changed(disk.volume)
+
+    async def _release(self, disk: LocalDisk, seal: str, successor: Volume | None = None) -> None:
+        """After a failover, the `successor` of a disk in the trash has the same seals."""
+        there = await self._disk_with(seal, disk.volume, successor) if successor else None
+        if there and seal not in there.replicated_seals:  # that host makes the second copy
+            await self._calls.pause(RETRY_S)
+            return
+        drop = seal != self._reverting.get(disk.disk)
+        await self._order(partial(ReleaseSeal, disk=disk.disk, seal=seal, upload=not there, drop=drop))
+
+    async def _disk_with(self, seal: str, name: str, volume: Volume) -> LocalDisk | None:
+        if len(volume.hosts) != 1 or self._world.node in volume.hosts:
+            return None
+        keeper, question = address(volume.hosts[0], KEEPER), partial(CheckVolumes, names=(name,))
+        answer: VolumesChecked | None = await self._calls.reply(keeper, question, ANSWER_S)
+        disks = answer.disks if answer else ()
+        return next((it for it in disks if it.disk == volume.disk and seal in it.seals and not it.left), None)
+
+    async def _revert(self, disk: LocalDisk, seal: str) -> None:
+        # The caller's record may be from before the last revert has ended.
+        lineage = await change(self._calls, disk.volume, lambda unchanged: unchanged)
+        if not any((it.disk, it.reverting) == (disk.disk, seal) for it in lineage.volumes):
+            return
+        if done := seal in disk.seals:
+            await self._order(partial(RevertDisk, disk=disk.disk, seal=seal))
+        await change(
+            self._calls, disk.volume, partial(Lineage.reverted, disk=disk.disk, seal=seal, done=done)
+        )
+
+    async def _order(self, order: Callable[[int], Message]) -> None:
+        answer: Performed | None = await self._calls.reply(HYPERVISOR, order, STORE_S)
+        if not (answer and answer.ok):
+            raise OperationFailed(answer.error if answer else "its disk service does not answer")

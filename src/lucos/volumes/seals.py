@@ -1,7 +1,8 @@
 """Seals: the disks of a checkpoint, kept as layers on a VM's host and on its replica.
 
 Each seal has an image, which is empty until the seal is uploaded. A host drops a layer only if that image is
-complete or deleted. So a lost or outdated record can cause an upload, but never the loss of a checkpoint.
+complete or deleted, or if the disk's successor confirms two copies. So a lost or outdated record can cause an
+upload, but never the loss of a checkpoint.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from random import Random
 
 from msgspec.structs import replace
 
 from lucos.actors import Calls, address
 from lucos.actors.conversation import together
-from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.actors.keeping import ImageTask, LocalDisk, SealDisk, Verb
+from lucos.actors.ports import Performed
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused
 from lucos.common.plain import listed
@@ -24,7 +27,7 @@ from lucos.resources.messages import KEEPER
 from lucos.resources.ownership import HOSTS
 from lucos.volumes.lineage import Lineage, Seal, Volume, said
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
-from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
+from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_named
 
 _POLLS = Backoff(0.05, 1.0, factor=1.5)
 
@@ -44,6 +47,17 @@ async def add_seal(calls: Calls, name: str, seal: Seal, note: str = "") -> bool:
     return bool((await change_image(calls, task)).version)
 
 
+def new_seal_id(random: Random) -> str:
+    return f"{random.randrange(2**64):016x}"
+
+
+async def seal_stopped(calls: Calls, volume: Volume, seal: str, *, temporary: bool = False) -> bool:
+    """Have the host of a closed volume make a seal from `add_seal`. Returns whether it confirms that."""
+    order = partial(SealDisk, disk=volume.disk, seal=seal, temporary=temporary)
+    answer: Performed | None = await calls.reply(address(volume.hosts[0], KEEPER), order, STORE_S)
+    return bool(answer and answer.ok)
+
+
 async def change_seals(
     calls: Calls, names: Iterable[str], edit: Callable[[Seal], Seal | None]
 ) -> list[Lineage]:
@@ -57,6 +71,8 @@ async def change_seals(
 
 async def delete_seals(calls: Calls, names: Iterable[str], ids: Collection[str]) -> None:
     lineages = await change_seals(calls, names, lambda seal: None if seal.id in ids else seal)
+    unused = [it.name for it in lineages if it.seals and it.current and all(s.head for s in it.current.seals)]
+    await change_seals(calls, unused, lambda seal: None if seal.head else seal)
     # The answers do not matter: a host that misses this reads the record later.
     for lineage in lineages:
         for host in sorted(_hosts(lineage)):
@@ -141,7 +157,7 @@ def _unavailable(lineage: Lineage, seal: str, silent: Collection[str]) -> str:
 async def promote_replica(calls: Calls, lineage: Lineage, silent: Collection[str]) -> bool:
     """Promote the replica of a volume whose host is lost, as only a disk can upload its seals."""
     volume, name = lineage.current, lineage.name
-    if not (volume and volume.replicated and volume.seals and all(host in silent for host in volume.hosts)):
+    if not (volume and volume.replicated and lineage.seals and all(host in silent for host in volume.hosts)):
         return False
     unused = volume.state in (VolumeState.LOST, VolumeState.CLOSED)
     if not (unused or (not volume.former and await is_frozen(calls, volume, volume.hosts))):

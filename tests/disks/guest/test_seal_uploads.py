@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from random import Random
 
 import pytest
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.common.errors import Refused, UnknownObject
+from lucos.disks.guest import nvram
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.vm_images import numbered
+from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.stores.registry import RegistryStore
 from lucos.model.vm.volume import seal_image, sealed
+from support.images import disk_hosts
 from support.images.disk_hosts import DATA, ROOT, VmHistory
 from support.images.mirrors import read
 
@@ -46,6 +53,56 @@ class Vm(VmHistory):
 def vm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Vm]:
     with closing(Vm(Random(0), tmp_path, monkeypatch)) as made:
         yield made
+
+
+@pytest.fixture
+def registered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Vm]:
+    """As in a cluster, the store's records have transactions."""
+    records = RegistryStore("luc", partial(SqliteRecords, tmp_path / "registry.sqlite"))
+    monkeypatch.setattr(disk_hosts, "Blobs", partial(Blobs, records=records))
+    with closing(Vm(Random(0), tmp_path, monkeypatch)) as made:
+        yield made
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("failover", ["after", "before", "never"])
+@pytest.mark.parametrize("stop", ["shut", "end"])
+def test_a_stopped_disk_is_reverted_with_its_replica_and_its_tpm(
+    vm: Vm, stop: str, failover: str, tmp_path: Path
+) -> None:
+    def fail_over() -> str:
+        lost, vm.host = vm.host, next(host for host in vm.hosts if host.name == vm.listed().replica)
+        vm.burn(lost)
+        vm.host.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence="promoted"))
+        return "promoted"
+
+    vm.patch.setattr(nvram, "places", lambda disk: {"tpm": tmp_path / "swtpm" / disk / "tpm2/state"})
+    vm.detach_or_attach()
+    disk, undo = vm.names[ROOT], "3" * 16
+    files = {seal: {"tpm": zlib.compress(seal.encode(), 1)} for seal in (FIRST, undo)}
+    vm.host.disks.nvram.write(disk, files[FIRST])
+    first = vm.take(FIRST)
+    vm.host.disks.nvram.write(disk, files[undo])
+    last = vm.take(SECOND)
+    vm.host.seals.release(disk, SECOND)  # so the disk's base is newer than the seal
+    vm.host.seals.revert(disk, FIRST, dry_run=True)
+    with pytest.raises(Refused, match="in use"):
+        vm.host.seals.revert(disk, FIRST)
+    getattr(vm.host.disks, stop)(disk)
+    vm.host.tasks.change(ImageTask(Verb.SEAL, seal_image(undo), ROOT))
+    vm.host.seals.seal_stopped(disk, undo, temporary=False)
+    disk = fail_over() if failover == "before" else disk
+    vm.host.seals.revert(disk, FIRST)
+    disk = fail_over() if failover == "after" else disk
+    vm.host.disks.nvram.restore(disk, "base", "bios", ROOT)
+    assert (read(vm.host.disks.opened(disk)), vm.host.disks.nvram.read(disk)) == (first, files[FIRST])
+    vm.host.seals.revert(disk, undo)
+    vm.attach(ROOT, former=disk)
+    assert (read(vm.host.served(vm.names[ROOT])), vm.host.disks.nvram.read(vm.names[ROOT])) == (
+        last,
+        files[undo],
+    )
+    assert vm.listed().replicated_seals == (FIRST, undo)
 
 
 @pytest.mark.sample(1)
@@ -87,7 +144,8 @@ def test_a_seal_is_readable_only_after_its_upload_and_under_the_name_of_its_volu
         vm.stored(FIRST, DATA)
 
 
-def test_the_volumes_latest_version_follows_its_seals_and_never_goes_back(vm: Vm) -> None:
+def test_the_volumes_latest_version_follows_its_seals_and_never_goes_back(registered: Vm) -> None:
+    vm = registered
     disk, taken = vm.names[ROOT], {seal: vm.take(seal) for seal in (digit * 16 for digit in "1234")}
     first, second, third, fourth = taken
     for seal, latest in ((first, first), (third, third), (second, third)):

@@ -280,10 +280,7 @@ class Inventory:
         folder, replication = self._disks.folder(disk.disk), self._disks.replication
         reachable = disk.replica and any(peer.name == disk.replica for peer in replication.nearest())
         copied = replication.replicated_seals(disk.disk, folder.path) if reachable else frozenset()
-        if upload := folder.seal_upload:
-            disk = replace(
-                disk, progress=f"storing a checkpoint: {100 * upload[0] // upload[1]} % of {_size(upload[1])}"
-            )
+        disk = replace(disk, progress=folder.seal_progress or disk.progress)
         replicated = tuple(seal for seal in seals if seal in copied)
         return replace(
             disk,

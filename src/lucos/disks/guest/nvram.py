@@ -94,6 +94,14 @@ class Nvram:
                 self._put(files, self._catalogue.get(vm).blob)
                 self._saved[disk] = files
 
+    def reset(self, disk: str, files: Files, vm: str) -> None:
+        """Replace the files of a stopped disk, and those that a failover of `vm` would use, if given."""
+        with self._lock:
+            self.delete(disk)
+            self.write(disk, files)
+            if blob := vm and self._catalogue.get(vm).blob:
+                self._put(files, blob) if files else self.forget(blob, 0)
+
     def keep(self, files: Files, checkpoint: Version) -> None:
         self._put(files, checkpoint.blob, checkpoint.number)
 

@@ -5,28 +5,36 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import compress, count
 from threading import Event
 
 from msgspec.structs import replace
 
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
+from lucos.common.plain import amount
 from lucos.disks.guest.generations import Superseded
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.guest.nvram import Files
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
-from lucos.disks.mirrors.local.chain import read_chain, write_chain
+from lucos.disks.mirrors.local.chain import SEALS_MAX, read_chain, write_chain
 from lucos.disks.mirrors.local.masks import DIRTY
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.seals import recording
+from lucos.disks.replicas.primary import Primary
+from lucos.disks.replicas.records import Holder
+from lucos.disks.state.guest_disk import GuestDisk
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, unpack_name
 from lucos.images.blobs.seal_versions import append_seal
 from lucos.images.stores.base import Data, NoObject
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
 
+CHECKPOINTS_MAX = SEALS_MAX - 4
+"""The other seals are for backups and reverts."""
 _BOOKMARK = "+store"
 """Marks the seal that was uploaded last."""
 _OVERTAKEN = "overtaken"
@@ -50,7 +58,9 @@ class Seals:
         primary = replication.primaries.get(disk)
         if not (temporary or (primary and primary.replica)):
             return False
-        if files := self._disks.nvram.read(disk):
+        if not (temporary or self._disks.folder(disk).ended) and len(mirror.seals.lasting) >= CHECKPOINTS_MAX:
+            return False
+        if files := self._disks.nvram.read(disk) or self._stored_nvram(disk):
             if (image := self._image(seal)) is None:
                 return False
             self._disks.nvram.adopt(files, image)
@@ -62,10 +72,77 @@ class Seals:
         mirror.seals.drop(seal)
         return False
 
-    def seal_stopped(self, disk: str, seal: str) -> None:
-        with self._disks.borrowed(disk):
-            if self._disks.folder(disk).left or not self.seal(disk, seal, temporary=True):
+    def seal_stopped(self, disk: str, seal: str, temporary: bool = True) -> None:
+        with self._disks.locks.held(disk):
+            self._check_stopped(disk)
+            if not temporary:
+                self._replicate(disk)
+            self._disks.opened(disk)
+            if not self.seal(disk, seal, temporary):
                 raise Refused(f"the disk {disk} cannot be sealed on this host")
+
+    def revert(self, disk: str, seal: str, dry_run: bool = False) -> None:
+        """See `keeping.RevertDisk`."""
+        disks, folder = self._disks, self._disks.folder(disk)
+        if dry_run:
+            self._check_revert(disk, seal)
+            return
+        with disks.locks.upload(disk, 0) as abort:
+            self._check_stopped(disk)
+            if disk not in disks.replication.primaries:
+                disks.stop(disk)  # its mirror may refuse writes
+            primary, mirror = self._replicate(disk), disks.opened(disk)
+            try:
+                with mirror.abortable(abort):
+                    mirror.revert(seal, partial(_note_progress, folder, "restoring a checkpoint"))
+            finally:
+                folder.seal_progress = ""
+            if primary and primary.holder and not primary.replica:
+                # A replica that fell behind meanwhile is inconsistent, so `--from-store` must not find it.
+                primary.holder.tidy()
+            self._revert_nvram(disk, seal, current=primary is not None)
+
+    def _check_stopped(self, disk: str) -> None:
+        self._disks.check_over(folder := self._disks.folder(disk))
+        if folder.left:
+            raise Refused(f"another host has taken over the disk {disk}")
+
+    def _check_revert(self, disk: str, seal: str) -> None:
+        folder, mirror = self._disks.folder(disk), self._disks.opened(disk)
+        grown = mirror.seals.open(seal).size_bytes < mirror.size_bytes
+        if grown and not folder.record.volume.endswith(OF_DISK):  # data disks keep their size
+            raise Refused(f"the disk {disk} has grown since the checkpoint")
+        if len(folder.seals) > SEALS_MAX - 2:
+            raise Refused(f"the disk {disk} has too many seals")
+        mirror.check_revert(seal)
+
+    def _replicate(self, disk: str) -> Primary | None:
+        """Reconnect a stopped disk to its replica, unless another disk has become the volume's writer."""
+        disks, record = self._disks, self._disks.folder(disk).record
+        if not record.owner or disks.generations.writer(record.volume) != disk:
+            if disk in disks.replication.primaries:
+                disks.stop(disk)
+            return None
+        prepare = partial(disks.prepare, disk, record.volume, record.origin)
+        holder = Holder(disks.generations, record.volume, disk, prepare)
+        disks.replication.replicate(disk, disks.opened(disk), holder, record.policy)
+        primary = disks.replication.primaries[disk]
+        primary.wait_in_step()
+        primary.poll()  # puts the replica on record
+        return primary
+
+    def _revert_nvram(self, disk: str, seal: str, *, current: bool) -> None:
+        if image := self._image(seal):
+            nvram, volume = self._disks.nvram, self._disks.folder(disk).record.volume
+            with recording():
+                nvram.reset(disk, nvram.of(seal_image(seal), image), volume if current else "")
+
+    def _stored_nvram(self, disk: str) -> Files:
+        """A promoted replica has no files until its VM starts."""
+        folder, catalogue = self._disks.folder(disk), Catalogue(self._blobs)
+        if not (folder.ended and catalogue.has(volume := folder.record.volume)):
+            return {}
+        return self._disks.nvram.of(volume, catalogue.resolve(volume).version)
 
     def open(self, seal: str) -> tuple[Mirror, SealedDisk]:
         for folder in self._disks.all():
@@ -80,14 +157,15 @@ class Seals:
             raise UnknownObject(f"the seal {seal} was deleted meanwhile", hint="try again")
         return self._disks.nvram.of(seal_image(seal), image)
 
-    def release(self, disk: str, seal: str) -> None:
+    def release(self, disk: str, seal: str, upload: bool = True, drop: bool = True) -> None:
         """See `keeping.ReleaseSeal`."""
         if seal not in self._disks.folder(disk).seals:
             return
-        if self._is_awaited(seal):
+        if upload and self._is_awaited(seal):
             with self._turns.upload(disk, self._disks.opened(disk).unsaved_bytes) as abort:
                 self._store(disk, seal, abort)
-        self._drop(disk, seal)
+        if drop:
+            self._drop(disk, seal)
 
     def _drop(self, disk: str, seal: str) -> None:
         try:
@@ -157,14 +235,14 @@ class Seals:
             for done, index in enumerate(compress(count(), flags)):
                 if abort.is_set():
                     raise OperationFailed("the disk service restarts", hint="try again")
-                folder.seal_upload = done * sealed.chunk_bytes, total_bytes
+                _note_progress(folder, "storing a checkpoint", done * sealed.chunk_bytes, total_bytes)
                 data = memoryview(bytearray(sealed.chunk_bytes))
                 yield index, data[: sealed.read_chunk(index, data)]
 
         try:
             return self._blobs.commit(self._blobs.clone(base.blob, base.number), chunks(), base=1)
         finally:
-            folder.seal_upload = None
+            folder.seal_progress = ""
 
     def _nearest(self, mirror: Mirror, seal: str, sealed: SealedDisk) -> tuple[Version, bytes]:
         """The stored version from which the seal differs least, and a 1 for each chunk that may differ."""
@@ -189,3 +267,7 @@ class Seals:
             except NoObject:
                 return None
             return self._blobs.latest(unpack_name(name, record).blob)
+
+
+def _note_progress(folder: GuestDisk, step: str, done_bytes: int, total_bytes: int) -> None:
+    folder.seal_progress = f"{step}: {100 * done_bytes // max(total_bytes, 1)} % of {amount(total_bytes)}"

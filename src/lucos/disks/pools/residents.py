@@ -46,7 +46,7 @@ class DiskResidents:
         offered = folder.record.offer and not (folder.state.withdrawn or folder.ended)
         if offered or folder.left or (primary and primary.is_migrating) or not self._disks.is_whole(folder):
             return "a migration"
-        if name in self.locks.uploads() or folder.seal_upload or (folder.mirror and folder.mirror.upload):
+        if name in self.locks.uploads() or folder.seal_progress or (folder.mirror and folder.mirror.upload):
             return "an upload"
         return "a backup" if any(seal.temporary for seal in folder.seals.values()) else ""
 

@@ -43,8 +43,8 @@ class GuestDisk(DiskFolder):
         self.retry: Literal["open", "delete"] | None = None
         """What failed for lack of the store or of a writable drive."""
         self.checkpoint: tuple[Future[Version], Files] | None = None
-        self.seal_upload: tuple[int, int] | None = None
-        """Of the seal that is being uploaded: bytes sent, and in all."""
+        self.seal_progress = ""
+        """A text for users while a seal is uploaded or restored."""
         self.awaited_by: tuple[str, int] | None = None
         """The VM whose start waits for this disk, and the bytes that were still on the migration source."""
 

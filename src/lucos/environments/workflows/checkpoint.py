@@ -39,7 +39,7 @@ from lucos.environments.records.checkpoints import (
     write,
 )
 from lucos.environments.vefile.pending import as_booted
-from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing
+from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing, keeps_seals
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
@@ -91,26 +91,27 @@ async def forget_snapshot(ctx: TrackerContext, request: ForgetSnapshot) -> tuple
 
 async def snapshot_vms(ctx: TrackerContext, request: SnapshotVms) -> tuple[Outcome, ...]:
     whole = CheckpointVe(0, request.ve, request.note, time_s=request.time_s, seal=request.temporary)
-    with suppress(NeedsUpload):
-        return await make_checkpoint(ctx, whole, request.vms, void=True, seal_stopped=request.temporary)
     return await make_checkpoint(ctx, whole, request.vms, void=True)
 
 
 async def make_checkpoint(
-    ctx: TrackerContext,
-    request: CheckpointVe,
-    only: Sequence[str] = (),
-    *,
-    void: bool = False,
-    seal_stopped: bool = False,
+    ctx: TrackerContext, request: CheckpointVe, only: Sequence[str] = (), *, void: bool = False
 ) -> tuple[Outcome, ...]:
     """No restore or failover uses a `void` checkpoint, so that may have `only` some VMs.
 
     Its seals are temporary.
     """
+    with suppress(NeedsUpload):
+        return await _make(ctx, request, only, void=void, seal_stopped=request.seal)
+    return await _make(ctx, request, only, void=void, seal_stopped=False)
 
-    def stays_local(vm: VmSpec) -> bool:
-        return seal_stopped and vm.durability == REPLICATED
+
+async def _make(
+    ctx: TrackerContext, request: CheckpointVe, only: Sequence[str], *, void: bool, seal_stopped: bool
+) -> tuple[Outcome, ...]:
+    def stays_local(ve: VirtualEnvironment, vm: VmSpec) -> bool:
+        lasting = keeps_seals(ve, vm) and ve.state is not VeState.SLEEPING
+        return seal_stopped and (vm.durability == REPLICATED if void else lasting)
 
     name = request.ve
     async with ctx.lock(name) as lock, Sealing(ctx, request.note, temporary=void) as sealing:
@@ -119,7 +120,7 @@ async def make_checkpoint(
         while (ve := await ves.read(ctx.calls, name)) and (ve.on or request.time_s):
             if (wanted := {vm for vm in (*ve.off, *ve.stopping) if not only or vm in only}) <= stored:
                 break
-            uploads = [vm for vm in ve.vms if vm.id in wanted and not stays_local(vm)]
+            uploads = [vm for vm in ve.vms if vm.id in wanted and not stays_local(ve, vm)]
             await lock.during_copy(unstored(ctx, uploads))
             stored = wanted
         # Choose the number first. A restart of VMs takes the same number, which fails this checkpoint.
@@ -152,7 +153,7 @@ async def make_checkpoint(
         lineages = await read_named(ctx.calls, volumes_of(vms))
         ids = {volume: each.current.id for volume, each in lineages.items() if each.current}
         unused = [volume for vm in off for volume in volumes_of([vm]) if volume != vm.id or not vm.fresh]
-        local = [each for each in volumes_of(filter(stays_local, off)) if each in unused]
+        local = [each for each in volumes_of(vm for vm in off if stays_local(ve, vm)) if each in unused]
         disks = await sealing.seal_stopped(local, lineages) if local else {}
         disks |= await _keep_unused(
             ctx, [it for it in unused + _pending_disks(survey, running) if it not in disks]

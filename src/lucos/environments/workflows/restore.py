@@ -8,20 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 from functools import partial
+from itertools import compress
 
 from msgspec.structs import replace
 
 from lucos.actors.conversation import together
+from lucos.actors.ports import LEFT
 from lucos.common.errors import LucError, Refused
 from lucos.environments.addresses.lans import check_still_free
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import TrackerContext
+from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_boards
-from lucos.environments.messages import RestoreVe
+from lucos.environments.messages import RestoreVe, Surveyed
 from lucos.environments.name_lookup import check_still, doing, find_ve, locations, ve_of, without
 from lucos.environments.ownership import owned_as
-from lucos.environments.placement import solution_of
+from lucos.environments.placement import Posed, solution_of
 from lucos.environments.protection import check_unprotected
 from lucos.environments.publishing.ports import publish
 from lucos.environments.records.checkpoints import (
@@ -48,11 +51,23 @@ from lucos.environments.workflows.restart import (
 )
 from lucos.environments.workflows.suspend_resume import execute_plan
 from lucos.environments.workflows.terminate import check_ended
-from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmState, after_ve_event
+from lucos.model import (
+    Constraint,
+    Outcome,
+    VeCheckpoint,
+    VeState,
+    VirtualEnvironment,
+    VmState,
+    after_ve_event,
+)
 from lucos.model.events import EventKind
+from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.placement.live import disk_locality_rule, with_weaker_rules
+from lucos.resources.repair_problem import why_not
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
+from lucos.volumes.reverts import can_revert, revert_in_place
 from lucos.volumes.transfers import held_disks, notify
 
 
@@ -60,9 +75,12 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
     name = request.ve
     async with ctx.lock(name) as lock:
         stored: set[str] = set()
+        local: dict[str, str] = {}
         # More checkpoints may be made during the upload.
         while not (seals := _all_seals(found := await read(ctx.calls, name))).keys() <= stored:
-            await lock.during_copy(_upload(ctx, choose(found, name, request.number), {*seals.values()}))
+            chosen = choose(found, name, request.number)
+            local = await _revertible(ctx, chosen)
+            await lock.during_copy(_upload(ctx, chosen, {*seals.values()} - local.keys()))
             stored |= seals.keys()
         survey = await ctx.survey()
         checkpoint = choose(found, name, request.number)
@@ -88,7 +106,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         placed = on_any_driver(
             replace(ve, vms=with_hardware_of(booted, ve.on)), {vm.id for vm in ve.on} - woken
         )
-        posed = await ctx.placer.start(without(survey, ending), placed)
+        posed = await _place(ctx, without(survey, ending), placed, local)
         starts = starts_of(solution_of(*posed, f"{name} cannot be placed").plan, woken)
         ve = for_drivers(survey, ve, starts)
         try:
@@ -127,15 +145,20 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             await amend(ctx.calls, name, lambda _: goal)
         ctx.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
         await kill_vms(ctx, ending, "its VE is restored")
-        await upload_seals(ctx, {*seals.values()})  # a replica can be promoted only once its VM has ended
         undo = max((await undo_key_of(ctx.calls, name, versions, Why.RESTORE)).values(), default="")
-        held = await held_disks(ctx.calls, (await read_named(ctx.calls, versions)).values(), ctx.gone)
-        await together([partial(_revert, ctx, *each, undo, held) for each in versions.items()], AT_ONCE)
+        reverted = await _revert_in_place(ctx, {n: versions[n] for n in local if n in versions}, undo)
+        # Again, as a replica can be promoted only once its VM has ended.
+        await _upload(ctx, checkpoint, {*seals.values()} - reverted)
+        rest = {volume: version for volume, version in versions.items() if volume not in reverted}
+        held = await held_disks(ctx.calls, (await read_named(ctx.calls, rest)).values(), ctx.gone)
+        await together([partial(_revert, ctx, *each, undo, held) for each in rest.items()], AT_ONCE)
         # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
         await retire(ctx, dropped, Why.ORPHAN, undo)
         await overwrite(ctx.calls, ve, RETRY_HINT)
-        outcomes, _ = await execute_plan(
-            ctx, ve, resume_plan({}, starts), versions, whole=True, booted=booted
+        images = rest | {vm.id: LEFT for vm in ve.vms if vm.id in reverted}
+        outcomes, _ = await execute_plan(ctx, ve, resume_plan({}, starts), images, whole=True, booted=booted)
+        outcomes = tuple(
+            replace(o, image=versions[o.vm]) if o.ok and o.vm in reverted else o for o in outcomes
         )
         if has_disks(before):
             await let_go(ctx, name, ve.vms)
@@ -147,8 +170,41 @@ def _all_seals(found: Iterable[VeCheckpoint]) -> dict[str, str]:
     return {seal: name for each in found if not each.void for name, seal in seals_of(each.disks).items()}
 
 
+async def _revertible(ctx: TrackerContext, checkpoint: VeCheckpoint) -> dict[str, str]:
+    """The volumes that can be reverted in place, with their hosts."""
+    seals, found = seals_of(checkpoint.disks), {}
+
+    async def ask(name: str, lineage: Lineage) -> None:
+        if (volume := lineage.current) and await can_revert(ctx.calls, lineage, seals[name], ctx.gone):
+            found[name] = volume.hosts[0]
+
+    await together([partial(ask, *each) for each in (await read_named(ctx.calls, seals)).items()], AT_ONCE)
+    return found
+
+
+async def _place(
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, local: Mapping[str, str]
+) -> Posed:
+    """Prefer the hosts of the `local` volumes, as a start on another host uploads their seals."""
+    near = {vm.id: local[n] for vm in ve.vms for n in volumes_of([vm]) if local.get(n) in survey.snapshots}
+    if fences := [Constraint("fence", (vm,), (host,)) for vm, host in near.items()]:
+        posed = await ctx.placer.start(survey, replace(ve, constraints=(*ve.constraints, *fences)))
+        if not why_not(posed.answer):
+            return posed
+    wishes = [disk_locality_rule(vm, (host,), LARGE_MIB) for vm, host in near.items()]
+    return await ctx.placer.start(survey, replace(ve, constraints=with_weaker_rules(ve.constraints, wishes)))
+
+
+async def _revert_in_place(ctx: TrackerContext, versions: Mapping[str, str], undo: str) -> set[str]:
+    seals = seals_of(versions)
+    work = [
+        partial(revert_in_place, ctx.world, ctx.calls, *each, Why.RESTORE, undo) for each in seals.items()
+    ]
+    return {*compress(seals, await together(work, AT_ONCE))}
+
+
 async def _upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) -> None:
-    """Upload all seals, because a restore moves the disks to the trash and deletes their replicas."""
+    """Upload all seals of these volumes, whose disks will go to the trash and lose their replicas."""
     ve = await VES.get(ctx.calls, chosen.ve.name)
     if ve and ve.state is not VeState.RESTORING:
         check_unprotected(ve, None, "be rolled back")

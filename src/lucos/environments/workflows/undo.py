@@ -45,7 +45,7 @@ async def undo_command(ctx: TrackerContext, request: UndoVe) -> tuple[Outcome, .
     async with ctx.lock(name) as lock:
         # Everything is checked before the upload, and again after it.
         *_, fetched = await _prepare(ctx, name)
-        await lock.during_copy(fetch(ctx, fetched))
+        await lock.during_copy(fetch(ctx, fetched, in_place=True))
         survey, ve, back, key, undo, volumes = await _prepare(ctx, name)
         if {each.id for each in volumes.values()} != {each.id for each in fetched.values()}:
             raise Refused(f"{name} was changed while its disks were fetched", hint="luc events shows how")

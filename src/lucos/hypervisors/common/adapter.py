@@ -31,6 +31,7 @@ from lucos.actors.keeping import (
     RelabelDisk,
     ReleaseSeal,
     Revert,
+    RevertDisk,
     SealDisk,
     StoreDisk,
 )
@@ -359,6 +360,7 @@ class Adapter(ABC, Generic[M]):
                 | DropDisk()
                 | RelabelDisk()
                 | ReleaseSeal()
+                | RevertDisk()
                 | SealDisk()
                 | LookUpImages()
                 | ChangeImage()

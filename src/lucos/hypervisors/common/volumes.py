@@ -30,6 +30,7 @@ from lucos.actors.keeping import (
     LookUpImages,
     RelabelDisk,
     ReleaseSeal,
+    RevertDisk,
     SealDisk,
     StoreDisk,
 )
@@ -54,6 +55,7 @@ Request = (
     | DropDisk
     | RelabelDisk
     | ReleaseSeal
+    | RevertDisk
     | SealDisk
     | LookUpImages
     | ChangeImage
@@ -124,10 +126,12 @@ class Storage:
                 await self._change(request, partial(disks.shut, disk))
             case RelabelDisk():
                 await self._change(request, partial(disks.relabel, request.disk, request.volume))
-            case SealDisk():
-                await self._change(request, partial(disks.seal_stopped, request.disk, request.seal))
-            case ReleaseSeal():  # one for each disk at most
-                await _in_thread(partial(disks.release_seal, request.disk, request.seal))
+            case SealDisk(disk=disk, seal=seal, temporary=temporary):
+                await self._change(request, partial(disks.seal_stopped, disk, seal, temporary=temporary))
+            case ReleaseSeal(disk=disk, seal=seal, upload=upload, drop=drop):  # one for each disk at most
+                await _in_thread(partial(disks.release_seal, disk, seal, upload=upload, drop=drop))
+            case RevertDisk(disk=disk, seal=seal):
+                await _in_thread(partial(disks.revert_disk, disk, seal, dry_run=request.dry_run))
             case DropDisk():
                 await self._change(request, partial(disks.drop, request.disk, left=request.left))
             case LookUpImages():

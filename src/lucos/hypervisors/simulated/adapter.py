@@ -24,6 +24,7 @@ from lucos.actors.keeping import (
     RelabelDisk,
     ReleaseSeal,
     Revert,
+    RevertDisk,
     SealDisk,
     StoreDisk,
     Verb,
@@ -210,13 +211,13 @@ class SimulatedHypervisor(Actor):
                 self.world.send(sender, DisksListed(call_id, disks.report(host), full, room_bytes=room_bytes))
             case StoreDisk():
                 self._store_disk(message, sender)
-            case SealDisk(call_id=call_id, disk=disk, seal=seal):
-                self._attempt(
-                    call_id, sender, lambda: disks.seal_stopped(host, disk, seal, self.world.now_s())
-                )
-            case ReleaseSeal(call_id=call_id, disk=disk, seal=seal):
+            case SealDisk(call_id=call_id):
+                self._attempt(call_id, sender, partial(disks.seal_stopped, host, message))
+            case RevertDisk(call_id=call_id):
+                disks.revert(host, message, partial(self._answer, call_id, sender))
+            case ReleaseSeal(call_id=call_id):
                 tell = partial(self._under_way, call_id, sender)
-                disks.release_seal(host, disk, seal, tell, partial(self._answer, call_id, sender))
+                disks.release_seal(host, message, tell, partial(self._answer, call_id, sender))
             case CloseDisk(call_id=call_id, disk=disk):
                 self._attempt(call_id, sender, lambda: disks.close(host, disk))
             case RelabelDisk(call_id=call_id, disk=disk, volume=volume):

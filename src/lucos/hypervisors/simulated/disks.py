@@ -14,7 +14,7 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.keeping import Attachment, LocalDisk
+from lucos.actors.keeping import Attachment, LocalDisk, ReleaseSeal, RevertDisk, SealDisk
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.disks.replicas.choice import PEERS_MAX, Policy, Rank, candidates, rank, shortlist
@@ -32,6 +32,9 @@ from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_commit, seal_image
 STEP_S = 5.0
 """The interval at which a long copy reports progress and detects faults."""
 SIZE_BYTES = 1 << 30
+REVERT_S = 2.0
+TORN = -1
+"""The only write on a disk that is partly reverted."""
 
 
 class Superseded(Refused):
@@ -462,27 +465,51 @@ class Disks:
         self._store.changes += 1
         return True
 
-    def seal_stopped(self, host: Host, name: str, seal: str, now_s: float) -> None:
-        disk = self._find(host, name)
-        if disk.left or not (disk.ended and self.seal(disk, seal, Instant(now_s, now_s), temporary=True)):
-            raise Refused(f"the disk {name} cannot be sealed on {host.name}")
+    def seal_stopped(self, host: Host, order: SealDisk) -> None:
+        disk, now = self._find(host, order.disk), Instant(self._simulation.now_s, self._simulation.now_s)
+        if disk.left or not (disk.ended and self.seal(disk, order.seal, now, temporary=order.temporary)):
+            raise Refused(f"the disk {disk.name} cannot be sealed on {host.name}")
 
-    def release_seal(self, host: Host, name: str, seal: str, tell: OnProgress, then: Then) -> None:
-        """Handle a `ReleaseSeal`."""
-        disk, store = self.on.get(host, {}).get(name), self._store
+    def revert(self, host: Host, order: RevertDisk, then: Then) -> None:
+        disk, power = self.on.get(host, {}).get(order.disk), host.turns
+        if disk is None or disk.left or order.seal not in disk.seals or not (disk.ended or order.dry_run):
+            then(Refused(f"the disk {order.disk} cannot be reverted on {host.name}"))
+            return
+        if order.dry_run:
+            then(None)
+            return
+        disk.turn += 1
+        data, turn = disk.seals[order.seal].data, disk.turn
+
+        def write(content: Disk) -> LucError | None:
+            if (host.turns, disk.turn) != (power, turn) or not self._store.answers(host):
+                return OperationFailed("the revert was interrupted")
+            if disk.replica and self._is_in_sync(disk) and self._replica_takes_writes(disk):
+                disk.replica.data = content
+            elif self._may_record(disk):
+                self._store.replicas.pop(disk.volume, None)
+                disk.replica = None
+            disk.data = content
+            self._store.changes += 1
+            return None
+
+        error = write(replace(data, writes=frozenset([TORN])))
+        self._simulation.schedule(REVERT_S, lambda: then(error or write(copy(data))))
+
+    def release_seal(self, host: Host, order: ReleaseSeal, tell: OnProgress, then: Then) -> None:
+        disk, store, seal = self.on.get(host, {}).get(order.disk), self._store, order.seal
 
         def uploaded(error: LucError | None) -> None:
             if not error and disk and (version := disk.seals.get(seal)):
-                if store.awaits(seal):
+                if order.upload and store.awaits(seal):
                     store.add(seal_image(seal), version.data, version.instant)
                     self._publish(disk, seal)
-                del disk.seals[seal]
-                if disk.replica:
-                    disk.replica.seals.pop(seal, None)
+                for each in filter(None, (disk, disk.replica)) if order.drop else ():
+                    each.seals.pop(seal, None)
                 store.changes += 1
             then(error)
 
-        needs_store = store.awaits(seal) or not store.answers(host)
+        needs_store = order.upload and (store.awaits(seal) or not store.answers(host))
         self.upload([disk] if disk and seal in disk.seals and needs_store else [], tell, uploaded)
 
     def _publish(self, disk: HostDisk, seal: str) -> None:
@@ -666,8 +693,9 @@ class Disks:
         latest = self._store.find(volume)
         saved = latest.data if latest else Disk(replica.data.image)
         disk = HostDisk(
-            replica.host, name, volume, copy(replica.data), saved, ended=True, seals=replica.seals
+            replica.host, name, volume, copy(replica.data), saved, ended=True, seals={**replica.seals}
         )
+        disk.durability = REPLICATED
         self.on.setdefault(replica.host, {})[name] = disk
 
     # --- Live migration -------------------------------------------------------------------------------

@@ -13,12 +13,12 @@ from typing import Any
 
 from lucos.actors.keeping import Verb
 from lucos.environments.records.checkpoints import CHECKPOINTS, locate
-from lucos.hypervisors.simulated.disks import HostDisk
+from lucos.hypervisors.simulated.disks import TORN, HostDisk
 from lucos.hypervisors.simulated.host import Disk, Domain
 from lucos.model import VeCheckpoint, VmState
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
+from lucos.model.vm.volume import TRASH_SUFFIX, seal_of, sealed
 from lucos.simulator.cells import SimulatedCell
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.invariants.ves import Fail
@@ -217,6 +217,8 @@ class VolumeInvariants:
         risks = spec.leased and not spec.waits_for_host and spec.durability != REPLICATED
         by_file = disk.fresh or (risks and self.troubled_s >= self._began_s.get(name, inf))
         place = f"{disk.vm} runs on {disk.host.name}, and {name}"
+        if TORN in writes:
+            self._fail(9, f"{place} is partly reverted")
         if missing and not (by_file or name in self._allowed):
             self._fail(9, f"{place} lacks the writes {sorted(missing)}")
         if promised is not None and promised != writes and not disk.fresh:
@@ -238,12 +240,20 @@ class VolumeInvariants:
         for name, image in self._store.images.items():
             if not missing.isdisjoint(image.latest.data.writes) and self._is_on_record(name):
                 missing -= image.latest.data.writes
+        for lineage in self.lineages.values() if missing else ():
+            missing = missing.difference(*map(self._sealed_writes, lineage.volumes))
         if missing:
             self._note_given_up()
         for number in sorted(missing):
             name = self._owed.pop(number)
             if number not in self._given_up:
                 self._fail(9, f"the write {number} to {name} is nowhere: lost are {sorted(missing)}")
+
+    def _sealed_writes(self, volume: Volume) -> set[int]:
+        """The writes of the seal that stands for the volume's disk."""
+        seal = volume.snapshot or volume.reverting
+        copies = self.copies_of(sealed(volume.id, seal)).values() if seal else ()
+        return {write for copy in copies for write in copy.writes}
 
     def _is_on_record(self, image: str) -> bool:
         if self.records_lost or not image.endswith(TRASH_SUFFIX):
@@ -280,6 +290,7 @@ class VolumeInvariants:
         """
         found: set[int] = set()
         for volume in volumes:
+            found |= self._sealed_writes(volume)
             image = lineage.image_of(volume)
             coming = [task.source for task in lineage.tasks if task.image == image and task.source]
             for name in coming[-1:] if coming and not volume.why else (image, *coming):

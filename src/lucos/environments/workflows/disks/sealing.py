@@ -9,9 +9,7 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from lucos.actors import address
 from lucos.actors.conversation import together
-from lucos.actors.keeping import SealDisk
 from lucos.actors.ports import Checkpoint
 from lucos.common.errors import LucError, OperationFailed
 from lucos.environments.context import TrackerContext, check_answers
@@ -20,16 +18,22 @@ from lucos.environments.name_lookup import instances_of, locations
 from lucos.environments.records.checkpoints import CHECKPOINTS, seals_of
 from lucos.environments.records.undo_log import PARKED
 from lucos.environments.workflows.terminate import unstored
-from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment, VmState
+from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import sealed
 from lucos.resources.host.orders import SILENCE_S
-from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Lineage, Seal, Volume, said
 from lucos.volumes.manager import VOLUMES_TAG
-from lucos.volumes.records import AT_ONCE, STORE_S, read_named
-from lucos.volumes.seals import add_seal, change_seals, delete_seals, store_seals
+from lucos.volumes.records import AT_ONCE, read_named
+from lucos.volumes.seals import (
+    add_seal,
+    change_seals,
+    delete_seals,
+    new_seal_id,
+    seal_stopped,
+    store_seals,
+)
 from lucos.volumes.transfers import notify
 
 
@@ -62,6 +66,11 @@ async def upload_for_unreplicated(
     return True
 
 
+def keeps_seals(ve: VirtualEnvironment, vm: VmSpec) -> bool:
+    """Other VMs leave their disks behind at a failover, or when they migrate to another site."""
+    return vm.durability == REPLICATED and not (ve.span or ve.reliability.restart_from is RestartFrom.IMAGE)
+
+
 class NeedsUpload(OperationFailed):
     """A stopped disk cannot be sealed on its host."""
 
@@ -88,9 +97,7 @@ class Sealing:
         """Record a seal for each disk that may get one."""
         if ve.state is VeState.SLEEPING or self._has_older_hosts():
             return  # memory needs numbered versions, and so do hosts of earlier releases
-        # These VMs leave their disks behind at a failover, or when they migrate to another site.
-        lasting = not (ve.span or ve.reliability.restart_from is RestartFrom.IMAGE)
-        vms = [vm for vm in ve.vms if self.temporary or (lasting and vm.durability == REPLICATED)]
+        vms = [vm for vm in ve.vms if self.temporary or keeps_seals(ve, vm)]
 
         async def add(vm: str, name: str) -> None:
             if seal := await self._add(name, where[vm]):
@@ -107,11 +114,9 @@ class Sealing:
         async def one(name: str, volume: Volume) -> None:
             if not (volume.is_closed and volume.replica) or volume.hosts[0] in ctx.gone:
                 return
-            if not lineages[name].busy and (seal := await self._add(name, volume.hosts[0])):
-                order = partial(SealDisk, disk=volume.disk, seal=seal)
-                answer = await ctx.calls.reply(address(volume.hosts[0], KEEPER), order, STORE_S)
-                if answer and answer.ok:
-                    found[name] = sealed(name, seal)
+            seal = "" if lineages[name].busy or volume.reverting else await self._add(name, volume.hosts[0])
+            if seal and await seal_stopped(ctx.calls, volume, seal, temporary=self.temporary):
+                found[name] = sealed(name, seal)
 
         if not self._has_older_hosts():
             await together([partial(one, *each) for each in volumes.items()], AT_ONCE)
@@ -121,7 +126,7 @@ class Sealing:
 
     async def _add(self, name: str, host: str) -> str:
         """Record a new seal. Returns its id, or "" if the disk must be uploaded instead."""
-        seal = self._unused[name] = f"{self._ctx.world.random.randrange(2**64):016x}"
+        seal = self._unused[name] = new_seal_id(self._ctx.world.random)
         with suppress(LucError):
             if await add_seal(
                 self._ctx.calls, name, Seal(seal, (host,), "", True, self.temporary), self._note
@@ -148,7 +153,7 @@ class Sealing:
         """
         calls, own = self._ctx.calls, seals_of(checkpoint.disks)
         stale = {seal.id: name for name, it in before.items() for seal in it.seals.values() if seal.pending}
-        used = {*own.values()}
+        used, known = {*own.values()}, {seal for name in own if name in before for seal in before[name].seals}
         for table in (CHECKPOINTS, PARKED, CHECKPOINTS) if stale else ():  # records move both ways
             for record in await table.records(calls):
                 used.update(seals_of(table.value(record).disks).values())
@@ -156,7 +161,8 @@ class Sealing:
         def settled(seal: Seal) -> Seal | None:
             if seal.id in used:
                 return replace(seal, pending=False)
-            return None if seal.id in stale else seal
+            replaced = seal.head and not self.temporary and seal.id in known
+            return None if (seal.pending and seal.id in stale) or replaced else seal
 
         for lineage in await change_seals(calls, sorted({*own, *stale.values()}), settled):
             notify(self._ctx.world, lineage)

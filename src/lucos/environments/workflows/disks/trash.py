@@ -29,7 +29,7 @@ from lucos.model import DataDisk, Outcome, VeState
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import TRASH_SUFFIX
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, seal_image
 from lucos.registry.client import update
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import (
@@ -42,6 +42,7 @@ from lucos.volumes.records import (
     read_named,
     release_pins,
 )
+from lucos.volumes.reverts import can_revert, revert_in_place
 from lucos.volumes.transfers import check, notify, wait_stored
 
 RENEW_S = 600.0
@@ -131,7 +132,7 @@ async def _recover_for_vm(ctx: TrackerContext, vm: str, name: str, volume: Volum
         return vm in ve.off
 
     await is_off(must=not restart)
-    await fetch(ctx, {name: volume})  # the VM keeps running meanwhile
+    await fetch(ctx, {name: volume}, in_place=True)  # the VM keeps running meanwhile
     if ran := not await is_off(must=not restart):
         for outcome in await manage(ctx, ManageVms(0, "finish", vm)):
             if not outcome.ok:
@@ -166,14 +167,20 @@ async def _recover_as_disk(ctx: TrackerContext, name: str, volume: Volume, disk:
     await DISKS.update(ctx.calls, disk.name, undone)
 
 
-async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume]) -> None:
-    """Wait until these volumes in the trash are uploaded to the store. Raises `Refused` if one cannot be."""
+async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place: bool = False) -> None:
+    """Wait until these volumes in the trash are uploaded to the store. Raises `Refused` if one cannot be.
+
+    With `in_place`, those that `recover_volume` can recover on their hosts stay there.
+    """
 
     def tell(name: str, progress: str) -> None:
         ctx.world.emit(EventKind.VM_PROGRESS, name, progress)
 
-    for lineage in (await read_named(ctx.calls, volumes)).values():
+    uploads = dict(volumes)
+    for name, lineage in (await read_named(ctx.calls, volumes)).items():
         await finish_tasks(ctx.calls, lineage)
+        if in_place and await can_revert(ctx.calls, lineage, volumes[name].snapshot, ctx.gone):
+            del uploads[name]
     ids = {volume.id for volume in volumes.values()}
     waiting = True
 
@@ -187,14 +194,23 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume]) -> None:
     await _want(ctx, volumes)
     perform(renew())
     try:
-        await upload_seals(ctx, volumes)  # also those of the disks that these volumes replace
-        obstacles = await wait_stored(ctx.calls, volumes, tell, ctx.gone, ids)
+        missing = await upload_seals(ctx, uploads)  # also those of the disks that these volumes replace
+        obstacles = await wait_stored(ctx.calls, uploads, tell, ctx.gone, ids)
     finally:
         waiting = False
-    for obstacle in obstacles.values():
-        raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")
-    for name, lineage in (await read_named(ctx.calls, volumes)).items():
-        _stored(lineage, volumes[name].id)
+    unsealed = filter(None, (missing.get(volume.snapshot) for volume in uploads.values()))
+    for why in (*(obstacle.text for obstacle in obstacles.values()), *unsealed):
+        raise Refused(why, hint="try again when luc doctor finds nothing wrong with that host")
+    for name, volume in uploads.items():
+        lineage = await change(ctx.calls, name, partial(_with_image, volume.id))
+        _stored(await finish_tasks(ctx.calls, lineage) if volume.snapshot else lineage, volume.id)
+
+
+def _with_image(volume_id: str, lineage: Lineage) -> Lineage:
+    """Give a volume whose `snapshot` is uploaded its own image."""
+    if not ((volume := lineage.find(volume_id)) and volume.snapshot):
+        return lineage
+    return lineage.queue(Verb.COPY, volume.image, f"{seal_image(volume.snapshot)}@{EMPTY_SEAL_VERSION + 1}")
 
 
 async def _want(ctx: TrackerContext, volumes: Mapping[str, Volume]) -> None:
@@ -232,6 +248,12 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
             )
         return lineage.recover(_stored(lineage, volume_id), Why.REPLACED)
 
+    lineage = await change(ctx.calls, name, lambda unchanged: unchanged)
+    if (volume := lineage.find(volume_id)) and (seal := volume.snapshot):
+        local = replaces and await can_revert(ctx.calls, lineage, seal, ctx.gone)
+        if local and await revert_in_place(ctx.world, ctx.calls, name, seal, Why.REPLACED):
+            return
+        await fetch(ctx, {name: volume})
     lineage = await change(ctx.calls, name, step)
     notify(ctx.world, lineage)
     await finish_tasks(ctx.calls, lineage)

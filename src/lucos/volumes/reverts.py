@@ -1,0 +1,118 @@
+"""Reverts a volume to a seal in place, on its host and its replica.
+
+The disk's data first becomes another seal, which goes to the trash. The same write of the record sets
+`Volume.reverting`. Whichever host has the disk then finishes the revert, and nothing reads the disk before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors import Calls, World, address
+from lucos.actors.keeping import RevertDisk
+from lucos.actors.ports import Performed
+from lucos.common.backoff import Backoff
+from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.model.events import EventKind
+from lucos.model.vm.volume import sealed
+from lucos.resources.messages import KEEPER
+from lucos.volumes.lineage import Lineage, Seal, Why, said
+from lucos.volumes.records import STORE_S, change, finish_tasks
+from lucos.volumes.seals import add_seal, change_seals, delete_seals, new_seal_id, seal_stopped
+from lucos.volumes.transfers import OnProgress, check, notify
+
+_POLLS = Backoff(0.05, 1.0, factor=1.5)
+_CLOSE_POLLS = 10
+
+
+async def can_revert(calls: Calls, lineage: Lineage, seal: str, gone: Container[str]) -> bool:
+    """Whether the volume's host has the seal, and the space to revert its disk. The VM may still run."""
+    volume = lineage.current
+    if not (volume and seal in lineage.seals and len(volume.hosts) == 1) or volume.hosts[0] in gone:
+        return False
+    order = partial(RevertDisk, disk=volume.disk, seal=seal, dry_run=True)
+    answer: Performed | None = await calls.reply(address(volume.hosts[0], KEEPER), order, STORE_S)
+    return bool(answer and answer.ok)
+
+
+async def revert_in_place(world: World, calls: Calls, name: str, seal: str, why: Why, undo: str = "") -> bool:
+    """Revert a volume that no VM uses. Returns False, having changed no data, if that needs the store.
+
+    After a `LucError` the host may continue. A call with the same `undo` adds nothing to the trash.
+    """
+    before = await _closed(calls, name)
+    if not ((volume := before.current) and volume.is_closed and seal in before.seals):
+        return False
+    origin, snapshot = sealed(name, seal), ""
+    repeated = undo and volume.origin == origin and any(each.undo == undo for each in before.aside)
+    if not (repeated or volume.reverting or (snapshot := await _seal(world, calls, before))):
+        return False
+
+    def begin(lineage: Lineage) -> Lineage:
+        now = lineage.current
+        same = now and now.is_closed and (now.disk, now.origin) == (volume.disk, volume.origin)
+        if not same or {seal, snapshot or seal} - lineage.seals.keys():
+            raise Refused(f"{said(name)} has changed meanwhile", hint="try again")
+        if snapshot:
+            first = not any(each.undo == undo for each in lineage.aside)
+            lineage = lineage.with_snapshot(snapshot, why, undo if first else "")
+        return lineage.with_current(reverting=seal, origin=origin, begun=True, asleep=False)
+
+    lineage = await change(calls, name, begin)
+    lineage = await wait_reverted(calls, lineage, partial(world.emit, EventKind.VM_PROGRESS))
+    head = await _seal(world, calls, await finish_tasks(calls, lineage))
+
+    def settled(each: Seal) -> Seal | None:
+        if each.id == head:
+            return replace(each, pending=False, head=True)
+        return None if each.head else each
+
+    notify(world, *await change_seals(calls, [name], settled))
+    return True
+
+
+async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lineage:
+    """Raises `Unreachable` if the disk is, and `OperationFailed` if its host's last try has failed."""
+    name, pause_s = lineage.name, 0.0
+    while (volume := lineage.current) and volume.reverting:
+        await calls.pause(pause_s)
+        pause_s = _POLLS.after(pause_s)
+        answer = next(iter((await check(calls, [replace(lineage, aside=())])).values()), None)
+        disks = [disk for disk in answer.disks if disk.disk == volume.disk] if answer else []
+        if answer is None or answer.error or any(disk.unavailable for disk in disks):
+            raise Unreachable(f"{said(name)} has become unreachable during its restore", hint="luc disk ls")
+        if why := answer.failed.get(name):
+            hint = "its host tries again; luc doctor --all says what is wrong"
+            raise OperationFailed(f"{said(name)} is not restored yet: {why}", hint=hint)
+        for disk in disks:
+            tell(name, disk.progress or "restoring its disk")
+        lineage = await change(calls, name, lambda unchanged: unchanged)
+    return lineage
+
+
+async def _closed(calls: Calls, name: str) -> Lineage:
+    """The record, after the host has had a moment to report the end of the VM."""
+    lineage, pause_s = await change(calls, name, lambda unchanged: unchanged), 0.0
+    for _ in range(_CLOSE_POLLS):
+        if not (lineage.current and lineage.current.hosts) or lineage.current.is_closed:
+            break
+        await calls.pause(pause_s)
+        pause_s = _POLLS.after(pause_s)
+        if None in (await check(calls, [replace(lineage, aside=())])).values():
+            break
+        lineage = await change(calls, name, lambda unchanged: unchanged)
+    return await finish_tasks(calls, lineage)
+
+
+async def _seal(world: World, calls: Calls, lineage: Lineage) -> str:
+    """Give a closed volume a pending seal. Returns its id, or "" if that fails."""
+    if not ((volume := lineage.current) and volume.is_closed):
+        return ""
+    seal = Seal(new_seal_id(world.random), volume.hosts, pending=True)
+    if await add_seal(calls, lineage.name, seal) and await seal_stopped(calls, volume, seal.id):
+        return seal.id
+    await delete_seals(calls, [lineage.name], [seal.id])
+    return ""
