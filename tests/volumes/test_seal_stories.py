@@ -126,16 +126,16 @@ def test_a_start_from_the_store_names_the_newer_copies() -> None:
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("stopped", [True, False])
 def test_restores_and_their_undo_upload_nothing(stopped: bool) -> None:
-    story = Sealed()
+    story = Sealed(vms="xy")
     if stopped:
-        story.do(requests.Stop("a"))
+        story.do(requests.Stop(VM))
         story.do(requests.Checkpoint("a"))
     before = story.laws.latest[VM]
     story.roll_back()
-    story.do(requests.Undo("a"), VM, "d+disk")
+    story.do(requests.Undo("a"), VM, "a.y", "d+disk")
     story.do(requests.Start("a"))
     assert story.laws.began[VM] == before.writes
-    story.do(requests.Restore("a", 2), VM, "d+disk")
+    story.do(requests.Restore("a"), VM, "a.y", "d+disk")
     story.roll_back()
     story.pass_time(70.0)
     assert story.holders == {story.home, story.replica}
@@ -170,6 +170,21 @@ def test_a_host_that_returns_after_a_failover_uploads_no_checkpoint() -> None:
     story.pass_time(600.0)
     assert len(story.holders - {""}) == 2
     assert not any(disk.seals for disk in story.fleet.disks.on[story.fleet.host(story.home)].values())
+
+
+@pytest.mark.slow
+def test_a_renamed_ve_resumes_from_a_sealed_checkpoint_with_memory() -> None:
+    story = Sealed()
+    story.do(requests.Checkpoint("a", memory=True))
+    writes = story.laws.copies_of(story.checkpoints()[-1].disks[VM])[story.home].writes
+    story.write()
+    story.do(requests.Rename("a", "b", restart=True))
+    story.do(requests.Restore("b"), "b.x", "d+disk")
+    assert story.laws.began["b.x"] == writes
+    assert any("vm.resume" in line for line in story.lines)
+    assert not any(image.latest.data.writes for image in story.store.images.values())
+    story.do(requests.Forget("b", 3))
+    assert not story.store.memories
 
 
 def test_a_degraded_vm_uploads_its_checkpoint() -> None:

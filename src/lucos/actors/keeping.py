@@ -23,6 +23,7 @@ class Attachment(msgspec.Struct, frozen=True):
     local disk of that name is renamed. Otherwise the new disk starts from the volume's image. Unless `force`
     is set, the port refuses that while the store records newer writes on a host. While the store is
     unreachable, a cached copy of the image suffices if its version is at least `least`.
+    `former` also takes the place of a seal to start from, after a `RevertDisk`.
 
     With a `source`, `former` is a detached and complete disk on that host, which renames it. This host takes
     the disk over as after a migration. If `source` cannot hand it over, the port raises `Refused` and changes

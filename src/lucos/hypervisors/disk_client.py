@@ -21,7 +21,7 @@ from lucos.disks.service import control
 from lucos.hypervisors.timeouts import Step
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.volume import SEAL_SUFFIX
+from lucos.model.vm.volume import SEAL_SUFFIX, seal_of
 from lucos.storage import protocol
 
 T = TypeVar("T")
@@ -126,8 +126,8 @@ class Disks:
 
         Return the image's metadata, and the spec with these disks, CD versions and the image's hardware.
         """
-        own, how = image in (LEFT, LAST), volumes[spec.id]
-        disk = how.disk
+        how = volumes[spec.id]
+        own, disk = image in (LEFT, LAST) or bool(how.former and seal_of(image)), how.disk
         image = spec.image if own else image or spec.image
         if empty := not image:
             image = self._ask(protocol.EmptyDisk(next(iter(spec.cdroms), "")))
@@ -174,6 +174,7 @@ class Disks:
     def plug(self, disk: DataDisk, how: Attachment, spec: VmSpec) -> DataDisk:
         """Serve a data disk as it was last detached, or in the version that its `life` names."""
         size, version = disk.size_gib << 30, disk.life if disk.life.find("@") > 0 else ""
+        version = "" if how.former and seal_of(version) else version
         if version or not how.former:
             self._ask(protocol.Make(disk=disk.kept, size_bytes=size, image=version or disk.image))
         data = protocol.Attach(

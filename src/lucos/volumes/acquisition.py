@@ -20,8 +20,9 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.volume import seal_of
 from lucos.volumes.lineage import Lineage, Volume, Why, said
-from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
+from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up, read_named
 from lucos.volumes.safety import newer_copies
 from lucos.volumes.seals import is_frozen, store_seals
 from lucos.volumes.transfers import OnProgress, check, store_images, wait_stored
@@ -71,6 +72,7 @@ class Acquisition:
         """The new disks of the volumes that were `asleep`."""
 
     async def open(self, sources: Mapping[str, str]) -> dict[str, Attachment]:
+        sources = {**sources, **dict.fromkeys(await self._reverted(sources), LEFT)}
         # Check all volumes first, so that none is rolled back for a VM that cannot start.
         ways = {name: await self._plan_open(name, source) for name, source in sources.items()}
         if sealed := [name for name, way in ways.items() if self._costs_seals_a_copy(way)]:
@@ -78,6 +80,14 @@ class Acquisition:
         bases = {self._base(name, source, ways[name].seen) for name, source in sources.items()}
         await store_images(self._calls, bases - sources.keys(), self._tell)
         return {name: await self._open(name, source, ways[name]) for name, source in sources.items()}
+
+    async def _reverted(self, sources: Mapping[str, str]) -> list[str]:
+        """The volumes whose disks were reverted in place to their `sources`, and not used since."""
+        lineages = await read_named(self._calls, [name for name in sources if seal_of(sources[name])])
+        volumes = ((name, lineage.current) for name, lineage in lineages.items())
+        return [
+            name for name, it in volumes if it and it.hosts and it.origin == sources[name] and not it.begun
+        ]
 
     def _costs_seals_a_copy(self, way: _OpenPlan) -> bool:
         """Whether the start gives up a disk or a replica with seals. A failover has no replica to give up."""

@@ -59,7 +59,7 @@ async def revert_in_place(world: World, calls: Calls, name: str, seal: str, why:
         if snapshot:
             first = not any(each.undo == undo for each in lineage.aside)
             lineage = lineage.with_snapshot(snapshot, why, undo if first else "")
-        return lineage.with_current(reverting=seal, origin=origin, begun=True, asleep=False)
+        return lineage.with_current(reverting=seal, origin=origin, begun=False, asleep=False)
 
     lineage = await change(calls, name, begin)
     lineage = await wait_reverted(calls, lineage, partial(world.emit, EventKind.VM_PROGRESS))

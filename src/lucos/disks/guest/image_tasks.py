@@ -24,7 +24,15 @@ from lucos.images.blobs.pins import release_removed
 from lucos.images.blobs.seal_versions import seal_versions
 from lucos.images.blobs.tree import place
 from lucos.images.stores import NoObject, StoreFailed
-from lucos.model.vm.volume import SEAL_SUFFIX, TRASH_SUFFIX, is_later, may_move, published_names, seal_image
+from lucos.model.vm.volume import (
+    SEAL_SUFFIX,
+    TRASH_SUFFIX,
+    is_later,
+    may_move,
+    published_names,
+    seal_image,
+    seal_of,
+)
 
 FULL_BYTES = 2 << 30
 """A store with less free space is nearly full. Stores do not report their total size."""
@@ -324,7 +332,11 @@ class ImageTasks:
         with self._blobs.records.surely():
             keys = [entry.key for entry in self._blobs.records.home.list("names/")]
         numbers = (key.removeprefix(prefix) for key in keys if key.startswith(prefix))
-        found = {n: self._named(memory_of(f"{image}@{n}")) for n in numbers if n.isdecimal()}
+        found = {
+            n: self._named(memory_of(f"{image}@{n}"))
+            for n in numbers
+            if n.isdecimal() or seal_of(f"{image}@{n}")
+        }
         return {number: named for number, named in found.items() if named}
 
     def _clone(self, named: Named, version: Version, note: str = "") -> Version:

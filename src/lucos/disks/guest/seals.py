@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import compress, count
 from threading import Event
+from time import monotonic, sleep
 
 from msgspec.structs import replace
 
@@ -23,7 +24,7 @@ from lucos.disks.mirrors.local.chain import SEALS_MAX, read_chain, write_chain
 from lucos.disks.mirrors.local.masks import DIRTY
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.seals import recording
-from lucos.disks.replicas.primary import Primary
+from lucos.disks.replicas.primary import SOON_S, Primary
 from lucos.disks.replicas.records import Holder
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.images.blobs import Blobs, Version
@@ -35,6 +36,8 @@ from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
 
 CHECKPOINTS_MAX = SEALS_MAX - 4
 """The other seals are for backups and reverts."""
+RECONNECT_S = 30.0
+"""How long a stopped disk waits for the comparison with its replica."""
 _BOOKMARK = "+store"
 """Marks the seal that was uploaded last."""
 _OVERTAKEN = "overtaken"
@@ -127,8 +130,10 @@ class Seals:
         holder = Holder(disks.generations, record.volume, disk, prepare)
         disks.replication.replicate(disk, disks.opened(disk), holder, record.policy)
         primary = disks.replication.primaries[disk]
-        primary.wait_in_step()
-        primary.poll()  # puts the replica on record
+        until_s = monotonic() + RECONNECT_S
+        primary.poll()
+        while primary.seals_under_way and primary.recorded_replica and monotonic() < until_s:
+            sleep(SOON_S)
         return primary
 
     def _revert_nvram(self, disk: str, seal: str, *, current: bool) -> None:

@@ -127,7 +127,7 @@ class VmImages:
         """
         for image in images:
             name, _, number = image.partition("@")
-            blob = self._catalogue.get(name).blob if self._catalogue.has(name) else ""
+            blob = self._catalogue.get(name).blob if self._catalogue.has(name) and not seal_of(image) else ""
             if not blob or int(number) not in self._blobs.tags(blob).values():
                 self._forget_memory(image)
             if blob:

@@ -236,7 +236,8 @@ async def forget_at(calls: Calls, key: str, checkpoint: VeCheckpoint) -> None:
     checkpoint = await update(calls, key, VeCheckpoint, _void) or replace(checkpoint, disks={})
     seals = seals_of(checkpoint.disks)
     await delete_seals(calls, seals, seals.values())
-    if images := tuple(each for each in (await located(calls, checkpoint)).values() if not seal_of(each)):
+    versions = (await located(calls, checkpoint)).values()
+    if images := tuple(each for each in versions if checkpoint.memory or not seal_of(each)):
         answer = await calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
         if answer is None or not answer.ok:
             raise OperationFailed(answer.error if answer else "its disks were not dropped in time")

@@ -158,7 +158,7 @@ async def _make(
         disks |= await _keep_unused(
             ctx, [it for it in unused + _pending_disks(survey, running) if it not in disks]
         )
-        if request.seal and not request.memory:
+        if request.seal:
             await sealing.prepare(running, where)
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))
         disks = uploaded | disks

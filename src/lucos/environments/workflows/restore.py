@@ -13,7 +13,6 @@ from itertools import compress
 from msgspec.structs import replace
 
 from lucos.actors.conversation import together
-from lucos.actors.ports import LEFT
 from lucos.common.errors import LucError, Refused
 from lucos.environments.addresses.lans import check_still_free
 from lucos.environments.addresses.ve_networks import check_range
@@ -155,10 +154,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
         await retire(ctx, dropped, Why.ORPHAN, undo)
         await overwrite(ctx.calls, ve, RETRY_HINT)
-        images = rest | {vm.id: LEFT for vm in ve.vms if vm.id in reverted}
-        outcomes, _ = await execute_plan(ctx, ve, resume_plan({}, starts), images, whole=True, booted=booted)
-        outcomes = tuple(
-            replace(o, image=versions[o.vm]) if o.ok and o.vm in reverted else o for o in outcomes
+        outcomes, _ = await execute_plan(
+            ctx, ve, resume_plan({}, starts), versions, whole=True, booted=booted
         )
         if has_disks(before):
             await let_go(ctx, name, ve.vms)
@@ -239,7 +236,7 @@ async def _versions(
 async def _revert(ctx: TrackerContext, name: str, version: str, undo: str, held: Container[str]) -> None:
     def step(lineage: Lineage) -> Lineage:
         volume = lineage.current
-        if volume and volume.origin == version and not volume.begun:
+        if volume and volume.origin == version and not (volume.begun or volume.hosts or volume.removed):
             return lineage  # an interrupted restore has done it
         # Only what the volume held before the first try is what luc trash restore ve brings back.
         first = not any(each.undo == undo for each in lineage.aside)

@@ -197,11 +197,11 @@ class Checkpoints:
                 if not held.prepared:  # otherwise the versions would belong to no image
                     await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
                 memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
-                seals = {} if memory else request.seals
+                seals = request.seals if memory in (None, copy) else {}
                 done = await self._call(vm, lambda _: self._mark_disks(disks, seals, request), self._steps)
             finally:
                 await self.let_go(vm, number)
-            threads = self._steps if len(done) == len(disks) else self._uploads
+            threads = self._steps if len(done) == len(disks) and not memory else self._uploads
             kept = await self._call(vm, lambda _: self._finish(vm, disks, done, memory), threads)
             return Kept(*kept, held.unfrozen and f"not frozen: {held.unfrozen}")
         finally:
@@ -225,7 +225,7 @@ class Checkpoints:
         first, *others = disks
         version = 0 if first in done else self._disks.kept(first)
         if memory:
-            self._disks.remember(f"{vm}@{version}", memory)
+            self._disks.remember(done.get(first, f"{vm}@{version}"), memory)
         uploaded = (f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others if disk not in done)
         return version, (*done.values(), *uploaded)
 

@@ -14,7 +14,7 @@ from lucos.hypervisors.simulated.host import Domain, Host
 from lucos.hypervisors.simulated.progress import LongActions, OnProgress
 from lucos.hypervisors.simulated.store import Instant, Store
 from lucos.model import VmState
-from lucos.model.vm.volume import sealed
+from lucos.model.vm.volume import seal_of, sealed
 
 HELD = "held"
 
@@ -109,7 +109,7 @@ class Checkpoints:
         data = {name: copy(disks[name].data if name in disks else domain.disk) for name in names}
         saved = domain.saved(host) if not only and (memory or domain.state is VmState.SLEEPING) else None
         images = {}
-        for name, seal in seals.items() if seals and not saved else ():
+        for name, seal in seals.items() if seals and domain.state is not VmState.SLEEPING else ():
             if name in disks and self._disks.seal(disks[name], seal, instant, temporary=temporary):
                 images[name] = sealed(name, seal)
                 del disks[name]
@@ -153,7 +153,7 @@ class Checkpoints:
                 return
             version, *others = (0 if name in images else publish(name) for name in names)
             if saved:
-                self.memories[f"{vm}@{version}"] = saved
+                self.memories[images.get(vm, f"{vm}@{version}")] = saved
             uploaded = (f"{name}@{n}" for name, n in zip(names[1:], others, strict=True) if n)
             done(version, (*images.values(), *uploaded), None)
 
@@ -171,7 +171,8 @@ class Checkpoints:
     def wake(self, image: str, host: Host) -> Domain:
         """The VM saved in that version, suspended on `host`. Raises `UnknownObject` without its memory."""
         self._store.require(host)
-        self.check(image)
+        if not seal_of(image):
+            self.check(image)
         if image not in self.memories:
             raise UnknownObject(f"{image} has no memory")
         return self.memories[image].saved(host)

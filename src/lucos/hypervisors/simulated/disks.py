@@ -27,7 +27,7 @@ from lucos.images.peer import Peer
 from lucos.model import VmSpec, VmState
 from lucos.model.vm.data_disk import DataDisk
 from lucos.model.vm.durability import HOST, REPLICATED, every_s
-from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_commit, seal_image
+from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_commit, seal_image, seal_of
 
 STEP_S = 5.0
 """The interval at which a long copy reports progress and detects faults."""
@@ -251,6 +251,7 @@ class Disks:
             store.require(host)
         if store.answers(host) and is_later(store.writer(volume), how.disk):
             raise Refused(f"{volume} began again elsewhere")
+        source = LEFT if volume in volumes and how.former and seal_of(source) else source
         if source not in (LEFT, LAST) or (spec.fresh and volume == spec.id):
             named = source not in ("", LEFT, LAST)
             return _AttachPlan(how.disk, volume, self._read(host, source if named else bare, named=named))

@@ -174,13 +174,13 @@ class Store:
     def forget(self, references: tuple[str, ...]) -> None:
         for reference in references:
             self.memories.pop(reference, None)
-            if version := self.find(reference):
+            if not seal_of(reference) and (version := self.find(reference)):
                 del self.images[reference.partition("@")[0]].versions[version.number]
         self.changes += 1
 
     def remove(self, name: str) -> None:
-        for number in self.images.pop(name).versions if name in self.images else ():
-            self.memories.pop(f"{name}@{number}", None)
+        self.images.pop(name, None)
+        self._take_memories(name)
         self.published.discard(name)
         self.changes += 1
 
@@ -311,9 +311,11 @@ class Store:
         elif name in self.images:
             raise AlreadyExists(f"image {name} exists")
         self.images[name] = self.images.pop(source)
-        for number in self.images[name].versions:
-            if memory := self.memories.pop(f"{source}@{number}", None):
-                self.memories[f"{name}@{number}"] = memory
+        self.memories |= {name + suffix: memory for suffix, memory in self._take_memories(source).items()}
+
+    def _take_memories(self, name: str) -> dict[str, Domain]:
+        references = [each for each in self.memories if each.startswith(f"{name}@")]
+        return {each.removeprefix(name): self.memories.pop(each) for each in references}
 
     def _publish(self, source: str) -> tuple[str, ...]:
         self._check_closed(source)

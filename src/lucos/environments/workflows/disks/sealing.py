@@ -96,7 +96,7 @@ class Sealing:
     async def prepare(self, ve: VirtualEnvironment, where: Mapping[str, str]) -> None:
         """Record a seal for each disk that may get one."""
         if ve.state is VeState.SLEEPING or self._has_older_hosts():
-            return  # memory needs numbered versions, and so do hosts of earlier releases
+            return  # a suspended VE must be able to resume without its hosts
         vms = [vm for vm in ve.vms if self.temporary or keeps_seals(ve, vm)]
 
         async def add(vm: str, name: str) -> None:
