@@ -103,7 +103,15 @@ def test_sealed_checkpoints_survive_a_migration_and_a_killed_host(three: GuestLa
     three.luc("migrate", "web", "h2" if three.host == "h3" else "h3")
     write(three, "three")
     wait_replicated()
-    print(three.luc("image", "show", images[-1]))
+    three.luc("checkpoint", "restore", three.ve, "--checkpoint", "1", "-y")
+    assert words(three) == ["one", "one"]
+    assert [row.safety for row in here.call(requests.Disks(set_aside=True))] == [
+        f"a layer of the restored disk on {three.host}"
+    ] * 2
+    three.luc("trash", "restore", "ve", three.ve, "-y")
+    wait_replicated()
+    three.luc("image", "tag", images[-1], "good")
+    assert "good" in three.luc("image", "log", images[-1].partition("@")[0])
     lab_kill(three.name, host := three.host)
     assert words(three) == ["three", "three"]
     for number, word in (("1", "one"), ("2", "two")):

@@ -187,6 +187,17 @@ def test_a_renamed_ve_resumes_from_a_sealed_checkpoint_with_memory() -> None:
     assert not story.store.memories
 
 
+@pytest.mark.slow
+def test_a_full_drive_purges_the_data_from_before_a_restore() -> None:
+    story = Sealed()
+    story.roll_back()
+    assert story.aside()
+    story.laws.crowded = True
+    story.fleet.disks.full.add(story.home)
+    story.pass_time(70.0)
+    assert not story.aside()
+
+
 def test_a_degraded_vm_uploads_its_checkpoint() -> None:
     story = Sealed()
     story.luc.crash_host(story.replica)

@@ -217,6 +217,12 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         mine = (v for v in self.volumes if node in v.hosts and disk in (v.disk, v.former))
         return next(mine, None) or next((v for v in self.volumes if v.disk == disk), None)
 
+    def disk_on(self, volume: Volume, node: str) -> str:
+        """The disk on `node` in which the volume takes space, or ""."""
+        is_layer = volume.snapshot and any(node in seal.hosts for seal in volume.seals)
+        holder = self.current if is_layer and self.current else volume
+        return holder.disk if node in holder.hosts else ""
+
     def image_of(self, volume: Volume) -> str:
         return volume.image if volume.why else self.name
 

@@ -394,7 +394,7 @@ class VolumeManager(Actor):
                 )
                 self.world.emit(EventKind.VOLUME_SET_ASIDE, name, text, id=volume.id)
         self._undoable.discard(name)
-        self._undoable.update(name for volume in mine if volume.undoable)
+        self._undoable.update(name for it in lineage.aside if it.undoable and lineage.disk_on(it, node))
         return lineage
 
     async def _relabel(self, unknown: list[LocalDisk]) -> None:

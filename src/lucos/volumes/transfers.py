@@ -146,7 +146,7 @@ async def store_images(
             raise Refused(f"the newest data of {said(name)} was on {listed(volume.removed)}", hint=older)
         if volume and (seal := volume.last_seal):
             for why in (await store_seals(calls, [name], tell, gone, [seal])).values():
-                raise Refused(why, hint=f"try again when that is fixed; {older}")
+                raise Refused(why, hint=f"fix that, or make a new one with luc checkpoint create; {older}")
 
 
 def _obstacle(

@@ -186,7 +186,11 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
     absent = {member.node for member in agent.members() if not member.present}
     hosts = {host for each in volumes.values() for host in each.hosts} - absent
     reports, running = await asyncio.gather(reports_of(agent, hosts), specs_on(agent, hosts))
-    on_hosts = {disk.disk: disk.size_bytes for report in reports.values() for disk in report.disks}
+    on_hosts = {
+        disk.disk: max(disk.size_bytes, disk.sealed_bytes)
+        for report in reports.values()
+        for disk in report.disks
+    }
     pools = {disk.disk: disk.pool for report in reports.values() for disk in report.disks}
     layers = {disk.disk: disk.sealed_bytes for report in reports.values() for disk in report.disks}
     if seals := {name: [seal.id for seal in it.seals] for name, it in volumes.items() if it.seals}:

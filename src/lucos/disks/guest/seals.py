@@ -26,6 +26,7 @@ from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.seals import recording
 from lucos.disks.replicas.primary import SOON_S, Primary
 from lucos.disks.replicas.records import Holder
+from lucos.disks.replicas.state import forget_state
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, unpack_name
@@ -96,6 +97,8 @@ class Seals:
                 disks.stop(disk)  # its mirror may refuse writes
             primary, mirror = self._replicate(disk), disks.opened(disk)
             try:
+                if primary is None:
+                    forget_state(folder.path)  # its replica misses these writes
                 with mirror.abortable(abort):
                     mirror.revert(seal, partial(_note_progress, folder, "restoring a checkpoint"))
             finally:
@@ -117,7 +120,8 @@ class Seals:
             raise Refused(f"the disk {disk} has grown since the checkpoint")
         if len(folder.seals) > SEALS_MAX - 2:
             raise Refused(f"the disk {disk} has too many seals")
-        mirror.check_revert(seal)
+        with recording():
+            mirror.check_revert(seal).check_fits(new_top=True)
 
     def _replicate(self, disk: str) -> Primary | None:
         """Reconnect a stopped disk to its replica, unless another disk has become the volume's writer."""

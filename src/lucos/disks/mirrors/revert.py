@@ -38,12 +38,17 @@ class Revert:
             if local.masks.states_map[chunk] == CLEAN and not (modified[chunk] or committed[chunk]):
                 blocks[chunk] = 0  # only fetched
 
-    def check_fits(self) -> None:
+    def check_fits(self, *, new_top: bool = False) -> None:
+        """`new_top`: the disk will be sealed first, so no block is overwritten in place."""
         local, top = self._local, self._local.layers.top.blocks
         free_bytes = measure_drive(local.folder).room_bytes
         if self._blocks.count() * local.block_bytes <= free_bytes:
             return
-        masks = (mask & ~top[at] for at, mask in self._blocks.present() if not self._sealed.is_hole(at))
+        masks = (
+            mask if new_top else mask & ~top[at]
+            for at, mask in self._blocks.present()
+            if not self._sealed.is_hole(at)
+        )
         if (needed_bytes := sum(map(int.bit_count, masks)) * local.block_bytes) > free_bytes:
             raise Refused(
                 f"restoring the disk needs up to {amount(needed_bytes)}, "

@@ -76,7 +76,8 @@ class Expiry:
                 continue
             if _is_needed(lineages[name], volume):
                 continue
-            crowded = (full in volume.hosts and volume.disk not in spared) or (store_full and volume.stored)
+            disk = lineages[name].disk_on(volume, full)
+            crowded = (disk and disk not in spared) or (store_full and volume.stored)
             if crowded and volume.undoable and not volume.wanted:
                 why = "to free space"
             elif self._is_due(_trash_key(volume), volume.kept_s) and await self._age(name, volume):
