@@ -75,6 +75,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
     async with ctx.lock(name) as lock:
         stored: set[str] = set()
         local: dict[str, str] = {}
+        asked_of = await VES.get(ctx.calls, name)
         # More checkpoints may be made during the upload.
         while not (seals := _all_seals(found := await read(ctx.calls, name))).keys() <= stored:
             chosen = choose(found, name, request.number)
@@ -84,6 +85,14 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         survey = await ctx.survey()
         checkpoint = choose(found, name, request.number)
         before = find_ve(survey, name)
+        # After hours of uploads, a command that its user has given up must not override later ones.
+        if (
+            seals
+            and _life(before) != _life(asked_of)
+            and not (before and before.restored == checkpoint.number)
+        ):
+            why = f"{name} was started or removed while its checkpoints were uploaded"
+            raise Refused(why, hint=f"luc checkpoint restore {name} --checkpoint {checkpoint.number}")
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
         if before and before.state is not VeState.RESTORING:
             check_unprotected(before, None, "be rolled back")
@@ -160,6 +169,10 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         if has_disks(before):
             await let_go(ctx, name, ve.vms)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
+
+
+def _life(ve: VirtualEnvironment | None) -> int | None:
+    return ve.life if ve else None
 
 
 def _all_seals(found: Iterable[VeCheckpoint]) -> dict[str, str]:
