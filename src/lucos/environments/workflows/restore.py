@@ -39,7 +39,7 @@ from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks,
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import VES, amend, create, overwrite
-from lucos.environments.workflows.disks.sealing import upload_seals
+from lucos.environments.workflows.disks.sealing import is_revertible, upload_seals
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.restart import (
     RETRY_HINT,
@@ -66,7 +66,7 @@ from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.resources.repair_problem import why_not
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
-from lucos.volumes.reverts import can_revert, revert_in_place
+from lucos.volumes.reverts import revert_in_place
 from lucos.volumes.transfers import held_disks, notify
 
 
@@ -185,7 +185,7 @@ async def _revertible(ctx: TrackerContext, checkpoint: VeCheckpoint) -> dict[str
     seals, found = seals_of(checkpoint.disks), {}
 
     async def ask(name: str, lineage: Lineage) -> None:
-        if (volume := lineage.current) and await can_revert(ctx.calls, lineage, seals[name], ctx.gone):
+        if (volume := lineage.current) and await is_revertible(ctx, lineage, seals[name]):
             found[name] = volume.hosts[0]
 
     await together([partial(ask, *each) for each in (await read_named(ctx.calls, seals)).items()], AT_ONCE)

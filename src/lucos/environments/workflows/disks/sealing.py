@@ -26,6 +26,7 @@ from lucos.resources.host.orders import SILENCE_S
 from lucos.volumes.lineage import Lineage, Seal, Volume, said
 from lucos.volumes.manager import VOLUMES_TAG
 from lucos.volumes.records import AT_ONCE, read_named
+from lucos.volumes.reverts import can_revert
 from lucos.volumes.seals import (
     add_seal,
     change_seals,
@@ -66,6 +67,15 @@ async def upload_for_unreplicated(
     return True
 
 
+async def is_revertible(ctx: TrackerContext, lineage: Lineage, seal: str) -> bool:
+    """A host of an earlier release would start a VM on a disk that is partly reverted."""
+    return not _has_older_hosts(ctx) and await can_revert(ctx.calls, lineage, seal, ctx.gone)
+
+
+def _has_older_hosts(ctx: TrackerContext) -> bool:
+    return len({member.tags.get(VOLUMES_TAG) for member in ctx.members}) > 1
+
+
 def keeps_seals(ve: VirtualEnvironment, vm: VmSpec) -> bool:
     """Other VMs leave their disks behind at a failover, or when they migrate to another site."""
     return vm.durability == REPLICATED and not (ve.span or ve.reliability.restart_from is RestartFrom.IMAGE)
@@ -95,7 +105,7 @@ class Sealing:
 
     async def prepare(self, ve: VirtualEnvironment, where: Mapping[str, str]) -> None:
         """Record a seal for each disk that may get one."""
-        if ve.state is VeState.SLEEPING or self._has_older_hosts():
+        if ve.state is VeState.SLEEPING or _has_older_hosts(self._ctx):
             return  # a suspended VE must be able to resume without its hosts
         vms = [vm for vm in ve.vms if self.temporary or keeps_seals(ve, vm)]
 
@@ -118,7 +128,7 @@ class Sealing:
             if seal and await seal_stopped(ctx.calls, volume, seal, temporary=self.temporary):
                 found[name] = sealed(name, seal)
 
-        if not self._has_older_hosts():
+        if not _has_older_hosts(self._ctx):
             await together([partial(one, *each) for each in volumes.items()], AT_ONCE)
         if failed := volumes.keys() - found.keys():
             raise NeedsUpload(f"{said(min(failed))} cannot be sealed")
@@ -133,9 +143,6 @@ class Sealing:
             ):
                 return seal
         return ""
-
-    def _has_older_hosts(self) -> bool:
-        return len({member.tags.get(VOLUMES_TAG) for member in self._ctx.members}) > 1
 
     async def hand_over(self, checkpoint: VeCheckpoint) -> None:
         """Call this before the checkpoint is written, as a failed write may still take effect."""

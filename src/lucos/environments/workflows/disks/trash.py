@@ -20,7 +20,7 @@ from lucos.environments.protection import check_unprotected
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, create, mark_busy, read_disks, undone
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
-from lucos.environments.workflows.disks.sealing import upload_seals
+from lucos.environments.workflows.disks.sealing import is_revertible, upload_seals
 from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.suspend_resume import switch
@@ -42,7 +42,7 @@ from lucos.volumes.records import (
     read_named,
     release_pins,
 )
-from lucos.volumes.reverts import can_revert, revert_in_place
+from lucos.volumes.reverts import revert_in_place
 from lucos.volumes.transfers import check, notify, wait_stored
 
 RENEW_S = 600.0
@@ -179,7 +179,7 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place:
     uploads = dict(volumes)
     for name, lineage in (await read_named(ctx.calls, volumes)).items():
         await finish_tasks(ctx.calls, lineage)
-        if in_place and await can_revert(ctx.calls, lineage, volumes[name].snapshot, ctx.gone):
+        if in_place and await is_revertible(ctx, lineage, volumes[name].snapshot):
             del uploads[name]
     ids = {volume.id for volume in volumes.values()}
     waiting = True
@@ -250,7 +250,7 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
 
     lineage = await change(ctx.calls, name, lambda unchanged: unchanged)
     if (volume := lineage.find(volume_id)) and (seal := volume.snapshot):
-        local = replaces and await can_revert(ctx.calls, lineage, seal, ctx.gone)
+        local = replaces and await is_revertible(ctx, lineage, seal)
         if local and await revert_in_place(ctx.world, ctx.calls, name, seal, Why.REPLACED):
             return
         await fetch(ctx, {name: volume})
