@@ -51,7 +51,7 @@ from lucos.networks.settings import HOST_NETWORKS, HostNetworks
 from lucos.registry.client import put
 from lucos.resources.ownership import HOSTS, VMS, Claim
 from lucos.storage.registry_bar import BarredConnection
-from lucos.volumes.lineage import Lineage, Volume, VolumeState, Why
+from lucos.volumes.lineage import Lineage, Seal, Volume, VolumeState, Why
 from lucos.volumes.records import VOLUMES
 from support.etcd_members import address as loopback
 
@@ -550,3 +550,10 @@ def test_no_write_is_confirmed_that_the_lock_or_the_bar_has_overtaken(cluster, t
     overtaken = SimpleNamespace(answer=lambda *_: bar.write_text("new") and done)
     assert BarredConnection(overtaken, ["old"], bar).answer(write, 0.0).error
     assert BarredConnection(overtaken, ["new"], bar).answer(write, 0.0).ok
+
+
+def test_a_seal_on_the_other_side_delays_the_split(cluster):
+    lineage = cluster.old[VOLUMES]["blog.db/"].with_current(seals=(Seal("1" * 16, ("h2",)),))
+    cluster.old.set(VOLUMES, "blog.db/", lineage)
+    delays = Plan(cluster.old.caller.snapshot(), START).delays()
+    assert [*delays] == ["h2 still has a checkpoint of the disk of blog.db"]

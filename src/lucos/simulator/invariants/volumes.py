@@ -291,6 +291,8 @@ class VolumeInvariants:
         found: set[int] = set()
         for volume in volumes:
             found |= self._sealed_writes(volume)
+            if own and volume.reverting:
+                continue
             image = lineage.image_of(volume)
             coming = [task.source for task in lineage.tasks if task.image == image and task.source]
             for name in coming[-1:] if coming and not volume.why else (image, *coming):

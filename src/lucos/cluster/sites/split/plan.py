@@ -212,6 +212,11 @@ class Plan:
             migrates = lineage.current and len(lineage.current.hosts) > 1
             if stem_of(lineage.name) in self.names and (lineage.tasks or migrates):
                 yield f"{said(lineage.name)} is being moved or changed"
+            other_side = self._split.staying if stem_of(lineage.name) in self.names else self._split.moving
+            for host in sorted(
+                other_side.keys() & {it for seal in lineage.seals.values() for it in seal.hosts}
+            ):
+                yield f"{host} still has a checkpoint of {said(lineage.name)}"
         for move in values_in(records, MOVES).values():
             if move.host in self._split.moving:
                 yield f"{move.vm} is migrating between {move.host} and {move.peer}"
