@@ -89,7 +89,8 @@ def test_a_member_creates_a_vm_for_the_group_and_is_removed(simulated, visit):
     expect(admin.get_by_text("Needs a quota")).to_be_visible()
     check(admin, "groups")
     admin.get_by_text("Needs a quota").click()
-    act(admin, "Add quota", fields={"Backups on each target": "20"})
+    act(admin, "Add quota", fields={"Backups on each target": "20", "Storage pools": "bulk, fast=9"})
+    expect(admin.get_by_role("row", name="group:web")).to_contain_text("bulk, fast 0 of 9 GiB")
     expect(admin.get_by_role("row", name="group:web")).to_contain_text("20 on each target")
     check(admin, "group-quota")
 

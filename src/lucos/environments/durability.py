@@ -40,9 +40,15 @@ def with_durability(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironm
         - {member.node for member in survey.members if member.witness}
     )
     enough = survey.partial or hosts >= REPLICATING_HOSTS + spare
+    mounts = Counter(pool for it in survey.snapshots.values() for pool in it.node.shared_pools or ())
+
+    def is_shared(vm: VmSpec) -> bool:
+        """A diskless replica takes no space, and only through it can another host take the disks over."""
+        least = 1 if vm.id in already or survey.partial else REPLICATING_HOSTS
+        return not vm.leased and all(mounts[vm.pool_of(disk)] >= least for disk in (None, *vm.disks))
 
     def chosen(vm: VmSpec) -> VmSpec:
-        unnamed = vm.waits_for_host and vm.durability == HOST and has_kept_disks(vm)
+        unnamed = (vm.waits_for_host or is_shared(vm)) and vm.durability == HOST and has_kept_disks(vm)
         # Membership forgets a host after a long outage. That must not turn replication off.
         return replace(vm, durability=REPLICATED) if unnamed and (enough or vm.id in already) else vm
 

@@ -11,6 +11,7 @@ from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
 from lucos.model import Configuration, Constraint, Resources, VmState
 from lucos.model.vm.exposure import Exposure
+from lucos.model.vm.pools import NO_FAILOVER_SPACE
 from lucos.placement.interchange.native import write_problem
 from lucos.placement.live import LACKS, problem_of
 from lucos.placement.problem import Problem
@@ -54,6 +55,9 @@ def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tupl
         for vm in ve.vms
         if vm.leased and not fails_over_from_store(ve, vm, lineages)
     }
+    for host, view in ((name, it) for name in nodes for it in snapshots[name].vms):
+        if view.at_risk.endswith(NO_FAILOVER_SPACE) and view.instance.spec.id in copies:
+            copies[view.instance.spec.id] = ((host,),)
     return Exposure(
         write_problem(replace(problem, constraints=(*others, *at_boot))).decode(),
         moving,

@@ -227,6 +227,7 @@ class Node(msgspec.Struct, frozen=True):
     `conditions`: the host's own faults, if any.
     `witness`: the host only votes in the registry.
     `pools`: like `drive_mib`, for each available pool besides the default pool.
+    `shared_pools`: its pools on NFS or CephFS, even while they are unavailable.
     """
 
     name: str
@@ -240,6 +241,7 @@ class Node(msgspec.Struct, frozen=True):
     conditions: tuple[Condition, ...] | msgspec.UnsetType = msgspec.UNSET
     witness: bool | msgspec.UnsetType = msgspec.UNSET
     pools: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
+    shared_pools: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
     def lacked_pool(self, spec: VmSpec) -> str:
         """The first of the VM's pools that is not available here, as a phrase; "" if there is none."""

@@ -7,8 +7,9 @@ from lucos.actors import address
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.errors import LucError
+from lucos.model.ve.edits import Edits
 from lucos.model.vefile import VeFile
-from lucos.model.vm.pools import PoolRow
+from lucos.model.vm.pools import NO_FAILOVER_SPACE, PoolRow
 from lucos.resources.messages import HOST, PoolsMeasured
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
@@ -31,9 +32,9 @@ class Shop:
         for host in self.agent.luc.names:
             self.set_pool(host, "")
 
-    def set_pool(self, host, problem):
+    def set_pool(self, host, problem, *, shared=False):
         self._problems[host] = problem and f"the pool fast {problem}"
-        pool = PoolRow("fast", size_bytes=1 << 40, free_bytes=1 << 39, problem=problem)
+        pool = PoolRow("fast", size_bytes=1 << 40, free_bytes=1 << 39, problem=problem, shared=shared)
         self.agent.luc.simulation.transmit(host, "test", address(host, HOST), PoolsMeasured((pool,)))
         self.agent.pass_time(30.0 if problem else 1.0)
 
@@ -136,3 +137,22 @@ def test_only_its_own_drive_purges_a_disk_from_the_trash(shop, monkeypatch, pool
     shop.call(requests.Delete("shop"))
     shop.agent.pass_time(300.0)
     assert len(shop.call(requests.Disks(set_aside=True))) == (not pool_full)
+
+
+@pytest.mark.slow
+def test_a_vm_in_a_shared_pool_has_a_replica_by_default(shop):
+    shop.run()
+    for host in shop.agent.luc.names:
+        shop.set_pool(host, "", shared=True)
+    for pool, durability in (("default", "host"), ("fast", "replicated")):
+        shop.call(requests.Edit("shop.db", Edits(pool=pool)))
+        assert shop.call(requests.Info("shop.db")).spec.durability == durability
+
+
+@pytest.mark.slow
+def test_the_loss_analysis_knows_that_a_failover_lacks_space(shop, monkeypatch):
+    disks, why = shop.agent.luc.fleet.disks, f"the pool fast {NO_FAILOVER_SPACE}"
+    real = disks.report
+    monkeypatch.setattr(disks, "report", lambda at: tuple(replace(it, at_risk=why) for it in real(at)))
+    host, _ = shop.run('[reliability]\nrestart = "on-failure"')
+    assert shop.call(requests.Exposure()).copies == {"shop.db": ((host,),)}

@@ -35,5 +35,7 @@ def test_pools_are_listed_added_and_drained(simulated, visit, monkeypatch):
     expect(page.get_by_role("row", name="draining")).to_contain_text("40 %")
     check(page, "pools")
     assert done(page, "Add a pool", fields={"Name": "bulk", "Path": "/srv"}) == "luc pool add bulk /srv"
-    assert done(page, "Drain") == "luc pool drain nas --host h1 --to default"
+    assert (
+        done(page.get_by_role("row", name="shared"), "Drain") == "luc pool drain nas --host h1 --to default"
+    )
     assert {requests.AddPool("bulk", "/srv"), requests.DrainPool("nas", ("h1",))} <= {*asked}

@@ -18,7 +18,7 @@ from lucos.cluster.join.former_cluster import kept_disks, note_former
 from lucos.cluster.key_exchange import keys_file
 from lucos.common.errors import Refused, Unreachable
 from lucos.common.plain import counted
-from lucos.disks.pools.layout import POOLS, REPLICAS
+from lucos.disks.pools.layout import POOLS, REPLICAS, in_all_pools, is_mounted
 from lucos.disks.replication.roles import JOURNALS
 from lucos.disks.store.upkeep import GIVEN, WHOLE
 from lucos.hostnet import wireguard
@@ -55,6 +55,9 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
         keys_file(config).unlink()
     state_dir = Path(config.agent.state_dir)
     kept = len(kept_disks(state_dir))
+    for replicas in () if kept or force else in_all_pools(state_dir / REPLICAS)[1:]:
+        if is_mounted(state_dir / REPLICAS, replicas.parent.name):
+            shutil.rmtree(replicas, ignore_errors=True)
     _clear(state_dir, images and not kept, {GUESTS, JOURNALS, POOLS, REPLICAS} if kept or force else set())
     if kept or force:
         note_former(state_dir, setup.authority_of(config))

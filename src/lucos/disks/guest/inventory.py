@@ -45,6 +45,7 @@ from lucos.disks.state.ownership import NotOwned
 from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
 from lucos.images.stores import StoreFailed
+from lucos.model.vm.pools import NO_FAILOVER_SPACE
 from lucos.model.vm.volume import NAMELESS
 
 
@@ -196,9 +197,7 @@ class Inventory:
         if mirror and disk.shared and disk.replica and not disk.ended and disk.local_bytes > drive.room_bytes:
             listed = sum(layer.blocks.count() for layer in mirror.local.layers.stack)
             if listed * mirror.local.block_bytes > drive.room_bytes and not self._disks.pools.row(key).clones:
-                disk = replace(
-                    disk, at_risk=f"the pool {name_of(key)} lacks space for the copy of a failover"
-                )
+                disk = replace(disk, at_risk=f"the pool {name_of(key)} {NO_FAILOVER_SPACE}")
         return replace(disk, pool_full=drive.nearly_full)
 
     def _describe(

@@ -10,6 +10,7 @@ from lucos.model.conditions import spare_bytes
 
 DEFAULT_POOL = "default"
 """The state folder's drive, which every host has."""
+NO_FAILOVER_SPACE = "lacks space for the copy of a failover"
 PoolName = Annotated[
     str,
     msgspec.Meta(

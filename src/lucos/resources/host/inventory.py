@@ -148,6 +148,8 @@ class Inventory:
             node = msgspec.structs.replace(node, conditions=self.conditions)
         if self.drive.pools and (pools := self.drive.pool_room_mib(self.coming_by_pool())):
             node = msgspec.structs.replace(node, pools=pools)
+        if self.drive.pools and (shared := tuple(it.name for it in self.drive.pools if it.shared)):
+            node = msgspec.structs.replace(node, shared_pools=shared)
         return node if room_mib is None else msgspec.structs.replace(node, drive_mib=room_mib)
 
     def coming_by_pool(self) -> Counter[str]:

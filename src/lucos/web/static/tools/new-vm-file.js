@@ -9,6 +9,7 @@ export const BLANK = {
   cpu: "",
   memory_gib: "",
   disk_gib: "",
+  pool: "",
   user: "",
   ssh_keys: "",
   restart: true,
@@ -32,7 +33,7 @@ export function fileOf(vm) {
   /** @type {TomlTable[]} */
   const tables = [
     ["[ve]", { name, image: cd ? "" : image, tags: words(vm.tags) }],
-    ["[[vm]]", { name, ...size, lan, cdrom: cd ? image : "" }],
+    ["[[vm]]", { name, ...size, pool: vm.pool, lan, cdrom: cd ? image : "" }],
     ["[network]", ports.length || !lan ? { uplink: vm.uplink } : {}],
     ...ports.map((port) => published(port, name)),
     ["[reliability]", { restart: vm.restart ? "on-failure" : "" }],
@@ -54,6 +55,7 @@ export function commandOf(vm) {
     ...option("--cpus", vm.cpu),
     ...option("--memory", vm.memory_gib && `${memoryMib(vm)}m`),
     ...option("--disk", vm.disk_gib && `${vm.disk_gib}g`),
+    ...option("--pool", vm.pool),
     ...option("--publish", ...words(vm.publish)),
     ...option("--lan", vm.lan),
     ...option("--tag", ...words(vm.tags)),

@@ -197,6 +197,7 @@ function Form({ images, storedAs, wanted, uplink }) {
           ...${bound("disk_gib")}
         />
       </div>
+      <${Field} label="Storage pool" placeholder="default" ...${bound("pool")} />
       ${
         vm.cd
           ? html`<${Note}
