@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import subprocess
@@ -319,6 +320,18 @@ def test_a_replica_does_not_vouch_for_a_stopped_disk_that_left_the_pool(vm: Shar
     assert [it.replica for it in Inventory(h1.disks_dir, h1.disks, vm.blobs).list()[0]] == [""]
     with pytest.raises(Refused, match="no longer in the shared pool"):
         vm.promote(ROOT)
+
+
+def test_a_restart_trusts_only_flushed_blocks_after_a_failed_close(vm: SharedHistory) -> None:
+    mirror = vm.host.disks.mirror(name := vm.names[ROOT])
+    mirror.seal("1" * 16)
+    mirror.write(0, memoryview(b"\7" * CELL))
+    os.pwrite(mirror.fd, bytes(CELL), 0)  # the server got the mask, but not the data
+    vm.patch.setattr(mirror._unflushed, "flush", Mock(side_effect=OSError(errno.EBADF, "evicted")))
+    vm.host.disks.stop(name)
+    with pytest.raises(Refused, match="lost its unflushed writes"):
+        vm.host.disks.opened(name)
+    vm.stop_and_revive()
 
 
 def test_a_pool_knows_what_its_server_can_do(vm: SharedHistory) -> None:

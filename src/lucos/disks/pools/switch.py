@@ -12,7 +12,7 @@ from lucos.common.atomic_files import rename_durably, sync_folder
 from lucos.common.errors import Refused
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.mirrors.base import UNSURE, Base
-from lucos.disks.pools.layout import MOVING, in_pool, is_mounted, name_of
+from lucos.disks.pools.layout import MOVING, in_pool, is_mounted, is_shared, name_of
 from lucos.disks.pools.loan import reclaim
 from lucos.images.blobs import Blobs
 
@@ -58,7 +58,9 @@ def recover(folder: DiskFolder, blobs: Blobs, *, in_use: bool = False) -> None:
     """Before a mirror is opened or renamed: clean up after a move, a loan, or an outage of its pool."""
     reclaim(folder)
     drop_stray(folder)
-    if not folder.record.pool_was_lost:
+    # Ceph drops the page cache of a host that it evicts, and the pool may never have looked lost.
+    stopped_on_share = folder.ended and not folder.left and is_shared(folder.record.pool)
+    if not (folder.record.pool_was_lost or stopped_on_share):
         return
     base = Base(folder.path, blobs)
     if base.state.boot == boot_id():  # the page cache is gone, although the host has not rebooted

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import shutil
 import tempfile
@@ -30,7 +31,7 @@ from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.mirrors.local.layers import MirrorLocked
 from lucos.disks.nbd.exports import Exports
 from lucos.disks.nbd.server import NbdServer
-from lucos.disks.pools.layout import name_of
+from lucos.disks.pools.layout import is_shared, name_of
 from lucos.disks.pools.switch import drop_stray, recover
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.pools.watchdog import SILENT, PoolLocks
@@ -311,6 +312,8 @@ class ServedDisks:
             disk.close()
         except OSError as error:  # its guest got an error, and other disks are not held up
             log.error("not all of the disk %s could be kept: %s", name, error.strerror)
+            if is_shared(folder.record.pool) and error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                folder.update(pool_was_lost=True, best_effort=True)
 
     def rename(self, former: GuestDisk, folder: GuestDisk, label: Label) -> None:
         """Close a stopped disk, and rename it."""
