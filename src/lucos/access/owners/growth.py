@@ -214,7 +214,9 @@ async def undo(scope: Scope, request: requests.Undo) -> Any:
         n: it if n in fresh else it._replace(disk_bytes=0)
         for n, it in (await _amounts(scope, ve.vms)).items()
     }
-    amounts |= _returning(await scope.stock(), last.volumes.values(), ve.vms)
+    stock, prefix = await scope.stock(), UNDO.key(f"{ve.name}/")
+    key = max((it.undo for _, it in stock.volumes if it.undo.startswith(prefix)), default=None)
+    amounts |= _returning(stock, [it.id for _, it in stock.volumes if it.undo == key], ve.vms)
     # Without the lease, a concurrent undo would be checked against this record but undo the previous one.
     agent, owner = scope.context.whole_agent, scope.view.account.owner
     async with registry.leased(agent, ACCOUNTS.key(owner), f"another luc trash restore ve of {owner}"):

@@ -61,7 +61,7 @@ async def quotas(context: Context, _: requests.Quotas) -> list[QuotaRow]:
     if silent := sorted(cells - used.keys()):
         await context.warn("sites", f"the usage in {listed(silent, 10)} is unknown, and is not counted")
     rows, stock = [], None
-    for _, account in sorted(accounts.items()):
+    for account in map(accounts.__getitem__, sorted(accounts)):
         rows.append(_row(account, _cells_of(agent.sites, account), used))
         if pools := account.quota.pool_gib:
             amounts = await amounts_of(agent, stock := stock or await read_stock(agent), account)
