@@ -1,4 +1,4 @@
-"""A mirror over NBD beside the same file opened by QEMU itself, with `qemu-img bench` and a cold cache.
+"""A disk of a real disk service beside the same file opened by QEMU, with `qemu-img bench` and a cold cache.
 
 CPU is that of client and server together. LUC_BENCH_ROUNDS: how many runs.
 """
@@ -9,21 +9,23 @@ import os
 import re
 import resource
 import subprocess
-import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.images.nbd import DISKS, by_turns, installed, rounds, serving, warm
-from benchmarks.images.store import MIB, store
+from benchmarks.images.durability import three_hosts
+from benchmarks.images.nbd import DISKS, by_turns, installed, rounds, serving
+from benchmarks.images.store import MIB
 from benchmarks.sim.runs import verdict
 from rich.console import Console
 from rich.table import Table
 
+from lucos.disks.mirrors.local.chain import DISK
 from lucos.disks.nbd.core.library import unavailable
 from lucos.images.plain_file import drop_cached
+from lucos.model.vm.durability import HOST
 
 SIZE_BYTES = 1024 * MIB
 STEP_BYTES = 4096 * 1021
@@ -96,20 +98,17 @@ def measure(target: Target, case: Case, files: list[Path]) -> Run:
 def compare(console: Console, cases: dict[str, Case], disks: int) -> None:
     if missing := unavailable():
         console.print(f"without the compiled core: {missing.reason}")
-    with store() as (blobs, folder), ExitStack() as servers:
-        mirrors, socket = [folder / f"mirror{number}" for number in range(disks)], folder / "ours"
-        files = [mirror / "disk" for mirror in mirrors]
-        for mirror in mirrors:
-            warm(mirror, blobs, SIZE_BYTES // disks)
-        own = (sys.executable, "-m", "benchmarks.images.nbd", folder / "store", socket, *mirrors)
-        uris = [[f"nbd+unix:///{mirror.name}?socket={socket}"] for mirror in mirrors]
-        ours = Target(uris, [servers.enter_context(serving(socket, *own))])
+    with three_hosts() as (host, *_), ExitStack() as servers:
+        size_bytes, numbers = SIZE_BYTES // disks, range(disks)
+        uris = [[host.attach(f"d{number}", f"ve.vm{number}", size_bytes, HOST)] for number in numbers]
+        ours, files = Target(uris, host.pids), [host.folder / f"d{number}" / DISK for number in numbers]
+        bench(ours, f"-w -d 1 -s {MIB} -S {MIB}", size_bytes // MIB)
         if disks == 1:
             name, peer = "the raw file", Target([["-i", "native", str(files[0])]], [])
         else:
             name, peer = f"{disks} nbdkit", Target([], [])
             for file in files:
-                kit = file.parent.with_suffix(".kit")
+                kit = host.folder.with_name(f"{file.parent.name}.kit")
                 peer.pids.append(servers.enter_context(serving(kit, "nbdkit", "-f", "-U", kit, "file", file)))
                 peer.images.append([f"nbd+unix:///?socket={kit}"])
         alternate(console, cases, {name: peer, "ours": ours}, files)
