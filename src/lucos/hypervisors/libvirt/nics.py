@@ -19,7 +19,8 @@ from lucos.model import VmSpec
 from lucos.model.vm.nics import nics_of, with_nics_of
 
 _UNPLUG_TIMEOUT_S, _POLL_S = 12.0, 0.2
-_SCRIPT_TIMEOUT_S = 200.0
+_SCRIPT_TIMEOUT_S, _ROLLBACK_TIMEOUT_S = 200.0, 60.0
+"""Their sum stays below `timeouts.STANDSTILL_S`, so that a slow guest gets a pending change."""
 
 
 class NicChange:
@@ -42,12 +43,12 @@ class NicChange:
             await self._plug(with_nics_of(wanted, running))
             plugged = True
             if configures:
-                await self._configure(wanted)
+                await self._configure(wanted, _SCRIPT_TIMEOUT_S)
         except LucError as error:
             await self._plug(running)
             if plugged:
                 with suppress(LucError):  # the next cold start configures the guest
-                    await self._configure(running)
+                    await self._configure(running, _ROLLBACK_TIMEOUT_S)
             return error.message
         await self._call(vm, lambda d: d.set_nics(wanted))
         return ""
@@ -67,9 +68,9 @@ class NicChange:
             if wiring not in present:
                 await self._call(self._vm, partial(self._attach, xml))
 
-    async def _configure(self, spec: VmSpec) -> None:
+    async def _configure(self, spec: VmSpec, timeout_s: float) -> None:
         if script := live_script(spec):
-            ran = await self._commands.run(RunCommand(0, self._vm, script, 0, _SCRIPT_TIMEOUT_S, shell="sh"))
+            ran = await self._commands.run(RunCommand(0, self._vm, script, 0, timeout_s, shell="sh"))
             if ran.code != 0:
                 why = "it timed out" if ran.code is None else ran.err_tail or f"exit code {ran.code}"
                 raise Refused(f"its guest did not apply the network settings: {why}")
