@@ -11,7 +11,6 @@ from lucos.agent.disks import open_images
 from lucos.common.errors import InputError
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
-from lucos.images.blobs.seal_versions import seal_versions
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
 
 STEPS_KEPT = 20_000
@@ -36,7 +35,7 @@ def seals_bytes(config: AgentConfig, seals: Mapping[str, Sequence[str]]) -> dict
         for image, ids in seals.items():
             with suppress(InputError):  # deleted meanwhile
                 versions = [library.blobs.versions.first(library.catalogue.get(image).blob)]
-                counted = seal_versions(library.blobs, versions[0].blob)  # by `versions_bytes`
+                counted = library.blobs.versions.of_seals(versions[0].blob)  # by `versions_bytes`
                 names = (seal_image(seal) for seal in ids if seal not in counted)
                 sealed = map(library.catalogue.resolve, filter(library.catalogue.has, names))
                 versions += [version for _, version in sealed if version.number != EMPTY_SEAL_VERSION]

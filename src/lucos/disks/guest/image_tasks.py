@@ -21,7 +21,6 @@ from lucos.disks.replication.roles import Replication
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
 from lucos.images.blobs.pins import release_removed
-from lucos.images.blobs.seal_versions import seal_versions
 from lucos.images.blobs.tree import place
 from lucos.images.stores import NoObject, StoreFailed
 from lucos.model.vm.volume import (
@@ -255,7 +254,7 @@ class ImageTasks:
 
     def _drop_seal_versions(self, blob: str) -> None:
         """Drop the versions of all deleted seals, as some were still in use at their deletion."""
-        for seal, version in seal_versions(self._blobs, blob).items():
+        for seal, version in self._blobs.versions.of_seals(blob).items():
             if version.number > 1 and not self._named(seal_image(seal)):
                 with suppress(Refused):
                     self._blobs.drop(blob, version.number)

@@ -18,6 +18,7 @@ from lucos.disks.guest.generations import Superseded
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.guest.nvram import Files
+from lucos.disks.guest.vm_images import append_seal
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.local.chain import SEALS_MAX, read_chain, write_chain
@@ -30,7 +31,6 @@ from lucos.disks.replicas.state import forget_state
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, unpack_name
-from lucos.images.blobs.seal_versions import append_seal
 from lucos.images.stores.base import Data, NoObject
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image

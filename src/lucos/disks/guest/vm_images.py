@@ -6,18 +6,23 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
 from lucos.disks.guest.generations import Generations, said
 from lucos.disks.guest.nvram import Nvram
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.images.blobs.seal_versions import insert_seal
+from lucos.images.blobs.headers import Version, version_key
+from lucos.images.blobs.version_formats import pack_small
 from lucos.images.formats.reader import DiskFile
 from lucos.images.formats.writer import export_disk
+from lucos.images.stores.base import Transaction
 from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
 
 AS_LEFT, SNAPSHOT = "as the VM left it", "snapshot"
 """Notes of versions that stay until somebody removes them."""
+_NO_MIRROR = bytes(8)
 
 
 class VmImages:
@@ -164,6 +169,34 @@ def numbered(blobs: Blobs, reference: str) -> str:
             files, version = nvram.of(reference, version), insert_seal(blobs, latest, version, seal)
             nvram.keep(files, version)
     return f"{name}@{version.number}"
+
+
+def append_seal(blobs: Blobs, latest: Version, content: Version, seal: str, writer: bytes) -> Version:
+    """Publish a seal's `content` after `latest`, at the same size. Raises `Refused` on a conflict."""
+    fields = replace(latest, note=content.note, seal=seal)
+    if content.size_bytes < latest.size_bytes:
+        content = blobs.enlarge(blobs.branch(content), latest.size_bytes)
+    return _published(blobs.versions.create(fields, latest, {}, writer, draft=content))
+
+
+def insert_seal(blobs: Blobs, latest: Version, content: Version, seal: str) -> Version:
+    """Number a seal that is older than `latest`. The same transaction publishes `latest` again after it."""
+
+    def publish(first: Version) -> bool:
+        writer = latest.writer[:-16] + first.writer[-16:]
+        again = replace(latest, number=first.number + 1, nodes=first.nodes, writer=writer)
+        again = replace(again, parent=(latest.blob, latest.number), note=f"as version {latest.number}")
+        new = {version_key(it.blob, it.number): pack_small(it) for it in (first, again)}
+        return blobs.records.apart and blobs.records.transact(Transaction(new))
+
+    fields = replace(content, blob=latest.blob, epoch=latest.epoch, seal=seal)
+    return _published(blobs.versions.create(fields, latest, {}, _NO_MIRROR, draft=content, publish=publish))
+
+
+def _published(version: Version | None) -> Version:
+    if version is None:
+        raise Refused("another version of the disk came first", hint="try again")
+    return version
 
 
 def about_for(image: str, about: dict[str, str]) -> dict[str, str]:

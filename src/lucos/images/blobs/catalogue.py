@@ -16,7 +16,6 @@ import msgspec
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
-from lucos.images.blobs.seal_versions import seal_versions
 from lucos.images.stores.base import NoObject
 from lucos.model.image_source import BUILT_IN
 from lucos.model.ready import ready
@@ -167,7 +166,7 @@ class Catalogue:
             raise UnknownObject(
                 f"{reference} is not in the store", hint=f"luc image show {reference} uploads it"
             )
-        numbered = seal_versions(self._blobs, volume.blob).get(seal)
+        numbered = self._blobs.versions.of_seals(volume.blob).get(seal)
         if numbered and numbered.size_bytes == version.size_bytes:
             return Reference(volume, numbered)
         return Reference(msgspec.structs.replace(image, about=volume.about, parts=volume.parts), version)

@@ -95,6 +95,10 @@ class Versions:
                         found.append(headers.get(number) or self.header(blob, number))
         return [version for version in found if not version.dropped]
 
+    def of_seals(self, blob: str) -> dict[str, Version]:
+        """The versions of uploaded seals, by seal, without the copies that fences and reverts have made."""
+        return {it.seal: it for it in self.log(blob) if it.seal and it.by_mirror}
+
     def tree(self, version: Version) -> Tree:
         return Tree(version.root, height(version.chunks), self._node)
 
