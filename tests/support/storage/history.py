@@ -583,7 +583,8 @@ class StorageHistory:
         if host.free_bytes < CHUNK:  # its guests wait until there is space to open their disks
             self._make_space(host)
             self.cluster.tick(5)
-        disks = {host.name, *(guest.disk for guest in self.guests.values() if guest.host is host)}
+        here = (guest.disk for guest in self.guests.values() if guest.host is host)
+        disks = {host.name, *(disk for disk in here if not DiskFolder(host.settings.folder, disk).ended)}
         assert disks <= {*host.ask(protocol.Names())}, f"{host} does not serve all its disks again"
 
     # --- Drives ---------------------------------------------------------------------------------------

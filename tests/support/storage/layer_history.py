@@ -43,7 +43,8 @@ class LayerHistory(StorageHistory):
             self.start: 20 * (len(self.volumes) > len(self.guests)),
             self.checkpoint: 20 * (runs and len(self.checkpoints) < CHECKPOINTS_MAX),
             self.delete_checkpoint: 10 * local,
-            self.upload_checkpoint: 4 * local,
+            self.upload_checkpoint: 7 * local,
+            self.restore_checkpoint: 12 * local,
             self.change_pool: 10 * runs,
             self.damage_target: 0,
         }
@@ -165,10 +166,27 @@ class LayerHistory(StorageHistory):
 
     def upload_checkpoint(self) -> None:
         name = self.random.choice(self._local_checkpoints())
-        self._note("upload and merge", name)
-        if self._interrupt(_volume(name), partial(self._release, name)):
+        drop = self.random.random() < 0.5
+        self._note("upload and merge" if drop else "upload", name)
+        if self._interrupt(_volume(name), release := partial(self._release, name, drop=drop)):
             with self._background(), self._refusable("release", name):
-                self._release(name)
+                release()
+
+    def restore_checkpoint(self) -> None:
+        name = self.random.choice(self._local_checkpoints())
+        guest = self.guests[volume := _volume(name)]
+        request, checked = partial(protocol.RevertDisk, guest.disk, seal_of(name)), False
+        self._make_space(guest.host)
+        with self._refusable("revert", "to", name):
+            guest.host.ask(request(dry_run=True))
+            checked = True
+        if not checked:
+            return
+        guest.host.ask(protocol.End(guest.disk, volume, volume))
+        self._interrupt(volume, revert := partial(guest.host.ask, request()), paused=True)
+        revert()
+        self.data[volume] = self.data[name]
+        self._attach(volume, guest.host, former=guest.disk)
 
     def change_pool(self) -> None:
         volume, guest = self.random.choice([*self.guests.items()])
@@ -188,9 +206,9 @@ class LayerHistory(StorageHistory):
         self.hosts[0].ask(protocol.Change(ImageTask(Verb.REMOVE, seal_image(seal_of(name)))))
         del self.data[name]
 
-    def _release(self, name: str) -> None:
+    def _release(self, name: str, *, drop: bool = True) -> None:
         guest = self.guests[_volume(name)]
-        guest.host.ask(protocol.ReleaseSeal(guest.disk, seal_of(name)))
+        guest.host.ask(protocol.ReleaseSeal(guest.disk, seal_of(name), drop=drop))
 
     def _release_all(self, volume: str) -> None:
         for seal in self._listed(volume).seals:
