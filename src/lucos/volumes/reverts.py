@@ -33,6 +33,9 @@ async def can_revert(calls: Calls, lineage: Lineage, seal: str, gone: Container[
     volume = lineage.current
     if not (volume and seal in lineage.seals and len(volume.hosts) == 1) or volume.hosts[0] in gone:
         return False
+    report = (await check(calls, [replace(lineage, aside=())]))[volume.hosts[0]]
+    if not (report and any(it.disk == volume.disk and seal in it.seals for it in report.disks)):
+        return False  # a disk in a failed pool may still be open
     order = partial(RevertDisk, disk=volume.disk, seal=seal, dry_run=True)
     answer: Performed | None = await calls.reply(address(volume.hosts[0], KEEPER), order, STORE_S)
     return bool(answer and answer.ok)

@@ -42,7 +42,13 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
     if volume.state is VolumeState.UNTRACKED:
         return UNTRACKED
     for seal in volume.seals if volume.snapshot else ():
-        return f"a layer of the restored disk on {listed(seal.hosts)}" if seal.hosts else "in the store"
+        if hosts := [host for host in seal.hosts if host not in absent]:
+            return f"a layer of the restored disk on {listed(hosts)}"
+        return (
+            f"in the store, or on {listed(seal.hosts)}, which does not answer"
+            if seal.hosts
+            else "in the store"
+        )
     if not volume.hosts:
         if volume.state is VolumeState.LOST or volume.removed:
             rest = (
