@@ -61,6 +61,9 @@ class SharedHistory(VmHistory):
     def __init__(self, seed: int, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.share = Share()
         self.paths = {name: self.share.path(name) for name in ("h1", "h2", "h3")}
+        if SHARES == ["cephfs"]:  # which `luc pool add` still refuses
+            patch.setattr("lucos.disks.pools.table._SHARED", ("ceph",))
+            patch.setattr("lucos.disks.pools.table._NETWORK", ())
         patch.setattr(disk_hosts, "Medium", Mock())  # real flushes
         patch.setattr(disk_hosts, "Attach", lambda *args, **more: replace(Attach(*args, **more), pool="nas"))
         super().__init__(Random(seed), folder, patch)
@@ -83,8 +86,8 @@ class SharedHistory(VmHistory):
     def promote(self, vm: str, how: str = "") -> None:
         """Ceph blocks readers until it has evicted the writer. A cluster repeats the failover meanwhile."""
         if SHARES == ["cephfs"]:
-            for folder in self.share.on_server.glob("*/disks/*/state.json"):
-                folder.read_bytes()
+            recovery = self.host.disks.replication.recovery
+            wait_until(lambda: bool(recovery.sealed(vm)), PATIENCE_S, "the eviction", poll_s=1.0)
         super().promote(vm, how)
 
     def put(self, cell: int, value: int) -> None:

@@ -34,8 +34,9 @@ SLOW_S, HUNG_S = 30.0, 120.0
 PROBE_WAIT_S = 2.0
 NOT_MOUNTED = "is not mounted"
 _NOT_THE_DRIVE = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_SHARED = ("nfs", "nfs4", "ceph")
-_NETWORK = ("cifs", "smb", "9p", "fuse.")
+_SHARED = ("nfs", "nfs4")
+_NETWORK = ("ceph", "cifs", "smb", "9p", "fuse.")
+"""Just after evicting a host, CephFS can report its flushed files as empty."""
 _HIDDEN = ("/home", "/root", "/run/user")
 """By `ProtectHome` in luc-disks.service."""
 
@@ -243,7 +244,7 @@ class PoolTable:
         if not path.is_dir():
             raise Refused(f"there is no folder {path}", hint=mount)
         if (kind := file_system(path)).startswith(_NETWORK):
-            raise Refused(f"{path} is on {kind}, and a pool needs a drive, NFS or the kernel's CephFS")
+            raise Refused(f"{path} is on {kind}, and a pool needs a local file system or NFS")
         taken = {f"the pool {name_of(key)}": it.link for key, it in self._pools.items() if not it.problem}
         for what, other in (taken | {f"the pool {DEFAULT_POOL}": self._disks, "/": Path("/")}).items():
             if path.stat().st_dev == other.stat().st_dev:
@@ -255,7 +256,9 @@ class PoolTable:
         pool = self._pools[key := self._key(change.name)]
         if change.to:
             self.check(target := self._key(change.to))
-            if target == key or self.row(target).drain_to:
+            if target == key:
+                raise Refused(f"the pool {change.to} cannot be drained to itself", hint="change --to")
+            if self.row(target).drain_to:
                 raise Refused(f"the pool {change.to} takes no disks while it is drained", hint="change --to")
         if not change.dry_run:
             self._save(pool, replace(pool.record, drain_to=change.to))

@@ -79,7 +79,7 @@ def _pool_usage(row: QuotaRow, pool: str) -> str:
 
 
 def _pool_limit(text: str) -> tuple[str, int]:
-    if not (found := re.fullmatch(r"([^=]+)=([0-9]{1,12})", text)):
+    if not (found := re.fullmatch(r"([^=]+)=([0-9]{1,12})[gG]?", text)):
         raise InputError(f"--pool {text!r} is not POOL=GIB", hint="write it as --pool fast=100")
     return found[1], int(found[2])
 
