@@ -19,6 +19,7 @@ from lucos.disks.replication.copy_counter import ConfiguredStore, CopyCounter
 from lucos.images.blobs import Version
 from lucos.model.vm.pools import PoolRow
 from lucos.model.vm.volume import NAMELESS
+from lucos.storage.disk_stack import DiskStack
 from lucos.storage.workers.link import LinkLost
 from lucos.storage.workers.owners import Owners
 from lucos.storage.workers.routes import SILENT
@@ -37,8 +38,11 @@ class HostInventory(Inventory):
         self._last: dict[str, Row] = {}
 
     def rows(self, machines: Mapping[str, object]) -> Sequence[Row]:
+        def ask(stack: DiskStack, disks: list[str]) -> Sequence[Row]:
+            return stack.inventory.rows({disk: machines[disk] for disk in disks if disk in machines})
+
         with self._owners.steady() as stuck:
-            answers, missing = self._owners.ask_workers("list", lambda it: it.inventory.rows(machines))
+            answers, missing = self._owners.ask_workers("list", ask)
             found = {row[0].disk: row for rows in (*answers, super().rows(machines)) for row in rows}
             self._last = {name: row for name, row in self._last.items() if name in (*stuck, *missing)} | found
             for folder in (DiskFolder(self._root, name) for name in {*stuck, *missing} - found.keys()):
@@ -57,6 +61,7 @@ class HostInventory(Inventory):
             volume=record.volume or last.volume,
             fresh=record.fresh,
             ended=folder.ended,
+            arriving=not folder.exists if why == SILENT else last.arriving,
             left=folder.left or last.left,
             untold=folder.untold,
             replicated=bool(record.owner),

@@ -166,14 +166,19 @@ class Owners:
                 self._changed.notify_all()
 
     def ask_workers(
-        self, topic: str, ask: Callable[[DiskStack], T], timeout_s: float = 0.0
+        self, topic: str, ask: Callable[[DiskStack, list[str]], T], timeout_s: float = 0.0
     ) -> tuple[list[T], list[str]]:
         """The workers' answers, and the disks of those without one. Nobody is asked again while overdue."""
         with self._changed:
             self._late = {call: about for call, about in self._late.items() if not call.done()}
             missing = {it for it in self.workers() if (topic, it) in self._late.values()}
-            asked = set(self._owners.values()) - missing
-        calls = {self._threads.submit(self._ask, it, ask): it for it in asked}
+            asked: dict[Supervisor, list[str]] = {}
+            for disk, owner in self._owners.items():
+                asked.setdefault(owner, []).append(disk)
+        calls = {
+            self._threads.submit(lambda each: ask(each.worker().stack, asked[each]), it): it
+            for it in asked.keys() - missing
+        }
         wait(calls, timeout_s or ANSWER_S)
         answers = []
         with self._changed:
@@ -184,9 +189,6 @@ class Owners:
                     missing.add(worker)
                     self._late[call] = topic, worker
             return answers, [disk for disk, owner in self._owners.items() if owner in missing]
-
-    def _ask(self, worker: Supervisor, ask: Callable[[DiskStack], T]) -> T:
-        return ask(worker.worker().stack)
 
     def _worker_of(self, vm: str) -> Supervisor:
         if vm not in self._workers:
