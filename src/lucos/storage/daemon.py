@@ -68,7 +68,7 @@ def serve(
     certificates = settings.certificates
 
     with ExitStack() as stack:
-        forks = stack.enter_context(closing(forks or ForkServer()))
+        forks = forks or stack.enter_context(closing(ForkServer()))
         copies = settings.folder.with_name(COPIES)
         registry = [*settings.registry]
         storage_hosts = settings.find_keepers(registry, copies) if settings.shared else None
@@ -282,6 +282,6 @@ def _begin_log() -> None:
 def main() -> None:
     _begin_log()
     set_up_process()
-    forks = ForkServer()
-    ended = termination_event()
-    serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)), forks)
+    with closing(ForkServer()) as forks:
+        ended = termination_event()
+        serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)), forks)

@@ -25,6 +25,7 @@ from lucos.lab.processes import wait_until
 from lucos.model.vm.volume import Token
 from lucos.storage import protocol
 from lucos.storage.daemon import ServiceSettings, serve
+from lucos.storage.workers.fork_server import ForkServer
 from support.images.nbd_client import Client
 
 CHUNK = 64 * 1024
@@ -35,7 +36,8 @@ HOSTS = {"h1": "127.0.0.1", "h2": "127.0.0.2", "h3": "127.0.0.3"}
 class Servers:
     """Three disk services. Only that of h1, which offers its store, is a process of its own."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, forks: ForkServer) -> None:
+        self.forks = forks
         with socket.create_server((HOSTS["h1"], 0)) as probe:
             self.port = probe.getsockname()[1]
         self.folder = folder
@@ -59,7 +61,9 @@ class Servers:
 
     def start_hosts(self) -> None:
         self.ended = Event()
-        self.threads = [Thread(target=serve, args=(self.settings[h], self.ended)) for h in ("h2", "h3")]
+        self.threads = [
+            Thread(target=serve, args=(self.settings[h], self.ended, 0, self.forks)) for h in ("h2", "h3")
+        ]
         for thread in self.threads:
             thread.start()
         for node in ("h2", "h3"):
@@ -138,13 +142,20 @@ class Servers:
         self.cut()
 
 
+@pytest.fixture(scope="module")
+def forks() -> Iterator[ForkServer]:
+    with closing(ForkServer()) as server:
+        server.load()
+        yield server
+
+
 @pytest.fixture
-def servers(tmp_path: Path) -> Iterator[Servers]:
+def servers(forks: ForkServer, tmp_path: Path) -> Iterator[Servers]:
     """h1 has an image from before the cluster was created."""
     with closing(Blobs([FileStore(tmp_path / "h1" / "store")])) as blobs, blobs.keeping():
         chunks = [(at // CHUNK, DATA[at : at + CHUNK]) for at in range(0, len(DATA), CHUNK)]
         Catalogue(blobs).add("debian", blobs.create(len(DATA), chunk_bytes=CHUNK, chunks=chunks))
-    servers = Servers(tmp_path)
+    servers = Servers(tmp_path, forks)
     yield servers
     servers.close()
 

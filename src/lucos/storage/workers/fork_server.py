@@ -43,6 +43,10 @@ class ForkServer:
         """Start a worker. Returns its pid and a pidfd. Raises `ConnectionError` if the server is gone."""
         return self._thread.submit(self._start, link).result()
 
+    def load(self) -> None:
+        """Wait until the new interpreter, if one is needed, can start workers."""
+        self._thread.submit(self._load).result()
+
     def close(self) -> None:
         self._sock.close()
         self._theirs.close()
@@ -51,12 +55,16 @@ class ForkServer:
             os.waitpid(self._pid, 0)
         self._thread.shutdown()
 
-    def _start(self, link: socket.socket) -> tuple[int, int]:
+    def _load(self) -> None:
         if not self._pid:
             with self._theirs:
                 stdin = os.POSIX_SPAWN_DUP2, self._theirs.fileno(), 0
                 command = [sys.executable, "-m", __name__, str(os.getpid())]
                 self._pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=[stdin])
+            self._sock.recv(16)
+
+    def _start(self, link: socket.socket) -> tuple[int, int]:
+        self._load()
         socket.send_fds(self._sock, [b"start"], [link.fileno()])
         answer, fds, *_ = socket.recv_fds(self._sock, 1024, 1)
         if not answer:
@@ -123,4 +131,5 @@ def _serve(sock: socket.socket) -> None:
 
 if __name__ == "__main__":
     _die_with(int(sys.argv[1]))
+    os.write(0, b"loaded")
     _serve(socket.socket(fileno=os.dup(0)))
