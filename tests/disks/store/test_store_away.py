@@ -276,6 +276,7 @@ def test_no_vm_begins_with_older_data_because_the_store_is_unreachable(servers: 
         h2.end(disk)
     version, _ = h2.store("a", "shop.db"), h2.store("b", "shop.web")
     servers.hold("debian", "shop.db")
+    servers.wait(lambda: servers.copies("h2") == 3, "a copy of the base of shop.web")
     servers.cut()
     with pytest.raises(OperationFailed):
         h3.look_up(["shop.db"])

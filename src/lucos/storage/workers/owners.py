@@ -88,7 +88,8 @@ class Owners:
         for worker in workers:
             worker.thread.join(max(until_s - monotonic(), 0.0))
             worker.kill()
-        self._threads.shutdown(wait=False)
+        with self._changed:
+            self._threads.shutdown(wait=False)
 
     def workers(self) -> list[Supervisor]:
         return [*self._workers.values()]
@@ -110,7 +111,9 @@ class Owners:
         return self._host.disks.busy() or any(it.status.busy and not it.is_silent for it in self.workers())
 
     def bases(self) -> list[Version]:
-        return [*self._host.disks.bases(), *(base for it in self.workers() for base in it.status.bases)]
+        answers, missing = self.ask_workers("bases", lambda it, _: it.disks.bases())
+        answers += [it.status.bases for it in set(map(self.owner, missing)) if it]
+        return [base for bases in (self._host.disks.bases(), *answers) for base in bases]
 
     def catch_up(self) -> None:
         self._host.disks.catch_up()  # workers do it themselves
@@ -175,10 +178,12 @@ class Owners:
             asked: dict[Supervisor, list[str]] = {}
             for disk, owner in self._owners.items():
                 asked.setdefault(owner, []).append(disk)
-        calls = {
-            self._threads.submit(lambda each: ask(each.worker().stack, asked[each]), it): it
-            for it in asked.keys() - missing
-        }
+            if self._ended.is_set():
+                return [], [*self._owners]
+            calls = {
+                self._threads.submit(lambda each: ask(each.worker().stack, asked[each]), it): it
+                for it in asked.keys() - missing
+            }
         wait(calls, timeout_s or ANSWER_S)
         answers = []
         with self._changed:
