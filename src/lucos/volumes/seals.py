@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from random import Random
 
 from msgspec.structs import replace
 
@@ -18,6 +17,7 @@ from lucos.actors import Calls, address
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ImageTask, LocalDisk, SealDisk, Verb
 from lucos.actors.ports import Performed
+from lucos.actors.world import Random
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused
 from lucos.common.plain import listed

@@ -505,8 +505,10 @@ class Disks:
                 if order.upload and store.awaits(seal):
                     store.add(seal_image(seal), version.data, version.instant)
                     self._publish(disk, seal)
-                for each in filter(None, (disk, disk.replica)) if order.drop else ():
-                    each.seals.pop(seal, None)
+                if order.drop:
+                    del disk.seals[seal]
+                    if disk.replica:
+                        disk.replica.seals.pop(seal, None)
                 store.changes += 1
             then(error)
 
