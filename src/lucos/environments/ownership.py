@@ -45,11 +45,11 @@ def with_owner(
 
 
 def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> VirtualEnvironment:
-    """A restored record keeps its owner, tags, notes, protection, `after`, [backup] and standby site."""
+    """A restore keeps the owner, tags, notes, protection, pools, `after`, [backup] and standby site."""
     if now is None:
         return earlier
     tags = earlier.tags if now.tags is None else now.tags
-    labels = {vm.id: {"notes": vm.notes, "protected": vm.protected} for vm in now.vms}
+    labels = {vm.id: {"notes": vm.notes, "protected": vm.protected, "pool": vm.pool} for vm in now.vms}
     earlier = replace(earlier, vms=tuple(replace(vm, **labels.get(vm.id, {})) for vm in earlier.vms))
     source = with_schedule_of(now.source, earlier.source)
     earlier = replace(earlier, reliability=replace(earlier.reliability, standby=now.reliability.standby))

@@ -156,3 +156,15 @@ def test_the_loss_analysis_knows_that_a_failover_lacks_space(shop, monkeypatch):
     monkeypatch.setattr(disks, "report", lambda at: tuple(replace(it, at_risk=why) for it in real(at)))
     host, _ = shop.run('[reliability]\nrestart = "on-failure"')
     assert shop.call(requests.Exposure()).copies == {"shop.db": ((host,),)}
+
+
+@pytest.mark.slow
+def test_a_checkpoint_outlasts_the_pool_that_its_vm_has_left(shop):
+    _, written = shop.run()
+    shop.call(requests.Checkpoint("shop"))
+    shop.call(requests.Edit("shop.db", Edits(pool="default")))
+    for host in shop.agent.luc.names:
+        shop.agent.luc.simulation.transmit(host, "test", address(host, HOST), PoolsMeasured(()))
+    shop.agent.pass_time(1.0)
+    shop.call(requests.Restore("shop"))
+    assert (shop.disk.written, shop.call(requests.Info("shop.db")).spec.pools) == (written, ())
