@@ -22,7 +22,7 @@ from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.file_permissions import keep_private
 from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
-from lucos.common.retries import Attempts, poll
+from lucos.common.retries import Attempts
 from lucos.disks.replicas.choice import shortlist
 from lucos.disks.service import control
 from lucos.disks.service.succession import announce, replace_service
@@ -301,9 +301,11 @@ class DiskService:
 
     def _ensure(self) -> None:
         # systemd merges a start into a reload that runs, and then reloads once more.
-        poll(lambda: control.answers(self._folder) or not self._is_reloading(), RESTART_S / 5)
-        if control.answers(self._folder):
-            return
+        for _ in Attempts(RESTART_S / 5):
+            if control.answers(self._folder):
+                return
+            if not self._is_reloading():
+                break
         self._folder.mkdir(parents=True, exist_ok=True)
         with self._log.open("ab") as log_file:
             process = subprocess.Popen(
