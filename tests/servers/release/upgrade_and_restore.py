@@ -12,20 +12,25 @@ import pytest
 from upgrade import VE, boot, check_nothing_is_lost, move, previous_package, wait_flushed
 from upgrade_command import versions
 
-from backups import LONG_S, NAS, SHOP, home, read, sh, wait_for_backups, wait_for_data, write
+from backups import LONG_S, NAS, SHOP, guest, home, read, sh, wait_for_backups, wait_for_data, write
 from lucos.lab.processes import wait_until
 from servers import Servers
 from support.stock_debian import newest_package, run, with_package
 
 RELEASE = "bd5fe081"
 SAFE = VE.format(name="safe", ve='durability = "replicated"', more='[reliability]\nrestart = "on-failure"')
+STILL = SAFE.replace("safe", "still")
+"""It does not migrate during the upgrade, so its disk and replica remain those of the last release."""
+COLD = VE.format(name="cold", ve="", more="")
+DIGEST = "dd if=/dev/vda bs=1M skip=48 count=4 iflag=direct 2>/dev/null | busybox md5sum"
+digests: dict[str, list[str]] = {}
 
 
 @pytest.fixture(scope="module")
 def luc(bed):
     servers = Servers(bed, bed.up(3, with_package(previous_package(RELEASE))))
     servers.set_up()
-    servers.watch(["safe.vm"])
+    servers.watch(["safe.vm", "still.vm"])
     with closing(servers.observer):
         yield servers
 
@@ -34,16 +39,42 @@ def luc(bed):
 def _logs(luc, request):
     yield
     if request.session.testsfailed:
-        for machine in luc.machines.values():
-            print(machine.sh("luc ps; luc doctor; journalctl -u luc-agent -u luc-disks -n 30"))
+        for machine in (each for each in luc.machines.values() if each.init):
+            print(machine.sh("luc ps; luc disk ls; luc doctor; journalctl -u luc-agent -u luc-disks -n 30"))
+
+
+def scribble(luc, vm, blocks):
+    """Overwrite so many 4 KiB blocks of the range of `DIGEST`, and return that."""
+    fill = f"dd if=/dev/urandom of=/dev/vda bs=4k seek=12288 count={blocks} conv=fsync 2>/dev/null"
+    return guest(luc, vm, f"{fill}; {DIGEST}")
+
+
+def wait_for_replicas(luc):
+    def in_sync():
+        return luc.luc("h1", "disk ls").count("replicated to") == 2
+
+    wait_until(in_sync, LONG_S, "replicas in sync", poll_s=1.0)
+
+
+def replica_files(luc):
+    """With their birth times, which tell a rebuilt replica from a kept one."""
+    find = "stat -c '%n %w' /var/lib/luc/replicas/*/disk || true"
+    return {host: machine.sh(find) for host, machine in luc.machines.items()}
 
 
 def test_the_last_release_runs_guests_and_backs_them_up(luc):
-    (home(luc) / "shop.luc").write_text(SHOP)
-    (home(luc) / "safe.luc").write_text(SAFE)
-    sh(luc, "h1", "luc run shop.luc")
+    for name, text in {"shop": SHOP, "safe": SAFE, "still": STILL, "cold": COLD}.items():
+        (home(luc) / f"{name}.luc").write_text(text)
+    sh(luc, "h1", "luc run shop.luc; luc run still.luc; luc run cold.luc")
     boot(luc, "h1", "run safe.luc", "safe")
+    for vm, host in {"still.vm": "h2", "shop.db": "h3"}.items():
+        if luc.where()[vm] != host:
+            sh(luc, "h1", f"luc migrate {vm} {host}")
     write(luc, "old")
+    digests["stopped"] = scribble(luc, "cold.vm", 1000)
+    digests["checkpoint"] = scribble(luc, "still.vm", 1000)
+    sh(luc, "h1", "luc stop cold; luc checkpoint still --note old")
+    digests["running"] = scribble(luc, "still.vm", 500)
     sh(luc, "h1", f"mkdir /mnt/nas; luc backup target add nas {NAS} >key; luc web enable")
     wait_for_backups(luc, "nas")
 
@@ -52,6 +83,7 @@ def test_two_releases_migrate_and_back_up_together(luc):
     boots = luc.boots()
     shutil.copy(newest_package(), home(luc) / "new.deb")
     sh(luc, "h1", "apt-get install -qqy --no-install-recommends ./new.deb")
+    assert not (luc.machines["h1"].root / "opt/luc/src/lucos/images/fuse").exists()
     luc.wait_calm()
     for host in ("h2", "h1", "h3"):
         move(luc, host, "safe")
@@ -62,25 +94,59 @@ def test_two_releases_migrate_and_back_up_together(luc):
 
 
 def test_luc_upgrade_reaches_the_other_hosts_and_no_guest_reboots(luc):
-    boots = luc.boots()
+    wait_for_replicas(luc)
+    boots, replicas = luc.boots(), replica_files(luc)
+    assert any(replicas.values())
     assert "all hosts run luc" in sh(luc, "h1", "luc upgrade new.deb")
     assert versions(luc) == [run("dpkg-deb", "-f", newest_package(), "Version").strip()] * 3
     wait_flushed(luc, "safe")
     assert luc.boots() == boots
     check_nothing_is_lost(luc)
     wait_until(lambda: luc.troubles("h1") <= {"kvm", "clock"}, LONG_S, "a healthy cluster", poll_s=2.0)
+    wait_for_replicas(luc)
+    assert replica_files(luc) == replicas
 
 
-def test_a_backup_of_the_last_release_is_restored(luc):
+def test_the_compiled_core_serves_the_running_guests(luc):
+    assert guest(luc, "still.vm", DIGEST) == digests["running"]
+    files = "for maps in $(grep -ls /opt/luc/.*/core-.*so /proc/*/maps); do ls -l ${maps%maps}fd; done; true"
+    assert "[io_uring]" in luc.machines[luc.where()["still.vm"]].sh(files)
+
+
+def test_a_backup_and_a_stopped_disk_of_the_last_release_boot(luc):
     first, *_ = json.loads(luc.machines["h3"].sh("luc backup ls shop -o json"))
-    sh(luc, "h2", f"luc backup restore shop --backup {first['id']} --as old")
+    sh(luc, "h2", f"luc start cold; luc backup restore shop --backup {first['id']} --as old")
     assert read(luc, "old.db") == ["old", "old-orders"]
-    sh(luc, "h1", "luc rm old --yes")
+    assert guest(luc, "cold.vm", DIGEST) == digests["stopped"]
+    sh(luc, "h1", "luc rm old --yes; luc rm cold --yes")
+
+
+def test_backups_are_incremental_and_bypass_the_image_store(luc):
+    scribble(luc, "shop.db", 1000)
+    sh(luc, "h1", "luc backup run shop")
+    digests["backup"] = scribble(luc, "shop.db", 3)
+    write(luc, "new")
+    sh(luc, "h1", "luc backup run shop; luc backup run --luc")
+    *_, large, small = json.loads(luc.machines["h3"].sh("luc backup ls shop -o json"))
+    assert small["sent_bytes"] < large["sent_bytes"] / 4
+    assert sh(luc, "h1", "journalctl -u luc-disks | grep -c 'the backup reads all of shop.db'") == "1\n"
+    (disk,) = (it for it in json.loads(sh(luc, "h1", "luc disk ls -o json")) if it["name"] == "shop.db")
+    assert disk["unsaved_mib"] >= 3.9
+
+
+def test_a_replica_of_the_last_release_takes_over_with_old_and_sealed_checkpoints(luc):
+    digests["seal"] = scribble(luc, "still.vm", 100)
+    assert "still.vm@seal-" in sh(luc, "h1", "luc checkpoint create still; luc checkpoint ls still")
+    flushed = scribble(luc, "still.vm", 10)
+    assert luc.where()["still.vm"] == "h2"
+    luc.machines["h2"].cut()
+    assert guest(luc, "still.vm", DIGEST) == flushed
+    for number, name in ((2, "seal"), (1, "checkpoint")):
+        sh(luc, "h1", f"luc checkpoint restore still --checkpoint {number} --yes")
+        assert guest(luc, "still.vm", DIGEST) == digests[name]
 
 
 def test_all_servers_are_lost_and_new_ones_restore_the_latest_backup(luc, tmp_path):
-    write(luc, "new")
-    sh(luc, "h1", "luc backup run shop; luc backup run --luc")
     key = (home(luc) / "key").read_text()
     for machine in luc.machines.values():
         machine.cut()
@@ -98,5 +164,6 @@ def test_all_servers_are_lost_and_new_ones_restore_the_latest_backup(luc, tmp_pa
         sh(luc, host, re.findall(r"^ *(luc join .*)", said, re.MULTILINE)[0])
     sh(luc, "h1", "luc backup restore shop")
     assert read(luc, "shop.db") == ["new", "new-orders"]
+    assert guest(luc, "shop.db", DIGEST) == digests["backup"]
     wait_for_data(luc)
     sh(luc, "h1", "luc image verify")
