@@ -135,6 +135,23 @@ def test_a_local_user_reads_nothing_of_vms(servers: Servers) -> None:
     assert "hunter2" not in shown
 
 
+@pytest.mark.parametrize("verb", ["reload", "restart", "kill --kill-whom=main --signal=KILL"])
+def test_guests_keep_their_disks_when_systemd_replaces_the_disk_service(servers: Servers, verb: str) -> None:
+    boots, machine = servers.boots(), servers.machines[servers.where()["shop.db1"]]
+    pid, word = "systemctl show -P MainPID luc-disks", verb.split()[0]
+    before = machine.sh(pid)
+    write = "dd of=/dev/vda bs=4k conv=sync oflag=direct"
+    servers.luc("h1", "exec", "shop.db1", f"'echo before-{word} | {write} seek=12288'")
+    machine.sh(f"systemctl {verb} luc-disks")
+    wait_until(lambda: machine.sh(pid) not in (before, "0\n"), PATIENCE_S, "another disk service")
+    read = "dd if=/dev/vda bs=4k iflag=direct skip=12288 count=2"
+    again = f"'echo after-{word} | {write} conv=sync,fsync seek=12289 && {read}'"
+    said = servers.luc("h1", "exec", f"--timeout {PATIENCE_S:.0f}", "shop.db1", again)
+    assert re.findall(rf"(\w+)-{word}", said) == ["before", "after"]
+    servers.wait_calm()
+    assert servers.boots() == boots
+
+
 def test_a_drained_server_is_empty(servers: Servers) -> None:
     boots = servers.boots()
     servers.luc("h1", "node", "drain", "h2")
