@@ -130,7 +130,7 @@ test-kvm: deb  ## the package on whole servers with KVM and AppArmor, in QEMU (a
 test-kvm-sites: deb  ## a guest migrates between two one-host sites with KVM and AppArmor (as root)
 	@$(BIN)/pytest -x -s tests/kvm/two_sites.py </dev/null
 
-test-power-cuts: deb  ## a replicated disk on two whole servers, whose power is cut (as root)
+test-power-cuts: deb  ## two whole servers lose power amid seals, merges and moves between pools (as root)
 	@$(BIN)/pytest -x -s tests/kvm/power_cuts.py </dev/null
 
 test-readme:  ## make demo and make test on a fresh Debian that has only make (as root); DEBIAN=12: not 13

@@ -22,7 +22,7 @@ from threading import Thread
 from support.stock_debian import CACHE, inside, mounted, newest_package, run, with_package
 
 NETWORK = "10.78.0"
-PACKAGES = ("linux-image-amd64", "udev", "apparmor", "openssh-server", "e2fsprogs")
+PACKAGES = ("linux-image-amd64", "udev", "apparmor", "openssh-server", "e2fsprogs", "xfsprogs")
 PATIENCE_S = 3600.0
 """In real time, for any one step."""
 
@@ -51,9 +51,11 @@ class Server:
         self._login: subprocess.Popen[bytes] | None = None
 
     def boot(self) -> None:
-        """Switch it on with its disk as it was, and wait until its services have started."""
+        """Switch it on with its two drives as they were, and wait until its services have started."""
         folder, disk = self.rack.folder, self._files.with_suffix(".qcow2")
+        second = self._files.with_suffix(".second")
         if not disk.exists():
+            run("qemu-img", "create", "-qf", "qcow2", second, "30G")
             run("qemu-img", "create", "-qf", "qcow2", "-F", "raw", "-b", "base.raw", disk)
             run("ip", "-n", self.rack.network, "tuntap", "add", self.name, "mode", "tap")
             run("ip", "-n", self.rack.network, "link", "set", self.name, "master", "br0", "up")
@@ -65,7 +67,7 @@ class Server:
             "uuid": f"00000000-0000-4000-8000-{self.number:012}",
             "kernel": folder / "vmlinuz",
             "initrd": folder / "initrd.img",
-            "append": f"{_KERNEL_OPTIONS} systemd.hostname={self.name}",
+            "append": f"{_KERNEL_OPTIONS} systemd.hostname={self.name} address={self.address}/24",
             "action": "reboot=shutdown",
             # This machine's page cache stands for the drive: it outlasts the end of QEMU.
             "drive": f"file={disk},if=virtio,cache=unsafe",
@@ -75,6 +77,7 @@ class Server:
             "serial": f"file:{self.console}",
         }
         words = [word for option, value in options.items() for word in (f"-{option}", str(value))]
+        words += ["-drive", f"file={second},if=virtio,cache=unsafe"]
         command = self.rack.outside(*_SLOW_CLOCK, "qemu-system-x86_64", *words, "-device", "virtio-rng-pci")
         with self._files.with_suffix(".log").open("wb") as log:
             self._qemu = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
@@ -148,8 +151,8 @@ class Rack:
         CACHE.mkdir(parents=True, exist_ok=True)
         return cls(Path(tempfile.mkdtemp(prefix="rack-", dir=CACHE)))
 
-    def build(self, files: Iterable[Path]) -> None:
-        """Debian 13 with the package installed, and `files` in root's home."""
+    def build(self, files: Iterable[Path], *, lean: bool = False) -> None:
+        """Debian 13 with the package installed, and `files` in root's home. A `lean` one runs no VMs."""
         run("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", self.folder / "key")
         with mounted(with_package(newest_package(), 13, PACKAGES), self.folder / "own") as root:
             home = root / "root"
@@ -162,6 +165,8 @@ class Rack:
             (root / "etc/fstab").write_text("/dev/vda / ext4 defaults 0 1\n")
             (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
             inside(root, "rm -f /etc/hostname; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
+            if lean:
+                inside(root, Path(__file__).with_name("lean_boot.sh").read_text())
             (root / "etc/machine-id").write_text("")
             (root / "etc/resolv.conf").write_text("")
             for name in ("vmlinuz", "initrd.img"):

@@ -20,9 +20,11 @@ class Answer(NamedTuple):
 class Client:
     """Connected, with its flags sent; `choose` an export before requests."""
 
-    def __init__(self, path: str, flags: int = wire.FIXED_NEWSTYLE | wire.NO_ZEROES) -> None:
+    def __init__(
+        self, path: str, flags: int = wire.FIXED_NEWSTYLE | wire.NO_ZEROES, timeout_s: float = 10.0
+    ) -> None:
         self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(10.0)
+        self.sock.settimeout(timeout_s)
         self.sock.connect(path)
         self.data_bytes: dict[int, int] = {}
         """What each request is answered with, by cookie: simple answers do not say it."""
