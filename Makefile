@@ -7,7 +7,7 @@ export TMPDIR ?= /var/tmp
 # Container images set this. Each of the tests' many processes would then compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-core test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-split test-witness test-host-changes test-backups test-nfs histories-servers test-kvm test-kvm-sites test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-second-day test-integrations test-network-boot clean
+.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-release-replica test-servers-readme test-invariants fuzz test-core test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-split test-witness test-host-changes test-backups test-nfs histories-servers test-kvm test-kvm-sites test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-second-day test-integrations test-network-boot clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -84,6 +84,9 @@ test-servers: deb  ## the package on three stock Debian servers, as an administr
 
 test-release: deb  ## three stock servers with the last release are backed up, upgraded, lost and restored (as root)
 	@$(BIN)/pytest -q -x tests/servers/release/upgrade_and_restore.py </dev/null
+
+test-release-replica: deb  ## a replica of the last release takes over after the upgrade of two stock servers (as root)
+	@$(BIN)/pytest -q tests/servers/release/kept_replica.py </dev/null
 
 test-servers-readme: deb  ## the README's commands on three stock servers, with a Debian guest and its backup (as root)
 	@$(BIN)/pytest -q -x tests/servers/release/readme_commands.py </dev/null

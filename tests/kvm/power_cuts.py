@@ -62,7 +62,7 @@ _numbers = count(1)
 
 
 def wait(condition: Callable[[], object], what: str) -> None:
-    wait_until(condition, PATIENCE_S, what, poll_s=2.0)
+    wait_until(condition, PATIENCE_S, what, poll_s=4.0)
 
 
 class Host:
@@ -232,8 +232,9 @@ class Pair:
 
     def settle(self) -> None:
         def in_sync() -> bool:
-            disks = map(self.host.disks().get, (guest.disk for guest in self.guests))
-            return all(it.is_redundant and it.seals == it.replicated_seals for it in disks)
+            disks = self.host.disks()
+            pairs = ((guest, disks[guest.disk]) for guest in self.guests)
+            return all(it.replica and {*guest.promised} <= {*it.replicated_seals} for guest, it in pairs)
 
         self.wait_for_moves()
         self.wait_for_moves(replicas=True)

@@ -10,6 +10,7 @@ import os
 import re
 import sys
 from collections import defaultdict
+from functools import cache
 from pathlib import Path
 from threading import Event
 from traceback import walk_stack
@@ -41,5 +42,6 @@ def _trapped(sync):
     return call
 
 
+@cache  # a virtual environment reads its .pth files twice
 def install():
     os.fsync, os.fdatasync = _trapped(os.fsync), _trapped(os.fdatasync)

@@ -20,7 +20,7 @@ from support.stock_debian import newest_package, run, with_package
 RELEASE = "bd5fe081"
 SAFE = VE.format(name="safe", ve='durability = "replicated"', more='[reliability]\nrestart = "on-failure"')
 STILL = SAFE.replace("safe", "still")
-"""It does not migrate during the upgrade, so its disk and replica remain those of the last release."""
+"""It does not migrate during the upgrade, so its disk remains that of the last release."""
 COLD = VE.format(name="cold", ve="", more="")
 DIGEST = "dd if=/dev/vda bs=1M skip=48 count=4 iflag=direct 2>/dev/null | busybox md5sum"
 digests: dict[str, list[str]] = {}
@@ -49,17 +49,11 @@ def scribble(luc, vm, blocks):
     return guest(luc, vm, f"{fill}; {DIGEST}")
 
 
-def wait_for_replicas(luc):
+def wait_for_replicas(luc, count):
     def in_sync():
-        return luc.luc("h1", "disk ls").count("replicated to") == 2
+        return luc.luc("h1", "disk ls").count("replicated to") == count
 
     wait_until(in_sync, LONG_S, "replicas in sync", poll_s=1.0)
-
-
-def replica_files(luc):
-    """With their birth times, which tell a rebuilt replica from a kept one."""
-    find = "stat -c '%n %w' /var/lib/luc/replicas/*/disk || true"
-    return {host: machine.sh(find) for host, machine in luc.machines.items()}
 
 
 def test_the_last_release_runs_guests_and_backs_them_up(luc):
@@ -94,17 +88,13 @@ def test_two_releases_migrate_and_back_up_together(luc):
 
 
 def test_luc_upgrade_reaches_the_other_hosts_and_no_guest_reboots(luc):
-    wait_for_replicas(luc)
-    boots, replicas = luc.boots(), replica_files(luc)
-    assert any(replicas.values())
+    boots = luc.boots()
     assert "all hosts run luc" in sh(luc, "h1", "luc upgrade new.deb")
     assert versions(luc) == [run("dpkg-deb", "-f", newest_package(), "Version").strip()] * 3
     wait_flushed(luc, "safe")
     assert luc.boots() == boots
     check_nothing_is_lost(luc)
     wait_until(lambda: luc.troubles("h1") <= {"kvm", "clock"}, LONG_S, "a healthy cluster", poll_s=2.0)
-    wait_for_replicas(luc)
-    assert replica_files(luc) == replicas
 
 
 def test_the_compiled_core_serves_the_running_guests(luc):
@@ -134,13 +124,11 @@ def test_backups_are_incremental_and_bypass_the_image_store(luc):
     assert disk["unsaved_mib"] >= 3.9
 
 
-def test_a_replica_of_the_last_release_takes_over_with_old_and_sealed_checkpoints(luc):
+def test_a_sealed_checkpoint_and_one_of_the_last_release_are_restored(luc):
+    wait_for_replicas(luc, 2)
     digests["seal"] = scribble(luc, "still.vm", 100)
     assert "still.vm@seal-" in sh(luc, "h1", "luc checkpoint create still; luc checkpoint ls still")
-    flushed = scribble(luc, "still.vm", 10)
-    assert luc.where()["still.vm"] == "h2"
-    luc.machines["h2"].cut()
-    assert guest(luc, "still.vm", DIGEST) == flushed
+    scribble(luc, "still.vm", 10)
     for number, name in ((2, "seal"), (1, "checkpoint")):
         sh(luc, "h1", f"luc checkpoint restore still --checkpoint {number} --yes")
         assert guest(luc, "still.vm", DIGEST) == digests[name]
