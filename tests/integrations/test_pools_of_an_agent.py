@@ -1,6 +1,7 @@
 """`luc pool` on a real agent without guests, in namespaces that end with the test."""
 
 import os
+import re
 import subprocess
 import sys
 from contextlib import suppress
@@ -51,8 +52,9 @@ def story(folder):
         assert "ready" in luc(f"pool add fast {drive.path}")
         control.ask(folder / "state/guests", protocol.Make(disk="base+disk", size_bytes=1 << 20, image=""))
         control.ask(folder / "state/guests", Attach("d", "base+disk", "shop.db", pool="fast"))
-        assert "shop.db" in luc("pool show fast")
-        assert "holds 1 disk" in luc("pool rm fast", fails=True)
+        assert re.search(r"shop.db +1(.0)? MiB +(in use|stopped|in the trash)", luc("pool show fast"))
+        assert re.search(r"(?s)holds 1 disk.*within minutes", luc("pool rm fast", fails=True))
+        assert "to itself" in luc("pool drain fast --to fast", fails=True)
         assert "drained to default" in luc("pool drain fast")
         luc("pool undrain fast")
         wait_until(lambda: Client().call(requests.Pools("fast"))[0].disks, PATIENCE_S, "the move back", 0.5)

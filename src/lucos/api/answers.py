@@ -219,6 +219,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     `kept_for`: the checkpoint that needs it, and so keeps it from being deleted.
     `owner`: the user who made the data disk.
     `fetched`: `whole` if its host can read it without the image store, or the progress to that in words.
+    `pool`: the pool that its VM's settings name; empty if all VMs use only `default`.
     """
 
     name: str
@@ -240,6 +241,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     owner: str = ""
     tags: tuple[str, ...] = ()
     fetched: str = ""
+    pool: str = ""
 
 
 class DeletionRow(msgspec.Struct, frozen=True):

@@ -20,7 +20,8 @@ _MEANT = {
     "luc rm deletes VMs with their disks, luc kill only cuts their power": "destroy",
     "luc user role NAME ROLE changes a role, luc user ls shows the roles": "role roles permission acl",
     "luc operation ls lists operations, luc job ls batch jobs": "task tasks",
-    "luc disk ls lists disks, luc image ls images, luc backup target ls backup targets": "storage volume",
+    "luc disk ls lists disks, luc pool ls pools, luc image ls images, "
+    "luc backup target ls backup targets": "storage volume",
     "luc rm deletes VMs with their disks": "delete remove undefine",
     "luc set changes a VM, luc apply FILE updates a VE to match its file": "update edit change scale resize",
     "luc events shows what happened": "log logs history",

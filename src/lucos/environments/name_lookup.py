@@ -211,6 +211,11 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
         hint = f"a VM keeps its processor, machine and LAN until it is stopped: luc stop {vm}"
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint=hint)
     if there is not here.node and (why := pool_obstacle(instance, there)):
+        for fault in (text for it in there.conditions or () for text in it.text.split("; ")):
+            if fault.startswith(f"{why} "):
+                raise Refused(
+                    f"{vm} cannot move to {node}, where {fault}", hint=f"luc doctor on {node} says what to do"
+                )
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint="luc pool ls shows the pools")
     if there is not here.node and (why := lacked_feature(there.platform, spec, moves=True)):
         hint = f"luc stop {vm}, then luc start {vm}, chooses a host that can run it"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Annotated
 
@@ -442,3 +442,8 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     @property
     def as_they_ran(self) -> dict[str, VmSpec]:
         return {vm.id: vm for vm in (*self.ve.vms, *(self.booted or ()))}
+
+
+def pools_of(vms: Iterable[VmSpec]) -> dict[str, str]:
+    """The pool of each of their volumes, by the volume's name."""
+    return {disk.kept if disk else vm.id: vm.pool_of(disk) for vm in vms for disk in (None, *vm.disks)}

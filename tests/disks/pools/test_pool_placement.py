@@ -20,6 +20,7 @@ from lucos.model.vm.pools import PoolRow
 from lucos.placement import solve
 from lucos.placement.live import problem_of
 from lucos.resources.host.drives import Drive
+from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST, DriveMeasured, PoolsMeasured
 from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
 from lucos.resources.schedulers.strategies import SchedulerSettings
@@ -53,7 +54,9 @@ def call(tmp_path_factory):
     )
     for host, pool in zip(agent.luc.names, pools, strict=True):
         agent.luc.simulation.transmit(host, "test", address(host, HOST), PoolsMeasured((pool,)))
-    agent.pass_time(1.0)
+    for _ in range(3):
+        agent.luc.simulation.transmit("h2", "test", address("h2", HOST), Probed())
+        agent.pass_time(1.0)
     yield lambda request: Client(str(socket)).call(request, answer_timeout_s=None)
     agent.close()
 
@@ -63,7 +66,7 @@ def test_vms_start_and_stay_where_their_pool_is_usable(call):
         call(requests.Run(file=VeFile(FILE.replace("fast", "fats"))))
     call(requests.Run(file=VeFile(FILE)))
     assert {row.node for row in call(requests.Ps())} == {"h4"}
-    for host, why in (("h1", "lacks the pool"), ("h2", "lacks the pool"), ("h3", "lacks space in the pool")):
+    for host, why in (("h1", "lacks the pool"), ("h2", "is not mounted"), ("h3", "lacks space in the pool")):
         with pytest.raises(LucError, match=why):
             call(requests.Migrate("shop.db1", host))
     with pytest.raises(LucError, match="runs on h4, which lacks the pool bulk"):

@@ -100,7 +100,8 @@ def test_a_pool_needs_a_mounted_file_system_of_its_own(cluster, tmp_path):
     host = cluster.add()
     for name, path, why in (
         ("bulk", tmp_path, "same file system as the pool default"),
-        ("bulk", host.drive.path, "same file system as the pool fast"),
+        ("bulk", host.drive.path, "already the pool fast"),
+        ("bulk", host.drive.path / "lost+found", "same file system as the pool fast"),
         ("bulk", tmp_path / "typo", "no folder"),
         ("bulk", host.disks_dir, "state folder"),
         ("bulk", "nvme", "absolute"),

@@ -34,6 +34,7 @@ from lucos.environments.records.checkpoints import choose
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import UNDO
 from lucos.model import Boot, DataDisk, Migrate, Plan, Shutdown, VirtualEnvironment, VjobRow, VmSpec
+from lucos.model.entities import pools_of
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import published_names
 from lucos.resources.messages import SCHEDULER
@@ -179,7 +180,7 @@ async def attach(scope: Scope, request: requests.AttachDisk) -> Any:
 
 def _returning(stock: Stock, ids: Collection[str], vms: Iterable[VmSpec]) -> Amounts:
     """Count these volumes of the trash in the pools that they return to."""
-    pools = {disk.kept if disk else vm.id: vm.pool_of(disk) for vm in vms for disk in (None, *vm.disks)}
+    pools = pools_of(vms)
     found = ((of, it) for of, it in stock.volumes if it.id in ids and of.name in pools)
     return merged(*(in_pool(of.image_of(it), pools[of.name]) for of, it in found))
 

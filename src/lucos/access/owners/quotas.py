@@ -26,6 +26,7 @@ from lucos.access.records import read_records
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
+from lucos.agent.queries.trackers import survey_of
 from lucos.api import requests
 from lucos.api.web import GROUP
 from lucos.backups.control.registry import find_target
@@ -107,6 +108,12 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
             )
     if request.pools:
         refuse_older_hosts(await agent.roster.hosts(), "pools")
+        hosts = (await survey_of(agent)).snapshots.values()
+        known = {DEFAULT_POOL, *(pool for host in hosts for pool in host.node.pools or ())}
+        for pool in sorted({*request.pools} - known):
+            await context.warn(
+                owner, f"the pool {pool} is available on no host here; luc pool ls lists the pools"
+            )
     if not agent.sites.federated:  # else the target may be another site's
         for target in request.backup_targets or ():
             await find_target(agent, target)

@@ -63,6 +63,7 @@ async def info(context: Context, request: requests.Info) -> Info:
                 "image": row.image,
                 "vm": row.vm or "none",
             }
+            facts |= {"pool": row.pool} if row.pool else {}
             facts |= {"node": row.node, "in store": f"{row.room_mib:.1f} MiB"}
             facts |= {"owner": row.owner, "tags": list(row.tags)}
             if row.node:

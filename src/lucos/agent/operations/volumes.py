@@ -32,6 +32,7 @@ from lucos.environments.ownership import none_tagged
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.undo_log import UNDO
+from lucos.model.entities import pools_of
 from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
 from lucos.model.tags import has_tags
@@ -136,7 +137,9 @@ async def _volume_rows(context: Context, *, aside: bool) -> list[DiskRow]:
     await rows.read(survey.snapshots, [lineages[name].image_of(v) for name, v in volumes if not v.hosts])
     if not aside:
         known = {*volumes_of(vm for ve in survey.ves for vm in ve.vms)}
-        found = ((name, rows.row(name, volume)) for name, volume in volumes)
+        vms = [vm for ve in survey.ves for vm in ve.vms]
+        pools = pools_of(vms) if any(vm.pools for vm in vms) else {}
+        found = ((name, replace(rows.row(name, it), pool=pools.get(name, ""))) for name, it in volumes)
         kept = {vm.id for ve in survey.ves for vm in ve.vms if not (vm.fresh or vm.adopted)}
         earlier = await unrecorded_rows(context, sorted(kept - {name for name, _ in volumes}))
         return [*(row if name in known else replace(row, vm="") for name, row in found), *earlier]

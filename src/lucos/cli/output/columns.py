@@ -186,6 +186,7 @@ DISK_COLUMNS = (
     Column("SIZE", lambda r: mib(r.size_mib) if r.size_mib else "", right=True),
     Column("VM", lambda r: r.vm or "-", keep=True),
     Column("HOST", lambda r: r.hosts[-1] if r.hosts else r.node),
+    Column("POOL", lambda r: r.pool),
     Column("DATA", lambda r: r.safety, keep=True),
     Column("FETCHED", lambda r: r.fetched),
     Column("IN STORE", lambda r: mib(r.room_mib) if r.kind == "data" else "", right=True),

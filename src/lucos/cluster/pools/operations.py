@@ -14,10 +14,10 @@ from lucos.actors import address
 from lucos.agent.context import AgentContext
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
-from lucos.agent.queries.trackers import documents_of, member_of
+from lucos.agent.queries.trackers import documents_of, lineages_of, member_of, reports_of
 from lucos.api import requests
 from lucos.cluster.pools.monitor import POOLS, SERVICE_S, AskPools, HostPools
-from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused, Unreachable
 from lucos.common.plain import counted, listed
 from lucos.compat.host_records import refuse_older_hosts
 from lucos.disks.pools.table import PoolChange
@@ -25,7 +25,7 @@ from lucos.environments.name_lookup import unknown
 from lucos.environments.records.ves import VES
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.model.vm.pools import DEFAULT_POOL, PoolRow
+from lucos.model.vm.pools import DEFAULT_POOL, PoolDisk, PoolRow
 
 _LIST_S, _POLL_S = 5.0, 1.0
 _AT_ONCE = 64
@@ -41,7 +41,8 @@ async def pools(context: Context, request: requests.Pools) -> list[PoolRow]:
     answers = await _ask(context.agent, await _hosts(context.agent, ()))
     if silent := [host for host, answer in answers.items() if answer.error]:
         await context.warn("", f"the pools of {listed(silent, 5)} are unknown: {answers[silent[0]].error}")
-    return _rows(answers, request.name)
+    rows = _rows(answers, request.name)
+    return await _with_details(context.agent, rows) if request.name else rows
 
 
 @operation(requests.AddPool, needs=Permission.GOVERN)
@@ -93,6 +94,25 @@ async def remove_pool(context: Context, request: requests.RemovePool) -> None:
             hint = f"luc set {users[0]} --pool {DEFAULT_POOL} moves a VM; --host removes one host's drive"
             raise Refused(f"the pool {name} is used by {listed(users, 3)}", hint=hint)
     await _change(agent, hosts, PoolChange("remove", name, force=request.force))
+
+
+async def _with_details(agent: AgentContext, rows: list[PoolRow]) -> list[PoolRow]:
+    """Add the size and state of each disk."""
+    reports = await reports_of(agent, (row.host for row in rows if row.disks))
+    local = {(host, disk.disk): disk for host, report in reports.items() for disk in report.disks}
+    trash: set[tuple[str, str]] = set()
+    with suppress(LucError, TimeoutError):  # pools work without a quorum
+        lineages = await asyncio.wait_for(lineages_of(agent), _LIST_S)
+        volumes = (it for lineage in lineages.values() for it in lineage.volumes if it.why)
+        trash = {(host, it.disk) for it in volumes for host in it.hosts}
+
+    def detailed(host: str, disk: PoolDisk) -> PoolDisk:
+        if disk.replica or not (found := local.get((host, disk.disk))):
+            return disk
+        state = "in the trash" if (host, disk.disk) in trash else "stopped" if found.ended else "in use"
+        return replace(disk, size_bytes=found.size_bytes, state=state)
+
+    return [replace(row, disks=tuple(detailed(row.host, disk) for disk in row.disks)) for row in rows]
 
 
 async def _hosts(agent: AgentContext, named: Collection[str]) -> list[str]:

@@ -161,7 +161,7 @@ class PoolMover:
 
     def _contents(self, key: str) -> tuple[PoolDisk, ...]:
         def row(kind: Residents, folder: DiskFolder) -> PoolDisk:
-            disk = PoolDisk(folder.record.volume or folder.name, kind is not self._kinds[0])
+            disk = PoolDisk(folder.record.volume or folder.name, kind is not self._kinds[0], disk=folder.name)
             if folder.progress or not (to := self._destination(folder)):
                 return replace(disk, progress=folder.progress)
             error, _ = self._failed.get(folder.name, ("", 0.0))

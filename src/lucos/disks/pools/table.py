@@ -213,6 +213,10 @@ class PoolTable:
             if (known := self._pools[key].record.path) != str(path):
                 raise AlreadyExists(f"the pool {name} exists, at {known}", hint="choose another name")
             return
+        for key in (key for key, it in self._pools.items() if it.record.path == str(path) and not it.problem):
+            raise AlreadyExists(
+                f"{path} is already the pool {name_of(key)}", hint="use that pool, or another drive"
+            )
         if len(self._pools) >= POOLS_MAX:
             raise Refused(f"a host has at most {POOLS_MAX} pools", hint="luc pool rm removes one")
         bounded(path, lambda: self._check_path(path))
@@ -270,8 +274,9 @@ class PoolTable:
             raise Refused(f"the pool {other} is drained to {name}", hint=f"remove or undrain {other} first")
 
         def check_empty() -> None:
+            drain = f"luc pool drain {name} moves them; replicas of deleted disks go within minutes"
             if (count := count_disks(key)) and not (change.force and problem):
-                hint = "mount it, or give them up with --force" if problem else f"luc pool drain {name}"
+                hint = "mount it, or give them up with --force" if problem else drain
                 raise Refused(f"the pool {name} holds {counted(count, 'disk')}, counting replicas", hint=hint)
 
         check_empty()

@@ -49,5 +49,5 @@ class Durability:
         settings = self._blobs.providers.settings
         counted = self._blobs.records.apart  # by `CopyCounter`
         once = bool(nodes) and not counted and (settings.quorum or settings.replicas) < 2
-        stored = "its image and checkpoints are in the image store, which may have one copy only"
+        stored = "its image is in the image store, which may have one copy only"
         return "; ".join(filter(None, (", ".join(sorted(nodes)), risk and f"at risk: {risk}", stored * once)))

@@ -28,6 +28,9 @@ class PoolDisk(msgspec.Struct, frozen=True):
     `moving_to`: the pool that it belongs in, if that is another one.
     `progress`: how far that move is, or the copy of a failover.
     `error`: why that move does not succeed. The host keeps trying.
+    `disk`: its name on the host.
+    `size_bytes`: a disk's size as a guest sees it. Only a request for one pool gives this and `state`.
+    `state`: `in use`, `stopped` or `in the trash`; empty for a replica, or if unknown.
     """
 
     volume: str
@@ -35,6 +38,9 @@ class PoolDisk(msgspec.Struct, frozen=True):
     moving_to: str = ""
     progress: str = ""
     error: str = ""
+    disk: str = ""
+    size_bytes: int = 0
+    state: str = ""
 
 
 class PoolRow(msgspec.Struct, frozen=True):

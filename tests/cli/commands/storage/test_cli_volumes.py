@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Iterator
 
 import pytest
 from msgspec.structs import replace
 
+from lucos.actors import address
+from lucos.agent.queries.trackers import lineages_of
+from lucos.cluster.pools.operations import _with_details
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.simulated.disks import HostDisk
 from lucos.hypervisors.simulated.host import Disk
+from lucos.model.vm.pools import PoolDisk, PoolRow
 from lucos.model.vm.volume import NAMELESS
 from lucos.monitoring.doctor.checks.volumes import examine_volumes
+from lucos.resources.messages import HOST, PoolsMeasured
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -299,3 +305,27 @@ def test_disks_that_an_earlier_release_has_stopped_are_listed(shop):
     rows = json.loads(shop.does("disk", "ls", "-o", "json").out)
     assert [row["name"] for row in rows] == ["orders", DB, "shop.web"]
     assert all("an earlier release" in row["safety"] for row in rows)
+
+
+def test_pools_are_shown_once_a_vm_uses_one(shop):
+    fast = PoolsMeasured((PoolRow("fast", size_bytes=1 << 40, free_bytes=1 << 39),))
+    for host in shop.hosts.names:
+        shop.hosts.simulation.transmit(host, "test", address(host, HOST), fast)
+    shop.run()
+    assert "pool" not in (shop.does("disk", "ls").out + shop.does("info", DB).out).lower()
+    assert "no VM changes its host" in shop.does("set", DB, "--pool", "orders=fast").out
+    assert re.search(r"(?s)POOL.*orders[^\n]* fast .* default ", shop.does("disk", "ls").out)
+    assert re.search(r"pool of orders:? +fast", shop.does("info", DB).out)
+    warned = shop.luc("quota", "set", "anna", "--pool", "fsat=1", "--pool", "fast").err
+    assert re.findall(r"the pool (\w+) is available on no host", warned) == ["fsat"]
+    assert "luc pool ls" in shop.luc("storage").err
+
+
+def test_a_pool_marks_stopped_and_trashed_disks(shop):
+    shop.run()
+    shop.write()
+    disk = asyncio.run(lineages_of(shop.agent))[DB].current.disk
+    rows = [PoolRow("default", shop.home(), disks=(PoolDisk(DB, disk=disk),))]
+    for command, state in (("ps", "in use"), ("stop shop", "stopped"), ("rm shop --yes", "in the trash")):
+        shop.does(*command.split())
+        assert asyncio.run(_with_details(shop.agent, rows))[0].disks[0].state == state

@@ -45,6 +45,8 @@ _POOLS = (
 _DISKS = (
     Column("HOST", lambda r: r[0]),
     Column("DISK", lambda r: "replica " * r[1].replica + r[1].volume),
+    Column("SIZE", lambda r: amount(r[1].size_bytes) if r[1].size_bytes else "", right=True),
+    Column("STATE", lambda r: r[1].state),
     Column("MOVING TO", lambda r: r[1].moving_to),
     Column("NOTE", lambda r: r[1].error or r[1].progress),
 )

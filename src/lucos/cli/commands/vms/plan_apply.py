@@ -194,6 +194,8 @@ def proposal_lines(proposal: Proposal) -> list[str]:
     ]
     steps = proposal.plan.actions
     if not steps:
+        if any(change.field.startswith("pool") for change in proposal.diff):
+            return [*lines, "no VM changes its host"]
         nothing = "nothing has to move" if proposal.changes or not proposal.ve else "nothing to do"
         return [*lines, nothing]
     fewest = proposal.status == "optimal" or proposal.values[:1] <= proposal.bounds[:1]

@@ -186,6 +186,9 @@ def _info_lines(found: Info) -> list[str]:
             pairs["disk"] = f"at least {found.spec.disk_gib} GiB"
         if found.spec.disks:
             pairs["data disks"] = ", ".join(disk.name for disk in found.spec.disks)
+        if found.spec.pools:
+            pairs["pool"] = found.spec.pool_of()
+            pairs |= {f"pool of {disk.name}": disk.pool for disk in found.spec.disks if disk.pool}
         for number, nic in enumerate(found.spec.links, 1):
             known = nic.address or found.spec.address_on(nic) or "no address by DHCP yet"
             known += nic.grants_text
