@@ -6,6 +6,7 @@ import errno
 import os
 from contextlib import closing
 from math import inf
+from resource import RLIM_INFINITY, RLIMIT_FSIZE, prlimit
 
 import pytest
 from msgspec.structs import replace
@@ -31,6 +32,7 @@ from lucos.images.stores.base import GENERATION
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.monitoring.doctor.redundancy import RedundancyProbe
 from lucos.storage import protocol
+from lucos.storage.workers.fork_server import ForkServer
 from support.images.memory_store import MemoryStore
 from support.images.nbd_client import Client
 
@@ -234,9 +236,14 @@ def test_a_service_starts_on_a_full_drive_and_serves_its_disks_once_there_is_spa
         make_image(blobs, "debian")
     ask(h1, protocol.Attach("a1", "debian", "shop.db"))
     h1.stop()
-    with monkeypatch.context() as patch:
-        for call in ("fsync", "fdatasync"):
-            patch.setattr(os, call, full)
-        h1.start()
-        assert ask(h1, protocol.Names()) == []
-    wait_until(lambda: ask(h1, protocol.Names()) == ["a1"], PATIENCE_S, "the disk")
+    with closing(ForkServer()) as forks:
+        forks.load()
+        limits = prlimit(forks._pid, RLIMIT_FSIZE, (0, RLIM_INFINITY))  # workers cannot write either
+        with monkeypatch.context() as patch:
+            for call in ("fsync", "fdatasync"):
+                patch.setattr(os, call, full)
+            h1.start(forks)
+            assert ask(h1, protocol.Names()) == []
+        prlimit(ask(h1, protocol.Workers())["a1"], RLIMIT_FSIZE, limits)
+        wait_until(lambda: ask(h1, protocol.Names()) == ["a1"], PATIENCE_S, "the disk")
+        h1.stop()

@@ -104,10 +104,10 @@ class Host:
         )
         self.disks = Disks(self.settings.folder, port)
 
-    def start(self) -> None:
+    def start(self, forks=None) -> None:
         self.settings.folder.mkdir(parents=True, exist_ok=True)
         self._ended = Event()
-        self._thread = Thread(target=serve, args=(self.settings, self._ended))
+        self._thread = Thread(target=serve, args=(self.settings, self._ended, 0, forks))
         self._thread.start()
         wait_until(lambda: control.answers(self.settings.folder), 30.0, "an answer")
 

@@ -52,6 +52,12 @@ def disks_in_use(root: Path) -> dict[str, str]:
     }
 
 
+def _renewed(worker: Supervisor) -> DiskStack:
+    """With an outdated list of hosts, a worker would call a disk safe whose replica is gone."""
+    worker.worker().report()
+    return worker.worker().stack
+
+
 class Owners:
     """Thread-safe. Calls into a worker raise `LinkLost` if it dies or is silent."""
 
@@ -181,7 +187,7 @@ class Owners:
             if self._ended.is_set():
                 return [], [*self._owners]
             calls = {
-                self._threads.submit(lambda each: ask(each.worker().stack, asked[each]), it): it
+                self._threads.submit(lambda each: ask(_renewed(each), asked[each]), it): it
                 for it in asked.keys() - missing
             }
         wait(calls, timeout_s or ANSWER_S)
