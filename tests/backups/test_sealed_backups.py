@@ -15,6 +15,7 @@ from lucos.backups.repository import Repository, Target, new_key
 from lucos.backups.store import sealed_disks
 from lucos.backups.store.images import sealed_source
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
+from lucos.images.stores import StoreFailed
 from lucos.model.vm.volume import seal_image
 from support.images.disk_hosts import ACTIONS, CHUNK, ROOT, VmHistory
 from support.images.mirrors import read
@@ -97,6 +98,18 @@ def test_after_a_reboot_all_is_read_but_another_host_sends_only_the_changes(stor
         story.patch.setattr(sealed_disks, "boot_id", remote.__str__)
         story.put(1)
         assert story.back_up(remote=remote) == reads
+
+
+def test_a_local_disk_is_backed_up_after_the_loss_of_its_bases_tree(story: Story) -> None:
+    def lost(pointer: bytes, _size_bytes: int) -> bytes:
+        raise StoreFailed(pointer.hex())
+
+    read(story.host.disks.opened(story.names[ROOT]))
+    story.patch.setattr(story.blobs.versions.shelf, "node", lost)
+    story.blobs.versions._node.cache_clear()
+    assert story.back_up() == story.back_up(1, remote=True) == ALL
+    story.put(1)
+    assert story.back_up() == {1}
 
 
 def test_a_migration_ends_a_backup_and_a_restart_of_the_vm_does_not(story: Story) -> None:

@@ -12,6 +12,7 @@ from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.records.checkpoints import FOR_BACKUP
 from lucos.environments.workflows.checkpoint import SnapshotVms
 from lucos.hypervisors.simulated.disks import TORN
+from lucos.model.vm import durability
 from lucos.model.vm.volume import seal_of
 from lucos.volumes.manager import VOLUMES_TAG
 from support.storage.volume_story import VM, Story
@@ -83,16 +84,17 @@ def test_a_checkpoint_is_restored_after_the_loss_of_a_host(kind: tuple[str, str]
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("last", ["checkpoint", "stop"])
+@pytest.mark.parametrize("last", ["stop, restart later", "checkpoint", "stop"])
 def test_a_failover_after_the_end_of_replication_has_the_last_checkpoint_or_stop(last: str) -> None:
     story = Sealed()
-    if last == "stop":
+    if last != "checkpoint":
         for request in (requests.Forget("a", 1), requests.Forget("a", 2), requests.Stop("a")):
             story.do(request)
         story.do(requests.Start("a"))
-    plain = described("a", "x", KINDS.index(('durability = "host"', RESTART)), "d")
-    story.type("apply", requests.Apply(plain, story.do(requests.Plan(plain)).plan))
-    story.pass_time(120.0)
+    for kind in [("", "")] * ("later" in last) + [('durability = "host"', RESTART)]:
+        plain = described("a", "x", KINDS.index(kind), "d")
+        story.type("apply", requests.Apply(plain, story.do(requests.Plan(plain)).plan))
+        story.pass_time(120.0)
     assert story.ves()["a"].vms[0].durability == "host"
     story.laws.allow([VM, "d+disk"])
     story.luc.crash_host(story.home)
@@ -219,6 +221,19 @@ def test_a_degraded_vm_uploads_its_checkpoint() -> None:
     story.write()
     story.wait(requests.Checkpoint("a"))
     assert not seal_of(story.checkpoints()[-1].disks[VM])
+
+
+def test_a_large_seal_waits_for_its_replica_until_a_replacement_is_due(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(durability, "COPY_BYTES_S", 1)
+    story = Sealed()
+    story.fleet.disks.leaving.update({*story.others} - {story.replica})
+    story.luc.crash_host(story.replica)
+    story.pass_time(600.0)
+    assert "" not in story.holders
+    story.pass_time(300.0)
+    assert "" in story.holders
 
 
 def test_host_rm_lists_a_checkpoint_that_has_no_other_copy() -> None:

@@ -10,13 +10,14 @@ from lucos.actors.keeping import LocalDisk, ReleaseSeal, RevertDisk
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import LucError, OperationFailed
 from lucos.model.events import EventKind
+from lucos.model.vm.durability import replica_wait_s
 from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Lineage, Volume, said
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.records import STORE_S, change
 
 GRACE_S = 60.0
-"""How long a seal waits for a replica to reconnect or to start copying, before it is uploaded."""
+"""How long a seal waits beyond `replica_wait_s` for a replica to start copying, before it is uploaded."""
 RETRY_S = 5.0
 
 _Work = Callable[[LocalDisk, str], Awaitable[None]]
@@ -73,7 +74,7 @@ class SealReleases:
         """
         volume, recorded = lineage.of_disk(disk.disk, self._world.node), lineage.seals
         in_trash, now_s = volume is not None and bool(volume.why), self._world.now_s()
-        due, waits = [], False
+        due, waits, wait_s = [], False, replica_wait_s(disk.unsaved_bytes) + GRACE_S
         for name in disk.seals:
             seal = recorded.get(name)
             if seal and (seal.temporary or (seal.parked and in_trash and not leaves)):
@@ -84,7 +85,7 @@ class SealReleases:
                 due.append(name)
             elif name not in disk.replicated_seals:
                 waits = True
-                if not disk.replicated or now_s >= self._single_s[name] + GRACE_S:
+                if not disk.replicated or now_s >= self._single_s[name] + wait_s:
                     due.append(name)
         self._start(disk, due, partial(self._release, successor=lineage.current if in_trash else None))
         return waits or bool(due)

@@ -212,7 +212,7 @@ def test_no_flush_goes_without_its_replica_unless_that_is_on_record(vm: VmHistor
 
 def test_a_flush_waits_for_a_disk_service_that_restarts(vm: VmHistory) -> None:
     vm.patch.setattr(primary, "PATIENCE_S", 30.0)
-    vm.patch.setattr(primary, "COPY_BYTES_S", 1)
+    vm.patch.setattr("lucos.model.vm.durability.COPY_BYTES_S", 1)
     before = vm.host.disks.replication.lives.journals()
     with away(vm, 1):
         pass
@@ -223,7 +223,7 @@ def test_a_flush_waits_for_a_disk_service_that_restarts(vm: VmHistory) -> None:
 
 @pytest.mark.parametrize("restart", [False, True])
 def test_after_a_cut_only_what_differs_is_sent(vm: VmHistory, sent: list[int], restart: bool) -> None:
-    vm.patch.setattr(primary, "COPY_BYTES_S", 1)  # so that h2 is worth waiting for
+    vm.patch.setattr("lucos.model.vm.durability.COPY_BYTES_S", 1)  # so that h2 is worth waiting for
     pay(vm, 17)
     vm.hosts[1].stop()
     pay(vm, 9)
@@ -236,7 +236,7 @@ def test_after_a_cut_only_what_differs_is_sent(vm: VmHistory, sent: list[int], r
 
 
 def test_after_a_power_cut_the_hosts_compare_what_was_written_last(vm: VmHistory, sent: list[int]) -> None:
-    vm.patch.setattr(primary, "COPY_BYTES_S", 1)
+    vm.patch.setattr("lucos.model.vm.durability.COPY_BYTES_S", 1)
     for cell in range(16, 24):
         pay(vm, cell)
     for _ in range(3):  # all cools

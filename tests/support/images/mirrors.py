@@ -5,6 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+import pytest
+
+from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.images.blobs.chunks import digest
 from lucos.images.stores import StoreFailed
@@ -70,5 +73,9 @@ def read_seal(mirror: Mirror, seal: str) -> bytes:
     buffer, changes = memoryview(bytearray(b"?" * disk.chunk_bytes)), dict(disk.changes())
     chunks = [bytes(buffer[: disk.read_chunk(index, buffer)]) for index in range(disk.base.chunks)]
     for index, (data, known) in enumerate(zip(chunks, disk.known_hashes(0, len(chunks)), strict=True)):
-        assert changes[index] == data if known is None else known == digest(data)
+        assert known in (None, digest(data))
+        assert changes.get(index, data) == data
+        if known is None and index not in changes:
+            with pytest.raises(LucError):
+                disk.snapshot.refs(0, len(chunks))
     return b"".join(chunks)

@@ -73,11 +73,7 @@ class LayerHistory(StorageHistory):
         seal = seal_of(name)
         if seal and Catalogue(blobs).resolve(seal_image(seal)).version.number == EMPTY_SEAL_VERSION:
             with closing(self._open(blobs, _volume(name), without)) as mirror:
-                with suppress(LucError):
-                    return read_seal(mirror, seal)
-                # That also checks the hashes, which need the base's tree even if all data is local.
-                disk, data = mirror.seals.open(seal), memoryview(bytearray(CHUNK))
-                return b"".join(bytes(data[: disk.read_chunk(at, data)]) for at in range(disk.base.chunks))
+                return read_seal(mirror, seal)
         return super()._read(blobs, name, without)
 
     def _check_salvage(self, name: str, index: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import compress, count
 
-from lucos.common.errors import OperationFailed
+from lucos.common.errors import LucError, OperationFailed
 from lucos.disks.mirrors.local.blocks import WHOLE, Blocks
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.layer import Layer
@@ -51,9 +51,12 @@ class SealedDisk:
                 return len(into)
 
     def known_hashes(self, first: int, count_max: int) -> list[bytes | None]:
-        """The hashes of the chunks from `first` on, without reading them; None for a modified chunk."""
+        """The hashes of the chunks from `first` on, without reading them; None where unknown."""
         flags = self.modified[first : first + count_max]
-        refs = self.snapshot.refs(first, len(flags))
+        try:
+            refs = self.snapshot.refs(first, len(flags))
+        except LucError:  # local chunks are readable without the base's tree; reads of others fail
+            return [None] * len(flags)
         return [
             None if modified else ref.hash if ref else zeros_digest(self._size(chunk))
             for chunk, modified, ref in zip(count(first), flags, refs)

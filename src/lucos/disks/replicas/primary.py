@@ -38,13 +38,12 @@ from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.images.peers import Peer
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
+from lucos.model.vm.durability import replica_wait_s
 from lucos.model.vm.pools import DEFAULT_POOL
 
 POLL_S, SOON_S = 2.0, 0.05
 PATIENCE_S = 8.0
 """How long after a replica's last answer flushes wait for one. Then the disk is degraded."""
-WAIT_MAX_S, COPY_BYTES_S = 600.0, 100 << 20
-"""Wait for a silent replica as long as a new copy would take at `COPY_BYTES_S`, up to `WAIT_MAX_S`."""
 FAILURES_MAX = 3
 HOSTS_TRIED, SEARCH_S = 4, 10.0
 FLUSH_S, PENDING_MAX = 30.0, 65536
@@ -634,7 +633,7 @@ class Primary:
         silent_s = monotonic() - follower.heard_s
         if follower.awaited and silent_s < PATIENCE_S:
             return False
-        return silent_s >= min(self.mirror.unsaved_bytes / COPY_BYTES_S, WAIT_MAX_S)
+        return silent_s >= replica_wait_s(self.mirror.unsaved_bytes)
 
     def _peer(self, node: str) -> Peer | None:
         return next((peer for peer in self._neighbours.nearest() if peer.name == node), None)

@@ -14,6 +14,7 @@ REPLICATED = "replicated"
 _EVERY = r"every ([1-9][0-9]{0,3}) (s|min|h)"
 _UNITS_S = {"s": 1.0, "min": 60.0, "h": 3600.0}
 LEAST_S = 10.0
+REPLICA_WAIT_MAX_S, COPY_BYTES_S = 600.0, 100 << 20
 Durability = Annotated[
     str,
     msgspec.Meta(
@@ -54,3 +55,8 @@ def standby_of(setting: str | msgspec.UnsetType) -> StandbyPlan:
     """Parse `every 5 min to lyon`. The site is empty if the VE has no standby copy."""
     period, _, site = (setting or "").partition(TO_SITE)
     return StandbyPlan(site.lower(), every_s(period))
+
+
+def replica_wait_s(unsaved_bytes: int) -> float:
+    """How long a silent replica is awaited before it is replaced: as long as a new copy would take."""
+    return min(unsaved_bytes / COPY_BYTES_S, REPLICA_WAIT_MAX_S)

@@ -46,24 +46,28 @@ async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[st
 async def upload_for_unreplicated(
     ctx: TrackerContext, before: VirtualEnvironment, after: VirtualEnvironment
 ) -> bool:
-    """Upload the seals and disks of the VMs that lose their replicas. Returns whether there were any.
+    """Upload the seals and disks of the VMs that lose their replicas, or begin to fail over from the store.
 
-    A failover will start from the latest version, which neither a seal nor a stop has updated.
+    A failover will start from the latest version, which neither a seal nor a stop may have updated.
+    Returns whether there were such VMs.
     """
     plain = {vm.id: vm for vm in after.vms if vm.durability != REPLICATED}
-    vms = [vm for vm in before.vms if vm.id in plain and vm.durability == REPLICATED and has_kept_disks(vm)]
-    names = {name for name, it in (await read_named(ctx.calls, volumes_of(vms))).items() if it.seals}
+    kept = [vm for vm in before.vms if vm.id in plain and has_kept_disks(vm)]
+    ending = [vm for vm in kept if vm.durability == REPLICATED]
+    names = {name for name, it in (await read_named(ctx.calls, volumes_of(ending))).items() if it.seals}
+    vms = [vm for vm in kept if vm.durability == REPLICATED or not may_roll_back(before, vm)]
     vms = [vm for vm in vms if may_roll_back(after, plain[vm.id]) or names.intersection(volumes_of([vm]))]
     if not vms:
         return False
     await upload_seals(ctx, sorted(names))
     survey, hint = await ctx.survey(before.name), "luc disk ls shows where its data is"
+    failed = "{vm} is unchanged, as its disks cannot be uploaded: {why}"
     here, where = instances_of(survey, before.name), locations(survey)
     for vm, why in (await unstored(ctx, [vm for vm in vms if vm.id not in here])).items():
-        raise OperationFailed(f"{vm} stays replicated: {why}", hint=hint)
+        raise OperationFailed(failed.format(vm=vm, why=why), hint=hint)
     awake = (vm.id for vm in vms if vm.id in here and here[vm.id].state is not VmState.SLEEPING)
-    orders = {vm: partial(Checkpoint, vm=vm, note="end of replication", by=ctx.by) for vm in awake}
-    check_answers(await ctx.ask_hosts(orders, where, SILENCE_S), where, "{vm} stays replicated: {why}", hint)
+    orders = {vm: partial(Checkpoint, vm=vm, note="change of durability", by=ctx.by) for vm in awake}
+    check_answers(await ctx.ask_hosts(orders, where, SILENCE_S), where, failed, hint)
     return True
 
 
