@@ -281,11 +281,14 @@ def test_the_log_of_a_talkative_guest_stays_short(host: Host) -> None:
     (host.folder / "console").mkdir()
     log, older = host.folder / "console" / f"{VM}.log", host.folder / "console" / f"{VM}.log.0"
 
+    def is_moved():
+        return older.exists() and older.read_bytes().endswith(b"last")
+
     async def story() -> None:
         hypervisor = CommandHypervisor(host.settings, lambda *_: None)
         await hypervisor.start()
         try:
-            await asyncio.to_thread(wait_for, lambda: not log.stat().st_size, PATIENCE_S, "an empty log")
+            await asyncio.to_thread(wait_for, is_moved, PATIENCE_S, "the older log")
         finally:
             await hypervisor.close()
 
