@@ -93,6 +93,7 @@ def test_a_restarted_service_reads_a_sparse_terabyte_without_other_hosts(tmp_pat
         wait_whole()
         with Client(str(here.settings.socket)) as guest:
             guest.choose("fresh")
+            guest.sock.settimeout(600)  # the worker waits for the store for the whole `AWAY_S`
             assert guest.ask(READ, 200 * CHUNK, CHUNK).error
 
 
