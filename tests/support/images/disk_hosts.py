@@ -255,6 +255,10 @@ class VmHistory:
         self.protect()
 
     def flush_on_a_broken_disk(self) -> None:
+        # A merge's flush that began before the last write has no copy of it, and would report it as lost.
+        for mirror in self.host.mirrors():
+            with mirror._unflushed._syncing:
+                pass
         self.medium.broken = True
         with pytest.raises(OSError):
             self.flush()
