@@ -256,7 +256,7 @@ class VmHistory:
 
     def flush_on_a_broken_disk(self) -> None:
         # A merge's flush that began before the last write has no copy of it, and would report it as lost.
-        for mirror in self.host.mirrors():
+        for mirror in self.host.disks.mirrors():
             with mirror._unflushed._syncing:
                 pass
         self.medium.broken = True
