@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from benchmarks.images.drive import cpu_s
 from benchmarks.images.durability import three_hosts
 from rich.console import Console
 
@@ -26,15 +27,10 @@ def proportional_mib(pids: list[int]) -> float:
 def show_workers(console: Console) -> None:
     with three_hosts() as (host, *_):
 
-        def used_ms() -> float:
-            return 1000 * sum(
-                time.clock_gettime(~pid << 3 | 2) for pid in host.pids
-            )  # clock_getcpuclockid(3)
-
         def cpu_ms(work: Callable[[], object]) -> float:
-            before_ms = used_ms()
+            before_s = cpu_s(host.pids)
             work()
-            return (used_ms() - before_ms) / VMS
+            return 1000 * (cpu_s(host.pids) - before_s) / VMS
 
         before_mib = proportional_mib(host.pids)
         start_ms = cpu_ms(lambda: [host.attach(f"d{n}", f"ve.vm{n}", 16 << 30, HOST) for n in range(VMS)])

@@ -9,6 +9,7 @@ from lucos.access.quotas.accounts import Account
 from lucos.access.quotas.shares import UNITS
 from lucos.common.errors import Refused
 from lucos.model import DataDisk, VmSpec
+from lucos.model.entities import pools_of
 from lucos.model.vm.pools import DEFAULT_POOL
 
 GIB = 2**30
@@ -32,9 +33,8 @@ def in_pool(name: str, pool: str) -> Amounts:
 def in_pools(vms: Iterable[VmSpec]) -> Amounts:
     found: dict[str, Amount] = {}
     for vm in vms:
-        found |= in_pool(vm.id, vm.pool_of())
-        for disk in vm.disks:
-            found |= in_pool(disk.kept, vm.pool_of(disk))
+        for name, pool in pools_of([vm]).items():
+            found |= in_pool(name, pool)
     return found
 
 
