@@ -18,6 +18,8 @@ from support.stock_debian import CODENAMES, newest_package, with_package
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--debian", type=int, choices=CODENAMES, default=13, help="the servers' release")
     parser.addoption("--sites", default="3,3,1", help="the number of hosts of each site in sites.py")
+    parser.addoption("--source", type=Path, help="a checkout whose code runs instead of the package's")
+    parser.addoption("--lasts", type=float, default=610.0, help="seconds for each of long_operations.py")
 
 
 @pytest.fixture(scope="session")
@@ -28,10 +30,10 @@ def guest_disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
-def bed() -> Iterator[Bed]:
+def bed(pytestconfig: pytest.Config) -> Iterator[Bed]:
     if os.geteuid() != 0:
         pytest.fail("machines need root: sudo make test-servers")
-    bed = Bed(f"t{os.getpid() % 10**7}")
+    bed = Bed(f"t{os.getpid() % 10**7}", pytestconfig.getoption("source"))
     try:
         yield bed
     finally:

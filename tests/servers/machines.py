@@ -16,7 +16,7 @@ import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # as a program, it has no conftest
@@ -26,6 +26,8 @@ from support.stock_debian import CODENAMES, newest_package, overlay, run, with_p
 MACHINES = Path("/var/lib/luc-machines")
 NETWORK = "10.77.0"
 BOOT_S = 300.0
+TRANSFER_PORT = 7412  # disks, images and memory
+QUEUE_BYTES = 150_000
 
 # What udev does for /dev/kvm on a real machine, cgroups that the machine may write, and a mainboard of its
 # own: libvirt moves no guest between hosts with the same one. With a /dev/kvm that has no driver, libvirt
@@ -196,6 +198,42 @@ class Machine:
     def plug(self, in_: bool) -> None:
         run("ip", "-n", self.bed.network, "link", "set", self.cable, "up" if in_ else "down")
 
+    def throttle(self, mbit: float | None, ports: tuple[int, ...] = (TRANSFER_PORT,)) -> None:
+        """Limit what the machine receives from and at these ports, until None or a power cut.
+
+        A slow link stands in for a large disk. Heartbeats and etcd stay fast.
+        """
+        if "htb" in self._tc("qdisc show"):
+            self._tc("qdisc del", "root")
+        if mbit is None:
+            return
+        self._tc("qdisc add", "root handle 1: htb default 99")
+        self._tc("class add", "parent 1: classid 1:1 htb rate 10gbit quantum 1514")
+        # Unlike htb, tbf splits offloaded segments of 64 KiB into frames, as a real link gets them.
+        self._tc("qdisc add", f"parent 1:1 handle 2: tbf rate {mbit}mbit burst 4k limit {QUEUE_BYTES}")
+        self._limit_queue(QUEUE_BYTES)
+        for match in (f"{end} {port} 0xffff" for port in ports for end in ("sport", "dport")):
+            self._tc("filter add", f"parent 1: protocol ip u32 match ip {match} flowid 1:1")
+
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """Drop all packets that `throttle` limits."""
+        self._limit_queue(1)
+        try:
+            yield
+        finally:
+            self._limit_queue(QUEUE_BYTES)
+
+    def throttled_bytes(self) -> int:
+        """How much has passed since `throttle`."""
+        return int(re.findall(r"Sent (\d+) bytes", self._tc("-s class show"))[0])
+
+    def _limit_queue(self, limit_bytes: int) -> None:
+        self._tc("qdisc replace", f"parent 2:1 handle 3: bfifo limit {limit_bytes}")
+
+    def _tc(self, verb: str, words: str = "") -> str:
+        return run("tc", "-n", self.bed.network, *verb.split(), "dev", self.cable, *words.split())
+
     def _groups(self) -> list[Path]:
         """Control groups of its own, or machines take each other's services for theirs."""
         top = Path("/sys/fs/cgroup")
@@ -231,7 +269,7 @@ class Bed:
     def __init__(self, name: str = "bed", source: Path | None = None) -> None:
         if not re.fullmatch(r"[a-z0-9]{1,8}", name):
             raise ValueError("the name of a bed has one to eight small letters and digits")
-        self.name, self.source = name, source
+        self.name, self.source = name, source and source.resolve()
         self.network = f"luc-{name}"
         self.folder = MACHINES / name
         self._record = self.folder / "source"
@@ -312,7 +350,7 @@ def main() -> None:
     bed = Bed(asked.bed)
     if asked.does == "up":
         layers = with_package((asked.package or newest_package()).resolve(), asked.debian)
-        Bed(asked.bed, asked.source and asked.source.resolve()).up(asked.count, layers)
+        Bed(asked.bed, asked.source).up(asked.count, layers)
     elif asked.does == "ls":
         for machine in bed.machines():
             print(machine.name, machine.address, machine.init or "off")
