@@ -2,4 +2,4 @@
 
 from lucos.compat import moved_modules as moved_modules  # makes released paths importable
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"

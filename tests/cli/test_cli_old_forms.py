@@ -1,4 +1,4 @@
-"""Scripts that were written for 0.3.0 keep working beside the regular command line."""
+"""Scripts that were written for earlier releases keep working beside the regular command line."""
 
 import subprocess
 import sys
@@ -13,14 +13,16 @@ from lucos.api import requests
 from lucos.api.web import Role
 from lucos.common.errors import Refused
 from support.command_lines import resolve_command
+from support.releases import COMMITS
 
 
-def test_every_released_command_and_option_still_parses():
-    lines = Path(__file__).with_name("commands_0.3.0.txt").read_text().splitlines()
+@pytest.mark.parametrize("release", sorted(COMMITS.keys() - {"0.1.0", "0.2.0"}))
+def test_every_released_command_and_option_still_parses(release):
+    lines = Path(__file__).with_name(f"commands_{release}.txt").read_text().splitlines()
     for path, _, parameters in (line.partition(": ") for line in lines if ": " in line):
-        command, rest = resolve_command(path.split())
         arguments = [word for word in parameters.split() if word.isupper()]
-        assert not rest
+        command, rest = resolve_command([*path.split(), *arguments])
+        assert rest == arguments
         current = [p for p in command.params if p.param_type_name == "argument"]
         assert arguments == [p.name.upper() for p in current[: len(arguments)]]
         assert not any(p.required for p in current[len(arguments) :])

@@ -14,6 +14,9 @@ from pathlib import Path
 import pytest
 from documents import ROOT
 
+from lucos import __version__
+from support.releases import CHANGELOG, COMMITS
+
 SOURCE = ROOT / "src/lucos"
 ESSENTIAL = "apt-cache apt-get cat dpkg dpkg-deb dpkg-query env nsenter setpriv setsid sh unshare"
 DEPENDS = {
@@ -65,6 +68,12 @@ def test_the_package_brings_every_program_that_the_product_runs() -> None:
     assert {"mformat", "nft", "ssh"} <= found
     known = ["luc", ESSENTIAL, PRESENT_IF_NEEDED, *DEPENDS.values(), *RECOMMENDS.values()]
     assert found <= {*" ".join(known).split()}
+
+
+def test_the_changelog_starts_with_this_version_and_has_the_commit_of_each_release() -> None:
+    headings = re.findall(r"^## (.*)", CHANGELOG, re.MULTILINE)
+    assert headings[0].split()[0] == __version__
+    assert [it for it in headings if it != f"{__version__} (unreleased)"] == [*COMMITS]
 
 
 @pytest.mark.slow

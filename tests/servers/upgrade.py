@@ -1,4 +1,4 @@
-"""Three servers go from the previous release to this one, one after the other: `make test-upgrade`.
+"""Three servers go from 0.2.0 to this release, one after the other: `make test-upgrade`.
 
 The tests follow each other on the same machines. These have Debian 12, as that release fails on 13.
 """
@@ -21,9 +21,9 @@ from machines import Bed
 from lucos.lab.campaign.ledger import Blocks, lacking
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers
+from support.releases import COMMITS
 from support.stock_debian import ROOT, layer, newest_package, run, with_package
 
-RELEASE = "b20ff81"
 VE = """
 [ve]
 name = "{name}"
@@ -50,21 +50,22 @@ RUNNING = ("plain", "safe", "risky")
 at_checkpoint: dict[str, Blocks] = {}
 
 
-def previous_package(release: str = RELEASE) -> Path:
+def previous_package(version: str) -> Path:
     """Built once, from the history of this checkout."""
+    commit = COMMITS[version]
 
     def build(folder: Path) -> None:
-        if subprocess.run(["git", "cat-file", "-e", release], cwd=ROOT, capture_output=True).returncode:
-            pytest.skip(f"this checkout lacks the commit {release}")
+        if subprocess.run(["git", "cat-file", "-e", commit], cwd=ROOT, capture_output=True).returncode:
+            pytest.skip(f"this checkout lacks the commit {commit}")
         with TemporaryDirectory() as name:
             tree = Path(name)
-            run("bash", "-o", "pipefail", "-c", f'git archive {release} | tar -x -C "{tree}"', cwd=ROOT)
+            run("bash", "-o", "pipefail", "-c", f'git archive {commit} | tar -x -C "{tree}"', cwd=ROOT)
             (tree / ".venv").symlink_to(ROOT / ".venv")
             for script in (*tree.glob("scripts/setup-page.sh"), tree / "scripts/build-deb.sh"):
                 run(script, env=os.environ | {"PYTHONPATH": str(tree / "src")})
             shutil.move(tree / "dist", folder)
 
-    (folder,) = layer(f"package-{release}", [], build)
+    (folder,) = layer(f"package-{commit}", [], build)
     return next(folder.glob("*.deb"))
 
 
@@ -72,7 +73,7 @@ def previous_package(release: str = RELEASE) -> Path:
 def luc(bed: Bed) -> Iterator[Servers]:
     # The servers reach no archive when they are upgraded.
     new_needs = ("wireguard-tools", "wireguard-go")
-    servers = Servers(bed, bed.up(3, with_package(previous_package(), 12, new_needs)))
+    servers = Servers(bed, bed.up(3, with_package(previous_package("0.2.0"), 12, new_needs)))
     servers.set_up()
     servers.watch([f"{ve}.vm" for ve in VES])
     servers.vms = [f"{ve}.vm" for ve in RUNNING]

@@ -8,10 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from upgrade import previous_package
-from upgrade_and_restore import DIGEST, RELEASE, STILL, scribble, wait_for_replicas
+from upgrade_and_restore import DIGEST, STILL, scribble, wait_for_replicas
 
 from backups import guest, home, sh
 from servers import Servers
+from support.releases import UPGRADE_FROM
 from support.stock_debian import newest_package, with_package
 
 BIRTH = "stat -c '%n %w' /var/lib/luc/replicas/*/disk"
@@ -19,7 +20,7 @@ BIRTH = "stat -c '%n %w' /var/lib/luc/replicas/*/disk"
 
 @pytest.fixture(scope="module")
 def luc(bed):
-    servers = Servers(bed, bed.up(2, with_package(previous_package(RELEASE))))
+    servers = Servers(bed, bed.up(2, with_package(previous_package(UPGRADE_FROM))))
     servers.set_up()
     return servers
 

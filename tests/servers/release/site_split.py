@@ -18,7 +18,6 @@ from lucos.api import requests
 from servers import figures
 from support.stock_debian import newest_package, with_package
 
-RELEASE = "bd5fe081"
 NANTES, PARIS = Site("nantes", ["h1", "h2"]), Site("paris", ["h3", "h4"])
 SPLIT = "site split nantes"
 ASK_ETCD = """python3 -c '
@@ -30,7 +29,7 @@ urllib.request.urlopen("{url}/version", context=tls)'"""
 
 @pytest.fixture(scope="module")
 def luc(bed):
-    servers = Sites(bed, bed.up(4, with_package(previous_package(RELEASE))), [NANTES, PARIS])
+    servers = Sites(bed, bed.up(4, with_package(previous_package("0.3.0"))), [NANTES, PARIS])
     servers.watch([NANTES.guest, PARIS.guest])
     with closing(servers.observer):
         yield servers

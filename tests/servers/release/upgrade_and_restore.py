@@ -1,6 +1,6 @@
 """A cluster of the last release is backed up, upgraded, lost and restored: `make test-release`.
 
-The tests follow each other on the same machines.
+The tests follow each other on the same machines. `UPGRADE_FROM=0.3.0` starts from that release.
 """
 
 import json
@@ -15,9 +15,9 @@ from upgrade_command import versions
 from backups import LONG_S, NAS, SHOP, guest, home, read, sh, wait_for_backups, wait_for_data, write
 from lucos.lab.processes import wait_until
 from servers import Servers
+from support.releases import UPGRADE_FROM
 from support.stock_debian import newest_package, run, with_package
 
-RELEASE = "bd5fe081"
 SAFE = VE.format(name="safe", ve='durability = "replicated"', more='[reliability]\nrestart = "on-failure"')
 STILL = SAFE.replace("safe", "still")
 """It does not migrate during the upgrade, so its disk remains that of the last release."""
@@ -28,7 +28,7 @@ digests: dict[str, list[str]] = {}
 
 @pytest.fixture(scope="module")
 def luc(bed):
-    servers = Servers(bed, bed.up(3, with_package(previous_package(RELEASE))))
+    servers = Servers(bed, bed.up(3, with_package(previous_package(UPGRADE_FROM))))
     servers.set_up()
     servers.watch(["safe.vm", "still.vm"])
     with closing(servers.observer):

@@ -39,7 +39,7 @@ LONG_S = 10 * PATIENCE_S
 def luc(bed: Bed) -> Iterator[Servers]:
     # The servers reach no archive when they are upgraded.
     more = ("wireguard-tools", "wireguard-go", "openssh-server")
-    servers = Servers(bed, bed.up(3, with_package(previous_package(), 12, more)))
+    servers = Servers(bed, bed.up(3, with_package(previous_package("0.2.0"), 12, more)))
     servers.set_up()
     servers.watch([f"{ve}.vm" for ve in VES])
     with closing(servers.observer):
