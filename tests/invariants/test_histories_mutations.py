@@ -20,7 +20,7 @@ from lucos.hypervisors.simulated.store import Store
 from lucos.images.blobs import Blobs, pins
 from lucos.images.blobs.maintenance import garbage_collection
 from lucos.images.blobs.versions import Versions
-from lucos.resources.host.volumes import Volumes
+from lucos.resources.host.preparations import Preparations
 from lucos.simulator.invariants.cluster import InvariantViolated
 from lucos.storage.library import Library
 from lucos.volumes import reports, reverts, transfers
@@ -138,7 +138,7 @@ FAULTS = {
         "is nowhere", 32, ((reverts.revert_in_place, " and not volume.begun", ""),), _forgetful
     ),
     "a host trusts its volumes' records after a recovery of the registry": Fault(
-        "lacks the writes", 127, ((Volumes.recheck, "if self.kept:", "if False:"),), _forgetful
+        "lacks the writes", 127, ((Preparations.recheck, "if self.kept:", "if False:"),), _forgetful
     ),
     "what is set aside ages at each look": Fault(
         "is nowhere", 7, ((Expiry._is_due, "now_s >= self._seen[key][1] + STEP_S", "True"),)

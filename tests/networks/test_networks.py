@@ -15,7 +15,7 @@ from lucos.actors.links import Arrange
 from lucos.environments.messages import ForgetHost
 from lucos.model import Boot, Kill, Migrate
 from lucos.networks.messages import NETWORKS, PORTS, Compare, Enter, Entered, Entrance, Exit, TakePorts
-from lucos.networks.tracker import AWAY_S, COMPARE_S, EXPECTED_S, VISIT_S
+from lucos.networks.tracker import AWAY_S, COMPARE_S, VISIT_S
 from lucos.overlay import MembershipSettings, successor_order
 from lucos.resources.messages import ENVIRONMENTS
 
@@ -243,7 +243,7 @@ def test_at_rest_every_entry_is_right_whatever_happened(
     for host in _HOSTS:
         story.luc.repair_host(host)
     # Until members know each other, actions have ended, and what was expected in vain is given up.
-    story.pass_time(EXPECTED_S + 60.0)
+    story.pass_time(120.0)
     story.assert_exact()
 
 

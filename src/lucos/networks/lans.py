@@ -24,15 +24,15 @@ from lucos.actors.links import (
     Station,
     Stations,
 )
-from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Performed, SetSpec
+from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Performed, SetSpec, VmSample
 from lucos.model import VmSpec
 from lucos.model.vm.lan_filter import vlan_ids
 from lucos.model.vm.limits import USUAL_SHARES
 from lucos.networks.messages import NETWORKS, MigratedAway
 
 LEASES_S = 10.0
-# How long the rules for an announced VM are kept while it has not begun to arrive.
-EXPECTED_S = 60.0
+# How long the kernel keeps the stations of a NIC that has migrated away, for `MigratedAway`.
+LEFT_S = 60.0
 TIMEOUT_S = 5.0
 _COME = ("started", "arrived", "resumed")
 
@@ -70,16 +70,21 @@ class LanGuests:
         self._changed = changed
         self._here: dict[str, VmSpec] = {}
         self._plain: dict[str, VmSpec] = {}  # the other VMs; they count only if a VM has non-default shares
-        self._expected: dict[str, tuple[LanGuest, float]] = {}  # by MAC, with the time of expiry
+        self._incoming: dict[str, VmSpec] = {}
+        self._left: dict[str, float] = {}  # by MAC, the time of expiry
         self._due = False
 
-    def all(self) -> tuple[LanGuest, ...]:
-        """The LAN NICs of the VMs that are on this host or expected."""
+    def all(self, expected: Iterable[LanGuest]) -> tuple[LanGuest, ...]:
+        """The LAN NICs of the VMs that are on this host, incoming or `expected`."""
         now_s = self._world.now_s()
-        self._expected = {mac: entry for mac, entry in self._expected.items() if entry[1] > now_s}
-        expected = (guest for guest, _ in self._expected.values())
-        here = {guest.mac: guest for guest in chain(expected, *map(on_lans, self._here.values()))}
-        return tuple(guest for _, guest in sorted(here.items()))
+        self._left = {mac: until_s for mac, until_s in self._left.items() if until_s > now_s}
+        present = map(on_lans, (self._incoming | self._here).values())
+        guests = {guest.mac: guest for guest in chain(map(LanGuest, self._left), expected, *present)}
+        return tuple(guest for _, guest in sorted(guests.items()))
+
+    def has(self, vm: str, guests: tuple[LanGuest, ...]) -> bool:
+        """Whether the VM is on this host with these LAN NICs, if there are any."""
+        return not guests or (vm in self._here and on_lans(self._here[vm]) == guests)
 
     def rates(self) -> tuple[Rate, ...]:
         """The rates of local VMs that have a limit, or of all if any VM has non-default shares."""
@@ -95,10 +100,6 @@ class LanGuests:
             if (shared or spec.limits.network_mbps) and (spec.interface or spec.links)
         )
 
-    def expect(self, guests: Iterable[LanGuest]) -> None:
-        """Add the NICs of a VM that is about to arrive."""
-        self._expected |= {guest.mac: (guest, self._world.now_s() + EXPECTED_S) for guest in guests}
-
     def described(self, spec: VmSpec) -> None:
         """Take over the changed NICs, limits and rules of a local VM."""
         if spec.id in self._here or _matters(spec):
@@ -107,11 +108,14 @@ class LanGuests:
             self._poll()
             self._changed()
 
-    def sampled(self, here: Iterable[VmSpec]) -> None:
-        """Replace the set of VMs that run on this host."""
-        self._here, self._plain = {}, {}
-        for spec in here:
-            (self._here if _matters(spec) else self._plain)[spec.id] = spec
+    def sampled(self, samples: Iterable[VmSample]) -> None:
+        """Replace the set of VMs that run on this host or are incoming."""
+        self._here, self._plain, self._incoming = {}, {}, {}
+        for sample in samples:
+            if _matters(spec := sample.spec):
+                (self._incoming if sample.incoming else self._here)[spec.id] = spec
+            else:
+                self._plain[spec.id] = spec
         self._poll()
 
     def receive(self, message: Message, gone: Iterable[str]) -> None:
@@ -120,23 +124,31 @@ class LanGuests:
             self._due = False
             self._calls.ask(LINKS, FindLeases, TIMEOUT_S, self._leased)
             self._poll()
-        elif isinstance(message, DomainChanged) and message.change in gone:
-            self._plain.pop(message.vm, None)
-            if spec := self._here.pop(message.vm, None):
-                if message.change == "left":  # keeps the kernel's list of stations for `MigratedAway`
-                    self.expect(LanGuest(link.mac) for link in spec.links if not link.filter)
-                self._changed()
-        elif isinstance(message, DomainChanged) and message.spec and _matters(message.spec):
-            if message.change == "incoming":
-                self.expect(on_lans(message.spec))
-            elif message.change != "migration-failed":
-                self._here[message.vm] = message.spec
+        elif isinstance(message, DomainChanged):
+            self._domain_changed(message, gone)
+
+    def _domain_changed(self, message: DomainChanged, gone: Iterable[str]) -> None:
+        vm, change, spec = message.vm, message.change, message.spec
+        changed = self._incoming.pop(vm, None) is not None
+        if change in gone:
+            self._plain.pop(vm, None)
+            if spec := self._here.pop(vm, None):
+                unfiltered = (link.mac for link in spec.links if change == "left" and not link.filter)
+                self._left |= dict.fromkeys(unfiltered, self._world.now_s() + LEFT_S)
+                changed = True
+        elif spec and _matters(spec):
+            if change == "incoming":
+                self._incoming[vm] = spec
+            elif change != "migration-failed":
+                self._here[vm] = spec
                 self._poll()
-            if message.change in ("arrived", "resumed"):
-                self._announce_trunks(message.spec)
+            if change in ("arrived", "resumed"):
+                self._announce_trunks(spec)
+            changed = True
+        elif spec and change in _COME:
+            self._plain[vm] = spec
+        if changed:
             self._changed()
-        elif isinstance(message, DomainChanged) and message.spec and message.change in _COME:
-            self._plain[message.vm] = message.spec
 
     def relay(self, message: FindDrops | MigratedAway | AnnounceStations, sender: str) -> None:
         """Connect other hosts to the Links port, which is private."""

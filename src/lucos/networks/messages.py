@@ -19,7 +19,7 @@ PORTS = "ports"
 
 
 class Prepare(Message, frozen=True):
-    """Set up the network of a VM with this interface, which is about to arrive on this host.
+    """Set up the network of a VM that is about to arrive on this host, and keep it until `Unprepare`.
 
     `lans` are the VM's NICs on LANs, which may be its only NICs. Answered by `Prepared`.
     """
@@ -27,6 +27,13 @@ class Prepare(Message, frozen=True):
     call_id: int
     interface: Interface | None
     lans: tuple[LanGuest, ...] = ()
+    vm: str = ""
+
+
+class Unprepare(Reminder, frozen=True):
+    """The action for which `vm` ("": every VM) was prepared has ended, with or without the VM's arrival."""
+
+    vm: str
 
 
 class Described(Message, frozen=True):

@@ -39,6 +39,7 @@ from lucos.networks.messages import (
     SampleAgain,
     TakePart,
     TakingPart,
+    Unprepare,
 )
 from lucos.networks.rendezvous import Rendezvous
 from lucos.networks.spanning import SITE_NETWORKS, ForeignNetworks, HostReport, LocalNetworks
@@ -61,8 +62,6 @@ LISTEN_S = 1.5
 FIND_S = 3.0
 # VMs keep running when their agent dies. Forward to them this long, unless another host reports them.
 AWAY_S = 900.0
-# How long a prepared network is kept for a VM that has not begun to arrive.
-EXPECTED_S = 60.0
 ARRANGE_TIMEOUT_S = 15.0
 SAMPLE_TIMEOUT_S = 10.0
 RETRY_S = 3.0
@@ -109,7 +108,8 @@ class Networks(Actor):
         self._here: dict[str, Interface] = {}  # by VM
         self._guests: dict[int, dict[str, tuple[str, str]]] = {}  # `Segment.guests`, by network
         self._incoming: dict[str, Interface] = {}
-        self._expected: dict[str, tuple[Interface, float]] = {}  # by MAC address, with the time of expiry
+        self._expected: dict[str, Prepare] = {}  # by VM
+        self._unprepared: set[str] = set()  # expected VMs, until a reading shows whether they have arrived
         self._locations = VmLocations()
         self._inherited = Inherited(self._locations)
         self._rendezvous = Rendezvous(world, self._calls, self._locations)
@@ -161,12 +161,13 @@ class Networks(Actor):
                 self._lans.described(spec)
                 if spec.id in self._here and (link := _link(spec)):
                     self._attach({**self._here, spec.id: link})
-            case Prepare(call_id=call_id, interface=interface, lans=lans):
-                if interface:
-                    self._expected[interface.mac] = (interface, self.world.now_s() + EXPECTED_S)
-                self._lans.expect(lans)
+            case Prepare(call_id=call_id, vm=vm):
+                self._expected[vm] = message
+                self._unprepared.discard(vm)
                 self._waiting.append((call_id, sender))
                 self._follow()
+            case Unprepare(vm=vm):
+                self._unprepare(self._expected.keys() & {vm} if vm else {*self._expected})
             case Attached(network=network, interfaces=interfaces, silent=silent):
                 # Ignore reports from hosts that are not known to be present.
                 if network in self._joined and node_of(sender) in self._hosts:
@@ -211,6 +212,19 @@ class Networks(Actor):
 
     # --- the VMs of this host ---------------------------------------------------------------------------
 
+    def _unprepare(self, vms: set[str]) -> None:
+        """The end of an action may overtake the event of its VM's arrival, so the hypervisor decides."""
+        reading = bool(self._unprepared)
+        for vm in vms:
+            expected = self._expected[vm]
+            if (vm in self._here or not expected.interface) and self._lans.has(vm, expected.lans):
+                del self._expected[vm]
+            else:
+                self._unprepared.add(vm)
+                self._changes += 1
+        if self._unprepared and not reading:
+            self._sample()
+
     def _sample(self) -> None:
         """Read the local VMs. Repeat if one changed meanwhile, as the reading may have missed that."""
         changes = self._changes
@@ -221,6 +235,8 @@ class Networks(Actor):
             elif self._changes != changes:
                 self._sample()
             else:
+                while self._unprepared:
+                    self._expected.pop(self._unprepared.pop(), None)
                 linked = [(vm, link) for vm in answer.vms if (link := _link(vm.spec))]
                 self._incoming = {vm.spec.id: link for vm, link in linked if vm.incoming}
                 here = {
@@ -228,7 +244,7 @@ class Networks(Actor):
                     for vm, link in linked
                     if not vm.incoming and vm.state is not VmState.SLEEPING
                 }
-                self._lans.sampled(vm.spec for vm in answer.vms if vm.state is not VmState.SLEEPING)
+                self._lans.sampled(vm for vm in answer.vms if vm.state is not VmState.SLEEPING)
                 if here and self._listening:
                     self._visit_s = 0.0
                 self._attach(here)
@@ -269,8 +285,6 @@ class Networks(Actor):
             if guest.addresses:
                 entry = guest.addresses[0], host_name(vm.partition(".")[2])
                 self._guests.setdefault(guest.network, {})[guest.card_mac] = entry
-        for interface in here.values():
-            self._expected.pop(interface.mac, None)
         self._announce({interface.network for _, interface in before.items() ^ here.items()})
         self._recheck_addresses()
 
@@ -469,8 +483,8 @@ class Networks(Actor):
     def _present(self) -> dict[int, dict[str, Interface]]:
         """The links of local and expected VMs, by network and MAC address. Rules precede a VM's arrival."""
         found: dict[int, dict[str, Interface]] = {}
-        coming = (*(link for link, _ in self._expected.values()), *self._incoming.values())
-        for link in (*coming, *self._here.values()):
+        expected = (each.interface for each in self._expected.values() if each.interface)
+        for link in (*expected, *self._incoming.values(), *self._here.values()):
             found.setdefault(link.network, {})[link.mac] = link
         return found
 
@@ -479,8 +493,6 @@ class Networks(Actor):
 
         `changed` are the networks in which VMs arrived or left.
         """
-        now_s = self.world.now_s()
-        self._expected = {mac: (link, s) for mac, (link, s) in self._expected.items() if s > now_s}
         self._local = None
         hosted = self._present().keys()
         before = self._joined - (self._ingress & hosted)  # an ingress host that gets a VM joins again
@@ -573,7 +585,8 @@ class Networks(Actor):
         if segments and (more := self._inherited.hosts()):
             hosts = tuple(sorted(more.union(hosts)))
         ves = {network: ve for ve, network in self._uplinks().items()} | self._host_addresses.ves()
-        lans, rates = self._lans.all(), self._lans.rates()
+        lans = self._lans.all(guest for each in self._expected.values() for guest in each.lans)
+        rates = self._lans.rates()
         wanted = Arrange(0, me, segments, hosts, self._passes(), lans, rates, ves, self._foreign.hosts)
         if wanted == self._arranged:
             self._answer("")

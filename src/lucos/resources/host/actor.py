@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from lucos.actors import Actor, Calls, Message, Reminder, UnderWay, World, address
+from lucos.actors import Actor, Calls, Message, Reminder, UnderWay, World, address, perform
 from lucos.actors.attribution import on_behalf
 from lucos.actors.crossing import ContinueVm, SendVm
 from lucos.actors.keeping import Attachment
@@ -53,7 +53,6 @@ from lucos.model.events import EventKind
 from lucos.model.migration_cost import copied_by_pool, migration_limit_s, move_cost
 from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.messages import NETWORKS, MigratedAway
-from lucos.networks.vm_setup import connect
 from lucos.overlay.messages import MembersChanged
 from lucos.resources.cpu_models import Platforms
 from lucos.resources.host.actions_in_flight import Flight, Flights
@@ -65,11 +64,11 @@ from lucos.resources.host.incidents import Risks, report_change
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.memory_pressure import MemoryPressure
 from lucos.resources.host.orders import Order, Orders
+from lucos.resources.host.preparations import Preparations
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.host.snapshots import AskLastSample, AskRoom, PowerMeasured, Snapshots
 from lucos.resources.host.symptoms import Probed
 from lucos.resources.host.terms import GraceOver, HostTerms
-from lucos.resources.host.volumes import Volumes
 from lucos.resources.leases import Beat, Leases
 from lucos.resources.load.demand import GuestLoads
 from lucos.resources.load.violations import Monitor
@@ -151,17 +150,24 @@ class Host(Actor):
         self._inventory = Inventory(node, settings.room, settings.memory_overcommit)
         self._platforms = Platforms(world, self._calls, node)
         self._monitor = Monitor(world, self._inventory, settings.monitor)
-        self._volumes = Volumes(world, self._calls, kept=settings.volumes)
+        self._preparations = Preparations(world, self._calls, has_volumes=settings.volumes)
         self._leases = Leases(
-            world, self._calls, self._inventory, self._flights, settings.lease, self._volumes.recheck
+            world,
+            self._calls,
+            self._inventory,
+            self._flights,
+            settings.lease,
+            self._preparations.recheck_volumes,
         )
-        self._orders = Orders(world, self._calls, self._inventory, self._leases, self._flights, self._volumes)
+        self._orders = Orders(
+            world, self._calls, self._inventory, self._leases, self._flights, self._preparations
+        )
         # A guest that reboots, or is saved, may be silent for long. The hypervisor excuses a held one.
         busy = ChainMap(self._flights, self._flights.reboots)
         self._heartbeats = Heartbeats(world, self._calls, self._inventory, busy)
         self._terms = HostTerms(world, self._calls, self._inventory, kept=settings.rules)
         self._admission = Admission(
-            world, self._calls, self._inventory, self._flights, self._leases, self._volumes, self._terms
+            world, self._calls, self._inventory, self._flights, self._leases, self._preparations, self._terms
         )
         self._boots = Boots(world, self._calls, self._inventory, settings.boots_at_once)
         self._sampled_s = world.now_s()
@@ -263,11 +269,10 @@ class Host(Actor):
                 self._send_to_site(message, sender)
             case Reserve():
                 self._reserve(message, sender)
-                if self._settings.notices and self._volumes.kept:
-                    self._ticks.after()  # no reading comes if the VM does not, and its volumes would wait
+                if self._settings.notices and (self._preparations.has_volumes or message.spec.interface):
+                    self._ticks.after()  # no reading comes if the VM does not, and the reservation must end
             case Prolong(vm=vm, lease_s=lease_s) if vm in self._inventory.reservations:
-                kept = self._inventory.reservations
-                kept[vm] = msgspec.structs.replace(kept[vm], expires_s=self.world.now_s() + lease_s)
+                self._inventory.prolong(vm, self.world.now_s() + lease_s)
             case Prolong(vm=vm) if self._inventory.get(vm) is None:
                 self.world.send(sender, ReservationLapsed(vm))
             case ReservationLapsed(vm=vm):
@@ -352,7 +357,7 @@ class Host(Actor):
     # --- actions in flight ---------------------------------------------------------------------------
 
     def _report_flights(self) -> None:
-        self._volumes.settle(self._inventory.reservations)
+        self._preparations.settle(self._inventory.reservations)
         counts = self._flights.counts(self._inventory)
         if counts != self._reported:
             self._reported = counts
@@ -453,7 +458,7 @@ class Host(Actor):
                 prepared(VolumesPrepared(0, error=why, kind=kind))
             else:
                 purpose = Purpose.OPEN if order.brings else Purpose.RESUME
-                self._volumes.prepare(purpose, spec, prepared, image=order.image)
+                self._preparations.prepare_volumes(purpose, spec, prepared, image=order.image)
 
         def connected(why: str) -> None:
             if why or not spec.leased:
@@ -465,7 +470,7 @@ class Host(Actor):
             if why:
                 claimed(why)
             else:
-                connect(self._calls, spec, connected)
+                self._preparations.connect(spec, connected)
 
         if isinstance(order.action, Resume):
             self._inventory.loading[vm] = spec
@@ -482,7 +487,9 @@ class Host(Actor):
             if answer and answer.ok and not answer.keeps_rules and self._inventory.node.kept_terms.binding:
                 begin(answer, f"{action.destination} {EARLIER_RELEASE}: upgrade it")
             elif answer and answer.ok and not answer.tracks:
-                self._volumes.prepare(Purpose.UNTRACK, sample.spec, lambda done: begin(answer, done.error))
+                self._preparations.prepare_volumes(
+                    Purpose.UNTRACK, sample.spec, lambda done: begin(answer, done.error)
+                )
             else:
                 begin(answer, answer.error if answer else f"{action.destination} does not answer")
 
@@ -640,7 +647,7 @@ class Host(Actor):
             )
         what = type(action).__name__.lower()
         world = on_behalf(self.world, order.by)
-        self._volumes.done(vm, failed=not (answer.ok or unsure))
+        self._preparations.done(vm, failed=not (answer.ok or unsure))
         if isinstance(action, Migrate):
             if answer.ok:
                 self._leases.ended(vm)
@@ -729,7 +736,18 @@ class Host(Actor):
     # --- requests from other actors --------------------------------------------------------------------
 
     def _reserve(self, request: Reserve, sender: str) -> None:
+        admitting = True
+
+        async def keep_alive() -> None:
+            while admitting:
+                await self._calls.pause(self._settings.reserve_timeout_s / 3)
+                if admitting:
+                    self._inventory.prolong(request.spec.id, self.world.now_s() + request.lease_s)
+                    self.world.send(sender, UnderWay(request.call_id))
+
         def admitted(error: str) -> None:
+            nonlocal admitting
+            admitting = False
             self._report_flights()
             settings = self._settings
             self.world.send(
@@ -741,7 +759,7 @@ class Host(Actor):
                     settings.migration_address,
                     settings.post_copy,
                     prolongs=True,
-                    tracks=self._volumes.kept,
+                    tracks=self._preparations.has_volumes,
                     keeps_rules=settings.rules or msgspec.UNSET,
                     numa_nodes=self._inventory.numa_nodes_for(request.spec) or msgspec.UNSET,
                 ),
@@ -751,6 +769,7 @@ class Host(Actor):
             self._admission.reserve(msgspec.structs.replace(request, spec=spec), admitted)
 
         self._platforms.trace(request.spec, request.source, traced)
+        perform(keep_alive())
 
     def _step_aside(self, call_id: int, sender: str) -> None:
         def done(lasts_s: float, error: str) -> None:

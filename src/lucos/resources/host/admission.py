@@ -15,11 +15,10 @@ from lucos.model import BootNode, Kill, Migrate, Resources, Resume, ShutdownNode
 from lucos.model.events import EventKind
 from lucos.model.overload import overload_of
 from lucos.model.vm.counted import has_devices
-from lucos.networks.vm_setup import connect
 from lucos.resources.host.actions_in_flight import Flights
 from lucos.resources.host.inventory import Inventory, Reservation
+from lucos.resources.host.preparations import Preparations
 from lucos.resources.host.terms import HostTerms
-from lucos.resources.host.volumes import Volumes
 from lucos.resources.leases import Leases
 from lucos.resources.load.demand import expected_cpu_pct
 from lucos.resources.messages import Execute, Purpose, Reserve, VolumesPrepared
@@ -37,7 +36,7 @@ class Admission:
         inventory: Inventory,
         flights: Flights,
         leases: Leases,
-        volumes: Volumes,
+        preparations: Preparations,
         terms: HostTerms,
     ) -> None:
         self._world = world
@@ -45,7 +44,7 @@ class Admission:
         self._inventory = inventory
         self._flights = flights
         self._leases = leases
-        self._volumes = volumes
+        self._preparations = preparations
         self._terms = terms
         self.granted = ""
 
@@ -161,7 +160,9 @@ class Admission:
             if why:
                 prepared(VolumesPrepared(0, error=why, kind=kind))
             else:
-                self._volumes.prepare(Purpose.EXPECT, request.spec, prepared, source=request.source)
+                self._preparations.prepare_volumes(
+                    Purpose.EXPECT, request.spec, prepared, source=request.source
+                )
 
         def connected(why: str) -> None:
             if why or not request.spec.leased:
@@ -173,6 +174,6 @@ class Admission:
             if why:
                 claimed(why)
             else:
-                connect(self._calls, request.spec, connected)
+                self._preparations.connect(request.spec, connected, incoming=True)
 
         self._terms.confirm(no_room, confirmed)

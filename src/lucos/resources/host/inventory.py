@@ -298,6 +298,10 @@ class Inventory:
         """The VMs with a reservation whose arrival has not begun."""
         return [vm for vm in self.reservations if vm not in self._samples] if self.reservations else []
 
+    def prolong(self, vm: str, until_s: float) -> None:
+        if reservation := self.reservations.get(vm):
+            self.reservations[vm] = msgspec.structs.replace(reservation, expires_s=until_s)
+
     def expire(self, now_s: float) -> None:
         """Drop the reservations of VMs whose arrival has not begun in time."""
         for vm in self.awaited():

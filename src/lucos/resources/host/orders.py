@@ -27,10 +27,9 @@ from lucos.model.vm.counted import has_devices
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.nics import nics_of, with_nics_of
 from lucos.networks.messages import NETWORKS, Described, SampleAgain
-from lucos.networks.vm_setup import connect
 from lucos.resources.host.actions_in_flight import Flight, Flights
 from lucos.resources.host.inventory import Inventory
-from lucos.resources.host.volumes import Volumes
+from lucos.resources.host.preparations import Preparations
 from lucos.resources.leases import Leases
 from lucos.resources.messages import Executed, Purpose, VolumesPrepared
 
@@ -58,14 +57,14 @@ class Orders:
         inventory: Inventory,
         leases: Leases,
         flights: Flights,
-        volumes: Volumes,
+        preparations: Preparations,
     ) -> None:
         self._flights = flights
         self._world = world
         self._calls = calls
         self._inventory = inventory
         self._leases = leases
-        self._volumes = volumes
+        self._preparations = preparations
         self._holds: dict[str, int] = {}  # by VM, until its `Checkpoint`
         self.reboots: dict[str, By] = {}  # who asked, by VM, until its guest boots again
         self.closing = False
@@ -112,8 +111,6 @@ class Orders:
             under_way.setdefault(vm, flight)
 
         def on_progress(progress: str) -> None:
-            if replugs:  # prepared networks expire
-                connect(self._calls, spec, lambda _: None)
             if vm in under_way or isinstance(order, SetSpec):
                 self._world.emit(EventKind.VM_PROGRESS, vm, progress)
             if isinstance(order, Hold) and self._world.now_s() > began_s + FLUSH_MAX_S:
@@ -141,8 +138,8 @@ class Orders:
             if gets_lease:
                 self._leases.newly_leased.discard(vm)
             if isinstance(order, SetSpec):
-                self._volumes.done(vm, failed=not answer.ok)
-                self._volumes.changed()
+                self._preparations.done(vm, failed=not answer.ok)
+                self._preparations.volumes_changed()
             executed = replace(Executed(*astuple(answer)), call_id=order.call_id, duration_s=0.0)
             self._world.send(sender, executed)
 
@@ -159,7 +156,7 @@ class Orders:
         def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
             if replugs and not why:
                 self._world.send(NETWORKS, Described(_without_moving_nics(sample.spec, spec)))
-                connect(self._calls, spec, connected)
+                self._preparations.connect(spec, connected)
             else:
                 connected(why, kind)
 
@@ -169,7 +166,9 @@ class Orders:
             if why or not new or (isinstance(order, SetSpec) and order.only and "disks" not in order.only):
                 prepared(VolumesPrepared(0, error=why, kind=kind))
             else:
-                self._volumes.prepare(Purpose.OPEN, spec, prepared, only=new, asker=(sender, order.call_id))
+                self._preparations.prepare_volumes(
+                    Purpose.OPEN, spec, prepared, only=new, asker=(sender, order.call_id)
+                )
 
         timeout_s = _timeout_s(order)
         spec = order.spec if isinstance(order, SetSpec) else sample.spec

@@ -1,4 +1,7 @@
-"""The host actor's calls to the volume manager, which updates volume records before each action."""
+"""What a host prepares for a VM that starts, arrives or changes: networks, LAN ports and volumes.
+
+Nothing here has a timer. It all lasts until the action ends, or the reservation of the incoming migration.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,8 @@ from functools import partial
 from lucos.actors import Calls, UnderWay, World
 from lucos.model import VmSpec
 from lucos.model.events import EventKind
+from lucos.networks.lans import on_lans
+from lucos.networks.messages import NETWORKS, Prepare, Prepared, Unprepare
 from lucos.resources.messages import (
     KEEPER,
     PrepareVolumes,
@@ -20,19 +25,40 @@ from lucos.resources.messages import (
 SILENCE_S = 30.0
 
 
-class Volumes:
-    """Client of the volume manager. Without one (`kept`), as in scheduler simulations, all calls succeed."""
+class Preparations:
+    """The caller ends each preparation: by `done`, or by `settle` for an incoming migration.
 
-    def __init__(self, world: World, calls: Calls, *, kept: bool) -> None:
+    Scheduler simulations run no volume manager (`has_volumes`).
+    """
+
+    def __init__(self, world: World, calls: Calls, *, has_volumes: bool) -> None:
         self._world = world
         self._calls = calls
-        self.kept = kept
+        self.has_volumes = has_volumes
         self._expected: set[str] = set()
+        self._connected: set[str] = set()
         self._prepared: set[str] = set()
-        if kept:
-            world.send(KEEPER, VolumesDone(""))  # an earlier host actor may have had actions under way
+        if has_volumes:  # an earlier host actor may have had actions under way
+            world.send(KEEPER, VolumesDone(""))
+            world.send(NETWORKS, Unprepare(""))
 
-    def prepare(
+    def connect(self, spec: VmSpec, then: Callable[[str], None], *, incoming: bool = False) -> None:
+        """Set up the VM's networks and LAN ports. `then` gets the error, or "" on success."""
+        if spec.interface is None and not spec.lan_names:
+            then("")
+            return
+
+        def prepared(answer: Prepared | None) -> None:
+            why = answer.error if answer else f"not ready within {SILENCE_S:g} s"
+            then(f"the network of {spec.ve}: {why}" if why else "")
+
+        self._connected.add(spec.id)
+        if incoming:
+            self._expected.add(spec.id)
+        question = partial(Prepare, interface=spec.interface, lans=on_lans(spec), vm=spec.id)
+        self._calls.ask(NETWORKS, question, SILENCE_S, prepared)
+
+    def prepare_volumes(
         self,
         purpose: Purpose,
         spec: VmSpec,
@@ -43,11 +69,8 @@ class Volumes:
         source: str = "",
         asker: tuple[str, int] | None = None,
     ) -> None:
-        """Prepare a VM's volumes for an action. `asker` gets progress reports.
-
-        The caller must later call `done`, or `settle` for an incoming migration.
-        """
-        if not self.kept or spec.adopted:
+        """Prepare a VM's volumes for an action. `asker` gets progress reports."""
+        if not self.has_volumes or spec.adopted:
             then(VolumesPrepared(0))
             return
 
@@ -67,22 +90,25 @@ class Volumes:
         self._calls.ask(KEEPER, question, SILENCE_S, answered, told=on_progress)
 
     def done(self, vm: str, *, failed: bool) -> None:
+        self._expected.discard(vm)
+        if vm in self._connected:
+            self._connected.remove(vm)
+            self._world.send(NETWORKS, Unprepare(vm))
         if vm in self._prepared:
             self._prepared.remove(vm)
-            self._expected.discard(vm)
             self._world.send(KEEPER, VolumesDone(vm, failed))
 
-    def changed(self) -> None:
+    def volumes_changed(self) -> None:
         """Notify the volume manager that a VM's spec has changed, which may have detached disks."""
-        if self.kept:
+        if self.has_volumes:
             self._world.send(KEEPER, VolumesChanged())
 
-    def recheck(self) -> None:
+    def recheck_volumes(self) -> None:
         """Compare all disks with their records, which `luc cluster recover` may have rolled back."""
-        if self.kept:
+        if self.has_volumes:
             self._world.send(KEEPER, VolumesChanged(records=True))
 
     def settle(self, reserved: Container[str]) -> None:
-        """Release the volumes of incoming VMs that are no longer `reserved`, whether they arrived or not."""
+        """End the preparations for incoming VMs that are not `reserved`, whether they arrived or not."""
         for vm in sorted(vm for vm in self._expected if vm not in reserved) if self._expected else ():
             self.done(vm, failed=True)
