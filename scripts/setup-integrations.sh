@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the programs that `make test-integrations` runs, without their services.
+# Installs the programs that `make test SUITE=integrations` runs, without their services.
 set -euo pipefail
 # shellcheck source=scripts/setup-system.sh
 . "$(dirname "$0")/setup-system.sh"

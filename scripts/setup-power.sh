@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the BMC emulators that `make test-power` runs, without their services.
+# Installs the BMC emulators that `make test SUITE=power` runs, without their services.
 set -euo pipefail
 # shellcheck source=scripts/setup-system.sh
 . "$(dirname "$0")/setup-system.sh"

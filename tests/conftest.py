@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 # No test may reach the cluster that its user is logged in to.
 os.environ["LUC_LOGIN"] = os.path.join(os.devnull, "login.json")
 
-# Each has a command of its own: make test-NAME.
+# These belong to other suites of suites.toml.
 collect_ignore = ["examples", "guests", "integrations", "kvm", "nfs", "page", "power", "servers"]
 
 # A shell that starts the tests with & makes them ignore Ctrl-C, and their processes would inherit that.

@@ -83,11 +83,11 @@ def test_scenarios_shown_load(block: documents.Block, tmp_path: Path) -> None:
 
 def test_console_blocks_have_known_make_targets() -> None:
     makefile = (documents.ROOT / "Makefile").read_text()
-    targets = set(re.findall(r"^([a-z]+):", makefile, re.MULTILINE))
+    targets = set(re.findall(r"^([a-z-]+):", makefile, re.MULTILINE))
     shown = {
         target
         for block in documents.blocks("console")
-        for target in re.findall(r"^[$#] make (\w+)", block.text, re.MULTILINE)
+        for target in re.findall(r"^[$#] make ([\w-]+)", block.text, re.MULTILINE)
     }
     assert {"demo", "test"} <= shown <= targets
 
