@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors import Actor, Message, World, address
-from lucos.actors.links import Segment
 from lucos.actors.policy import POLICY
 from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER
 from lucos.actors.simulated import Link, Network, SimulatedNode, Simulation
@@ -20,7 +19,7 @@ from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
 from lucos.hypervisors.simulated.adapter import SimulatedFleet, SimulatedHypervisor
 from lucos.hypervisors.simulated.host import FleetSettings
-from lucos.hypervisors.simulated.links import SimulatedLinks
+from lucos.hypervisors.simulated.links import HostNetworks, SimulatedLinks
 from lucos.model import Boot, Constraint, Migrate, Resources, VmSpec
 from lucos.model.rules.script import ClusterRules
 from lucos.networks.messages import NETWORKS, PORTS
@@ -98,8 +97,10 @@ class SimulatedCluster:
         self.volumes = volumes or VolumeSettings()
         self._solver = solver or SolverCost()
         self._environments, self._forwarding = environments, forwarding
-        self.segments: dict[str, tuple[Segment, ...]] = {}
-        self.addresses: dict[str, dict[str, float]] = {}  # published address -> host -> expiry
+        self._networks = HostNetworks()
+        self.segments, self.addresses = self._networks.segments, self._networks.addresses
+        if environments:
+            self.fleet.require_nics(self._networks.check_nics)
         self._hosts = {plan.name: plan for plan in platform.hosts}
         cells = cells_of(platform.sites, platform.hosts)
         numbers = {plan.name: number for number, plans in enumerate(cells.values()) for plan in plans}
@@ -201,7 +202,7 @@ class SimulatedCluster:
                 RECONCILER,
                 lambda world: Reconciler(world, in_turn=host.boots_at_once > 0, quiet_s=self._quiet_s),
             )
-            node.spawn(LINKS, lambda world: SimulatedLinks(world, self.segments, self.addresses))
+            node.spawn(LINKS, lambda world: SimulatedLinks(world, self._networks))
             node.spawn(NETWORKS, Networks)
             if self._forwarding:
                 node.spawn(PORTS, lambda world: Publisher(world, host.lease))
@@ -258,7 +259,7 @@ class SimulatedCluster:
     def crash_host(self, name: str) -> None:
         """The host loses power, and its agent with it."""
         self.fleet.crash_host(name)
-        self.segments.pop(name, None)
+        self._networks.clear(name)
         if oracle := self.cell_of[name].oracle:
             oracle.crashed(name)
 

@@ -378,7 +378,7 @@ class Disks:
             untold=disk.untold,
             replicated=disk.replicated,
             replica=replica.host.name if replica else "",
-            size_bytes=SIZE_BYTES,
+            size_bytes=max(SIZE_BYTES, disk.data.written << 20),
             unsaved_bytes=disk.unsaved_mib << 20,
             progress=disk.progress,
             local_bytes=disk.local_mib << 20,
@@ -735,6 +735,12 @@ class Disks:
                 total_mib += disk.unsaved_mib
             self._store.changes += 1
         return total_mib / rate_mibps if rate_mibps else 0.0
+
+    def abandon(self, arriving: Domain) -> None:
+        """Release the incoming disks of a migration that failed during their pre-copy."""
+        for disk in self.of(arriving):
+            if disk.arriving:
+                self._end(disk)
 
     def take_over(self, leaving: Domain, arriving: Domain) -> None:
         """Transfer disk ownership at switchover. The source then serves only the data not yet copied."""

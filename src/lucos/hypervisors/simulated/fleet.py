@@ -128,6 +128,10 @@ class SimulatedFleet:
         """Set the migration bandwidth between `site` and all other sites, each way. 0 means no limit."""
         self._migrations.set_backbone(site, mibps)
 
+    def require_nics(self, check: Callable[[str, VmSpec], None]) -> None:
+        """Call `check` with the host whenever a VM's QEMU would start. Its `LucError` fails that action."""
+        self._guests.check_nics = check
+
     def host(self, name: str) -> Host:
         return self._hosts[name]
 
@@ -410,6 +414,7 @@ class SimulatedFleet:
                 self._adopt(host, request.spec, request.spec.adopted.name)
                 self.simulation.schedule(self.settings.call_s, lambda: finish(None, 0.0))
                 return
+            self._guests.check_nics(host.name, request.spec)
             domain = Domain(host, request.spec, request.spec.workload)
             attach_s = storage.disks.begin(domain, request.spec, request.image, request.volumes)
         elif isinstance(action, Resume) and request.image:
@@ -469,14 +474,22 @@ class SimulatedFleet:
                 self._guests.remove(domain)
             finish(stall, 0.0)
 
+        def fetched(error: LucError | None) -> None:
+            try:
+                self._guests.check_nics(host.name, domain.spec)
+            except LucError as absent:
+                error = error or absent
+            if error or again:
+                transferred(error)
+            else:
+                self.long.transfer(domain, ("loading",), tell, transferred)
+
         if isinstance(action, Shutdown):
             self.long.shut_down(domain, request.timeout_s, tell, end)
         elif isinstance(action, Suspend):
             self.long.transfer(domain, ("saving",), tell, transferred)
-        elif isinstance(action, Resume) and not again:
-            self.long.transfer(
-                domain, ("fetching", "loading") if request.image else ("loading",), tell, transferred
-            )
+        elif isinstance(action, Resume):
+            self.long.transfer(domain, ("fetching",) if request.image else (), tell, fetched)
         else:
             end("")
 

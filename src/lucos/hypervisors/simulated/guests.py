@@ -12,7 +12,7 @@ from lucos.actors.world import Timer
 from lucos.hypervisors.simulated.energy import ON, Power
 from lucos.hypervisors.simulated.guest_program import Program, Run, program_of
 from lucos.hypervisors.simulated.host import RUNNING, Domain, Host
-from lucos.model import VmState
+from lucos.model import VmSpec, VmState
 
 
 class Guests:
@@ -31,6 +31,7 @@ class Guests:
         self.on_end: list[Callable[[str], None]] = []
         self.programs: dict[str, Program] = {}
         self.ended: Callable[[Domain], None] = lambda _domain: None
+        self.check_nics: Callable[[str, VmSpec], None] = lambda _host, _spec: None
         self._freezes: dict[Host, Timer] = {}
         self._domains: dict[str, tuple[Domain, ...]] = {}
 

@@ -23,24 +23,44 @@ from lucos.actors.links import (
     Segment,
     Stations,
 )
+from lucos.common.errors import OperationFailed
+from lucos.model import VmSpec
+
+
+class HostNetworks:
+    """The network state of all hosts, by host. It outlives the agents, as the kernel's does."""
+
+    def __init__(self) -> None:
+        self.segments: dict[str, tuple[Segment, ...]] = {}
+        self.lan_macs: dict[str, set[str]] = {}
+        self.addresses: dict[str, dict[str, float]] = {}  # published address -> host -> expiry
+
+    def clear(self, host: str) -> None:
+        self.segments.pop(host, None)
+        self.lan_macs.pop(host, None)
+
+    def check_nics(self, host: str, spec: VmSpec) -> None:
+        """Raise `OperationFailed` if the host lacks a network or a LAN port of the VM."""
+        if spec.interface and all(it.network != spec.interface.network for it in self.segments.get(host, ())):
+            raise OperationFailed(f"{host} lacks the network of {spec.id}")
+        for link in spec.links:
+            if link.lan and link.mac not in self.lan_macs.get(host, ()):
+                raise OperationFailed(f"{host} lacks the port of {spec.id} on the LAN {link.lan}")
 
 
 class SimulatedLinks(Actor):
-    """`segments` and `addresses` are shared by all hosts and outlive the agent, as the kernel's do.
+    """All hosts are on the subnet of every address."""
 
-    All hosts are on the subnet of every address.
-    """
-
-    def __init__(
-        self, world: World, segments: dict[str, tuple[Segment, ...]], addresses: dict[str, dict[str, float]]
-    ) -> None:
+    def __init__(self, world: World, networks: HostNetworks) -> None:
         super().__init__(world)
-        self._segments = segments
-        self._addresses = addresses
+        self._segments = networks.segments
+        self._lan_macs = networks.lan_macs
+        self._addresses = networks.addresses
 
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, Arrange):
             self._segments[self.world.node] = message.segments
+            self._lan_macs[self.world.node] = {guest.mac for guest in message.lan_guests}
             self.world.send(sender, Arranged(message.call_id))
         elif isinstance(message, FindNeighbours):
             found = {each.network: each.neighbours for each in self._segments.get(self.world.node, ())}

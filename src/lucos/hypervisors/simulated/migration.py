@@ -29,6 +29,7 @@ Finish = Callable[[LucError | None, float], None]
 
 
 class _Stage(Enum):
+    DISKS = auto()  # its disks are copied; the destination has no QEMU yet
     COPY = auto()  # rounds, the VM runs at its source
     STOP = auto()  # the rest is sent, the VM is stopped
     SWITCH = auto()  # it is being resumed
@@ -59,6 +60,7 @@ class _Migration(Flow):
         "stage",
         "stopped_at_s",
         "timer",
+        "turns",
     )
 
     def __init__(
@@ -70,7 +72,8 @@ class _Migration(Flow):
         self.request = request
         self.finish = finish
         self.copy: PreCopy
-        self.stage = _Stage.COPY
+        self.stage = _Stage.DISKS
+        self.turns = arriving.host.turns
         self.connected = self.prepared = self.post_copy = False
         self.round_s = 0.0
         self.pace_mibps = 0.0
@@ -91,6 +94,10 @@ class _Migration(Flow):
     @property
     def destination(self) -> Host:
         return self.arriving.host
+
+    @property
+    def runs_at_source(self) -> bool:
+        return self.stage in (_Stage.DISKS, _Stage.COPY)
 
 
 def _progress(m: _Migration, round_s: float) -> MigrationProgress:
@@ -151,7 +158,8 @@ class Migrations:
         arriving = Domain(destination, leaving.spec, leaving.workload)
         arriving.incoming = True
         self._disks_of(leaving.host).check_move(leaving, destination)
-        self._guests.admit(arriving)
+        destination.admit(arriving)  # only a check, until QEMU starts
+        del destination.domains[vm]
         disks_s = self._disks_of(leaving.host).announce(leaving, destination)
         leaving.settle(self._simulation.now_s)
         m = _Migration(arriving, leaving, self._way(host, destination), request, finish)
@@ -162,19 +170,28 @@ class Migrations:
         leaving.gone = lambda: self._fail(m, f"{vm} died at its source")
         arriving.gone = lambda: self._missed(m)
         host.changed(leaving)
-        destination.notify(arriving, "incoming", host.name)
         self._copy_disks(m, disks_s, tell)
 
     def _copy_disks(self, m: _Migration, left_s: float, tell: OnProgress) -> None:
         """Simulate the disk pre-copy, then start the memory transfer. The timeout covers only the memory."""
         if self._under_way.get(m.leaving) is not m:
             return
-        if left_s > 0.0:
+        if left_s > 0.0 or not m.connected:
             tell(f"copying its disks: {left_s:.0f} s left")
-            pause_s = min(left_s, STEP_S)
-            self._simulation.schedule(pause_s, partial(self._copy_disks, m, left_s - pause_s, tell))
+            pause_s = min(left_s, STEP_S) or STEP_S
+            left_s -= pause_s if m.connected else 0.0
+            self._simulation.schedule(pause_s, partial(self._copy_disks, m, left_s, tell))
             return
-        m.deadline = self._simulation.schedule(m.request.timeout_s, lambda: self._late(m))
+        try:
+            self._guests.check_nics(m.destination.name, m.arriving.spec)
+            self._guests.admit(m.arriving)
+        except LucError as error:
+            self._fail(m, error.message)
+            return
+        m.stage = _Stage.COPY
+        m.destination.notify(m.arriving, "incoming", m.source.name)
+        if m.request.timeout_s:
+            m.deadline = self._simulation.schedule(m.request.timeout_s, lambda: self._late(m))
         prepare = partial(
             self._cpu.start, m.destination, self._settings.setup_cpu_s, lambda: self._prepared(m)
         )
@@ -219,7 +236,7 @@ class Migrations:
     def abort(self, host: Host, vm: str) -> None:
         """Abort the migration of `vm` away from `host`, unless the VM has been stopped for the switch."""
         m = self._under_way.get(host.domains[vm]) if vm in host.domains else None
-        if m is not None and m.stage is _Stage.COPY:
+        if m is not None and m.runs_at_source:
             self._fail(m, "aborted")
 
     def _late(self, m: _Migration) -> None:
@@ -241,11 +258,13 @@ class Migrations:
         self._end(m)
         if m.stage is _Stage.FETCH:
             self._lose(m, reason)
+        elif m.stage is _Stage.DISKS:
+            self._disks_of(m.source).abandon(m.arriving)
         elif m.destination.domains.get(vm) is m.arriving:
             guests.remove(m.arriving, "migration-failed", reason)
         if m.source.domains.get(vm) is m.leaving:
             m.leaving.busy = ""
-            if m.stage is not _Stage.COPY:
+            if not m.runs_at_source:
                 guests.enter(m.leaving, VmState.RUNNING)
             m.source.notify(m.leaving, "migration-failed", reason)
         m.finish(OperationFailed(f"migration of {vm} to {m.destination.name}: {reason}"), 0.0)
@@ -291,7 +310,8 @@ class Migrations:
             return
         if m.silence is not None:
             m.silence.cancel()
-        if m.destination.domains.get(m.leaving.spec.id) is not m.arriving:
+        lost = m.stage is not _Stage.DISKS and m.destination.domains.get(m.leaving.spec.id) is not m.arriving
+        if lost or m.destination.turns != m.turns:
             self._fail(m, f"{m.destination.name} lost it")
         elif m.stage is _Stage.SWITCH:
             self._begin_switch(m)
