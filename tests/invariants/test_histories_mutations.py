@@ -138,7 +138,10 @@ FAULTS = {
         "is nowhere", 32, ((reverts.revert_in_place, " and not volume.begun", ""),), _forgetful
     ),
     "a host trusts its volumes' records after a recovery of the registry": Fault(
-        "lacks the writes", 127, ((Preparations.recheck, "if self.kept:", "if False:"),), _forgetful
+        "lacks the writes",
+        127,
+        ((Preparations.recheck_volumes, "if self.has_volumes:", "if False:"),),
+        _forgetful,
     ),
     "what is set aside ages at each look": Fault(
         "is nowhere", 7, ((Expiry._is_due, "now_s >= self._seen[key][1] + STEP_S", "True"),)
