@@ -52,5 +52,7 @@ def servers(bed: Bed, guest_disk: Path, pytestconfig: pytest.Config) -> Servers:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    for figure in figures:
+    # Tests in other processes record theirs as properties.
+    reports = [*terminalreporter.getreports("passed"), *terminalreporter.getreports("failed")]
+    for figure in (*figures, *(text for report in reports for _, text in report.user_properties)):
         terminalreporter.write_line(figure)

@@ -135,7 +135,7 @@ def move(servers: Servers, vm: str) -> None:
 
 
 @contextmanager
-def downloading(way: str, command: list[str]) -> Iterator[None]:
+def downloading(way: str, command: list[str]) -> Iterator[list[tuple[float, bytes]]]:
     """Lines come before the block and after it, and none is missing."""
     heard: list[tuple[float, bytes]] = []
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as client:
@@ -143,7 +143,7 @@ def downloading(way: str, command: list[str]) -> Iterator[None]:
         reader.start()
         try:
             wait_until(lambda: bool(heard), 120.0, f"a download by {way}")
-            yield
+            yield heard
             count = len(heard) + 50
             wait_until(lambda: len(heard) > count, 60.0, f"more of the download by {way}")
         finally:

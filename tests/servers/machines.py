@@ -228,6 +228,16 @@ class Machine:
         """How much has passed since `throttle`."""
         return int(re.findall(r"Sent (\d+) bytes", self._tc("-s class show"))[0])
 
+    def throttle_reads(self, mount_point: Path, mbit: float | None) -> None:
+        """Limit how fast the machine reads the drive that is mounted there."""
+        number, rate = mount_point.stat().st_dev, int((mbit or 0) * 125_000)
+        drive = f"{os.major(number)}:{os.minor(number)}"
+        for group in self._groups():
+            if (limit := group / "io.max").exists():
+                limit.write_text(f"{drive} rbps={rate or 'max'}")
+            for limit in group.rglob("blkio.throttle.read_bps_device"):  # version 1 does not inherit it
+                limit.write_text(f"{drive} {rate}")
+
     def _limit_queue(self, limit_bytes: int) -> None:
         self._tc("qdisc replace", f"parent 2:1 handle 3: bfifo limit {limit_bytes}")
 
