@@ -51,6 +51,7 @@ class _Migration(Flow):
         "pace_mibps",
         "post_copy",
         "prepared",
+        "report",
         "request",
         "round_s",
         "sent_max_mib",
@@ -85,6 +86,7 @@ class _Migration(Flow):
         self.downtime_s = 0.0
         self.timer: Scheduled | None = None
         self.silence: Scheduled | None = None
+        self.report: Scheduled | None = None
         self.deadline: Scheduled | None = None
 
     @property
@@ -190,6 +192,7 @@ class Migrations:
             return
         m.stage = _Stage.COPY
         m.destination.notify(m.arriving, "incoming", m.source.name)
+        self._report_later(m, tell)
         if m.request.timeout_s:
             m.deadline = self._simulation.schedule(m.request.timeout_s, lambda: self._late(m))
         prepare = partial(
@@ -199,6 +202,13 @@ class Migrations:
             self._simulation.schedule(self._settings.setup_s, prepare)
         else:
             prepare()
+
+    def _report_later(self, m: _Migration, tell: OnProgress) -> None:
+        def report() -> None:
+            tell("")
+            self._report_later(m, tell)
+
+        m.report = self._simulation.schedule(STEP_S, report)
 
     def _memory(self, domain: Domain) -> PreCopy:
         settings, memory_mib = self._settings, domain.spec.memory_mib
@@ -248,7 +258,7 @@ class Migrations:
         del self._under_way[m.leaving]
         m.leaving.gone = m.arriving.gone = None
         self._halt(m)
-        for timer in (m.deadline, m.silence):
+        for timer in (m.deadline, m.silence, m.report):
             if timer is not None:
                 timer.cancel()
 
