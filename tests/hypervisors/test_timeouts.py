@@ -6,7 +6,6 @@ import pytest
 
 from lucos.common.errors import OperationFailed
 from lucos.hypervisors.timeouts import SETUP_TIMEOUT_S, STALLED_S, MigrationProgress, Pace
-from lucos.model.migration_cost import migration_limit_s
 
 MEMORY_MIB = 8192.0
 
@@ -26,7 +25,6 @@ def test_a_busy_guest_of_8_gib_gets_the_time_it_needs() -> None:
     with pytest.raises(OperationFailed, match="writes 90 MiB/s to its memory, and 100 MiB/s") as caught:
         pace.poll(42 * 60, copying(42 * 60, 100.0, 90.0))
     assert "post_copy" in caught.value.hint
-    assert migration_limit_s(MEMORY_MIB, 100.0) > 42 * 60
 
 
 def test_one_that_stands_still_ends() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -306,7 +307,7 @@ class Disks:
             return None
 
     def precopy(self, name: str, address: str, rate_bytes_s: float) -> int | None:
-        """Start or continue copying one disk to the migration target. `keep` cancels the copy.
+        """Start or continue copying one disk to the migration target. `keep` pauses the copy.
 
         Returns the bytes left, or None once the VM may migrate. A rate of 0 means no limit.
         """
@@ -323,13 +324,21 @@ class Disks:
             self._ask(protocol.Send(disk=data.life, address=there))
         return self._ask(protocol.Leave(disk=disk, address=there, vm=spec.id))
 
+    def set_tunnel_timeout(self, disk: str, timeout_s: float) -> None:
+        with suppress(LucError):  # the tunnel keeps its default
+            self._ask(protocol.SetTunnelTimeout(disk, timeout_s))
+
     def keep(self, disk: str, address: str, spec: VmSpec, way: Way | None = None) -> None:
         """Undo `precopy` and `leave` after a migration that failed or never began."""
         there = f"{address}:{self._port}"
-        for name in (*(data.life for data in spec.disks), disk):
+
+        def keep(name: str) -> None:
             meeting = Path(way.memory).name if way and name == disk else ""
             with suppress(LucError):  # the target drops an abandoned copy by itself
                 self._ask(protocol.Keep(disk=name, address=there, meeting=meeting))
+
+        with ThreadPoolExecutor(thread_name_prefix="keep") as threads:  # each may wait for a dead target
+            list(threads.map(keep, (*(data.life for data in spec.disks), disk)))
 
     @contextmanager
     def leaving(self, disk: str, spec: VmSpec) -> Iterator[None]:

@@ -7,10 +7,11 @@ from math import inf
 import msgspec
 
 from lucos.common.errors import OperationFailed
+from lucos.common.plain import amount, lasted
 from lucos.model.migration_cost import COPIES_MAX, SLOWEST_MIBPS
 
 STALLED_S = 30.0
-"""A migration that sends nothing for this long has failed."""
+"""A migration that sends nothing for this long has failed, unless it `can_wait`."""
 SETUP_TIMEOUT_S = 120.0
 """The limit before the first memory is sent. It is longer, as QEMU has to start at the destination."""
 ROUNDS_MIN = 3
@@ -18,6 +19,8 @@ NEARLY_DONE_S = 10.0
 """After `ROUNDS_MIN` rounds a guest switches to post-copy, unless the end is within `NEARLY_DONE_S`."""
 STANDSTILL_S = 300.0
 """Any other action has stalled after this long without progress. Guests wait equally long for disk I/O."""
+NOTICE_S = 10.0
+"""Progress texts mention a standstill of this length."""
 
 
 def unmetered_timeout_s(memory_mib: float) -> float:
@@ -34,11 +37,15 @@ def report_pause_s(elapsed_s: float) -> float:
 
 
 class Step(msgspec.Struct, frozen=True):
-    """The current step of an action. `done_mib` is None without a progress counter; `total_mib` may be 0."""
+    """The current step of an action. `done_mib` is None without a progress counter; `total_mib` may be 0.
+
+    `obstacle` says why the step stands still, if that is known.
+    """
 
     name: str
     done_mib: float | None = None
     total_mib: float = 0.0
+    obstacle: str = ""
 
     @property
     def counted(self) -> bool:
@@ -56,25 +63,30 @@ class StallDetector:
 
     def poll(self, now_s: float, step: Step) -> str:
         """The progress in words. Raises `OperationFailed` if the action has stalled."""
-        if (step.name, step.total_mib) != (self._first.name, self._first.total_mib):
+        obstacle, step = step.obstacle, msgspec.structs.replace(step, obstacle="")
+        if obstacle or (step.name, step.total_mib) != (self._first.name, self._first.total_mib):
             self._first, self._first_s = step, now_s
         if step != self._last:
             self._last, self._moved_s = step, now_s
-        text, limit_s = step.name, STANDSTILL_S if step.counted else self._unmetered_timeout_s
+        text, still_s = step.name, now_s - self._moved_s
         if step.counted and step.total_mib and step.done_mib is not None:
-            size = (
-                f"{step.total_mib / 1024:.1f} GiB" if step.total_mib >= 1024 else f"{step.total_mib:.0f} MiB"
-            )
+            size = amount(step.total_mib * 2**20) if step.total_mib >= 1024 else f"{step.total_mib:.0f} MiB"
             text += f": {int(100 * step.done_mib / step.total_mib)} % of {size}"
-            if (gained_mib := step.done_mib - (self._first.done_mib or 0.0)) > 0 and self._moved_s == now_s:
+            if (gained_mib := step.done_mib - (self._first.done_mib or 0.0)) > 0 and still_s < NOTICE_S:
                 rate_mibps = gained_mib / (now_s - self._first_s)
-                text += (
-                    f", {rate_mibps:.0f} MiB/s, {(step.total_mib - step.done_mib) / rate_mibps:.0f} s left"
-                )
-        if now_s - self._moved_s > limit_s:
-            hint = "luc doctor checks this host's disks and the store"
-            raise OperationFailed(f"no progress for {limit_s:.0f} s ({text})", hint=hint)
-        return text
+                text += f", {_rate(rate_mibps)}, {lasted((step.total_mib - step.done_mib) / rate_mibps)} left"
+        if still_s > (limit_s := STANDSTILL_S if step.counted else self._unmetered_timeout_s):
+            why = f"no progress for {limit_s:.0f} s ({text})"
+            if obstacle:
+                raise OperationFailed(f"{why}: {obstacle}", hint="luc doctor --all checks all hosts")
+            raise OperationFailed(why, hint="luc doctor checks this host's disks and the store")
+        if obstacle:
+            return f"waiting: {obstacle} ({text})"
+        return f"{text}, no progress for {lasted(still_s)}" if step.counted and still_s >= NOTICE_S else text
+
+
+def _rate(mibps: float) -> str:
+    return f"{mibps:.0f} MiB/s" if mibps >= 10 else f"{round(mibps, 3):.2g} MiB/s"
 
 
 def shutting_down(left_s: float, then: str) -> Step:
@@ -92,6 +104,7 @@ class MigrationProgress(msgspec.Struct, frozen=True):
     """The state of a running migration: remaining memory, speed and round.
 
     `sent_mib` includes memory that was sent again. `dirty_mibps` is the guest's write rate.
+    `can_wait`: the guest is known not to be paused for the switchover, so an outage does not harm it.
     """
 
     elapsed_s: float
@@ -101,11 +114,12 @@ class MigrationProgress(msgspec.Struct, frozen=True):
     rounds: int
     sent_mib: float = 0.0
     dirty_mibps: float = 0.0
+    can_wait: bool = False
 
     def __str__(self) -> str:
-        text = f"{self.done_pct:.0f} %, {self.rate_mibps:.0f} MiB/s"
+        text = f"{self.done_pct:.0f} %, {_rate(self.rate_mibps)}"
         if self.left_s is not None:
-            return f"{text}, {self.left_s:.0f} s left"
+            return f"{text}, {lasted(self.left_s)} left"
         # The rate is 0 before its first measurement, and while the link stalls.
         return f"{text}, slowing the guest down, which writes too fast" if self.rate_mibps > 0 else text
 
@@ -143,15 +157,21 @@ class Pace:
         last, self._last = self._last, progress
         if progress is not None and (last is None or _amounts(progress) != _amounts(last)):
             self._moved_s = now_s
-        silent_s = STALLED_S if progress else SETUP_TIMEOUT_S
+        silent_s = (STANDSTILL_S if progress.can_wait else STALLED_S) if progress else SETUP_TIMEOUT_S
         if now_s - self._moved_s > silent_s:
             raise OperationFailed(f"no memory got through for {silent_s:g} s")
         if progress and progress.sent_mib > COPIES_MAX * progress.memory_total_mib:
             raise OperationFailed(
-                f"the guest writes {progress.dirty_mibps:.0f} MiB/s to its memory,"
-                f" and {progress.rate_mibps:.0f} MiB/s get through",
+                f"the guest writes {_rate(progress.dirty_mibps)} to its memory,"
+                f" and {_rate(progress.rate_mibps)} get through",
                 hint=self._hint,
             )
+
+    def step(self, now_s: float, progress: MigrationProgress) -> Step:
+        if now_s - self._moved_s < NOTICE_S:
+            return Step(str(progress), progress.sent_mib)
+        name = f"copying its memory: {progress.done_pct:.0f} %"
+        return Step(name, progress.sent_mib, obstacle="nothing reaches the destination")
 
     @property
     def wants_post_copy(self) -> bool:

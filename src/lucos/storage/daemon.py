@@ -255,6 +255,7 @@ def serve(
             operations.append(operation(protocol.Stay)(upkeep.stay))
         if tunnel:
             operations.append(operation(protocol.Leave)(tunnel.open))
+            operations.append(operation(protocol.SetTunnelTimeout)(tunnel.set_timeout))
         owners.wait_started()
         stack.enter_context(control.answering(settings.folder, operations))
         gc.freeze()

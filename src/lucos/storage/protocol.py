@@ -349,6 +349,14 @@ class Leave(Request[Way]):
     vm: str
 
 
+@request("set_tunnel_timeout")
+class SetTunnelTimeout(Request[None]):
+    """Set how long the other host of a migration may be silent; see `TunnelTimeout`."""
+
+    disk: str
+    timeout_s: float
+
+
 @request("keep")
 class Keep(Request[None]):
     """Cancel the migration of a disk."""

@@ -61,7 +61,9 @@ async def suspend(stalls_s: float, told: list[str], *, aborts: bool = True) -> t
 def test_a_save_may_take_as_long_as_it_moves() -> None:
     told: list[str] = []
     assert in_virtual_time(suspend(inf, told))[0] == ("", True)
-    assert any(text.startswith("saving its memory: 50 % of 512.0 GiB, 200 MiB/s, 13") for text in told)
+    assert any(
+        text.startswith("saving its memory: 50 % of 512.0 GiB, 200 MiB/s, 22 min left") for text in told
+    )
 
 
 @pytest.mark.parametrize("aborts", [True, False])

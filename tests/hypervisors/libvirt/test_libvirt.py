@@ -7,7 +7,7 @@ import os
 import re
 import subprocess
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
 from pwd import getpwnam
@@ -23,9 +23,11 @@ from lucos.common.errors import EnvironmentMissing, ErrorKind, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.conformance import BOARD, SCENARIOS, SLOW_MIBPS, VM, Client, Scenario
+from lucos.hypervisors.timeouts import STALLED_S
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import FileStore
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import Boot, DataDisk, Kill, Migrate, Resume, Shutdown, Suspend, VmSpec, VmState, shared
 
 pytestmark = pytest.mark.lab
@@ -341,25 +343,78 @@ def test_a_guest_is_killed_while_its_memory_is_saved_or_loaded(play: Play) -> No
     play(scenario)
 
 
+@contextmanager
+def outage(driver: LibvirtDriver) -> Iterator[None]:
+    driver.hosts["h1"].run("ip", "link", "set", "eth0", "down")
+    try:
+        yield
+    finally:
+        driver.hosts["h1"].run("ip", "link", "set", "eth0", "up")
+
+
+async def start_copying_memory(driver: LibvirtDriver, client: Client) -> int:
+    await client.boot("tick")
+    await driver.guest_up()
+    call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=SLOW_MIBPS, timeout_s=0.0)
+    await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
+    await driver.copying("h1")
+    return call_id
+
+
+async def until_it_waits(driver: LibvirtDriver) -> None:
+    steps = driver.adapters["h1"]._migrations.waiting
+    await asyncio.to_thread(wait_until, lambda: VM in steps and steps[VM].obstacle, PATIENCE_S, "the notice")
+
+
 @pytest.mark.slow
-def test_a_destination_cut_off_in_mid_copy(play: Play) -> None:
+def test_the_memory_transfer_rides_out_an_outage(play: Play) -> None:
     async def scenario(driver: LibvirtDriver) -> None:
-        client, h1 = Client(driver), driver.hosts["h1"]
-        await client.boot("tick")
-        await driver.guest_up()
-        call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=SLOW_MIBPS)
-        await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
-        await driver.copying("h1")
-        h1.run("ip", "link", "set", "eth0", "down")
-        try:
-            failed = await client.end(call_id)
-        finally:
-            h1.run("ip", "link", "set", "eth0", "up")
-        assert (failed.ok, failed.kind) == (False, "Unreachable")
-        assert "still here, running" in failed.error
+        call_id = await start_copying_memory(driver, client := Client(driver))
+        with outage(driver):
+            await until_it_waits(driver)
+            await asyncio.sleep(STALLED_S)
+            await driver.more_ticks()
+        await driver.adapters["h1"]._call(VM, lambda d: d.find(VM).migrateSetMaxSpeed(1000))
+        assert (await client.end(call_id)).error == ""
         await driver.more_ticks()
         driver.assert_one_unbroken_life()
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_a_guest_that_is_paused_for_the_switchover_does_not_wait_for_the_outage(play: Play) -> None:
+    async def scenario(driver: LibvirtDriver) -> None:
+        call_id = await start_copying_memory(driver, client := Client(driver))
+        h1 = driver.hosts["h1"]
+        domain = await driver.adapters["h1"]._call(VM, lambda d: d.find(VM))
+        h1.run(*"tc qdisc add dev eth0 root tbf rate 8mbit burst 32k limit 150k".split())  # noqa: SIM905
+        try:
+            domain.migrateSetMaxDowntime(2_000_000)
+            await asyncio.to_thread(wait_until, lambda: domain.state()[0] != 1, PATIENCE_S, "the pause")
+            with outage(driver):
+                assert "still here, running" in (await client.end(call_id)).error
+                await driver.more_ticks()
+        finally:
+            h1.run("tc", "qdisc", "del", "dev", "eth0", "root")
         await driver.until(lambda: driver.changes["h2"][-1].change == "migration-failed", "its end at h2")
+        driver.assert_one_unbroken_life()
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_each_end_aborts_a_migration_without_the_other(play: Play) -> None:
+    async def scenario(driver: LibvirtDriver) -> None:
+        call_id = await start_copying_memory(driver, client := Client(driver))
+        with outage(driver):
+            await until_it_waits(driver)
+            driver.tell("h1", AbortMigration(VM))
+            assert "still here, running" in (await client.end(call_id)).error
+            driver.tell("h2", AbortMigration(VM))
+            await driver.until(lambda: driver.changes["h2"][-1].change == "migration-failed", "its end at h2")
+        await driver.more_ticks()
+        driver.assert_one_unbroken_life()
         assert await client.sample("h2") == {}
         await client.done(Migrate(VM, "h1", "h2"))
 

@@ -97,10 +97,11 @@ class Host:
         self._stack.close()
 
     def sweep(self) -> None:
-        """As after a quarter of an hour in which no replica was written."""
+        """As after a day in which no replica was written."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(secondaries, "SILENT_S", -1.0)
-            patch.setattr(secondaries, "PARTIAL_S", 0.0)
+            patch.setattr(secondaries, "RESUME_MIN_S", 0.0)
+            patch.setattr(secondaries, "RESUME_MAX_S", 0.0)
             for _ in range(2):
                 self.disks.replication.sweep()
 

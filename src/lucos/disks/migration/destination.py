@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from lucos.common.atomic_files import sync_folder
-from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.disks.guest.folders import Label
 from lucos.disks.migration.disk_transfer import Expected, RemoteDisk
 from lucos.disks.migration.incoming_disk import IncomingDisk
@@ -19,7 +19,7 @@ from lucos.disks.replicas.state import State
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.disks.state.record import DiskState
 from lucos.disks.state.served_disks import ServedDisks
-from lucos.images.stores import NoObject
+from lucos.images.stores import NoObject, StoreFailed
 
 
 class MigrationDestination:
@@ -140,13 +140,14 @@ class MigrationDestination:
     def elsewhere_bytes(self, disks: list[str]) -> int | None:
         """Bytes of these disks still to fetch from the migration source; None once they are complete.
 
-        Raises `OperationFailed` while that copy fails.
+        Raises `LucError` while that copy fails: `Unreachable` if the source is at fault.
         """
         mirrors = (self._disks.folder(disk).mirror for disk in disks)
         left = []
         for mirror in (mirror for mirror in mirrors if mirror and not mirror.whole):
             if error := mirror.pull_error:
-                raise OperationFailed(f"its last move has not ended: {cause_of(error)}")
+                kind = Unreachable if isinstance(error, StoreFailed) else OperationFailed
+                raise kind(f"its last move has not ended: {cause_of(error)}")
             with suppress(ValueError):  # it has just been closed
                 left.append(mirror.elsewhere_bytes)
         return sum(left) if left else None

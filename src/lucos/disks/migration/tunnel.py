@@ -14,13 +14,15 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from threading import Event, Thread
+from weakref import WeakValueDictionary
 
 import msgspec
 
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.disks.guest.guest_disks import GuestDisks
+from lucos.disks.migration.keepalive import LibvirtSocket, TunnelTimeout
 from lucos.disks.service.qemu_user import QemuUser, reserve
-from lucos.disks.service.streams import relay
+from lucos.disks.service.streams import SILENT_S, relay
 from lucos.images.stores.chunk_server import Handler
 from lucos.images.stores.wire import Answer, Connection, Dialler, Frame, Op
 
@@ -30,6 +32,8 @@ that is called `*.tunnelmigrate.dest.VM`, or by our own rule `*.libvirt-UUID`.
 """
 BEGUN_S = 60.0
 """Timeout for libvirtd to start a prepared migration."""
+OUTAGE_S = 330.0
+"""The tunnel's timeout while no guest waits. The source's agent gives up earlier, and says why."""
 DRIVE_CHECK_S = 0.25
 _ADDRESS_BYTES_MAX = 107
 
@@ -74,6 +78,12 @@ class Tunnel:
         self._libvirt = libvirt
         self._user = user
         self._meeting = meeting
+        self._timeouts = WeakValueDictionary[str, TunnelTimeout]()
+
+    def set_timeout(self, disk: str, timeout_s: float) -> None:
+        """Override the timeout at this end of a VM's tunnel, if it has one."""
+        if timeout := self._timeouts.get(disk):
+            timeout.override(timeout_s)
 
     # --- The host that a VM leaves ----------------------------------------------------------------------
 
@@ -106,14 +116,16 @@ class Tunnel:
         return way
 
     def _lead(self, libvirt: _UnixListener, memory: _UnixListener, disk: str, dialler: Dialler) -> None:
+        timeout = self._timeouts[disk] = TunnelTimeout(SILENT_S)
+
         def send_memory() -> None:
             while guest := memory.accept():
-                Thread(target=_cross, args=(guest, dialler, Op.MEMORY, disk), daemon=True).start()
+                Thread(target=_cross, args=(guest, dialler, Op.MEMORY, disk, timeout), daemon=True).start()
 
         with libvirt, memory:
             Thread(target=send_memory, name="memory", daemon=True).start()
             if asking := libvirt.accept(BEGUN_S):
-                _cross(asking, dialler, Op.LIBVIRT, disk)
+                _cross(asking, dialler, Op.LIBVIRT, disk, timeout)
 
     # --- The host that it comes to ----------------------------------------------------------------------
 
@@ -125,8 +137,9 @@ class Tunnel:
             self._meeting_of(frame.key)
             self._open_meeting()
             place = next((path for path in self._libvirt if path.exists()), self._libvirt[0])
+            timeout = self._timeouts[frame.key] = TunnelTimeout(OUTAGE_S)
             with _let_in(connection, place, "libvirtd") as libvirtd:
-                relay(libvirtd, connection.sock)
+                relay(LibvirtSocket(libvirtd, timeout), connection.sock, timeout)
 
         def memory(connection: Connection, frame: Frame) -> None:
             place, done = self._meeting / self._meeting_of(frame.key), Event()
@@ -135,7 +148,7 @@ class Tunnel:
                 watch = Thread(target=self._watch_drive, args=(frame.key, qemu, done), daemon=True)
                 watch.start()
                 try:
-                    relay(qemu, connection.sock)
+                    relay(qemu, connection.sock, self._timeouts.get(frame.key, TunnelTimeout(SILENT_S)))
                 finally:
                     done.set()
                     watch.join()
@@ -222,12 +235,12 @@ def _ask(connection: Connection, op: Op, disk: str) -> None:
         raise Unreachable(f"the disk service there does not answer: {error.strerror or error}") from None
 
 
-def _cross(here: socket.socket, dialler: Dialler, op: Op, disk: str) -> None:
+def _cross(here: socket.socket, dialler: Dialler, op: Op, disk: str, timeout: TunnelTimeout) -> None:
     with closing(here):
         try:
             with closing(_connect(dialler)) as there:
                 _ask(there, op, disk)
-                relay(here, there.sock)
+                relay(LibvirtSocket(here, timeout) if op is Op.LIBVIRT else here, there.sock, timeout)
         except LucError as error:
             log.warning("the migration of the VM with disk %s: %s", disk, error)
 

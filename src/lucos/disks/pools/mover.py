@@ -189,8 +189,9 @@ class PoolMover:
         self._table.check(folder.record.pool)
         if not to or self._waits(kind, name):
             return
-        if kind is not self._kinds[0] and is_diskless(source):  # the disk's host then makes another replica
-            self._disks.replication.secondaries.drop(name)
+        secondaries = self._disks.replication.secondaries
+        if kind is not self._kinds[0] and (is_diskless(source) or secondaries.precopy_of(name)):
+            secondaries.drop(name)  # the disk's host makes another if it needs one
             return
         key, stamp, mirror = self._table.choose(to), _stamp(source), kind.open_mirror(name)
         total_bytes = (data_bytes if is_shared(folder.record.pool) else allocated_bytes)(source)

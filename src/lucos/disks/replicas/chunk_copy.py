@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
+from math import inf
 from time import monotonic, sleep
 
 from lucos.disks.mirrors.local.blocks import BLOCKS
@@ -22,6 +23,8 @@ TURN_BYTES = 4 << 20
 """Bytes that a stream claims at a time. Their suspect chunks are compared in one request."""
 STREAM_S = 0.004
 """Round-trip time per additional stream. On a low-latency link, streams only compete."""
+CONFIRM_S = 5.0
+"""Flush interval on a slow link. After an outage, all since the last flush is sent again."""
 
 
 class ChunkCopy(ABC):
@@ -33,7 +36,7 @@ class ChunkCopy(ABC):
         self._throttle = Throttle(rate_bytes_s)
         self._marked: Iterator[tuple[int, int]] = iter(())
         self._zeros = bytes(self._local.chunk_bytes)
-        self._unflushed_bytes = 0
+        self._unflushed_bytes, self._flush_due_s = 0, monotonic() + CONFIRM_S
 
     @abstractmethod
     def _differing(self, connection: Connection, turn: dict[int, int]) -> list[int]:
@@ -67,6 +70,7 @@ class ChunkCopy(ABC):
                 chunks = self._differing(connection, turn)
                 for at in range(0, len(chunks), at_once):
                     self._rest(self._send(connection, chunks[at : at + at_once], buffer))
+                    self._flush_if_due(0)
                 self._flush_if_due(len(turn) * self._local.chunk_bytes)
             link.give_back(connection)
         except BaseException as error:
@@ -102,9 +106,12 @@ class ChunkCopy(ABC):
 
     def _flush_if_due(self, size_bytes: int) -> None:
         with self._follower.lock:
-            due, self._unflushed_bytes = divmod(self._unflushed_bytes + size_bytes, FLUSH_BYTES)
-        if due:
-            self._flush(After.FLUSH)
+            self._unflushed_bytes += size_bytes
+            if self._unflushed_bytes < FLUSH_BYTES and monotonic() < self._flush_due_s:
+                return
+            self._unflushed_bytes, self._flush_due_s = 0, inf
+        self._flush(After.FLUSH)
+        self._flush_due_s = monotonic() + CONFIRM_S
 
     def _flush(self, after: After) -> bool:
         return self._follower.request(self._link, after, patient=True)()

@@ -18,12 +18,15 @@ from lucos.disks.replicas.bitmap import Bitmap
 from lucos.disks.replicas.link import Link
 from lucos.disks.replicas.protocol import (
     FLUSH_MAX_S,
+    RESUME_MAX_S,
+    RESUME_MIN_S,
     STALLED_S,
     After,
     Opening,
     Rebase,
     RemoteReplica,
     Sealing,
+    Unheard,
     encode_change,
     new_id,
 )
@@ -63,10 +66,12 @@ class Follower:
         """The replica is known to need no data."""
         self.awaited = False
         """The migration source's copy, which becomes a replica once this host has the whole disk."""
+        self.precopy_of = ""
+        """See `Opening`."""
         self.error: BaseException | None = None
         self.failures = 0
         """Failed sessions since the replica last made progress."""
-        self.heard_s = monotonic()
+        self.heard_s = self._created_s = monotonic()
         self._flusher = Thread()
 
     @property
@@ -78,6 +83,16 @@ class Follower:
     def left_bytes(self) -> int:
         link = self.link
         return (link.replay_bytes if link else 0) or self.behind.count << self._shift
+
+    @property
+    def is_unreachable(self) -> bool:
+        return self.link is None and isinstance(self.error, OSError | Unheard)
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether an interrupted copy is still kept."""
+        kept_s = min(max(self.heard_s - self._created_s, RESUME_MIN_S), RESUME_MAX_S)
+        return monotonic() - self.heard_s < kept_s
 
     def change(self, kind: int, offset: int, size_bytes: int, data: Data = b"") -> None:
         if self.diskless:
@@ -108,6 +123,7 @@ class Follower:
                 new_bytes,
                 seals=mirror.seals.lasting,
                 pool=self.remote.pool,
+                precopy_of=self.precopy_of,
             )
             with proven(mirror.local.folder) as shared:
                 link = Link(self.remote, replace(opening, shared=shared))

@@ -44,7 +44,9 @@ from lucos.model.vm.pools import DEFAULT_POOL
 POLL_S, SOON_S = 2.0, 0.05
 PATIENCE_S = 8.0
 """How long after a replica's last answer flushes wait for one. Then the disk is degraded."""
-FAILURES_MAX = 3
+FAILURES_MAX, BREAKS_MAX = 3, 10
+"""How many sessions in a row may end without progress: by an error, and by the network."""
+RECONNECT = Backoff(SOON_S, 10.0)
 HOSTS_TRIED, SEARCH_S = 4, 10.0
 FLUSH_S, PENDING_MAX = 30.0, 65536
 """The time and the number of pending chunks after which a replica is flushed without the guest."""
@@ -53,7 +55,7 @@ PLACE_S = 30.0
 RECHECK_S = 300.0
 """Interval for re-reading the replica's record, as the registry may have been restored from a backup."""
 UNASKED_S, ANNOUNCED_S = 600.0, 86_400.0
-"""Expiry of a migration's pre-copy: after the last status request, and after the memory transfer starts."""
+"""A pre-copy pauses after this long without a status request: before and during the memory transfer."""
 _DATA, _ZEROS, _HOLE = int(Kind.DATA), int(Kind.ZEROS), int(Kind.HOLE)
 
 log = logging.getLogger(__name__)
@@ -104,7 +106,9 @@ class Primary:
         self._followers: tuple[Follower, ...] = ()
         self._replicas: tuple[Follower, ...] = ()  # those of them that are not only for a move
         self._destination: Follower | None = None
-        self._destination_address, self._wanted_s = "", 0.0
+        self._paused: Follower | None = None  # an earlier destination, whose `behind` is kept up to date
+        self._destination_address, self._asked_s, self._announced = "", 0.0, False
+        self._reconnect_s = self._reconnect_pause_s = 0.0
         self._resyncs: list[Thread] = []
         self._polling = RLock()  # for changes of these
         self._recording = Lock()  # for changes of records
@@ -218,7 +222,7 @@ class Primary:
 
     @property
     def is_idle(self) -> bool:
-        return self.holder is None and self._destination is None
+        return self.holder is None and self._destination is None and self._paused is None
 
     @property
     def recorded_replica(self) -> str:
@@ -276,6 +280,7 @@ class Primary:
                 for follower in self._replicas:
                     self._remove(follower)
             elif holder and self.holder is None:
+                self.mirror.tap(self)
                 self._strays, self._exposed_s, self.holder = True, monotonic(), holder
             self.policy, self._search_s = policy, -inf
         self._notify()
@@ -329,42 +334,81 @@ class Primary:
     def precopy(self, address: str, rate_bytes_s: float) -> int | None:
         """Sync the disk to the host at `address`. Returns the bytes left; None if done or unsupported.
 
-        Raises `LucError` if the copy has failed.
+        Raises `Unreachable` during an outage, after which the copy continues. Other errors are final.
         """
         with self._polling:
             if self._closing.is_set():
                 raise OperationFailed("its disk was closed meanwhile")
-            if address != self._destination_address:
+            if address != self._destination_address or (self._is_copy_lost() and not self._announced):
                 self.cancel()
-            self._destination_address, self._wanted_s = address, monotonic() + UNASKED_S
+            self._destination_address, self._asked_s = address, monotonic()
             try:
                 follower = self._destination = self._destination or self._follower_at(address, rate_bytes_s)
             except Unheard:
                 return None
             except FAILURES as error:
-                raise _not_copied(error) from None
-            if follower.link is None:
-                self._connect(follower, rate_bytes_s)
-            if follower.awaited and not self._is_overdue(follower):
-                return follower.left_bytes
-            if follower.link is None or follower.failures >= FAILURES_MAX:
-                self.cancel()
-                raise _not_copied(follower.error)
-            return None if follower.in_step else follower.left_bytes
+                raise _not_copied(error, passing=isinstance(error, OSError)) from None
+            if (
+                follower.failures >= (BREAKS_MAX if follower.is_unreachable else FAILURES_MAX)
+                and follower.error
+            ):
+                raise _not_copied(follower.error, passing=False)
+            self._reconnect(follower, rate_bytes_s)
+            if follower.link or self._is_copy_lost() or (follower.awaited and not self._is_overdue(follower)):
+                return None if follower.in_step else follower.left_bytes
+            raise _not_copied(follower.error, passing=True)
+
+    def _is_copy_lost(self) -> bool:
+        follower = self._destination
+        return (
+            follower is not None and isinstance(follower.error, NoObject) and follower not in self._replicas
+        )
+
+    def _reconnect(self, follower: Follower, rate_bytes_s: float) -> None:
+        if follower.link is None and monotonic() >= self._reconnect_s:
+            self._connect(follower, rate_bytes_s)
+            self._reconnect_pause_s = RECONNECT.after(self._reconnect_pause_s)
+            self._reconnect_s = monotonic() + self._reconnect_pause_s
+        elif follower.link and not follower.failures:
+            self._reconnect_s = self._reconnect_pause_s = 0.0
 
     def announce(self, address: str) -> str:
         """The id of the replica at `address` that may take the disk over, or ""."""
         if (follower := self._destination) is None or address != self._destination_address:
             return ""
-        self._wanted_s = monotonic() + ANNOUNCED_S
+        self._announced = True
         return follower.remote.id
 
     def cancel(self) -> None:
-        """Cancel the pre-copy of a migration."""
+        """Pause the pre-copy of a migration. The next one to that host resumes it."""
         with self._polling:
-            follower, self._destination = self._destination, None
-            if follower and follower not in self._replicas:
+            follower, self._destination, self._announced = self._destination, None, False
+            self._reconnect_s = self._reconnect_pause_s = 0.0
+            if follower is None or follower in self._replicas:
+                return
+            useless = follower.diskless or isinstance(follower.error, NoObject) or self._closing.is_set()
+            if useless or not follower.precopy_of:
                 self._remove(follower)
+                return
+            self._paused = follower
+            if link := follower.link:
+                follower.lose(link, None)
+
+    def _discard_paused(self) -> None:
+        follower, self._paused = self._paused, None
+        if follower:
+            self._remove(follower)
+            Thread(target=_drop, args=(follower,), name="replica-drop", daemon=True).start()
+
+    def _expire_precopy(self) -> None:
+        if self._destination and monotonic() - self._asked_s > (
+            ANNOUNCED_S if self._announced else UNASKED_S
+        ):
+            self.cancel()
+        if self._paused and not self._paused.is_resumable:
+            self._discard_paused()
+            if self.is_idle:  # a tap keeps the guest's writes off the fast path
+                self.mirror.tap(None)
 
     def hand_over(self, replica: str) -> HandoverResult:
         """Stop replicating a frozen disk. Its records pass to the destination, which has `replica`."""
@@ -379,6 +423,7 @@ class Primary:
             )
             self.holder = None  # the guest's former QEMU flushes once more
         for follower in (each for each in self._followers if each.remote.id == replica):
+            self._paused = None if follower is self._paused else self._paused
             with follower.lock:
                 return HandoverResult(
                     state, replica, follower.behind.flags() if follower.behind.count else b""
@@ -387,12 +432,15 @@ class Primary:
 
     def close(self) -> None:
         """Stop replicating and save the state, once the disk takes no more writes."""
+        if self._destination and not self._announced:
+            self.cancel()
         self._end()
         self._thread.join()
         with self._polling:
             self._cut_all()
             for resync in self._resyncs:
                 resync.join()
+            self._discard_paused()
             with suppress(OSError):  # then the next one goes by the activity log
                 self._save(closed=True)
 
@@ -403,8 +451,7 @@ class Primary:
         with self._polling:
             if self._closing.is_set() or monotonic() < self._superseded_s:
                 return
-            if self._destination and monotonic() > self._wanted_s:
-                self.cancel()
+            self._expire_precopy()
             for follower in self._followers:
                 if link := follower.link:
                     self._tend(follower, link)
@@ -429,7 +476,8 @@ class Primary:
     def _replicate(self, holder: Holder) -> None:
         for follower in self._replicas:
             gone = isinstance(follower.error, NoObject) and follower.link is None and not follower.awaited
-            if gone or (self._is_overdue(follower) and not (follower.worth_keeping or follower.record)):
+            kept = follower.worth_keeping or follower.record or _is_interrupted(follower)
+            if gone or (self._is_overdue(follower) and not kept):
                 with self._recording:
                     self._strays |= bool(follower.record)
                     self._remove(follower)
@@ -497,7 +545,9 @@ class Primary:
         failed = {follower.node for follower in self._replicas}
         nearest = [peer for peer in self._neighbours.nearest() if peer.name not in taken]
         found = candidates(nearest, self._neighbours.site, self.policy, better_than, failed)
-        why = "no other host is there"
+        interrupted = {follower.node for follower in self._replicas if _is_interrupted(follower)}
+        found = [peer for peer in found if peer.name not in interrupted]  # their copies resume
+        why = "" if interrupted else "no other host is there"
         if found:
             holder.check()
         tried = 0
@@ -561,6 +611,7 @@ class Primary:
     def _create(self, node: str, address: str, rate_bytes_s: float, *, replica: bool) -> Follower:
         """Create a replica and its follower, and start sending all uncommitted chunks."""
         follower = self._new(new_id(), node, address)
+        follower.precopy_of = "" if replica else self.mirror.local.folder.name
         self._followers += (follower,)  # first, so that it gets each change that the states lack
         flags = self.mirror.local.masks.flags(DIRTY, FROZEN, TAKEN, ELSEWHERE, LOST)
         with follower.lock:
@@ -591,6 +642,9 @@ class Primary:
             follower.awaited = False
 
     def _resync(self, follower: Follower, link: Link, rate_bytes_s: float) -> None:
+        if self._closing.is_set():  # a handover has missed this session, and relies on `behind`
+            follower.lose(link, None)
+            return
         try:
             # A replica on record may be promoted at any time, so it never goes back to a seal.
             if not (follower.record or follower.diskless) and begin_replay(follower, link):
@@ -605,6 +659,13 @@ class Primary:
 
     def _follower_at(self, address: str, rate_bytes_s: float) -> Follower:
         there = next((each for each in self._replicas if self._is_at(each, address)), None)
+        paused = self._paused
+        if paused and not there and (paused.address, paused.remote.pool) == (address, self.policy.pool):
+            self._paused, paused.failures = None, 0
+            return paused
+        if self.is_idle:
+            self.mirror.tap(self)
+        self._discard_paused()
         return there or self._create("the next host", address, rate_bytes_s, replica=False)
 
     def _is_at(self, follower: Follower, address: str) -> bool:
@@ -624,8 +685,7 @@ class Primary:
         self._followers = tuple(each for each in self._followers if each is not follower)
         if link := follower.link:
             follower.lose(link, None)
-            with suppress(*FAILURES):  # that host also finds out by itself
-                follower.remote.drop()
+            _drop(follower)
 
     def _is_overdue(self, follower: Follower) -> bool:
         if follower.in_step or (follower.link and follower.failures < FAILURES_MAX):
@@ -705,8 +765,17 @@ class Primary:
         return Known(it.remote.id, it.node, it.address, it.record, *marks, pages, it.seals)
 
 
-def _not_copied(error: BaseException | None) -> LucError:
-    kind = Unreachable if isinstance(error, OSError) else OperationFailed
+def _drop(follower: Follower) -> None:
+    with suppress(*FAILURES):  # that host also finds out by itself
+        follower.remote.drop()
+
+
+def _is_interrupted(follower: Follower) -> bool:
+    return follower.is_unreachable and follower.is_resumable and not follower.awaited
+
+
+def _not_copied(error: BaseException | None, *, passing: bool) -> LucError:
+    kind = Unreachable if passing else OperationFailed
     return kind(
         f"its disk cannot be copied: that host {_failure(error)}", hint="luc doctor --all checks all hosts"
     )

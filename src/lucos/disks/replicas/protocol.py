@@ -25,6 +25,8 @@ STALLED_S, FLUSH_MAX_S = 20.0, 600.0
 """How long a guest waits for the other host's drive, and how long any other flush may take."""
 DEAD_S = 8.0
 """Timeout after which a silent replica host counts as dead."""
+RESUME_MIN_S, RESUME_MAX_S = 3600.0, 86_400.0
+"""An interrupted copy is kept for as long as it has taken, within these bounds."""
 OPENED = b"replica with seals\0"
 """Precedes an `Opened`, to tell it from a root."""
 RECOVERED_NOTE = "as the VM flushed it on a lost host"
@@ -72,6 +74,8 @@ class Opening(msgspec.Struct, frozen=True):
     pool: str = DEFAULT_POOL
     shared: Location | None = None
     """A host that sees the disk there keeps a diskless replica."""
+    precopy_of: str = ""
+    """The disk, if the copy only serves its migration. A new one replaces earlier copies of that disk."""
 
 
 @ready

@@ -45,6 +45,8 @@ from lucos.disks.replicas.protocol import (
     CHANGE,
     OPENED,
     RECOVERED_NOTE,
+    RESUME_MAX_S,
+    RESUME_MIN_S,
     STALLED_S,
     After,
     Kind,
@@ -69,10 +71,10 @@ FENCED = "sealed"
 """Marker file: the replica was committed after its primary was lost, and refuses that primary's writes."""
 COUNTED = "counted"
 """Marker file: the replica was recorded as in sync, so it may have the only copy of some writes."""
+PRECOPY = "precopy"
+"""Marker file with the name of the disk for whose migration the replica was made."""
 SILENT_S = 60.0
 """Idle timeout of a session."""
-PARTIAL_S = 600.0
-"""How long an unfinished first copy is kept without a session, as the primary may resume it."""
 PINNED_S = 60.0
 """How long a replica stays in its pool for a promotion that has been announced."""
 BUFFER_BYTES = 1 << 20
@@ -101,10 +103,9 @@ class Session:
 
     def apply(self, number: int, after: int, changes: memoryview) -> None:
         with self._changed:
-            if self._applied != number - 1 and not self._changed.wait_for(
-                lambda: self._ended or self._applied == number - 1, 2 * STALLED_S
-            ):
-                self.fail("a batch never came")
+            while not self._ended and self._applied != number - 1:
+                if not self._changed.wait(2 * STALLED_S):  # each batch that is applied wakes it
+                    self.fail("a batch never came")
             self._check()
             try:
                 # Other copies may have taken the space that was free when this one began.
@@ -280,6 +281,8 @@ class Secondaries:
             it.stat().st_nlink > 1 for it in folder.glob(f"{DISK}*")
         ):
             return "a migration"
+        if self.precopy_of(name):
+            return "" if self._is_silent(name) else "a migration"
         return "" if (folder / COUNTED).exists() else "its first sync"
 
     @contextmanager
@@ -313,7 +316,7 @@ class Secondaries:
             del self._mirrors[replica]
             self._forget(replica)
             self.gone = True
-            for mark in (DISKLESS, PARTIAL, FENCED, COUNTED):
+            for mark in (DISKLESS, PARTIAL, FENCED, COUNTED, PRECOPY):
                 (folder / mark).unlink(missing_ok=True)
             return mirror
 
@@ -372,13 +375,19 @@ class Secondaries:
             folder, key = self._folder(replica), self._entry(replica).record.pool
             if self._pools.problem(key) and not self._pools.is_removed(key):
                 continue
-            if now_s - before[replica] < PARTIAL_S and (folder / PARTIAL).exists():
+            if now_s - before[replica] < _resumable_s(folder):
                 continue
             if (folder / COUNTED).exists() and self.has(replica) and not self._is_orphan(replica):
                 counted.append(replica)
             else:
                 self.drop_idle(replica)
         return counted
+
+    def precopy_of(self, replica: str) -> str:
+        with suppress(OSError, ValueError):
+            if self.has(replica):
+                return (self._folder(replica) / PRECOPY).read_text()
+        return ""
 
     def _closable(self) -> list[str]:
         return [it for it in [*self._mirrors] if not self._pools.hangs(self._entry(it).record.pool)]
@@ -397,7 +406,11 @@ class Secondaries:
         replica, opening = frame.key, msgspec.msgpack.decode(payload, type=Opening)
         shared = self._shared_key(opening.shared, opening.pool)
         if opening.new_bytes is not None:
+            self._drop_precopies(opening.precopy_of)
             self._create(replica, opening.base, 0 if shared else opening.new_bytes, opening.pool)
+            if opening.precopy_of and not shared:
+                with _failing():
+                    write_durably(self._folder(replica) / PRECOPY, opening.precopy_of.encode())
         with self.locks.held(replica), _failing():
             if (self._existing(replica) / FENCED).exists():
                 raise NoObject("the replica takes no more writes")
@@ -410,6 +423,12 @@ class Secondaries:
             if shared or self.is_diskless(replica):
                 raise NoObject("the disk has moved into or out of a shared pool")
             return self._begin_session(replica, opening)
+
+    def _drop_precopies(self, disk: str) -> None:
+        """The source starts anew, so it no longer knows what these copies lack."""
+        for replica in [*self._known] if disk else ():
+            if self.precopy_of(replica) == disk:
+                self.drop(replica)
 
     def _begin_session(self, replica: str, opening: Opening) -> bytes:
         with self._alone(replica, opening.size_bytes) as mirror:
@@ -611,6 +630,14 @@ class Secondaries:
                 raise StoreFailed(self._pools.problem(key))
             raise NoObject("it has no such replica")
         return self._folder(replica)
+
+
+def _resumable_s(folder: Path) -> float:
+    """How long a replica without session or record waits for its primary, if space allows."""
+    for marker, kept_s in ((PRECOPY, RESUME_MAX_S), (PARTIAL, RESUME_MIN_S)):
+        if (folder / marker).exists() and measure_drive(folder).room_bytes > BUFFER_BYTES:
+            return kept_s
+    return 0.0
 
 
 @contextmanager

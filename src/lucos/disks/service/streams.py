@@ -9,28 +9,45 @@ from __future__ import annotations
 import select
 import socket
 import ssl
+import struct
 from collections.abc import Callable
 from contextlib import suppress
 from threading import Event, Lock, Thread
+from typing import Protocol
 
 DRAIN_TIMEOUT_S = 10.0
 """Idle timeout of the remaining direction after one direction has closed."""
 BUFFER_BYTES = 512 * 1024
 SILENT_S = 20
 """Time without any packet, even an ACK, after which the other host counts as dead."""
+_CHECK_S, _KERNEL_TIMEOUT_S = 0.5, 900
+_LAST_RECEIVED = struct.Struct("52xII")
+"""`tcpi_last_data_recv` and `tcpi_last_ack_recv` of Linux's `tcp_info`, in ms."""
 
 
-def relay(near: socket.socket, far: socket.socket) -> None:
-    """Relay in both directions until both have ended, then close the sockets. `far` is the remote one."""
-    _watch(far)
-    near.setblocking(True)
+class End(Protocol):
+    def recv_into(self, buffer: memoryview, /) -> int: ...
+    def sendall(self, data: memoryview, /) -> None: ...
+    def shutdown(self, how: int, /) -> None: ...
+
+
+def relay(near: End, far: socket.socket, timeout_s: Callable[[], float]) -> None:
+    """Relay until both directions have ended, or the host at `far` has been silent for `timeout_s`.
+
+    `near` must block. Closes `far`.
+    """
+    _probe(far, _KERNEL_TIMEOUT_S)
     end = _LockedTlsSocket(far) if isinstance(far, ssl.SSLSocket) else far
     ended = Event()
     there, back = _Way(near, end, ended), _Way(end, near, ended)
-    ended.wait()
+    while not ended.wait(_CHECK_S):
+        if _silence_s(far) > timeout_s():
+            # Discard what is unsent, or it would arrive after the outage.
+            far.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            there.hang_up()
+    _probe(far, SILENT_S)
     for way in (there, back):
         way.finish()
-    near.close()
     far.close()
 
 
@@ -76,9 +93,7 @@ class _LockedTlsSocket:
 class _Way(Thread):
     """Copies one direction, from `source` to `sink`. Sets `ended` at EOF or on an error."""
 
-    def __init__(
-        self, source: socket.socket | _LockedTlsSocket, sink: socket.socket | _LockedTlsSocket, ended: Event
-    ) -> None:
+    def __init__(self, source: End, sink: End, ended: Event) -> None:
         super().__init__(name="stream", daemon=True)
         self._source = source
         self._sink = sink
@@ -94,7 +109,7 @@ class _Way(Thread):
                 self._moved += 1
             self._sink.shutdown(socket.SHUT_WR)
         except OSError:
-            self._hang_up()
+            self.hang_up()
         self._ended.set()
 
     def finish(self) -> None:
@@ -104,22 +119,26 @@ class _Way(Thread):
             moved = self._moved
             self.join(DRAIN_TIMEOUT_S)
         if self.is_alive():
-            self._hang_up()
+            self.hang_up()
             self.join()
 
-    def _hang_up(self) -> None:
+    def hang_up(self) -> None:
         for end in (self._source, self._sink):
             with suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
 
 
-def _watch(sock: socket.socket) -> None:
-    """Have the kernel end a connection to a host that is gone."""
+def _silence_s(sock: socket.socket) -> float:
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
+    return float(min(_LAST_RECEIVED.unpack(info))) / 1000
+
+
+def _probe(sock: socket.socket, timeout_s: int) -> None:
+    """Have the kernel probe an idle connection every second, and end it after `timeout_s` of silence."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
-        (socket.TCP_KEEPIDLE, SILENT_S // 4),
-        (socket.TCP_KEEPINTVL, SILENT_S // 4),
-        (socket.TCP_KEEPCNT, 3),
-        (socket.TCP_USER_TIMEOUT, SILENT_S * 1000),
+        (socket.TCP_KEEPIDLE, 1),
+        (socket.TCP_KEEPINTVL, 1),
+        (socket.TCP_USER_TIMEOUT, timeout_s * 1000),
     ):
         sock.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -434,6 +434,8 @@ class Adapter(ABC, Generic[M]):
             finally:
                 if not interrupts:
                     del busy[vm]
+                if what == "migrate":
+                    self._migrations.end(vm)
 
         if len(self._tasks) >= _TASKS_MAX:
             reply(Refused("too many calls are under way on this hypervisor", hint="try again later"))
@@ -445,6 +447,8 @@ class Adapter(ABC, Generic[M]):
             reply(Refused(f"{vm} is busy: {self._busy.get(vm, 'checkpoint')}", hint="wait for it to end"))
         else:
             busy[vm] = what
+            if what == "migrate":
+                self._migrations.begin(vm)
             self._spawn(run())
 
     async def _in(self, pool: ThreadPoolExecutor, call: Callable[[], T]) -> T:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from lucos.actors.ports import DomainChanged, Perform
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.disks.migration.tunnel import OUTAGE_S, Way
 from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.hypervisors.settings import HypervisorSettings
@@ -19,11 +22,20 @@ from lucos.hypervisors.timeouts import MigrationProgress, Pace, Step
 from lucos.model import VmSpec
 
 _MOVES_MAX = 64
-_POLL_S = 1.0
+_POLL_S, _SYNC_POLL_S = 1.0, 5.0
 _ABORT_TRIES = 30  # a second apart
 _STATISTICS_S = 2.0  # wait for the driver to report the downtime after the end
+_ABORTED_SILENCE_S = 5.0  # libvirt waits for the destination to confirm an abort
+_CLEANUP_S = 2.0  # wait for the disk service after an abort, as it may be waiting for a dead host
+_NOT_BEGUN = "aborted before it began; it is still here"
 
 T = TypeVar("T")
+
+
+class _Attempt:
+    def __init__(self) -> None:
+        self.aborted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.on_request = self.in_post_copy = False
 
 
 class Migrations:
@@ -42,54 +54,111 @@ class Migrations:
         self._call = call
         self._publish = publish
         self._quick = quick
-        # Each migration blocks a thread, maybe for hours, so they must not use the pool of other actions.
-        self._movers = ThreadPoolExecutor(_MOVES_MAX, "migration")
+        # Each migration blocks up to three threads, one for hours, so not those of other actions.
+        self._movers = ThreadPoolExecutor(3 * _MOVES_MAX, "migration")
         self._downtimes: dict[str, asyncio.Future[float]] = {}
-        self._aborts: dict[str, asyncio.Future[None]] = {}
-        self._cancelled: set[str] = set()
+        self._attempts: dict[str, _Attempt] = {}
+        self._cleanups: dict[str, asyncio.Task[None]] = {}
+        self._totals: dict[tuple[str, str, str], int] = {}  # of unfinished copies, by VM, address and step
         self.dispossessed: set[str] = set()
         """The boot disks of VMs that are being killed here, because their destination has taken over a disk.
         """
         self.waiting: dict[str, Step] = {}
-        """The progress of the disk copy that precedes each VM's migration."""
+        """The progress of each VM's migration."""
+
+    def begin(self, vm: str) -> None:
+        """Accept aborts from now until `end`, also before `run`."""
+        self._attempts.setdefault(vm, _Attempt())
+
+    def end(self, vm: str) -> None:
+        self._attempts.pop(vm, None)
+        self.waiting.pop(vm, None)
 
     async def run(self, vm: str, request: Perform) -> float:
         """Migrate `vm` and return its downtime in ms. An error says where the VM is now."""
-        disk, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
-        with self._disks.leaving(disk, spec):
-            downtime_ms = await self._move(vm, disk, spec, request)
-            await self._ask(partial(self._disks.gone, disk, spec))
-        return downtime_ms
+        self.begin(vm)
+        try:
+            disk, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
+            with self._disks.leaving(disk, spec):
+                downtime_ms = await self._move(vm, disk, spec, request)
+                await self._ask(partial(self._disks.gone, disk, spec))
+            return downtime_ms
+        finally:
+            self.end(vm)
+
+    async def _prepare(self, vm: str, disk: str, spec: VmSpec, address: str, cap_mibps: float) -> Way:
+        """Copy the disks and open the tunnel. An abort does not wait for calls to the destination."""
+        aborted, earlier = self._attempts[vm].aborted, self._cleanups.get(vm)
+
+        async def prepare() -> Way:
+            if earlier:
+                await asyncio.wait({earlier})
+            await self._copy_disks(vm, disk, spec, address, cap_mibps, aborted)
+            return await self._ask(partial(self._disks.leave, disk, address, spec))
+
+        async def clean_up() -> None:
+            await asyncio.gather(preparing, return_exceptions=True)
+            await self._ask(partial(self._disks.keep, disk, address, spec))
+            if self._cleanups[vm] is asyncio.current_task():
+                del self._cleanups[vm]
+
+        preparing = asyncio.create_task(prepare())
+        try:
+            await asyncio.wait((preparing, aborted), return_when=asyncio.FIRST_COMPLETED)
+            if aborted.done():
+                raise OperationFailed(_NOT_BEGUN)
+            return preparing.result()
+        except asyncio.CancelledError:
+            preparing.cancel()
+            raise
+        except LucError as error:
+            self._cleanups[vm] = asyncio.create_task(clean_up())
+            await asyncio.wait({self._cleanups[vm]}, timeout=_CLEANUP_S)
+            raise type(error)(f"migration of {vm} to {address}: {error.message}", hint=error.hint) from None
 
     async def _move(self, vm: str, disk: str, spec: VmSpec, request: Perform) -> float:
         address = request.destination_address
         cap_mibps = request.bandwidth_mibps or self._config.bandwidth_mibps
-        try:
-            await self._copy_disks(vm, disk, spec, address, cap_mibps)
-            way = await self._ask(partial(self._disks.leave, disk, address, spec))
-        except LucError as error:
-            await self._ask(partial(self._disks.keep, disk, address, spec))
-            raise type(error)(f"migration of {vm} to {address}: {error.message}", hint=error.hint) from None
+        way = await self._prepare(vm, disk, spec, address, cap_mibps)
+        self.waiting.pop(vm, None)
         # Start the timeout only now: copying large disks may have taken hours.
-        pace = Pace(_now_s(), min(request.timeout_s, self._config.migration_timeout_s or request.timeout_s))
+        limits_s = filter(None, (request.timeout_s, self._config.migration_timeout_s))
+        pace = Pace(_now_s(), min(limits_s, default=0.0))
         downtime = self._downtimes[vm] = asyncio.get_running_loop().create_future()
         copying = asyncio.ensure_future(
             self._call(vm, lambda d: d.migrate(vm, way, cap_mibps, request), self._movers)
         )
         try:
-            await self._attend(vm, copying, pace, post_copy=request.post_copy)
+            with self._keeping_in_sync([*names_of(disk, spec)], address, cap_mibps):
+                await self._attend(vm, disk, copying, pace, post_copy=request.post_copy)
             await copying
             done, _ = await asyncio.wait({downtime}, timeout=_STATISTICS_S)
             return downtime.result() if done else 0.0
         except LucError as error:
             if not await self._has_lost_disk(disk, spec):
                 await self._ask(partial(self._disks.keep, disk, address, spec, way))
-            if not (request.post_copy and pace.wants_post_copy) and await self._has_lost_disk(disk, spec):
+            if not self._attempts[vm].in_post_copy and await self._has_lost_disk(disk, spec):
                 await self._dispossess(vm, disk, address)
             raise await self._failed(vm, address, error) from None
         finally:
             del self._downtimes[vm]
-            self._cancelled.discard(vm)
+
+    @contextmanager
+    def _keeping_in_sync(self, names: list[str], address: str, cap_mibps: float) -> Iterator[None]:
+        """Keep polling the copies of the disks, so that they catch up after an outage and never expire."""
+
+        async def poll() -> None:
+            while True:
+                await asyncio.sleep(_SYNC_POLL_S)
+                for name in names:
+                    with suppress(LucError):  # the destination fetches what it lacks after the switchover
+                        await self._ask(partial(self._disks.precopy, name, address, cap_mibps * 2**20))
+
+        polling = asyncio.create_task(poll())
+        try:
+            yield
+        finally:
+            polling.cancel()
 
     async def _has_lost_disk(self, disk: str, spec: VmSpec) -> bool:
         with suppress(LucError):  # the disk service restarts
@@ -119,7 +188,9 @@ class Migrations:
         """Call the disk service. That works without libvirtd, which may restart during a copy of hours."""
         return await asyncio.get_running_loop().run_in_executor(self._movers, call)
 
-    async def _copy_disks(self, vm: str, disk: str, spec: VmSpec, address: str, cap_mibps: float) -> None:
+    async def _copy_disks(
+        self, vm: str, disk: str, spec: VmSpec, address: str, cap_mibps: float, abort: asyncio.Future[None]
+    ) -> None:
         """Return when the destination has the disks, so that the guest's pause does not grow with them."""
         names = [*names_of(disk, spec)]
 
@@ -129,37 +200,43 @@ class Migrations:
             left = [each for each in found if each is not None]
             return sum(left) if left else None
 
-        abort = self._aborts[vm] = asyncio.get_running_loop().create_future()
-        try:
-            # Only a completely fetched disk can be migrated again.
-            fetch = partial(self._disks.elsewhere_bytes, disk, spec)
-            await self._await_copy(vm, "fetching its disk from its former host", fetch, abort)
-            for count in range(1, len(names) + 1):  # in turn, so that each has all of the bandwidth
-                what = f"copying disk {count} of {len(names)}" if len(names) > 1 else "copying its disk"
-                await self._await_copy(vm, what, partial(precopy, count), abort)
-        finally:
-            del self._aborts[vm]
-            self.waiting.pop(vm, None)
+        # Only a completely fetched disk can be migrated again.
+        fetch = partial(self._disks.elsewhere_bytes, disk, spec)
+        await self._await_copy(vm, address, "fetching its disk from its former host", fetch, abort)
+        for count in range(1, len(names) + 1):  # in turn, so that each has all of the bandwidth
+            what = f"copying disk {count} of {len(names)}" if len(names) > 1 else "copying its disk"
+            await self._await_copy(vm, address, what, partial(precopy, count), abort)
 
     async def _await_copy(
-        self, vm: str, what: str, bytes_left: Callable[[], int | None], abort: asyncio.Future[None]
+        self,
+        vm: str,
+        address: str,
+        what: str,
+        bytes_left: Callable[[], int | None],
+        abort: asyncio.Future[None],
     ) -> None:
         """Poll until `bytes_left` is None. `progress.ProgressMonitor` aborts a copy that stands still."""
-        total_bytes, pause_s, backoff = 0, 0.0, Backoff(_POLL_S / 16, _POLL_S)
+        key, pause_s, backoff = (vm, address, what), 0.0, Backoff(_POLL_S / 16, _POLL_S)
         while not abort.done():
             try:
-                left_bytes = await self._ask(bytes_left)
-                if left_bytes is None and not abort.done():
-                    return
-                total_bytes = max(total_bytes, left_bytes := left_bytes or 0)
-                self.waiting[vm] = Step(what, (total_bytes - left_bytes) / 2**20, total_bytes / 2**20)
                 await self._call(vm, lambda d: d.uuid(vm))  # raises if the guest has ended
-            except Unreachable:  # the disk service or libvirtd restarts
+                left_bytes = await self._ask(bytes_left)
+                if abort.done():
+                    break
+                if left_bytes is None:
+                    self._totals.pop(key, None)
+                    return
+                total_bytes = self._totals[key] = max(self._totals.pop(key, 0), left_bytes)
+                if len(self._totals) > _MOVES_MAX:
+                    del self._totals[next(iter(self._totals))]
+                self.waiting[vm] = Step(what, (total_bytes - left_bytes) / 2**20, total_bytes / 2**20)
+            except Unreachable as error:  # an outage, or the disk service or libvirtd restarts
                 if vm not in self.waiting:
                     raise
+                self.waiting[vm] = replace(self.waiting[vm], obstacle=error.message)
             pause_s = backoff.after(pause_s)
             await asyncio.wait({abort}, timeout=pause_s)
-        raise OperationFailed("aborted before it began; it is still here")
+        raise OperationFailed(_NOT_BEGUN)
 
     async def inherit(self, vm: str) -> None:
         """Watch a migration that a previous agent started, and abort it if it makes no progress."""
@@ -178,18 +255,25 @@ class Migrations:
 
     async def cancel(self, vm: str) -> None:
         """Abort a migration on request, so that the failure is not blamed on a host."""
-        if vm in self._downtimes:
-            self._cancelled.add(vm)
+        if attempt := self._attempts.get(vm):
+            attempt.on_request = True
         await self.abort(vm)
 
     async def abort(self, vm: str) -> None:
-        """Abort the outgoing migration of `vm`, if there is one."""
-        if (abort := self._aborts.get(vm)) and not abort.done():
-            abort.set_result(None)
+        """Abort the outgoing migration of `vm`, or an incoming one whose source is silent."""
+        if attempt := self._attempts.get(vm):
+            if attempt.in_post_copy:  # the guest would be lost
+                return
+            if not attempt.aborted.done():
+                attempt.aborted.set_result(None)
         with suppress(LucError):  # nothing to abort: it has ended, or has not begun
+            disk = await self._call(vm, lambda d: d.uuid(vm), self._quick)
+            await self._ask(partial(self._disks.set_tunnel_timeout, disk, _ABORTED_SILENCE_S))
             await self._call(vm, lambda d: d.abort(vm), self._quick)
 
     def close(self) -> None:
+        for cleanup in self._cleanups.values():
+            cleanup.cancel()
         self._movers.shutdown(wait=False, cancel_futures=True)
 
     def completed(self, vm: str, downtime_ms: float) -> None:
@@ -202,8 +286,11 @@ class Migrations:
         """The progress of the migration of `vm`, or None if there is none. Raises `UnknownObject`."""
         return await self._call(vm, lambda d: d.progress(vm), self._quick)
 
-    async def _attend(self, vm: str, copying: asyncio.Future[None], pace: Pace, *, post_copy: bool) -> None:
+    async def _attend(
+        self, vm: str, disk: str, copying: asyncio.Future[None], pace: Pace, *, post_copy: bool
+    ) -> None:
         """Watch the migration until it ends. If it makes no progress, abort and raise `OperationFailed`."""
+        attempt = self._attempts[vm]
         while not (await asyncio.wait({copying}, timeout=_POLL_S))[0]:
             progress = None
             with suppress(LucError):  # libvirtd is restarting
@@ -211,13 +298,19 @@ class Migrations:
             try:
                 pace.poll(_now_s(), progress)
             except OperationFailed as error:
-                await self._end(vm, copying, error)
-                return
-            if post_copy and pace.wants_post_copy:
+                if not attempt.in_post_copy:  # which cannot be aborted
+                    await self._end(vm, copying, error)
+                    return
+            if progress:
+                self.waiting[vm] = pace.step(_now_s(), progress)
+            if attempt.aborted.done():  # again, as the job may not have existed then
+                await self.abort(vm)
+            elif post_copy and pace.wants_post_copy and not attempt.in_post_copy:
+                attempt.in_post_copy = True
                 with suppress(LucError):  # it has just ended
                     await self._call(vm, lambda d: d.start_post_copy(vm), self._quick)
-                # A migration in post-copy cannot be aborted.
-                await asyncio.wait({copying})
+            elif attempt.in_post_copy or (progress and progress.can_wait):
+                await self._ask(partial(self._disks.set_tunnel_timeout, disk, OUTAGE_S))
 
     async def _end(self, vm: str, copying: asyncio.Future[None], why: OperationFailed) -> None:
         """Repeat the abort until the migration has ended. Raise `why` unless it succeeded after all."""
@@ -235,7 +328,7 @@ class Migrations:
         """Publish the failure of a migration, and build an error that says where the VM is now."""
         reason, spec = error.message.removeprefix(f"{vm}: "), None
         hint = error.hint or "luc events says more; luc doctor checks the connections between hosts"
-        if vm in self._cancelled and not isinstance(error, Refused | Unreachable):
+        if self._attempts[vm].on_request and not isinstance(error, Refused | Unreachable):
             reason, hint = "it was aborted on request", ""
         try:
             spec = await self._call(vm, lambda d: d.spec_of(vm), self._quick)

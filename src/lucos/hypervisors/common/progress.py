@@ -108,8 +108,6 @@ class ProgressMonitor:
             return self._endings.step(vm)
         if what == "migrate" and (step := self._migrations.waiting.get(vm)):
             return step
-        if what == "migrate" and (moving := await self._migrations.progress(vm)):
-            return Step(str(moving), moving.sent_mib)
         if what in ("suspend", "checkpoint") and (step := await self._saving(vm)):
             return step
         if what == "resume" and (step := await self._loading(vm)):

@@ -339,7 +339,8 @@ class Domains(Machines):
         self.find(vm).migrateStartPostCopy()
 
     def progress(self, vm: str) -> MigrationProgress | None:
-        job = self.find(vm).jobStats()
+        domain = self.find(vm)
+        job = domain.jobStats()
         if not job.get("memory_total"):
             return None
         mib = 1024.0 * 1024.0
@@ -351,6 +352,8 @@ class Domains(Machines):
             rounds=job.get("memory_iteration", 0),
             sent_mib=job.get("memory_processed", 0) / mib,
             dirty_mibps=job.get("memory_dirty_rate", 0) * job.get("memory_page_size", 0) / mib,
+            can_wait=tuple(domain.state())
+            != (self._lv.VIR_DOMAIN_PAUSED, self._lv.VIR_DOMAIN_PAUSED_MIGRATION),
         )
 
     def _is_leaving(self, domain: Any) -> bool:
