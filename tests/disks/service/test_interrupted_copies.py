@@ -33,6 +33,7 @@ class Cable:
         self._host, self._listener = host, socket.create_server(("127.0.0.1", 0))
         self.peer = Peer(host.name, *self._listener.getsockname())
         self.carried_bytes, self.limit_bytes = 0, inf
+        self._ends: list[socket.socket] = []
         Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
@@ -46,6 +47,7 @@ class Cable:
 
     def _serve(self, near: socket.socket) -> None:
         with near, suppress(OSError), socket.create_connection(("127.0.0.1", self._host.peer.port)) as far:
+            self._ends += near, far
             (back := Thread(target=self._carry, args=(far, near), daemon=True)).start()
             self._carry(near, far)
             back.join()
@@ -55,8 +57,9 @@ class Cable:
             while (data := source.recv(1 << 16)) and self.carried_bytes < self.limit_bytes:
                 self.carried_bytes += len(data)
                 sink.sendall(data)
-        with suppress(OSError):
-            sink.shutdown(socket.SHUT_RDWR)
+        for end in [sink] if self.carried_bytes < self.limit_bytes else self._ends[:]:
+            with suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
 
 
 class Story:

@@ -357,7 +357,8 @@ async def start_copying_memory(driver: LibvirtDriver, client: Client) -> int:
     await driver.guest_up()
     call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=SLOW_MIBPS, timeout_s=0.0)
     await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
-    await driver.copying("h1")
+    steps = driver.adapters["h1"]._migrations.waiting
+    await asyncio.to_thread(wait_until, lambda: VM in steps and steps[VM].done_mib > 2, PATIENCE_S, "memory")
     return call_id
 
 

@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.retries import Attempts
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.keepalive import LibvirtSocket, TunnelTimeout
 from lucos.disks.service.qemu_user import QemuUser, reserve
@@ -221,6 +222,16 @@ def _connect(dialler: Dialler) -> Connection:
         raise Unreachable(f"the disk service there cannot be reached: {error.strerror or error}") from None
 
 
+def _connect_patiently(dialler: Dialler) -> Connection:
+    for _ in Attempts(1.0, SILENT_S):
+        with suppress(Unreachable):
+            connection = _connect(dialler)
+            connection.set_timeout(SILENT_S)
+            connection.watch(True, SILENT_S)
+            return connection
+    return _connect(dialler)
+
+
 def _ask(connection: Connection, op: Op, disk: str) -> None:
     """Ask the other host to connect this connection to libvirtd or QEMU, by `op`. Raises `LucError`."""
     try:
@@ -238,7 +249,7 @@ def _ask(connection: Connection, op: Op, disk: str) -> None:
 def _cross(here: socket.socket, dialler: Dialler, op: Op, disk: str, timeout: TunnelTimeout) -> None:
     with closing(here):
         try:
-            with closing(_connect(dialler)) as there:
+            with closing(_connect_patiently(dialler)) as there:
                 _ask(there, op, disk)
                 relay(LibvirtSocket(here, timeout) if op is Op.LIBVIRT else here, there.sock, timeout)
         except LucError as error:

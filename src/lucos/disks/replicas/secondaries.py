@@ -545,12 +545,12 @@ class Secondaries:
 
     def _write(self, connection: Connection, frame: Frame) -> None:
         """Apply a batch. The frame's `offset` is the batch number, and its `size_bytes` an `After` value."""
-        if frame.payload_bytes > BUFFER_BYTES:
-            changes = memoryview(connection.read(frame.payload_bytes))
-        else:
-            if not hasattr(self._thread, "buffer"):  # memory that is new costs more than the copy
-                self._thread.buffer = memoryview(bytearray(BUFFER_BYTES))
-            connection.read_into(changes := self._thread.buffer[: frame.payload_bytes])
+        try:
+            changes = self._read_batch(connection, frame.payload_bytes)
+        except OSError:
+            with suppress(StoreFailed):  # or later batches would wait for it
+                self._session(frame.key).fail("a batch never came")
+            raise
         try:
             self._session(frame.key).apply(frame.offset, frame.size_bytes, changes)
         except StoreFailed:
@@ -558,6 +558,14 @@ class Secondaries:
                 raise
         if frame.size_bytes != After.NOTHING:
             connection.send(Answer.OK)
+
+    def _read_batch(self, connection: Connection, size_bytes: int) -> memoryview:
+        if size_bytes > BUFFER_BYTES:
+            return memoryview(connection.read(size_bytes))
+        if not hasattr(self._thread, "buffer"):  # memory that is new costs more than the copy
+            self._thread.buffer = bytearray(BUFFER_BYTES)
+        connection.read_into(changes := memoryview(self._thread.buffer)[:size_bytes])
+        return changes
 
     def _digests(self, frame: Frame, payload: bytearray) -> bytes:
         session = self._session(frame.key)
