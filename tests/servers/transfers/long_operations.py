@@ -1,0 +1,73 @@
+"""Every long operation lasts over ten minutes on stock servers, rides out an outage of 30 s, and succeeds.
+
+`waves.py` explains the steps. `-k` selects waves or cases, `--lasts 90` rehearses, and `-s` shows progress.
+`-n 3 --dist loadgroup` runs three waves at once. Two waves need `minio` and `mc`.
+"""
+
+from math import ceil
+
+import pytest
+from host_cases import debian, maintenance, migrations, retirement
+from loaded_servers import booted
+from site_cases import far_upgrade, sites, split, upgrade
+from store_cases import downloads, imports, uploads
+from waves import OUTAGE_S
+
+WAVES = (
+    debian,
+    uploads,
+    downloads,
+    imports,
+    migrations,
+    sites,
+    maintenance,
+    retirement,
+    split,
+    upgrade,
+    far_upgrade,
+)
+CASES = [
+    pytest.param(wave, name, id=f"{wave.name}-{name}", marks=pytest.mark.xdist_group(wave.name))
+    for wave in WAVES
+    for name in wave.cases
+]
+DATA_MIB_PER_S = 0.2
+"""More than a link of 1.5 Mbit/s carries. Faster links have several cases, or larger ones."""
+
+
+@pytest.fixture(scope="module")
+def lasts_s(pytestconfig):
+    return max(pytestconfig.getoption("lasts"), 2 * OUTAGE_S)
+
+
+@pytest.fixture(scope="module")
+def results_of(bed, lasts_s, request):
+    """Runs the selected cases of a wave when the first of them is asked for."""
+    selected = [item.callspec.params for item in request.session.items if hasattr(item, "callspec")]
+    results = {}
+
+    def run(wave):
+        if wave not in results:
+            results[wave] = None
+            names = [case["name"] for case in selected if case.get("wave") is wave]
+            with booted(bed, wave.hosts, request.config) as luc:
+                results[wave] = wave.run(luc, names, lasts_s, ceil(lasts_s * DATA_MIB_PER_S))
+                if any(result.error for result in results[wave].values()):
+                    print(luc.logs())
+        assert results[wave], "the servers of this wave could not be set up"
+        return results[wave]
+
+    return run
+
+
+@pytest.mark.parametrize(("wave", "name"), CASES)
+def test_it_outlasts_an_outage_and_shows_progress(wave, name, results_of, lasts_s, record_property):
+    result = results_of(wave)[name]
+    progress = [line for line, at_s in result.shown.items() if lasts_s / 3 + OUTAGE_S < at_s < lasts_s]
+    record_property(
+        "figure", f"{name}: {result.lasted_s:.0f} s; {progress[-1] if progress else 'no progress'}"
+    )
+    if result.error:
+        pytest.fail(result.error, pytrace=False)
+    assert result.lasted_s > lasts_s - 1, "it ended early, and so proves nothing"
+    assert progress, f"it showed nothing new after the outage: {result.shown}"
