@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from lucos.images.stores import outages
 from lucos.storage.library import Library
 from lucos.storage.mini import install_mini
 
@@ -31,6 +32,10 @@ settings.register_profile(
     "lucos", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("lucos")
+
+
+# Tests switch stores off for good. Those of outages set their own limit.
+outages.OUTAGE_S = 0.0
 
 
 @pytest.fixture(scope="session")

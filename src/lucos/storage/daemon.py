@@ -163,7 +163,9 @@ def serve(
         stack.enter_context(closing(mover)).start()
         routes = AgentRoutes(owners)
         handlers |= PeerRoutes(owners).handlers
-        memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
+        memories = stack.enter_context(
+            closing(Memories(settings.folder.with_name("memories"), blobs, peers, disks.images))
+        )
         backups = stack.enter_context(
             closing(BackupJobs(blobs, settings.targets, partial(command, "backup")))
         )

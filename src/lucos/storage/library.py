@@ -35,6 +35,7 @@ from lucos.images.boot_detection import CD, examine
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores.base import StoreFull
 from lucos.images.stores.files import FileStore
+from lucos.images.stores.outages import patient_progress, retried
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
 
@@ -138,10 +139,10 @@ class Library:
         for each in names:
             self.check_free(each)
         added: list[Named] = []
-        with self.blobs.keeping():
+        with patient_progress(progress, "storing") as report, self.blobs.keeping():
             blobs = [
                 self.blobs.create(
-                    disk.size_bytes, codec=codec, chunks=disk.chunks(CHUNK_BYTES, progress), note=note
+                    disk.size_bytes, codec=codec, chunks=disk.chunks(CHUNK_BYTES, report), note=note
                 )
                 for disk in disks
             ]
@@ -188,8 +189,8 @@ class Library:
         Raises `Refused` while a VM runs with that one.
         """
         self._check_no_vm_has(name)
-        with self.blobs.keeping():
-            chunks = disk.chunks(CHUNK_BYTES, progress)
+        with patient_progress(progress, "storing") as report, self.blobs.keeping():
+            chunks = disk.chunks(CHUNK_BYTES, report)
             blob = self.blobs.create(disk.size_bytes, codec=codec, chunks=chunks, note=note)
             version, found = self.blobs.latest(blob), examine(self.blobs.open(blob))
             try:
@@ -439,7 +440,9 @@ def _fetch(mirror: Mirror, progress: Progress) -> None:
     for offset in range(0, mirror.size_bytes, _FETCHED_AT_ONCE_BYTES):
         size_bytes = min(_FETCHED_AT_ONCE_BYTES, mirror.size_bytes - offset)
         try:
-            mirror.ready(offset, size_bytes)
+            with patient_progress(progress, "fetching") as report:
+                report("fetching", offset, mirror.size_bytes)
+                retried(mirror.ready)(offset, size_bytes)
         except OSError as error:
             raise OperationFailed(f"the image cannot be fetched: {error.strerror}") from None
-        progress("fetching", offset + size_bytes, mirror.size_bytes)
+    progress("fetching", mirror.size_bytes, mirror.size_bytes)

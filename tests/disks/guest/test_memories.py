@@ -24,7 +24,16 @@ def test_the_store_sends_it_once_and_clones_reuse_their_copies(tmp_path: Path) -
         image = f"storm.w1@{catalogue.resolve('storm.w1').version.number}"
         catalogue.add(memory_of(image), site.snapshot.blob)
         for number, host in enumerate(site.copies):
-            memories = stack.enter_context(closing(Memories(tmp_path / str(number), site.blobs, host.peers)))
+            memories = stack.enter_context(
+                closing(
+                    Memories(
+                        tmp_path / str(number),
+                        site.blobs,
+                        host.peers,
+                        VmImages(site.blobs, Generations(site.blobs)),
+                    )
+                )
+            )
             for clone in (tmp_path / f"{number}a", tmp_path / f"{number}b"):
                 memories.copy(image, str(clone))
                 assert clone.read_bytes() == site.data

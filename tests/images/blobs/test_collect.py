@@ -341,13 +341,13 @@ def test_writers_of_other_machines_are_waited_for_but_not_for_ever(monkeypatch: 
     assert "intents/far" not in store.objects
 
 
-def test_a_write_of_half_a_day_is_not_published(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_that_stood_still_for_half_a_day_is_not_published(monkeypatch: pytest.MonkeyPatch) -> None:
     blobs = Blobs([MemoryStore()])
     began_s = time.monotonic()
     with blobs.keeping():
         blob = blobs.create()
         monkeypatch.setattr(time, "monotonic", lambda: began_s + 13 * 3600)
-        with pytest.raises(Refused, match="more than 12 h ago"):
+        with pytest.raises(Refused, match="no progress for 13 h"):
             blobs.append(blob, b"x")
 
 

@@ -159,7 +159,7 @@ class GuestDisks(ServedDisks):
         for disk in self.all():
             mirror, awaited_by = disk.mirror, disk.awaited_by
             if mirror and (upload := mirror.upload):
-                found[disk.name] = "storing its disk", *upload
+                found[disk.name] = f"storing its disk{mirror.waiting}", *upload
             if not (mirror and awaited_by):
                 continue
             vm, total_bytes = awaited_by

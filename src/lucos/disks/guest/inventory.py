@@ -324,7 +324,7 @@ def _progress(uploading: bool | None, mirror: Mirror | None) -> str:
     if not uploading:
         return "waiting for other disks"
     if mirror and (upload := mirror.upload) and upload[1]:
-        return f"storing its disk: {100 * upload[0] // upload[1]} % of {_size(upload[1])}"
+        return f"storing its disk{mirror.waiting}: {100 * upload[0] // upload[1]} % of {_size(upload[1])}"
     return "storing its disk"
 
 

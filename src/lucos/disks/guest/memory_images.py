@@ -9,13 +9,15 @@ from tempfile import TemporaryDirectory
 from threading import Lock, Timer
 
 from lucos.common.errors import OperationFailed
-from lucos.disks.guest.vm_images import memory_of
+from lucos.disks.guest.vm_images import VmImages, memory_of
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.mirror import MirrorSettings
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.formats.qemu import Progress
 from lucos.images.peers import Peers
+from lucos.images.stores.outages import retried
 
 # How long a memory image stays cached after the last clone, for later clones and other hosts.
 KEPT_S = 120.0
@@ -25,9 +27,10 @@ HEAD_BYTES = 5 * 1024 * 1024
 
 
 class Memories:
-    def __init__(self, folder: Path, blobs: Blobs, peers: Peers) -> None:
+    def __init__(self, folder: Path, blobs: Blobs, peers: Peers, images: VmImages) -> None:
         shutil.rmtree(folder, ignore_errors=True)
         self._folder, self._blobs, self._peers = folder, blobs, peers
+        self._images = images
         self._lock = Lock()
         self._files: dict[str, Path] = {}
         self._mirrors = ExitStack()
@@ -40,7 +43,8 @@ class Memories:
             self._timer.cancel()
             try:
                 if blob not in self._files:
-                    self._files[blob] = self._fetch(blob)
+                    with self._images.transfer(memory_of(image), "fetching its memory") as progress:
+                        self._files[blob] = self._fetch(blob, progress)
                 _lend(self._files[blob], Path(path))
             except OSError as error:
                 raise OperationFailed(f"the memory of {image} cannot be copied: {error}") from error
@@ -55,14 +59,15 @@ class Memories:
             self._files.clear()
             self._mirrors.close()
 
-    def _fetch(self, blob: str) -> Path:
+    def _fetch(self, blob: str, progress: Progress) -> Path:
         self._folder.mkdir(exist_ok=True)
         folder = Path(self._mirrors.enter_context(TemporaryDirectory(dir=self._folder)))
         memory, settings = self._blobs.open(blob), MirrorSettings(learn=False)
         mirror = Mirror.create(folder, self._blobs, memory, settings, peers=self._peers, own=False)
         self._mirrors.enter_context(closing(mirror))
         for offset in range(0, memory.size_bytes, _PIECE_BYTES):
-            mirror.ready(offset, min(_PIECE_BYTES, memory.size_bytes - offset))
+            progress("", offset, memory.size_bytes)
+            retried(mirror.ready)(offset, min(_PIECE_BYTES, memory.size_bytes - offset))
         return folder / DISK
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import compress, count
 from threading import Event
@@ -28,12 +28,12 @@ from lucos.disks.mirrors.seals import recording
 from lucos.disks.replicas.primary import SOON_S, Primary
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import forget_state
-from lucos.disks.state.guest_disk import GuestDisk
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, unpack_name
 from lucos.images.blobs.maintenance.lost_nodes import has_lost_nodes, rebuild
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.stores.base import Data, NoObject, StoreFailed
+from lucos.images.stores.outages import patient_progress
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
 
@@ -97,13 +97,10 @@ class Seals:
             if disk not in disks.replication.primaries:
                 disks.stop(disk)  # its mirror may refuse writes
             primary, mirror = self._replicate(disk), disks.opened(disk)
-            try:
-                if primary is None:
-                    forget_state(folder.path)  # its replica misses these writes
-                with mirror.abortable(abort):
-                    mirror.revert(seal, partial(_note_progress, folder, "restoring a checkpoint"))
-            finally:
-                folder.seal_progress = ""
+            if primary is None:
+                forget_state(folder.path)  # its replica misses these writes
+            with mirror.abortable(abort), self._transfer(disk, "restoring a checkpoint", abort) as progress:
+                mirror.revert(seal, progress)
             if primary and primary.holder and not primary.replica:
                 # A replica that fell behind meanwhile is inconsistent, so `--from-store` must not find it.
                 primary.holder.tidy()
@@ -190,11 +187,28 @@ class Seals:
                     raise
                 write_chain(folder.path, read_chain(folder.path).without(seal))
 
+    @contextmanager
+    def _transfer(self, disk: str, step: str, abort: Event) -> Iterator[Callable[[int, int], None]]:
+        folder = self._disks.folder(disk)
+
+        def progress(text: str, done_bytes: int, total_bytes: int) -> None:
+            if abort.is_set():
+                raise OperationFailed(f"{step} was aborted", hint="try again")
+            folder.seal_progress = (
+                f"{text}: {100 * done_bytes // max(total_bytes, 1)} % of {amount(total_bytes)}"
+            )
+
+        try:
+            with patient_progress(progress, step) as report:
+                yield partial(report, step)
+        finally:
+            folder.seal_progress = ""
+
     def _store(self, disk: str, seal: str, abort: Event) -> None:
         mirror = self._disks.opened(disk)
-        with self._blobs.keeping():
+        with self._transfer(disk, "storing a checkpoint", abort) as progress, self._blobs.keeping():
             if (image := self._image(seal)) and image.number == EMPTY_SEAL_VERSION:
-                version = replace(self._commit(disk, mirror, seal, abort), note=image.note)
+                version = replace(self._commit(mirror, seal, progress), note=image.note)
                 with suppress(Superseded):  # first, as commands wait only for the seal's image
                     self._publish(disk, mirror, seal, version)
                 with suppress(Refused):  # another host has uploaded its copy
@@ -243,29 +257,24 @@ class Seals:
                 raise
             return base.version.root == sealed.base.root and all(compress(dirty, sealed.modified))
 
-    def _commit(self, disk: str, mirror: Mirror, seal: str, abort: Event) -> Version:
-        folder, sealed = self._disks.folder(disk), mirror.seals.open(seal)
+    def _commit(self, mirror: Mirror, seal: str, progress: Callable[[int, int], None]) -> Version:
+        sealed = mirror.seals.open(seal)
         base, flags = self._nearest(mirror, seal, sealed)
         total_bytes = flags.count(1) * sealed.chunk_bytes
 
-        def read(index: int) -> Data:
-            if abort.is_set():
-                raise OperationFailed("the disk service restarts", hint="try again")
+        def read(index: int, done: int = 0) -> Data:
+            progress(done * sealed.chunk_bytes, total_bytes)
             data = memoryview(bytearray(sealed.chunk_bytes))
             return data[: sealed.read_chunk(index, data)]
 
         def chunks() -> Iterator[tuple[int, Data]]:
             for done, index in enumerate(compress(count(), flags)):
-                _note_progress(folder, "storing a checkpoint", done * sealed.chunk_bytes, total_bytes)
-                yield index, read(index)
+                yield index, read(index, done)
 
         if has_lost_nodes(self._blobs, base, {index // FANOUT for index in compress(count(), flags)}):
             source = sealed.snapshot if base == sealed.base else self._blobs.snapshot(base)
             base = rebuild(self._blobs, source, lambda index: None if flags[index] else read(index)) or base
-        try:
-            return self._blobs.commit(self._blobs.clone(base.blob, base.number), chunks(), base=1)
-        finally:
-            folder.seal_progress = ""
+        return self._blobs.commit(self._blobs.clone(base.blob, base.number), chunks(), base=1)
 
     def _nearest(self, mirror: Mirror, seal: str, sealed: SealedDisk) -> tuple[Version, bytes]:
         """The stored version from which the seal differs least, and a 1 for each chunk that may differ."""
@@ -290,7 +299,3 @@ class Seals:
             except NoObject:
                 return None
             return self._blobs.latest(unpack_name(name, record).blob)
-
-
-def _note_progress(folder: GuestDisk, step: str, done_bytes: int, total_bytes: int) -> None:
-    folder.seal_progress = f"{step}: {100 * done_bytes // max(total_bytes, 1)} % of {amount(total_bytes)}"

@@ -18,6 +18,7 @@ from lucos.images.blobs.version_formats import pack_small
 from lucos.images.formats.reader import DiskFile
 from lucos.images.formats.writer import export_disk
 from lucos.images.stores.base import Transaction
+from lucos.images.stores.outages import patient_progress
 from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
 
 AS_LEFT, SNAPSHOT = "as the VM left it", "snapshot"
@@ -93,7 +94,7 @@ class VmImages:
     def remember(self, image: str, path: str) -> None:
         """Store a VM's memory file with the matching disk version (`NAME@NUMBER`)."""
         memory = DiskFile(Path(path), "raw", Path(path).stat().st_size)
-        with self._blobs.keeping(), self._transfer(image, "storing its memory") as progress:
+        with self.transfer(image, "storing its memory") as progress, self._blobs.keeping():
             chunks = memory.chunks(CHUNK_BYTES, progress)
             blob = self._blobs.create(memory.size_bytes, chunks=chunks, note=f"as {image} slept")
             self._forget_memory(image)  # of another image that had this name
@@ -102,7 +103,7 @@ class VmImages:
     def recall(self, image: str, path: str) -> None:
         """Write the memory stored with the version `image` to a file."""
         memory = self._blobs.open(self._catalogue.get(memory_of(image)).blob)
-        with self._transfer(image, "fetching its memory") as progress:
+        with self.transfer(image, "fetching its memory") as progress:
             export_disk(memory, Path(path), "raw", force=True, progress=progress)
 
     def abort_transfer(self, vm: str) -> None:
@@ -110,17 +111,18 @@ class VmImages:
             self._aborted.add(vm)
 
     @contextmanager
-    def _transfer(self, image: str, step: str) -> Iterator[Callable[[str, int, int], None]]:
+    def transfer(self, image: str, step: str) -> Iterator[Callable[[str, int, int], None]]:
         vm = image.partition("@")[0]
 
-        def progress(_: str, done_bytes: int, total_bytes: int) -> None:
+        def progress(text: str, done_bytes: int, total_bytes: int) -> None:
             if vm in self._aborted:
                 raise OperationFailed(f"{vm} was killed while {step}")
-            self.transfers[vm] = step, done_bytes, total_bytes
+            self.transfers[vm] = text, done_bytes, total_bytes
 
         self._aborted.discard(vm)
         try:
-            yield progress
+            with patient_progress(progress, step) as report:
+                yield lambda _, done_bytes, total_bytes: report(step, done_bytes, total_bytes)
         finally:
             self.transfers.pop(vm, None)
 

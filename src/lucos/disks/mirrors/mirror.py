@@ -41,6 +41,7 @@ from lucos.images.blobs.fetched import Changes
 from lucos.images.blobs.maintenance.lost_nodes import has_lost_nodes
 from lucos.images.peers import Peers
 from lucos.images.stores.base import Data, StoreFailed
+from lucos.images.stores.outages import patiently, retried
 
 _RESTORE = "luc checkpoint restore goes back to a checkpoint of its VE"
 _CHECKED_CHUNKS = 64
@@ -84,6 +85,7 @@ class Mirror(LazyDisk):
         self._copy_bytes_s = settings.copy_bytes_s
         self._abort = Event()
         self.upload: tuple[int, int] | None = None  # of the commit under way: bytes sent, and in all
+        self.waiting = ""  # see `outages.Tell`
         self.pull_error: OSError | LucError | None = None  # why nothing comes from `source` now
         self._watch: boot_profile.Watch | None = None
         state = self._base.state
@@ -325,6 +327,10 @@ class Mirror(LazyDisk):
 
         A commit sends only modified chunks, but the store may have lost others since.
         """
+        with patiently(self._note_waiting):
+            self._refill_store()
+
+    def _refill_store(self) -> None:
         providers, base, clean = self._blobs.providers, self._base.snapshot(), self._masks.kept_clean()
         while batch := [*islice(clean, _CHECKED_CHUNKS)]:
             self._check_wanted()
@@ -525,12 +531,15 @@ class Mirror(LazyDisk):
         rebuilt: Version | None = None,
     ) -> Version:
         state, failures = self._base.state, self._unflushed.failures
-        self._instant = Instant(self._folder, self._local, self._fetcher.demand, self._read_original)
+        self._instant = Instant(self._folder, self._local, retried(self._fetcher.demand), self._read_original)
+        patience = ExitStack()
         try:
             with self._gate.closed():
                 self._masks.replace({DIRTY: FROZEN})
             if marked is not None:
                 marked()
+            # Only now, as the guest was paused. A background save is repeated anyway.
+            patience.enter_context(patiently(None if interim else self._note_waiting))
             if not self._layers.is_flat:  # after a crash, the masks must list all that the version changed
                 self._unflushed.flush()
             if not rebuilt and has_lost_nodes(self._blobs, self.base, self._instant.leaves(), only=interim):
@@ -562,7 +571,8 @@ class Mirror(LazyDisk):
                 raise OperationFailed(why, hint="luc doctor shows whether it is full") from error
             raise
         finally:
-            self.upload = None
+            patience.close()
+            self.upload, self.waiting = None, ""
             self._instant.close()
         with self._gate.closed():
             self._masks.replace({TAKEN: CLEAN})
@@ -587,6 +597,11 @@ class Mirror(LazyDisk):
             sent_bytes, all_bytes = self.upload or (0, 0)
             self.upload = sent_bytes + self._local.chunk_bytes, all_bytes
         self._unflushed.require_whole(failures)
+
+    def _note_waiting(self, waiting: str) -> None:
+        self.waiting = waiting
+        if waiting:
+            self._check_wanted()
 
     def _check_open(self) -> None:
         if self._closing.is_set():

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, closing
+from functools import partial
 from itertools import islice
 from typing import TypeVar
 
@@ -26,13 +27,14 @@ from lucos.images.blobs.chunks import (
 from lucos.images.blobs.fetched import Fetched
 from lucos.images.blobs.headers import Version, version_key
 from lucos.images.blobs.intents import Intents
-from lucos.images.blobs.providers import BlobSettings, Providers
+from lucos.images.blobs.providers import BlobSettings, Pace, Providers
 from lucos.images.blobs.records import Records
 from lucos.images.blobs.snapshot import Snapshot, byte_ranges
 from lucos.images.blobs.tree import FANOUT, NOTHING
 from lucos.images.blobs.version_formats import SmallVersions, WholeVersions, pack_small
 from lucos.images.blobs.versions import Versions
 from lucos.images.stores.base import ChunkStore, Data, StoreAway, StoreFailed, StoreFull, Transaction
+from lucos.images.stores.outages import ride_out
 
 BATCH_BYTES = 8 * 1024 * 1024
 BATCHES = 4
@@ -390,6 +392,7 @@ class Blobs:
         with self.intents.held() as intent, closing(self._upload(version, chunks)) as batches:
             fields = msgspec.structs.replace(version, blob=uuid.uuid4().hex[:16], note="", intent=intent)
             for batch in batches:
+                self.intents.renew()
                 if len(rest) >= DRAFT_CHUNKS or len(leaves) >= DRAFT_LEAVES:
                     if not (draft := self.versions.create(fields, draft or base, rest)):
                         raise Refused(f"there is a blob {fields.blob} already")
@@ -401,27 +404,28 @@ class Blobs:
     def _upload(self, version: Version, chunks: Iterable[tuple[int, Data]]) -> Generator[Chunks]:
         """Upload a version's chunks in parallel, consuming the iterable only as fast as the upload."""
         codec = check_codec(version.codec)
-        batch = max(1, BATCH_BYTES // version.chunk_bytes)
-        waiting: deque[Future[Chunks]] = deque()
+        pace = Pace(BATCH_BYTES // version.chunk_bytes)
+        waiting: deque[tuple[Callable[[], Chunks], Future[Chunks]]] = deque()
         source = iter(chunks)
         try:
-            while pieces := list(islice(source, batch)):
+            while pieces := list(islice(source, pace.chunks)):
                 for index, data in pieces:
                     _check_chunk(version, index, data)
                 if len(waiting) == BATCHES:
-                    yield waiting.popleft().result()
-                small = not waiting and len(pieces) == 1 < batch  # the whole write is one chunk
-                waiting.append(self.threads.submit(self._keep, pieces, codec, small))
+                    yield ride_out(*waiting.popleft())
+                small = not waiting and len(pieces) == 1 < pace.chunks  # the whole write is one chunk
+                keep = partial(self._keep, pieces, codec, small, pace)
+                waiting.append((keep, self.threads.submit(keep)))
             while waiting:
-                yield waiting.popleft().result()
+                yield ride_out(*waiting.popleft())
         except StoreFull:
             self.freed()  # no version refers to the chunks that did fit
             raise
         finally:
             # Also after a failure, as the caller may reuse its buffers on return.
-            wait(waiting)
+            wait([future for _, future in waiting if not future.cancel()])
 
-    def _keep(self, pieces: list[tuple[int, Data]], codec: int, small: bool) -> Chunks:
+    def _keep(self, pieces: list[tuple[int, Data]], codec: int, small: bool, pace: Pace) -> Chunks:
         chunks: Chunks = {}
         indexes, packed = [], []
         for index, data in pieces:
@@ -432,7 +436,7 @@ class Blobs:
             used, stored = pack(data, codec)
             indexes.append(index)
             packed.append((ChunkRef(name, used), stored))
-        return chunks | dict(zip(indexes, self.providers.store(packed, small=small), strict=True))
+        return chunks | dict(zip(indexes, self.providers.store(packed, small=small, pace=pace), strict=True))
 
 
 def pin_key(holder: str, blob: str, number: int) -> str:

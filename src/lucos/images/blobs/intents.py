@@ -1,7 +1,7 @@
 """Write intents: records that protect new chunks from garbage collection until a version refers to them.
 
 A writer records its intent before it checks which chunks exist, and deletes it after publishing. The kernel,
-not a clock, tells whether the writer is still alive.
+not a clock, tells whether a writer of this host is alive. A long write renews its intent for the others.
 """
 
 from __future__ import annotations
@@ -18,16 +18,19 @@ from functools import cache
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.actors.boot import boot_id
 from lucos.common.errors import Refused
 from lucos.images.stores.base import ChunkStore, StoreFailed, objects_in
+from lucos.images.stores.outages import retried
 from lucos.model.ready import ready
 
 log = logging.getLogger("lucos.images")
 
-WRITE_MAX_S = 43_200.0
-"""Maximum duration of a write. An older write may not publish, and later counts as dead."""
+SILENCE_MAX_S = 43_200.0
+"""A write that has not renewed its intent for this long may not publish, and later counts as dead."""
+RENEW_S = 3600.0
 SHARED_S = 10.0
 """Writes that begin within this time share an intent, so that it ends however busy its process is."""
 
@@ -37,6 +40,9 @@ class Intent(msgspec.Struct, frozen=True):
     """A writing process. `space` is its boot and PID namespace; its start time `born` detects PID reuse.
 
     `host` is the system's hostname, and `node` the host's name in the cluster.
+
+    Release 0.4.0 expires a process's intent after a day, but never a `hold`. So a renewed intent is stored as
+    a hold, with `host` and `pid` in `process`.
     """
 
     host: str
@@ -45,6 +51,8 @@ class Intent(msgspec.Struct, frozen=True):
     born: int
     started_s: float
     node: str = ""
+    renewed_s: float = 0.0
+    process: tuple[str, int] | None = None
 
     @classmethod
     def own(cls, node: str = "") -> Intent:
@@ -55,6 +63,14 @@ class Intent(msgspec.Struct, frozen=True):
     def hold(cls, purpose: str) -> Intent:
         """An intent without a process. It never expires, so its creator must delete it."""
         return cls("", "", 0, 0, time.time(), purpose)
+
+    def renewed(self) -> Intent:
+        return replace(self, host="", pid=0, process=(self.host, self.pid), renewed_s=time.time())
+
+    @classmethod
+    def decode(cls, data: bytes) -> Intent:
+        found = msgspec.json.decode(data, type=cls)
+        return replace(found, host=found.process[0], pid=found.process[1]) if found.process else found
 
     @property
     def where(self) -> str:
@@ -74,7 +90,7 @@ class Intent(msgspec.Struct, frozen=True):
 def intents_in(home: ChunkStore) -> dict[str, Intent]:
     """All intents in a store, by name; also those of processes that died."""
     return {
-        key.removeprefix("intents/"): msgspec.json.decode(data, type=Intent)
+        key.removeprefix("intents/"): Intent.decode(data)
         for key, data in objects_in(home, "intents/").items()
     }
 
@@ -99,7 +115,7 @@ class Intents:
             yield outer
             return
         name = self._begin()
-        self._thread.began_s = time.monotonic()
+        self._thread.renewed_s = time.monotonic()
         self._thread.intent = name
         try:
             yield name
@@ -123,23 +139,42 @@ class Intents:
                 del self._users[name]
         return done
 
+    def renew(self) -> None:
+        """Note that this thread's write makes progress. Raises like `check`."""
+        if time.monotonic() - self._thread.renewed_s > RENEW_S:
+            self._renew()
+
+    @retried
+    def _renew(self) -> None:
+        self.check()  # a deleted intent must not come back
+        renewed = msgspec.json.encode(Intent.own(self._node).renewed())
+        self._home.put([(f"intents/{self._thread.intent}", renewed)])
+        self.check()
+        self._thread.renewed_s = time.monotonic()
+
     def check(self) -> None:
         """Raise `Refused` if this thread's intent has expired or was deleted."""
         name = getattr(self._thread, "intent", "")
-        took_s = time.monotonic() - self._thread.began_s if name else 0.0
-        if took_s > WRITE_MAX_S:
-            raise Refused(f"this write began more than {WRITE_MAX_S / 3600:.0f} h ago", hint="begin it again")
+        silent_s = time.monotonic() - self._thread.renewed_s if name else 0.0
+        if silent_s > SILENCE_MAX_S:
+            raise Refused(f"this write made no progress for {silent_s / 3600:.0f} h", hint="begin it again")
         # A host is silent for longer than this before it can be removed.
-        if took_s > SHARED_S and not self._home.has([f"intents/{name}"]):
+        if silent_s > SHARED_S and not self._home.has([f"intents/{name}"]):
             hint = "luc host ls shows whether this host is a member; then begin it again"
             raise Refused("this write was given up, as its host was removed from the cluster", hint=hint)
 
+    @retried
     def _begin(self) -> str:
         with self._lock:
             name, began_s = self._newest
             if name not in self._users or time.monotonic() - began_s > SHARED_S:
                 name = uuid.uuid4().hex
-                self._home.put([(f"intents/{name}", msgspec.json.encode(Intent.own(self._node)))])
+                try:
+                    self._home.put([(f"intents/{name}", msgspec.json.encode(Intent.own(self._node)))])
+                except StoreFailed:
+                    if not self._over:  # the first write of an outage may have taken effect
+                        self._over.append(f"intents/{name}")
+                    raise
                 self._newest = name, time.monotonic()
                 self._users[name] = 0
             self._users[name] += 1

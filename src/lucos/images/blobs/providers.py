@@ -25,6 +25,7 @@ from lucos.images.blobs.integrity import intact
 from lucos.images.blobs.standby import Standby
 from lucos.images.stores.base import FREE_SPACE, ChunkStore, Data, NoObject, StoreAway, StoreFailed, StoreFull
 from lucos.images.stores.media_errors import media_error
+from lucos.images.stores.outages import carried, retried
 
 log = logging.getLogger("lucos.images")
 
@@ -35,6 +36,7 @@ AVOIDED_S = 10.0
 AVOIDED_MAX_S = 320.0
 FREE_SPACE_CACHED_S = 10.0
 """How long a provider's free space is cached for the least-used policy."""
+BATCH_S = 2.0
 PROVIDERS_USUAL = 5
 TRASH = "trash/"
 """Key prefix of objects that garbage collection has moved but not yet deleted."""
@@ -71,6 +73,18 @@ class BlobSettings(msgspec.Struct, frozen=True):
 def mark(name: str) -> int:
     """The byte that stands for a provider in trees. It follows from the name, so there is no table."""
     return 1 + digest(name.encode())[0] % 255
+
+
+class Pace:
+    """Sizes the batches of an upload by time, so that it reports and can be cancelled on a slow link too."""
+
+    def __init__(self, chunks_max: int) -> None:
+        self._chunks_max = max(1, chunks_max)
+        self._chunks_min = self.chunks = min(self._chunks_max, max(2, chunks_max // 16))
+
+    def note(self, sent_chunks: int, took_s: float) -> None:
+        fitting = int(sent_chunks * BATCH_S / max(took_s, 1e-6))
+        self.chunks = min(max(fitting, self._chunks_min), 2 * self.chunks, self._chunks_max)
 
 
 class Provider:
@@ -124,10 +138,12 @@ class Provider:
     def write(self, work: Callable[[ChunkStore], Result]) -> Result:
         """Run a request without timing it, as a write's duration mostly reflects concurrency."""
         try:
-            return work(self.store)
+            result = work(self.store)
         except StoreAway:
             self._silent_until_s = time.monotonic() + AVOIDED_S
             raise
+        self._silent_until_s = 0.0
+        return result
 
     def intact(self, keys: Iterable[str]) -> set[str]:
         """The chunks among `keys` of which it has a verified copy."""
@@ -254,7 +270,7 @@ class Providers:
                 return error
 
         asked = list(providers)
-        results = map(one, asked) if len(asked) < 2 else self._threads.map(one, asked)
+        results = map(one, asked) if len(asked) < 2 else self._threads.map(carried(one), asked)
         return dict(zip(asked, results, strict=True))
 
     def free_bytes(self, copies: int) -> int | None:
@@ -274,7 +290,10 @@ class Providers:
         found = [there for there in answers.values() if isinstance(there, set)]
         return {key: sum(key in there for there in found) for key in keys}
 
-    def store(self, chunks: Sequence[tuple[ChunkRef, Data]], *, small: bool = False) -> list[ChunkRef]:
+    @retried
+    def store(
+        self, chunks: Sequence[tuple[ChunkRef, Data]], *, small: bool = False, pace: Pace | None = None
+    ) -> list[ChunkRef]:
         """Store the compressed chunks that are not present yet. The returned refs name their providers.
 
         A `small` write may use the space reserved for guests: a VM needs such writes to start or to grow.
@@ -295,21 +314,25 @@ class Providers:
                     holders[key].append(provider)
         # Each round gives chunks that lack copies to the next providers that did not fail.
         while batches := self._batches(holders, [provider for provider in order if provider not in failures]):
+            began_s = time.monotonic()
             for provider, failure in self.each(batches, partial(_put, batches, data, small)).items():
                 if isinstance(failure, StoreFailed):
                     failures[provider] = failure
                     continue
                 for key in batches[provider]:
                     holders[key].append(provider)
+            if pace:
+                pace.note(max(map(len, batches.values())), time.monotonic() - began_s)
         fewest = min(map(len, holders.values()), default=self.quorum)
         if fewest < self.quorum:
             first = next(iter(failures.values()))
             if len(self.all) == 1:
                 raise first
             text = "; ".join(failure.message for failure in failures.values())
-            kind = (
-                StoreFull if any(isinstance(each, StoreFull) for each in failures.values()) else StoreFailed
-            )
+            kinds = [type(failure) for failure in failures.values()]
+            kind = StoreFull if StoreFull in kinds else StoreFailed
+            if fewest + kinds.count(StoreAway) >= self.quorum:
+                kind = StoreAway
             raise kind(f"{fewest} of {self.quorum} copies could be made: {text}", hint=first.hint)
         return [
             ref._replace(providers=bytes([p.mark for p in holders[ref.key][:3]]).ljust(3, b"\0"))
@@ -358,11 +381,15 @@ class Providers:
                     if media_error(error):
                         provider.report_damage(ref.key)
                     failures.append(error.message)
-                    kind = kind if isinstance(error, StoreAway) else StoreFailed
+                    if isinstance(error, StoreAway):
+                        order = [other for other in order if other is not provider]
+                    else:
+                        kind = StoreFailed
         why = "; ".join(dict.fromkeys(failures))
         if not why:
             raise StoreFailed(f"chunk {ref.hash.hex()} cannot be had: no provider has it")
-        raise kind(f"chunk {ref.hash.hex()} cannot be had: {why}")
+        chunk = "a chunk" if kind is StoreAway else f"chunk {ref.hash.hex()}"
+        raise kind(f"{chunk} cannot be had: {why}")
 
     def note(self, key: str, data: Data) -> None:
         """Write optional data to all providers. Raises `StoreFailed` only if all fail."""

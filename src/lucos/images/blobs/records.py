@@ -6,7 +6,7 @@ One store, the *home*, is authoritative. The other stores get copies, which are 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
@@ -22,8 +22,10 @@ from lucos.images.stores.base import (
     Transaction,
     keys_in,
     objects_in,
+    objects_of,
     transact,
 )
+from lucos.images.stores.outages import attempt, retried, ride_out
 
 log = logging.getLogger("lucos.images")
 
@@ -55,6 +57,7 @@ class Records:
         """A record, or a part of it."""
         return self.read(key, offset, size_bytes, lambda data: data)
 
+    @retried
     def read(
         self,
         key: str,
@@ -87,7 +90,8 @@ class Records:
                 failure = StoreFailed(f"{key} of {provider.store.name} is damaged: {error}", hint=hint)
         raise failure or missing or NoObject(key)
 
-    def has(self, keys: Iterable[str]) -> set[str]:
+    @retried
+    def has(self, keys: Collection[str]) -> set[str]:
         """The `keys` that exist. Falls back to the copies if the home fails."""
         asked = list(keys)
         try:
@@ -111,6 +115,7 @@ class Records:
         """The records under a prefix; when the home has trouble, those of the first copy that answers."""
         return self._listed(prefix, lambda store, under: [*store.list(under)])
 
+    @retried
     def _listed(self, prefix: str, read: Callable[[ChunkStore, str], Result]) -> Result:
         failure = None
         for provider in self.everywhere:
@@ -120,9 +125,13 @@ class Records:
                 failure = failure or error
         raise failure or NoObject(prefix)
 
+    @retried
     def create(self, key: str, data: Data) -> bool:
         """Publish a record; False when the key is taken."""
-        if not self.home.create(key, data):
+        # An earlier attempt may have created it, and lost the answer.
+        if not (
+            self.home.create(key, data) or (attempt() > 1 and objects_of(self.home, [key]) == {key: data})
+        ):
             return False
         self._copy(key, data)
         return True
@@ -133,6 +142,7 @@ class Records:
             self._tell(lambda store: store.put(change.new.items()))
         return done
 
+    @retried
     def put(self, key: str, data: Data) -> None:
         """Write a record that may be replaced."""
         self.home.put([(key, data)])
@@ -141,7 +151,7 @@ class Records:
     def delete(self, keys: Iterable[str]) -> None:
         """Delete records, at home at least; `repair` takes care of copies that could not be reached."""
         gone = [*keys]
-        self.home.delete(gone)
+        ride_out(lambda: self.home.delete(gone))
         self._tell(lambda store: store.delete(gone))
 
     def _copy(self, key: str, data: Data) -> None:

@@ -12,6 +12,7 @@ from lucos.images.blobs.headers import Version
 from lucos.images.blobs.pending import Pending, or_pending
 from lucos.images.blobs.providers import Providers
 from lucos.images.blobs.tree import Tree
+from lucos.images.stores.outages import ride_out
 
 
 class Snapshot:
@@ -54,10 +55,10 @@ class Snapshot:
 
     def read_ref(self, index: int, ref: ChunkRef, buffer: memoryview) -> int:
         """Read chunk `index` by its known ref, without padding. Returns its size."""
-        if self._pending is None:
-            return self._providers.read_into(ref, buffer)
         stored = partial(self._providers.read_into, ref, buffer)
-        return or_pending(stored, partial(self._pending.read_into, index, ref, buffer))
+        if self._pending is None:
+            return ride_out(stored)
+        return ride_out(partial(or_pending, stored, partial(self._pending.read_into, index, ref, buffer)))
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         """A range; shorter where the version ends."""
@@ -75,35 +76,36 @@ class Snapshot:
         refs = self.refs(first, (offset + len(buffer) - 1) // self.chunk_bytes - first + 1)
         # An idle thread takes the next chunk, so that the range fills from its beginning.
         turns = iter(range(len(refs)))
-        others = [
-            self._threads.submit(self._read_each, turns, refs, offset, buffer)
-            for _ in range(min(self._providers.readers, len(refs)) - 1)
-        ]
+        read, unread = partial(self._read_at, refs, offset, buffer), {*range(len(refs))}
+
+        def read_each() -> None:
+            for at in turns:
+                read(at)
+                unread.remove(at)
+
+        others = [self._threads.submit(read_each) for _ in range(min(self._providers.readers, len(refs)) - 1)]
         try:
-            self._read_each(turns, refs, offset, buffer)
+            read_each()
         finally:
             wait(others)  # after a failure too, nobody writes into the buffer any more
-        for other in others:
-            other.result()
+        for at in sorted(unread):  # other threads failed at these, and do not wait for the store
+            read(at)
 
     def extents(self) -> Iterator[tuple[int, int]]:
         """(offset, size) in bytes of what is not zeros, in order, neighbours joined."""
         return byte_ranges(self.tree.runs(), self.chunk_bytes, self.size_bytes)
 
-    def _read_each(
-        self, turns: Iterator[int], refs: list[ChunkRef | None], offset: int, buffer: memoryview
-    ) -> None:
-        """Read the chunks of `refs` whose indexes come from `turns`. `refs[0]` contains `offset`."""
+    def _read_at(self, refs: list[ChunkRef | None], offset: int, buffer: memoryview, at: int) -> None:
+        """Read the chunk `refs[at]` into its part of `buffer`. `refs[0]` contains `offset`."""
         size = self.chunk_bytes
-        for at in turns:
-            begin = at * size - offset % size
-            end = min(begin + size, len(buffer))
-            if begin >= 0 and (end - begin == size or offset + end == self.size_bytes):
-                self._fill(offset // size + at, refs[at], buffer[begin:end])
-            else:
-                whole = memoryview(bytearray(size))
-                self._fill(offset // size + at, refs[at], whole)
-                buffer[max(begin, 0) : end] = whole[max(-begin, 0) : end - begin]
+        begin = at * size - offset % size
+        end = min(begin + size, len(buffer))
+        if begin >= 0 and (end - begin == size or offset + end == self.size_bytes):
+            self._fill(offset // size + at, refs[at], buffer[begin:end])
+        else:
+            whole = memoryview(bytearray(size))
+            self._fill(offset // size + at, refs[at], whole)
+            buffer[max(begin, 0) : end] = whole[max(-begin, 0) : end - begin]
 
     def _fill(self, index: int, ref: ChunkRef | None, buffer: memoryview) -> None:
         came = self.read_ref(index, ref, buffer) if ref else 0

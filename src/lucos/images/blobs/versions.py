@@ -23,6 +23,7 @@ from lucos.images.blobs.pending import Pending, or_pending
 from lucos.images.blobs.tree import FANOUT, Growth, Load, Tree, height
 from lucos.images.blobs.version_formats import Shelf
 from lucos.images.stores.base import Data, NoObject, StoreFailed
+from lucos.images.stores.outages import retried, ride_out
 
 NODES_CACHED = 1024
 """Nodes in memory, of 4.6 kB at most; enough for 32 GiB read in any order."""
@@ -48,9 +49,9 @@ class Versions:
     def load(self, pointer: bytes, size_bytes: int) -> bytes:
         """The node at a pointer, past the cache."""
         stored = partial(self.shelf.node, pointer, size_bytes)
-        return (
-            or_pending(stored, partial(self.pending.node, pointer, size_bytes)) if self.pending else stored()
-        )
+        if self.pending is None:
+            return ride_out(stored)
+        return ride_out(partial(or_pending, stored, partial(self.pending.node, pointer, size_bytes)))
 
     def get(self, blob: str, number: int) -> Version:
         """Raises `UnknownObject` for what was never published, or was dropped."""
@@ -259,6 +260,7 @@ class Versions:
                 freed.add(holder)
         return [first for holder, first in left() if holder in freed] if freed else []
 
+    @retried
     def _create(self, version: Version, nodes: Data) -> bool:
         self._intents.check()
         failure: StoreFailed | None = None

@@ -29,6 +29,14 @@ class StoreFailed(OperationFailed):
 class StoreAway(StoreFailed):
     """The store is unreachable, or does not answer."""
 
+    transient = True
+
+
+class StoreUnusable(StoreAway):
+    """The store cannot be used until somebody acts, as with wrong credentials. Transfers do not wait."""
+
+    transient = False
+
 
 class StoreFull(StoreFailed):
     """The store has no free space, apart from the reserve for guests."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ssl
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
@@ -14,6 +16,8 @@ from lucos.model.host_port import at_port
 
 TRIES = 3
 PAUSE_S = 0.1
+CONFIRM_S = 2.0
+"""A write has its objects confirmed at this interval, as a broken connection loses the unconfirmed ones."""
 VERIFY = "verify"
 """As the key of `Op.HAS`: read the chunks back. The answer repeats it; earlier releases ignore it."""
 VERIFY_CHUNKS = 32
@@ -53,12 +57,17 @@ class RemoteStore(ChunkVerifier):
         items = [*objects]
 
         def put(connection: Connection) -> None:
+            sent, until_s = 0, time.monotonic() + CONFIRM_S
             for key, data in items:
                 connection.send(Op.PUT, key, payload=data)
+                sent += 1
+                if time.monotonic() > until_s:
+                    break
             connection.send(Op.PUT_END)
             connection.answer()
+            del items[:sent]
 
-        if items:
+        while items:
             self._ask(put)
 
     def create(self, key: str, data: Data) -> bool:
@@ -143,7 +152,9 @@ class RemoteStore(ChunkVerifier):
             raise self._failed(error) from error
 
     def _failed(self, error: OSError) -> StoreAway:
+        # TLS reports a connection that the kernel has timed out as an EOF.
+        why = "the connection was lost" if isinstance(error, ssl.SSLEOFError) else error.strerror or error
         return StoreAway(
-            f"store {self.name}: {error.strerror or error}",
+            f"store {self.name}: {why}",
             hint=f"is {self._host} up, and luc-disks there? luc doctor says more",
         )

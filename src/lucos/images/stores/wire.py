@@ -14,7 +14,7 @@ import ssl
 import struct
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
@@ -24,12 +24,17 @@ import msgspec
 
 from lucos.common.errors import InputError
 from lucos.images.stores.base import Data, NoObject, StoreFailed, StoreFull
+from lucos.images.stores.outages import attempt
 
 _HEADER = struct.Struct(">BHQQQ")
+_SILENCES_MS = struct.Struct("=44xI8xI")
+"""`tcpi_last_data_sent` and `tcpi_last_ack_recv` of Linux's `struct tcp_info`."""
+RETRY_FACTOR = 3
+"""How much longer the timeouts of a retry are. No other host can step in, and the link may be congested."""
 JOINED_BYTES = 16 * 1024
 """Payloads up to this size are copied behind their header, to leave in one packet with it."""
 PIECE_BYTES = 1024 * 1024
-"""Payloads are sent in pieces of this size, each with its own timeout."""
+"""Files are sent in pieces of this size."""
 UNSEEN_BYTES = 8 * 1024 * 1024
 """Limit on the memory allocated for a payload before any of it has arrived."""
 FRAME_BYTES_MAX = 1024 * 1024 * 1024
@@ -179,22 +184,20 @@ class Connection:
         name = key.encode()
         head = _HEADER.pack(code, len(name), offset, size_bytes, len(payload)) + name
         if len(payload) <= JOINED_BYTES:
-            self.sock.sendall(head + payload)
-            return
-        self.sock.sendall(head)
-        data = memoryview(payload)
-        for at in range(0, len(data), PIECE_BYTES):
-            self.sock.sendall(data[at : at + PIECE_BYTES])
+            self._send(head + payload)
+        else:
+            self._send(head)
+            self._send(payload)
 
     def send_file(self, file: int, offset: int, size_bytes: int) -> None:
         """An `OK` whose payload is a part of a file, which must be that long."""
-        self.sock.sendall(_HEADER.pack(Answer.OK, 0, 0, 0, size_bytes))
+        self._send(_HEADER.pack(Answer.OK, 0, 0, 0, size_bytes))
         end = offset + size_bytes
         while offset < end:
             piece = min(end - offset, PIECE_BYTES)
             if self._tls:
                 data = os.pread(file, piece, offset)
-                self.sock.sendall(data)
+                self._send(data)
                 sent = len(data)
             else:
                 sent = self._send_piece(file, offset, piece)
@@ -205,7 +208,7 @@ class Connection:
     def receive(self) -> Frame | None:
         """The next frame without its payload, which must be read next; None when the other end has left."""
         head = bytearray(_HEADER.size)
-        came = self.sock.recv_into(head)
+        came = self._unless_silent(self.sock.recv_into, memoryview(head))
         if not came:
             return None
         self.read_into(memoryview(head)[came:])
@@ -271,6 +274,25 @@ class Connection:
     def close(self) -> None:
         self.sock.close()
 
+    def _send(self, data: Data) -> None:
+        rest = memoryview(data)  # the timeout of `sendall` would limit the whole call
+        while rest:
+            rest = rest[self._unless_silent(self.sock.send, rest) :]
+
+    def _unless_silent(self, call: Callable[[memoryview], int], data: memoryview) -> int:
+        """Repeat a call that times out while the kernel still delivers what was sent before."""
+        while True:
+            try:
+                return call(data)
+            except TimeoutError as error:
+                if error.errno or not self._delivers():
+                    raise
+
+    def _delivers(self) -> bool:
+        """Whether data went out and the peer sent an ACK, both in the second half of the timeout."""
+        info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SILENCES_MS.size)
+        return bool(max(_SILENCES_MS.unpack(info)) / 1000 < (self.sock.gettimeout() or 0.0) / 2)
+
     def _send_piece(self, file: int, offset: int, size_bytes: int) -> int:
         while True:
             try:
@@ -304,15 +326,19 @@ class Dialler:
     def __init__(self, host: str, port: int, certificates: Certificates | None, timeouts: Timeouts) -> None:
         self._address = host, port
         self._context = certificates.context(ssl.Purpose.SERVER_AUTH) if certificates else None
-        self._timeouts = timeouts
+        self._first = timeouts
+        self._retry = Timeouts(*(RETRY_FACTOR * each_s for each_s in msgspec.structs.astuple(timeouts)))
         self._kept: deque[Connection] = deque()
+
+    @property
+    def _timeouts(self) -> Timeouts:
+        return self._retry if attempt() > 1 else self._first
 
     @contextmanager
     def connection(self, *, small: bool = False) -> Iterator[Connection]:
         """Borrow a connection. It returns to the pool after a complete answer, even an error answer."""
-        connection = self._take() or self.connect()
-        stalled_s = self._timeouts.stalled_s
-        connection.set_timeout(min(self._timeouts.answer_s, stalled_s) if small else stalled_s)
+        connection, timeouts = self._take() or self.connect(), self._timeouts
+        connection.set_timeout(min(timeouts.answer_s, timeouts.stalled_s) if small else timeouts.stalled_s)
         try:
             yield connection
         except (NoObject, StoreFailed):
@@ -339,7 +365,7 @@ class Dialler:
         while self._kept:
             connection = self._kept.pop()
             if connection.idle() and time.monotonic() - connection.used_s < self.IDLE_S:
-                connection.watch(True)
+                connection.watch(True, self._timeouts.dead_s)
                 return connection
             connection.close()
         return None

@@ -26,7 +26,7 @@ from lucos.common.errors import Refused
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import version_key
 from lucos.images.blobs.integrity import intact
-from lucos.images.blobs.intents import WRITE_MAX_S, Intent, intents_in
+from lucos.images.blobs.intents import SILENCE_MAX_S, Intent, intents_in
 from lucos.images.blobs.maintenance.bloom import ChunkFilter
 from lucos.images.blobs.maintenance.reachability import Traversal
 from lucos.images.blobs.maintenance.repair import drop_stale_copies
@@ -34,8 +34,8 @@ from lucos.images.blobs.providers import TRASH, Provider
 from lucos.images.stores.base import ChunkStore, Entry, NoObject, RecordLister, StoreFailed, objects_in
 from lucos.model.ready import ready
 
-LOST_S = 2 * WRITE_MAX_S
-"""Age at which another host's intent counts as dead. This is the only decision based on a clock."""
+LOST_S = 2 * SILENCE_MAX_S
+"""Silence after which another host's intent counts as dead. This is the only decision based on a clock."""
 
 LISTED_MAX = 32_768
 """Where a list has more objects to be moved or deleted, the rest is listed folder by folder."""
@@ -75,7 +75,8 @@ class _Record(msgspec.Struct):
     """The record `collections/NUMBER` of one garbage collection.
 
     Once `done`, `waiting` has the intents that started before its last move, with the time each was first
-    seen. `unused` are the dropped versions that were unreferenced then; they are deleted with the trash.
+    seen, also under the name of its last renewal.
+    `unused` are the dropped versions that were unreferenced then; they are deleted with the trash.
     `took_s` is the duration of the last full scan, and `chunks` its estimate of the used chunks.
     """
 
@@ -178,7 +179,11 @@ class _Collection:
         self._drop_stale_ends()
         if self._blobs.records.apart:
             self._blobs.providers.each(self._blobs.providers.all, partial(drop_stale_copies, self._home))
-        since_s = {name: since_s for name, (_, since_s) in waiting.items()}
+        since_s = {
+            key: since_s
+            for name, (intent, since_s) in waiting.items()
+            for key in (name, _renewal(name, intent))
+        }
         own = Intent.own(self._node)
         record = _Record(
             own,
@@ -227,7 +232,7 @@ class _Collection:
         found = {}
         now_s = time.time()
         for name, intent in intents_in(self._home).items():
-            alive, since_s = intent.alive(self._node), known.get(name, now_s)
+            alive, since_s = intent.alive(self._node), known.get(_renewal(name, intent), now_s)
             if alive is False or (alive is None and now_s - since_s > LOST_S):
                 self._home.delete([f"intents/{name}"])
             elif which is None or name in which:
@@ -355,6 +360,10 @@ class _Collection:
                 store.rename(*move)
 
         self._blobs.spread(rename, moves)
+
+
+def _renewal(name: str, intent: Intent) -> str:
+    return f"{name}@{intent.renewed_s}" if intent.renewed_s else name
 
 
 def _keys(home: ChunkStore, prefix: str) -> Iterable[str]:

@@ -1,0 +1,121 @@
+"""Long transfers wait for a store that is unreachable. All other requests fail at once.
+
+A transfer runs within `patiently`. Its idempotent steps run through `ride_out`, above the failover between
+stores, so a step waits only if no store can serve it. Only the transfer's own threads wait.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
+from functools import wraps
+from typing import ParamSpec, TypeVar
+
+from lucos.common.backoff import Backoff
+from lucos.common.retries import Attempts
+from lucos.images.stores.base import StoreAway
+
+OUTAGE_S = 240.0
+"""How long a step is retried. Less than the hypervisor's `STANDSTILL_S`, so the error names the cause."""
+PAUSES = Backoff(0.5, 8.0)
+TELL_S = 0.1
+
+Tell = Callable[[str], None]
+"""Gets a suffix for the progress text, every `TELL_S` of a pause, and "" after it. Raises to cancel."""
+_Progress = Callable[[str, int, int], None]
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+@dataclass
+class _Transfer:
+    tell: Tell
+    gave_up: bool = False
+
+
+_transfer: ContextVar[_Transfer | None] = ContextVar("transfer", default=None)
+_attempt: ContextVar[int] = ContextVar("attempt", default=0)
+
+log = logging.getLogger("lucos.images")
+
+
+@contextmanager
+def patiently(tell: Tell | None) -> Iterator[None]:
+    """Within this context, `ride_out` waits, unless `tell` is None. An outer transfer keeps its `tell`."""
+    token = _transfer.set(_transfer.get() or _Transfer(tell) if tell else None)
+    try:
+        yield
+    finally:
+        _transfer.reset(token)
+
+
+@contextmanager
+def patient_progress(progress: _Progress, step: str) -> Iterator[_Progress]:
+    """Like `patiently`. A wait repeats the last report to the yielded function, with its cause."""
+    last = step, 0, 0
+
+    def report(step: str, done_bytes: int, total_bytes: int) -> None:
+        nonlocal last
+        last = step, done_bytes, total_bytes
+        progress(*last)
+
+    with patiently(lambda waiting: progress(last[0] + waiting, *last[1:])):
+        yield report
+
+
+def carried(work: Callable[_P, _T]) -> Callable[_P, _T]:
+    """Make `work` a part of this thread's transfer, in whichever thread it runs."""
+    context = copy_context()
+    return lambda *args, **kwargs: context.copy().run(work, *args, **kwargs)
+
+
+def attempt() -> int:
+    """Which attempt of `ride_out` this is, from 1; 0 if a failure will not be retried."""
+    return _attempt.get()
+
+
+def retried(step: Callable[_P, _T]) -> Callable[_P, _T]:
+    """`ride_out` as a decorator."""
+    return wraps(step)(lambda *args, **kwargs: ride_out(lambda: step(*args, **kwargs)))
+
+
+def ride_out(step: Callable[[], _T], first: Future[_T] | None = None) -> _T:
+    """Repeat `step` while a store is unreachable. `first` is an attempt that a shared thread has started."""
+    transfer, run = _transfer.get(), first.result if first else step
+    if transfer is None or attempt():
+        return run()
+    token, pause_s, until_s = _attempt.set(1), 0.0, 0.0
+    try:
+        while True:
+            try:
+                result = run()
+                break
+            except (StoreAway, OSError) as error:
+                if (away := _outage(error)) is None:
+                    raise
+                until_s = until_s or time.monotonic() + OUTAGE_S
+                if transfer.gave_up or time.monotonic() >= until_s:
+                    transfer.gave_up = True  # its other threads and its clean-up must not wait again
+                    raise
+            run, pause_s = step, PAUSES.after(pause_s)
+            log.info("retrying in %g s: %s", pause_s, away.message)
+            for _ in Attempts(TELL_S, pause_s):
+                transfer.tell(f" (retrying: {away.message})")
+            _attempt.set(attempt() + 1)
+    finally:
+        _attempt.reset(token)
+    if pause_s:
+        transfer.tell("")
+    return result
+
+
+def _outage(error: BaseException | None) -> StoreAway | None:
+    while isinstance(error, OSError):  # a mirror raises EIO
+        error = error.__cause__
+    return error if isinstance(error, StoreAway) and error.transient else None
