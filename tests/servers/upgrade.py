@@ -61,6 +61,9 @@ def previous_package(version: str) -> Path:
             tree = Path(name)
             run("bash", "-o", "pipefail", "-c", f'git archive {commit} | tar -x -C "{tree}"', cwd=ROOT)
             (tree / ".venv").symlink_to(ROOT / ".venv")
+            (tree / "build").mkdir()
+            for packages in ROOT.glob("build/packages-*"):  # saves a minute if the release has the same ones
+                run("cp", "-a", packages, tree / "build")
             for script in (*tree.glob("scripts/setup-page.sh"), tree / "scripts/build-deb.sh"):
                 run(script, env=os.environ | {"PYTHONPATH": str(tree / "src")})
             shutil.move(tree / "dist", folder)
