@@ -6,8 +6,8 @@ export TMPDIR ?= /var/tmp
 # Container images set this. Each of the tests' many processes would then compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Some suites run without .venv.
-SCRIPT = exec "$$(command -v $(BIN)/python || echo python3)"
+# A target without prerequisites runs without .venv.
+SCRIPT = exec $(if $^,$(BIN)/python,python3)
 builds = $(shell sed -n '/^\[$1\]$$/,/^\[/s/^builds = "\(.*\)"/\1/p' tests/suites.toml)
 ALIASES := $(shell sed -n 's/^\[\([a-z0-9-]*\)\]$$/test-\1/p' tests/suites.toml) \
 	campaign campaign-servers explore fuzz histories-servers
