@@ -5,7 +5,7 @@
 | random runs | `--run-seeds` | `--run-seed` |
 | simulated campaigns | `--campaigns` | `--run-seed` |
 | runs with changing rules | `--rules-seeds` | `--rules-seed` |
-| histories of commands | `--histories`, starting at `--history-first` | `--history-seed` |
+| histories of all operations | `--histories`, starting at `--history-first` | `--history-seed` |
 | histories on the real store | `--store-histories` | `--history-seed` |
 | storage histories | `--storage-histories` | `--history-seed` |
 | histories of sites | `--site-histories` | `--history-seed` |
@@ -64,10 +64,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """With -v, print how often the storage histories ran each step and check."""
+    """With -v, print how often the histories ran each step and check."""
     counts: Counter[str] = Counter()
     for report in terminalreporter.getreports("passed") if terminalreporter.verbosity > 0 else ():
-        counts.update(dict(report.user_properties).get("storage", {}))
+        counts.update(dict(report.user_properties).get("counts", {}))
     for kind, count in sorted(counts.items()):
         terminalreporter.write_line(f"{count:8} {kind}")
 

@@ -1,36 +1,51 @@
-"""Volume invariants under random commands and faults. A failure prints its history and its replay."""
+"""The history of all operations, in the simulator. A failure prints its history and its replay."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from support.volume_history import History, lived
+from lucos.agent.catalog import TABLE
+from support.history.exclusions import EXCLUDED, NOT_ON_SERVERS, NOT_SIMULATED
+from support.history.operations import DRAWS
+from support.history.refusals import KNOWN_FAULTS, Refusal
+from support.history.scale import draw_scale
+from support.history.simulated import simulate
+
+MANUAL = Path(__file__).parents[2] / "docs/reference/refusals.md"
 
 
 @pytest.mark.sample(12)
-def test_invariants_hold_through_a_history(history_seed: int) -> None:
-    print(*lived(history_seed).lines, sep="\n")
-
-
-@pytest.mark.sample(2)
-def test_invariants_hold_through_a_history_with_renames(history_seed: int) -> None:
-    print(*lived(history_seed, rename_weight=15).lines, sep="\n")
+def test_the_model_and_the_invariants_hold_through_a_history(history_seed: int, record_property) -> None:
+    history = simulate(history_seed)
+    record_property("counts", dict(history.counts))
+    print(*history.lines, sep="\n")
 
 
 def test_a_seed_gives_the_same_history_again() -> None:
-    first = lived(3)
+    first, again = simulate(3), simulate(3)
     assert first.counts["writes"]
-    assert first.lines == lived(3).lines
+    assert first.counts == again.counts
+    assert first.simulation.events_processed == again.simulation.events_processed
 
 
-@pytest.mark.slow
-def test_invariants_hold_through_a_history_with_clones(history_seed: int, monkeypatch) -> None:
-    monkeypatch.setattr(History, "clone_weight", 20)
-    print(*lived(history_seed).lines, sep="\n")
+def test_each_operation_is_drawn_or_excluded_with_a_reason() -> None:
+    drawn = {operation.__name__ for operation in DRAWS}
+    others = {operation.__name__ for operation in TABLE} - drawn
+    assert others == EXCLUDED.keys(), "see operations.py and exclusions.py in tests/support/history"
+    assert {*NOT_SIMULATED, *NOT_ON_SERVERS} <= drawn
+    assert not NOT_SIMULATED.keys() & NOT_ON_SERVERS.keys()
 
 
-@pytest.mark.slow
-def test_invariants_hold_through_a_history_with_seals(history_seed: int, monkeypatch) -> None:
-    monkeypatch.setattr(History, "checkpoint_weight", 20)
-    monkeypatch.setattr(History, "first_kinds", (3, 6))  # replicated, with and without failover
-    print(*lived(history_seed, rename_weight=2).lines, sep="\n")
+def test_the_seeds_reach_the_largest_sizes_and_both_ends_of_the_links() -> None:
+    scales = [*map(draw_scale, range(2000))]
+    assert max(it.memory_mib for it in scales) == 512 << 10
+    assert max(it.data_mib for it in scales) == 4 << 20
+    assert max(it.transfer_s for it in scales) > 12 * 3600
+    assert {10, 25_000} <= {it.link_mbit for it in scales}
+
+
+def test_the_manual_lists_the_refusals_and_the_known_faults() -> None:
+    listed = [line.removeprefix("- ") for line in MANUAL.read_text().splitlines() if line.startswith("- ")]
+    assert listed == [*(refusal.sentence for refusal in Refusal), *KNOWN_FAULTS]

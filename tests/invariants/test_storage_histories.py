@@ -8,9 +8,9 @@ from support.storage.layer_history import LayerHistory
 
 
 def test_what_is_called_safe_survives_any_host(storage_seed: int, storage_history, record_property) -> None:
-    record_property("storage", dict(storage_history(storage_seed)))
+    record_property("counts", dict(storage_history(storage_seed)))
 
 
 @pytest.mark.slow
 def test_checkpoints_survive_merges_and_moves(storage_seed: int, storage_history, record_property) -> None:
-    record_property("storage", dict(storage_history(storage_seed, kind=LayerHistory)))
+    record_property("counts", dict(storage_history(storage_seed, kind=LayerHistory)))

@@ -23,8 +23,9 @@ from lucos.volumes.lineage import Lineage
 from lucos.volumes.manager import QUIET_S, REST_S
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.reports import Duty, duty, reported
+from support.history.draws import KINDS, RESTART
+from support.history.scripted import described
 from support.storage.volume_story import VM, Story
-from support.volume_history import KINDS, RESTART, described
 
 TIB = 1 << 20
 

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from contextlib import closing
 from itertools import islice
+from pathlib import Path
 from random import Random
 
 from history import A, B, Broken, History
@@ -15,6 +16,7 @@ from machines import Bed
 from stories import draw
 
 from servers import Servers
+from support.history import stock_servers
 from support.stock_debian import newest_package, with_package
 
 HOSTS = 4
@@ -47,21 +49,29 @@ def main() -> None:
     parser.add_argument("--histories", type=int, default=20, help="how many")
     parser.add_argument("--seed", type=int, default=1, help="chooses all but the first four")
     parser.add_argument("--only", type=int, nargs="+", metavar="NUMBER", help="just these")
+    parser.add_argument(
+        "--all-operations", action="store_true", help="run the history of all operations, on three servers"
+    )
+    parser.add_argument("--source", type=Path, help="a checkout whose sources replace the package's")
     parser.add_argument("--bed", default="history", help="the name of the machines' bed")
     parser.add_argument(
         "--keep", action="store_true", help="leave the machines on, for a look or the next run"
     )
     asked = parser.parse_args()
-    bed, counts, began_s = Bed(asked.bed), Counter[str](), time.monotonic()
+    bed, counts, began_s = Bed(asked.bed, asked.source), Counter[str](), time.monotonic()
     try:
         kept = bed.folder.exists()
-        servers = Servers(bed, bed.up(HOSTS, [] if kept else with_package(newest_package())))
+        hosts = 3 if asked.all_operations else HOSTS
+        servers = Servers(bed, bed.up(hosts, [] if kept else with_package(newest_package())))
         if not kept:
             servers.set_up()
-        servers.watch([A, B])
+        servers.watch(stock_servers.VMS if asked.all_operations else [A, B])
         with closing(servers.observer):
             time.sleep(1.0 if kept else 0.0)  # it reads what earlier guests said
-            run(servers, asked.seed, asked.only or [*range(1, asked.histories + 1)], counts)
+            if asked.all_operations:
+                stock_servers.run_on(servers, range(asked.seed, asked.seed + asked.histories), counts)
+            else:
+                run(servers, asked.seed, asked.only or [*range(1, asked.histories + 1)], counts)
     except Broken as error:
         sys.exit(f"what must hold did not: {error}")
     finally:

@@ -15,8 +15,9 @@ from lucos.hypervisors.simulated.disks import TORN
 from lucos.model.vm import durability
 from lucos.model.vm.volume import seal_of
 from lucos.volumes.manager import VOLUMES_TAG
+from support.history.draws import KINDS, RESTART
+from support.history.scripted import described
 from support.storage.volume_story import VM, Story
-from support.volume_history import KINDS, RESTART, described
 
 REPLICATED = 'durability = "replicated"'
 

@@ -14,7 +14,7 @@ from lucos.model.rules.terms import Bar
 from lucos.model.ve.edits import Edits
 from lucos.model.ve.rename import LikelyRename
 from lucos.model.vefile import VeFile
-from support.volume_history import History
+from support.history.scripted import Script
 
 SHOP = """# the shop
 [ve]
@@ -59,9 +59,9 @@ def simple(name, vm="x", more=""):
     return f'[ve]\nname = "{name}"\nimage = "mini"\n{more}\n[[vm]]\nname = "{vm}"\n'
 
 
-class Story(History):
+class Story(Script):
     def __init__(self, *files):
-        super().__init__(0, 4, calm=True)
+        super().__init__()
         self.pass_time(1.0)
         for text in files:
             self.do(requests.Run(file=VeFile(text)))

@@ -1,6 +1,6 @@
 """A random history on real disk services, stores and a backup target, and a model of their data.
 
-The history sends the requests that agents would send. docs/reference/development.md lists the invariants.
+The history sends the requests that agents would send. docs/reference/invariants.md lists the invariants.
 """
 
 from __future__ import annotations

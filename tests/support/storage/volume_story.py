@@ -5,16 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 from lucos.api import requests
-from support.volume_history import KINDS, History, described
+from support.history.draws import KINDS
+from support.history.scripted import Script, described
 
 VM = "a.x"
 
 
-class Story(History):
+class Story(Script):
     """The VE `a` runs on four hosts, and its guests have written much."""
 
     def __init__(self, of_ve: str = "", reliability: str = "", vms: str = "x", disk: str = "") -> None:
-        super().__init__(0, 4, calm=True)
+        super().__init__()
         self.fleet.disks.late_share = 1.0
         self.ve = described("a", vms, KINDS.index((of_ve, reliability)), disk)
         self.pass_time(1.0)

@@ -16,7 +16,15 @@ from msgspec.structs import replace
 
 from lucos.actors.keeping import Attachment, LocalDisk, ReleaseSeal, RevertDisk, SealDisk
 from lucos.actors.ports import LAST, LEFT
-from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.errors import (
+    AlreadyExists,
+    Busy,
+    LucError,
+    OperationFailed,
+    Refused,
+    UnknownObject,
+    Unreachable,
+)
 from lucos.disks.replicas.choice import PEERS_MAX, Policy, Rank, candidates, rank, shortlist
 from lucos.hypervisors.simulated import registry_load
 from lucos.hypervisors.simulated.guests import Guests
@@ -710,7 +718,7 @@ class Disks:
             while source and source.host is not destination:
                 source = source.source
             if source or (there and (there.seals or not (there.arriving or there.left))):
-                raise Refused(f"{destination.name} still has a part of {disk.volume}", hint="try again soon")
+                raise Busy(f"{destination.name} still has a part of {disk.volume}", hint="try again soon")
             if disk.replicated:
                 self._store.require(leaving.host)
                 self._store.require(destination)

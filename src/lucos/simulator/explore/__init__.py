@@ -1,7 +1,7 @@
 """Model checking of production actors on a few hosts: every order of messages, timers and a crash.
 
 `Explorer(case).explore()` visits all states of a case within its bounds, or finds the shortest path to an
-invariant violation. `tell` formats that path. `docs/reference/development.md` says what is covered.
+invariant violation. `tell` formats that path. `docs/reference/invariants.md` says what is covered.
 """
 
 from typing import TYPE_CHECKING

@@ -125,24 +125,33 @@ class ServedAgent(SimulatedAgent):
                 if len(self._histories) > HISTORIES_MAX:
                     del self._histories[next(iter(self._histories))]
                 answer = Loads(asked.call_id, history.read(asked.vm, asked.span, asked.until_s))
-            case Describe():
-                answer = Description(asked.call_id, {"luc": lucos.__version__, "hypervisor": "simulated"})
-            case AskLans():
-                answer = HostLans(asked.call_id)
-            case TryLan() | EndLanTrial():
-                answer = LanTried(asked.call_id, "a simulated host has no interfaces")
-            case AskDevices():
-                answer = DevicesFound(asked.call_id)
-            case AskPools():
-                answer = HostPools(asked.call_id, error="a simulated host has no drives" * bool(asked.change))
-            case AskRisk():
-                answer = Risk(asked.call_id)
-            case AskProgress():
-                answer = Progress(asked.call_id)
-            case AskAudit():
-                answer = WebTold(asked.call_id, b"[]")
-            case AskWeb():
-                answer = WebTold(asked.call_id, b"", "is simulated")
             case _:
-                pass
+                answer = empty_answer(asked)
         return answer
+
+
+def empty_answer(asked: Message) -> Message | None:
+    """The answer of a port that simulated hosts lack. None for a message to any other port."""
+    answer: Message | None = None
+    match asked:
+        case Describe():
+            answer = Description(asked.call_id, {"luc": lucos.__version__, "hypervisor": "simulated"})
+        case AskLans():
+            answer = HostLans(asked.call_id)
+        case TryLan() | EndLanTrial():
+            answer = LanTried(asked.call_id, "a simulated host has no interfaces")
+        case AskDevices():
+            answer = DevicesFound(asked.call_id)
+        case AskPools():
+            answer = HostPools(asked.call_id, error="a simulated host has no drives" * bool(asked.change))
+        case AskRisk():
+            answer = Risk(asked.call_id)
+        case AskProgress():
+            answer = Progress(asked.call_id)
+        case AskAudit():
+            answer = WebTold(asked.call_id, b"[]")
+        case AskWeb():
+            answer = WebTold(asked.call_id, b"", "is simulated")
+        case _:
+            pass
+    return answer

@@ -23,7 +23,7 @@ from lucos.simulator.invariants.power import shutdown_violations
 from lucos.simulator.sleep.bmcs import SimulatedBmcs
 
 
-class _LiveAgent(SimulatedAgent):
+class LiveAgent(SimulatedAgent):
     """An agent that sees hosts come and go."""
 
     def members(self) -> list[Member]:
@@ -66,7 +66,7 @@ class SimulatedPower(SimulatedBmcs):
         if ended := self.agents.pop(node.name, None):
             ended.controllers.close()
         if node.up:
-            agent = self.agents[node.name] = _LiveAgent(self.cluster, node.name, self)
+            agent = self.agents[node.name] = LiveAgent(self.cluster, node.name, self)
             agent.share_loop(loop_owner)
             agent.controllers.start(agent.power)
             for hook in self.on_start:

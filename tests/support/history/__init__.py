@@ -1,0 +1,1 @@
+"""One seeded history of the agent's operations. docs/reference/invariants.md describes it."""

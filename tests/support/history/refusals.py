@@ -1,0 +1,62 @@
+"""The only reasons for which a healthy cluster refuses a command. The manual prints this list."""
+
+from __future__ import annotations
+
+import re
+from enum import Enum
+
+
+class Refusal(Enum):
+    """Each has its sentence in the manual, and the patterns of its messages."""
+
+    UNKNOWN = (
+        "The object does not exist.",
+        r"there is no ",
+        r"is gone",
+        r"is not in the trash",
+        r"no [\w ]+ is called",
+        r"has no checkpoint",
+    )
+    TAKEN = (
+        "The name, port, data disk or host is in use.",
+        r"exists already",
+        r"\.\w has the disk",
+        r"still runs \d",
+        r"there is an? .* already",
+    )
+    STATE = (
+        "The VM or disk is in the wrong state, such as stopped or suspended.",
+        r"a VM that is \w+ cannot",
+        r"has no VMs that run",
+        r"is not stopped",
+        r"on no host that answers",
+        r"nobody has the disk",
+        r"is (stopped|suspended|paused|sleeping|ready)",
+    )
+    CAPACITY = ("No eligible host has the capacity.", r"no host (can|has room)")
+    CHANGE = ("The setting cannot change in this way.", r"never shrink", r"and the file says")
+    LOSS = ("The command would lose data that you did not give up.", r"has a fresh disk")
+    STALE = (
+        "Another command has changed the VE since the plan, or since the command to undo.",
+        r"has changed since",
+        r"since the plan was made",
+        r"was changed or started again since",
+    )
+    CANCELLED = ("A user has cancelled the operation.", r"has ended early: .*cancel")
+
+    def __init__(self, sentence: str, *patterns: str) -> None:
+        self.sentence, self._pattern = sentence, re.compile("|".join(patterns))
+
+    def explains(self, error: str) -> bool:
+        return bool(self._pattern.search(error))
+
+
+KNOWN_FAULTS = {
+    "Some commands do not wait.": r"busy|migrating|in progress|has a part of|being stopped|during its",
+    "A drain does not say that a VM is paused or suspended.": r"^drain: (Ctrl-C|.*has not moved yet)",
+}
+"""Failures that the product should not have, with the patterns of their messages. Histories count them."""
+
+
+def known_fault(error: str) -> str:
+    return next((fault for fault, pattern in KNOWN_FAULTS.items() if re.search(pattern, error)), "")
