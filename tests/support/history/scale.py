@@ -38,7 +38,7 @@ def draw_scale(seed: int) -> Scale:
     """The sizes follow from a duration and a link."""
     random = Random(f"{seed}/scale")
     (transfer_s,) = random.choices([*TRANSFERS_S], [*TRANSFERS_S.values()])
-    least_mib, most_mib = MEMORY_MIN_MIB / 2, 2 * DISK_MAX_GIB << 10
+    least_mib, most_mib = MEMORY_MIN_MIB / 2, 1.1 * 1024 * DISK_MAX_GIB
     link_mbit = random.choice([it for it in LINKS_MBIT if least_mib <= _mibps(it) * transfer_s <= most_mib])
     data_mib = min(round(_mibps(link_mbit) * transfer_s), DISK_MAX_GIB << 10)
     memory_mib = min(max(data_mib // random.choice((1, 8, 64)), MEMORY_MIN_MIB), MEMORY_MAX_MIB)
