@@ -122,12 +122,13 @@ class Calls:
 
     def pause(self, delay_s: float) -> Reply[None]:
         """An awaitable that sleeps for `delay_s`."""
+        return Reply(lambda then: self.after(delay_s, then))
 
-        def begin(then: Then) -> None:
-            call_id = self.number()
-            self._open[call_id] = self._world.after(delay_s, CallTimeout(call_id)), then, delay_s
-
-        return Reply(begin)
+    def after(self, delay_s: float, then: Then) -> int:
+        """Call `then(None)` after `delay_s`. Returns a call id, for `give_up` and `forget`."""
+        call_id = self.number()
+        self._open[call_id] = self._world.after(delay_s, CallTimeout(call_id)), then, delay_s
+        return call_id
 
     def give_up(self, call_id: int) -> None:
         """Settle an open call as if its deadline had passed; harmless when it is settled already."""

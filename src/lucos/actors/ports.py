@@ -102,6 +102,7 @@ class Performed(Message, frozen=True):
     the host's time, for display. After a `Discard`, `images` has one image per VM, "" if it had no disk.
     `note` is what the user should know about a success. With `unsure`, what failed may happen all the same.
     `space_share`: the share of its pool's free space that a `RevertDisk` would need.
+    `busy`: the request was refused only because of other work on its VM.
     """
 
     call_id: int
@@ -117,6 +118,7 @@ class Performed(Message, frozen=True):
     note: str = ""
     unsure: bool = False
     space_share: float = 0.0
+    busy: bool = False
 
 
 class CutPower(Message, frozen=True):

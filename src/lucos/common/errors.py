@@ -141,7 +141,7 @@ class Stale(Refused):
 
 
 class Busy(Refused):
-    """There are too many requests. The same one may work later."""
+    """There are too many requests, or other work is in the way. The same request may work later."""
 
     cause = ErrorKind.BUSY
 

@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeVar
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import Calls, Message, Reply, World, address
 from lucos.actors.attribution import By, on_behalf
-from lucos.common.errors import ErrorKind, OperationFailed, RegistryFailed
+from lucos.actors.conversation import together
+from lucos.common.errors import ErrorKind, OperationFailed, RegistryFailed, UnknownObject
 from lucos.environments.messages import Surveyed
-from lucos.environments.name_lookup import left_behind, locations, once_each
+from lucos.environments.name_lookup import left_behind, locations, once_each, ve_of
 from lucos.environments.placement import Placer, hosts_named
-from lucos.environments.records.locks import Lock, Locks
+from lucos.environments.records.locks import PATIENCE_S, QUEUE_S, Lock, Locks, locked
 from lucos.environments.records.ves import VES, decode, read_namesakes
 from lucos.environments.sleepers import ASK_S, POWER_SAVER, AskSleepers
 from lucos.environments.surveyor import Surveyor
+from lucos.environments.waiting.queue import RequestQueue, Ticket
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
+from lucos.model.events import EventKind
 from lucos.model.vm.near import site_in
 from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged
@@ -29,13 +33,16 @@ from lucos.registry.encoding import decode as records_of
 from lucos.registry.encoding import failure, record_of
 from lucos.resources.messages import HOST, Execute, Executed
 from lucos.resources.ownership import HOSTS, VMS, Claim
-from lucos.resources.plan_execution import RESEND_S, Execution
+from lucos.resources.plan_execution import RESEND_S, Execution, host_gone
+from lucos.resources.vm_orders import Delivery
 
 # Leaves part of membership's `attended_max` to this host's scheduler.
 ATTENDED_MAX = 32
 ACTION_TIMEOUT_S = 300.0
 """Timeout for silence from a host or tracker during an action. The action itself has no time limit."""
 LOST = "lost"
+
+T = TypeVar("T")
 
 
 class _Others(Container[str]):
@@ -68,19 +75,22 @@ class TrackerContext:
         self.calls = Calls(world)
         self.placer = Placer(world, self.calls)
         self.locks = Locks(world, self.calls)
+        self._queue = RequestQueue(world, self.calls)
+        self.ticket: Ticket | None = None  # the reconciler has none: it decides again instead of waiting
         self.user = self.owner = ""
         self.confined = self.expects_sleepers = False
         self.surveyor = Surveyor(world, self.calls)
         self.deploying: set[str] = set()
         self._hosts = _Hosts()
         self._asked: dict[int, Collection[str]] = {}  # by call, the hosts whose death ends it
-        self._executions: list[Execution] = []
 
-    def for_user(self, user: str, *, confined: bool = False, owner: str = "") -> TrackerContext:
+    def for_user(
+        self, user: str, ticket: Ticket, *, confined: bool = False, owner: str = ""
+    ) -> TrackerContext:
         """A context for one user's request. Events and orders name the user. `owner` gets all new objects."""
         mine = copy(self)
         mine.user, mine.world = user, on_behalf(self.world, user)
-        mine.confined, mine.owner = confined, owner or user
+        mine.ticket, mine.confined, mine.owner = ticket, confined, owner or user
         return mine
 
     @property
@@ -112,8 +122,6 @@ class TrackerContext:
         self.surveyor.members = {m.node: m for m in members}
         self.surveyor.whole = message.whole
         self._give_up_on_the_dead()
-        for execution in list(self._executions):
-            execution.nodes_died(execution.nodes & self.gone)
 
     def absent(self, survey: Surveyed) -> Container[str]:
         """The hosts that are known not to answer."""
@@ -121,9 +129,34 @@ class TrackerContext:
             return {*self.gone, *survey.silent, *survey.lost} - survey.snapshots.keys()
         return _Others(survey.snapshots)
 
-    def lock(self, ve: str, *, new: VirtualEnvironment | None = None, renaming: bool = False) -> Lock:
-        """The VE's lock, for `async with`. Entering raises `Refused` if it stays taken for too long."""
-        return Lock(self.locks, self.calls, ve, new, renaming=renaming)
+    def lock(
+        self,
+        ve: str,
+        *,
+        new: VirtualEnvironment | None = None,
+        renaming: bool = False,
+        patience_s: float = 0.0,
+    ) -> Lock:
+        """The VE's lock, for `async with`. Entering raises `Occupied` if it stays taken.
+
+        A workflow that has changed something already cannot be repeated, and so gives a `patience_s`.
+        """
+        patience_s = patience_s or (QUEUE_S if self.ticket else PATIENCE_S)
+        return Lock(self.locks, self.calls, ve, patience_s, new, renaming=renaming)
+
+    async def check_unlocked(self, ve: str) -> None:
+        """Make a request that needs no lock wait for the holder of the VE's lock."""
+        if self.ticket and (record := await VES.record(self.calls, ve)) and record.holder:
+            raise locked(ve, record.holder)
+
+    async def in_turn(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat `attempt` while it raises `Occupied`, if this request may wait."""
+        return await (self._queue.run(self.ticket, attempt, self._check_owner) if self.ticket else attempt())
+
+    async def _check_owner(self, subject: str) -> None:
+        """A VE or its name may pass to another owner during a wait."""
+        if self.confined and (ve := await VES.get(self.calls, ve_of(subject))) and ve.owner != self.owner:
+            raise UnknownObject(f"{ve.name} is not a VE of {self.owner}", hint="luc ve ls lists your VEs")
 
     async def poll(
         self,
@@ -286,29 +319,65 @@ class TrackerContext:
         timeout_s: float,
         again_s: float = 0.0,
         vital: Collection[str] = (),
+        *,
+        once: bool = False,
     ) -> dict[str, Executed | None]:
         """Send each VM's host an order. The answer is None if the host dies or falls silent.
 
-        So are all open answers when one of the `vital` hosts dies.
+        So are all open answers when one of the `vital` hosts dies. Unless it is sent only `once`, an order
+        follows a VM that has migrated, and a command's order waits for a busy VM.
         """
-        questions = {vm: (address(where[vm], HOST), order) for vm, order in orders.items()}
-        asked: dict[str, int] = {}
 
-        def begin(then: Callable[[dict[str, Executed | None]], None]) -> None:
-            asked.update(self.calls.ask_all(questions, timeout_s, then, again_s))
-            self._asked.update({call_id: (where[vm], *vital) for vm, call_id in asked.items()})
-            self._attend()
-            self._give_up_on_the_dead()
+        async def deliver(vm: str) -> Executed | None:
+            delivery = Delivery(self.world.now_s(), where[vm])
+            while True:
+                answer = await self._ask(delivery.node, orders[vm], timeout_s, again_s, vital)
+                if (
+                    answer is None
+                    or once
+                    or (answer.busy and not self.ticket)
+                    or not delivery.repeats(answer)
+                ):
+                    moved = delivery.node != where[vm]
+                    return replace(answer, moved_to=delivery.node) if answer and moved else answer
+                if answer.busy and (text := delivery.report(self.world.now_s(), answer.error)):
+                    self.world.emit(EventKind.VM_PROGRESS, vm, text)
+                await self.calls.pause(delivery.pause_s(self.world.now_s()))
+                if answer.busy and self.ticket and self.ticket.withdrawn:
+                    return answer
 
-        answers = await Reply(begin)
-        for call_id in asked.values():
-            self._asked.pop(call_id, None)
+        answers = await together([partial(deliver, vm) for vm in orders], len(orders))
         self._attend()
-        return answers
+        return dict(zip(orders, answers, strict=True))
 
-    async def ask_host(self, node: str, order: Callable[[int], Message], timeout_s: float) -> Executed:
+    async def _ask(
+        self,
+        node: str,
+        order: Callable[[int], Message],
+        timeout_s: float,
+        again_s: float,
+        vital: Collection[str],
+    ) -> Executed | None:
+        call_id = 0
+
+        def begin(then: Callable[[Executed | None], None]) -> None:
+            nonlocal call_id
+            call_id = self.calls.ask(address(node, HOST), order, timeout_s, then, again_s)
+            hosts = self._asked[call_id] = node, *vital
+            if not self.gone.isdisjoint(hosts):
+                self.calls.give_up(call_id)
+            elif node not in self._hosts.attended and len(self._hosts.attended) < ATTENDED_MAX:
+                self._attend()
+
+        answer = await Reply(begin)
+        del self._asked[call_id]
+        return answer
+
+    async def ask_host(
+        self, vm: str, node: str, order: Callable[[int], Message], timeout_s: float
+    ) -> Executed:
         """Give one order. A host that does not answer counts as a failure of the kind `Unreachable`."""
-        answer = (await self.ask_hosts({node: order}, {node: node}, timeout_s))[node]
+        answer = (await self.ask_hosts({vm: order}, {vm: node}, timeout_s))[vm]
         return answer or Executed(0, False, f"{node} did not answer", ErrorKind.UNREACHABLE)
 
     async def carry_out(
@@ -328,26 +397,24 @@ class TrackerContext:
         begun: list[Execution] = []
         execute = partial(Execution, images=images, rest=rest, overbook=True, boot_at_once=boot_at_once)
 
+        async def deliver(vm: str, node: str, order: Callable[[int], Execute]) -> Executed | None:
+            answer = (await self.ask_hosts({vm: order}, {vm: node}, ACTION_TIMEOUT_S, RESEND_S))[vm]
+            return host_gone(node) if answer is None and node in self.gone else answer
+
         def begin(then: Callable[[dict[str, str]], None]) -> None:
-            execution = execute(plan, "", self.calls, ACTION_TIMEOUT_S, then, specs, by=self.by)
-            begun.append(execution)
-            self._executions.append(execution)
-            self._attend()
-            execution.start()
-            execution.nodes_died(execution.nodes & self.gone)
+            begun.append(
+                execute(plan, "", self.calls, ACTION_TIMEOUT_S, then, specs, by=self.by, deliver=deliver)
+            )
+            begun[0].start()
 
         await Reply(begin)
         self.placer.forget_counted(specs.values())
-        self._executions.remove(begun[0])
-        self._attend()
         return begun[0].outcomes
 
     def _attend(self) -> None:
         """Ask membership to watch the hosts with pending orders, even those outside the view."""
-        busy = {
-            node for nodes in (*self._asked.values(), *(e.nodes for e in self._executions)) for node in nodes
-        }
-        nodes = () if self.surveyor.whole else tuple(sorted(busy))[:ATTENDED_MAX]
+        busy = () if self.surveyor.whole else {node for nodes in self._asked.values() for node in nodes}
+        nodes = tuple(sorted(busy))[:ATTENDED_MAX]
         if nodes != self._hosts.attended:
             self._hosts.attended = nodes
             self.world.send(MEMBERSHIP, Attend(nodes))
@@ -379,4 +446,6 @@ def outcome_of(vm: str, node: str, answer: Executed | None, state: str, hidden: 
     if answer is None:
         return Outcome(vm, False, "", node, f"{node} did not answer in time")
     done = (answer.error, answer.duration_s, answer.downtime_ms)
-    return Outcome(vm, answer.ok, state if answer.ok else "", node, *done, note=answer.note)
+    return Outcome(
+        vm, answer.ok, state if answer.ok else "", answer.moved_to or node, *done, note=answer.note
+    )

@@ -62,7 +62,7 @@ async def boot_arrival(ctx: TrackerContext, request: BootArrival) -> tuple[Outco
         await change(ctx.calls, spec.id, partial(replace, handover=None))
     order = partial(Execute, action=Boot(spec.id, here), cause=f"it migrates from {request.arrival.cell}")
     order = partial(order, spec=spec, overbook=request.overbook, arrival=request.arrival)
-    answer = await ctx.ask_host(here, order, ACTION_TIMEOUT_S)
+    answer = await ctx.ask_host(spec.id, here, order, ACTION_TIMEOUT_S)
     if not answer.ok:
         raise from_wire(answer.kind, answer.error)
     return ()

@@ -20,13 +20,21 @@ from lucos.resources.messages import Snapshot
 class ForUser(Reminder, frozen=True):
     """One of the requests below, which a user of this host asks for. No other host can send it.
 
-    A `confined` user reaches only the VEs of `owner`, which is the user by default.
+    A `confined` user reaches only the VEs of `owner`, which is the user by default. An `automatic` request
+    comes from a schedule or a controller, and waits behind those of users.
     """
 
     user: str
     request: Message
     confined: bool = False
     owner: str = ""
+    automatic: bool = False
+
+
+class Withdraw(Reminder, frozen=True):
+    """The `ForUser` request with this call id must not wait. If it does, it fails with the kind `BUSY`."""
+
+    number: int
 
 
 class ChangeOwner(Reminder, frozen=True):

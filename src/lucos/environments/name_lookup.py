@@ -160,31 +160,10 @@ def without(survey: Surveyed, vms: Container[str]) -> Surveyed:
     return replace(survey, snapshots=snapshots)
 
 
-def check_still(survey: Surveyed, ve: str) -> None:
-    """Raise `Refused` while a VM of the VE is migrating or resuming."""
-    for view in (view for snapshot in survey.snapshots.values() for view in snapshot.vms):
-        if view.instance.spec.ve == ve and view.migrating_to:
-            raise Refused(
-                f"{view.instance.spec.id} is migrating to {view.migrating_to}",
-                hint="try again when it has arrived",
-            )
-    for vm in doing(survey, ve, "resume"):
-        raise Refused(
-            f"{vm} is loading its memory", hint=f"try again when it runs; luc kill {vm} aborts that"
-        )
-
-
 def doing(survey: Surveyed, ve: str, *actions: str) -> list[str]:
     """The VMs of the VE on which one of these actions is in progress."""
     views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
     return [view.instance.spec.id for view in views if view.instance.spec.ve == ve and view.doing in actions]
-
-
-def check_no_checkpoint(survey: Surveyed, ve: str) -> None:
-    """Raise `Refused` while a host takes or uploads a checkpoint of a VM of the VE."""
-    for vm in doing(survey, ve, "checkpoint"):
-        hint = "try again when it has finished; luc events shows its progress"
-        raise Refused(f"a checkpoint of {vm} is in progress", hint=hint)
 
 
 def host_of(survey: Surveyed, vm: str) -> str:

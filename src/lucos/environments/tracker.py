@@ -70,11 +70,13 @@ from lucos.environments.messages import (
     TagVe,
     UndoVe,
     WakeVms,
+    Withdraw,
 )
 from lucos.environments.ownership import change_owner, tag_disk, tag_ve
 from lucos.environments.records.locks import LocksBeat
 from lucos.environments.rename.workflow import finish_rename, rename
 from lucos.environments.sleepers import ExpectSleepers, with_wakes
+from lucos.environments.waiting.queue import Ticket, Withdrawn
 from lucos.environments.workflows.adopt import adopt, release
 from lucos.environments.workflows.change import apply, plan
 from lucos.environments.workflows.checkpoint import (
@@ -182,6 +184,7 @@ class Environments(Actor):
         self._expiry = Expiry(self._ctx, volumes or VolumeSettings())
         self._relief = DriveRelief(self._ctx)
         self._at_work: dict[_StillAtWork, Timer] = {}
+        self._tickets: dict[int, Ticket] = {}  # by call id
         world.send(MEMBERSHIP, Watch())
 
     def receive(self, message: Message, sender: str) -> None:
@@ -209,9 +212,10 @@ class Environments(Actor):
                 perform(address_vjobs(self._ctx, message, sender))
             case SurveyPart():
                 perform(self._survey_part(message, sender))
-            case ForUser(user=user, request=request):
-                ctx = self._ctx.for_user(user, confined=message.confined, owner=message.owner)
-                perform(self._answer(ctx, request, sender))
+            case ForUser():
+                perform(self._answer_user(message, message.request, sender))
+            case Withdraw(number=number) if number in self._tickets:
+                self._tickets[number].withdraw()
             case _ if type(message) in _CONVERSATIONS:
                 perform(self._answer(self._ctx, message, sender))
             case _:
@@ -224,17 +228,23 @@ class Environments(Actor):
     async def _survey_part(self, request: SurveyPart, sender: str) -> None:
         self.world.send(sender, await self._ctx.surveyor.part(request))
 
+    async def _answer_user(self, asked: ForUser, request: Any, sender: str) -> None:
+        kills = isinstance(request, ManageVms) and request.verb == "kill"
+        ticket = self._tickets[request.call_id] = Ticket(automatic=asked.automatic, urgent=kills)
+        ctx = self._ctx.for_user(asked.user, ticket, confined=asked.confined, owner=asked.owner)
+        await self._answer(ctx, request, sender)
+        self._tickets.pop(request.call_id, None)
+
     async def _answer(self, ctx: TrackerContext, request: Any, sender: str) -> None:
         answer = _ANSWERS.get(type(request), Managed)
         at_work = _StillAtWork(sender, request.call_id)
         self._at_work[at_work] = self.world.after(UNDER_WAY_S, at_work)
         try:
-            attempt = partial(_CONVERSATIONS[type(request)], ctx, request)
+            attempt = partial(ctx.in_turn, partial(_CONVERSATIONS[type(request)], ctx, request))
             done = answer(request.call_id, await with_wakes(ctx.world, ctx.calls, attempt))
         except LucError as error:
-            kind = (
-                error.cause if isinstance(error, Stale) else error.kind
-            )  # only this host's API asks for changes
+            # Only this host's API gets these two causes.
+            kind = error.cause if isinstance(error, Stale | Withdrawn) else error.kind
             done = answer(request.call_id, error=error.message, kind=kind, hint=error.hint)
         if timer := self._at_work.pop(at_work, None):
             timer.cancel()

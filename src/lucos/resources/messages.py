@@ -68,9 +68,11 @@ class Executed(Performed, frozen=True):
     """The host actor's answer to `Execute`, and to the port's messages that it forwards (`orders.Order`).
 
     `cause` is why a VM was refused its ownership record or its volumes. Hosts of 0.2.0 do not send it.
+    `moved_to` is the host to which the VM had migrated before the order could begin.
     """
 
     cause: Cause = UNSET
+    moved_to: str | UnsetType = UNSET
 
     @property
     def lacks_registry(self) -> bool:
@@ -114,7 +116,7 @@ class Reserved(Message, frozen=True):
 
 
 class Prolong(Message, frozen=True):
-    """The source still prepares the migration: keep the reservation for `lease_s` more."""
+    """The migration makes progress: keep the reservation for `lease_s` more."""
 
     vm: str
     lease_s: float
@@ -166,7 +168,8 @@ class VmView(msgspec.Struct, frozen=True):
 
     `parked`: a plan suspended the VM, and this plan or the next must resume it. `frozen`: the host may not
     run the VM now, since another host may have taken it over. `doing`: the action under way, if any.
-    `replicas`: the hosts that have a replica of one of its disks in sync.
+    `replicas`: the hosts that have a replica of one of its disks in sync. `automatic`: no user asked for its
+    migration.
     """
 
     instance: Instance
@@ -181,6 +184,7 @@ class VmView(msgspec.Struct, frozen=True):
     at_risk: str = ""
     replicas: tuple[str, ...] = ()
     cause: Cause = UNSET
+    automatic: bool | UnsetType = UNSET
 
     @property
     def disk_failed(self) -> bool:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 
 from msgspec import UNSET
 
-from lucos.actors import Calls, address
+from lucos.actors import Calls, address, perform
 from lucos.actors.attribution import By
 from lucos.model import Allocate, Boot, Migrate, Pause, Plan, PlannedAction, Resume, Unpause, VmSpec
 from lucos.resources.messages import HOST, Execute, Executed
@@ -14,6 +15,13 @@ from lucos.resources.messages import HOST, Execute, Executed
 PER_NODE_MAX = 2
 # The interval for repeating an unanswered order, in case the answer was lost.
 RESEND_S = 15.0
+
+Deliver = Callable[[str, str, Callable[[int], Execute]], Awaitable[Executed | None]]
+"""Takes a VM, its host and an order, and returns the answer."""
+
+
+def host_gone(node: str) -> Executed:
+    return Executed(0, False, f"{node} is gone", unsure=True)
 
 
 def nodes_of(step: PlannedAction) -> tuple[str, ...]:
@@ -39,7 +47,8 @@ class Execution:
     """Starts each action when its dependencies have ended, at most `PER_NODE_MAX` at once on a host.
 
     After a failure nothing new starts. `finished(failures)` is called once nothing is in flight. `specs`
-    describe the VMs to boot, and `images` overrides the images that they boot from.
+    describe the VMs to boot, and `images` overrides the images that they boot from. `deliver` sends a
+    command's orders, which may wait for their VMs.
     """
 
     def __init__(
@@ -56,7 +65,9 @@ class Execution:
         overbook: bool = False,
         boot_at_once: bool = False,
         by: By = UNSET,
+        deliver: Deliver | None = None,
     ) -> None:
+        self._deliver = deliver
         self._by = by
         self._plan = plan
         self._rest = rest
@@ -111,7 +122,7 @@ class Execution:
         """Fail the actions in flight on these dead hosts. The state of their VMs is unknown."""
         for step in self.in_flight:
             if nodes_of(step)[0] in nodes:
-                self._settle(step, Executed(0, False, f"{nodes_of(step)[0]} is gone", unsure=True))
+                self._settle(step, host_gone(nodes_of(step)[0]))
 
     def _has_slot(self, step: PlannedAction) -> bool:
         unlimited = isinstance(step.action, self._unlimited)
@@ -121,29 +132,35 @@ class Execution:
         self._started[step.number] = step
         for node in nodes_of(step):
             self._busy[node] = self._busy.get(node, 0) + 1
-        self._asked[step.number] = self._calls.ask(
-            address(nodes_of(step)[0], HOST),
-            lambda call_id: Execute(
-                call_id,
-                step.action,
-                step.reason,
-                self._specs.get(step.action.vm),
-                self._partition,
-                rest=self._rest,
-                overbook=self._overbook,
-                image=self._images.get(step.action.vm, ""),
-                by=self._by,
-            ),
-            self._timeout_s,
-            lambda answer: self._settle(step, answer),
-            again_s=RESEND_S,
+        vm, node, settle = step.action.vm, nodes_of(step)[0], partial(self._settle, step)
+        order = partial(
+            Execute,
+            action=step.action,
+            cause=step.reason,
+            spec=self._specs.get(vm),
+            partition=self._partition,
+            rest=self._rest,
+            overbook=self._overbook,
+            image=self._images.get(vm, ""),
+            by=self._by,
         )
+        if self._deliver:
+            perform(self._await(step, self._deliver(vm, node, order)))
+        else:
+            to = address(node, HOST)
+            self._asked[step.number] = self._calls.ask(to, order, self._timeout_s, settle, RESEND_S)
+
+    async def _await(self, step: PlannedAction, delivery: Awaitable[Executed | None]) -> None:
+        answer = await delivery
+        if answer is None or not answer.ok:
+            await self._calls.pause(0.0)  # a dead host fails at once, while `start` still launches actions
+        self._settle(step, answer)
 
     def _settle(self, step: PlannedAction, answer: Executed | None) -> None:
         if step.number in self._done:
             return
         self._done.add(step.number)
-        self._calls.forget(self._asked[step.number])
+        self._calls.forget(self._asked.get(step.number, 0))
         for node in nodes_of(step):
             self._busy[node] -= 1
         self.outcomes[step.number] = answer

@@ -55,6 +55,11 @@ class Caller:
         return self.acts_for or self.name
 
     @property
+    def is_automatic(self) -> bool:
+        """Whether a schedule or a controller makes the request."""
+        return self.uid is None and not (self.token or self.from_site)
+
+    @property
     def owners(self) -> tuple[str, ...]:
         """The owners whose objects a confined caller sees."""
         return (self.acts_for,) if self.acts_for else (self.name, *self.groups)

@@ -19,7 +19,7 @@ from lucos.agent.guests.streams import OPENED, pump
 from lucos.agent.operations.arguments.selection import selected
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import executed, locate, with_progress
+from lucos.agent.operations.trackers import locate, order_vm, with_progress
 from lucos.agent.queries.listings import address_of
 from lucos.agent.queries.trackers import (
     survey_of,
@@ -76,12 +76,8 @@ async def load(context: Context, request: requests.Load) -> Outcome:
     while True:
         spec, node = await locate(context, request.vm)
         try:
-            await executed(
-                context,
-                node,
-                partial(SetWorkload, vm=spec.id, workload=workload, by=context.caller.name),
-                30.0,
-            )
+            order = partial(SetWorkload, workload=workload, by=context.caller.name)
+            node, _ = await order_vm(context, spec.id, node, order, 30.0)
             return Outcome(spec.id, True, "running", node)
         except Unreachable:
             if time.monotonic() >= deadline_s:

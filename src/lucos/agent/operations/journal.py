@@ -97,6 +97,7 @@ class Cancellation:
     abortable: bool = False
     abort: asyncio.Event = field(default_factory=asyncio.Event)
     outcome: str = ""
+    asked: asyncio.Event = field(default_factory=asyncio.Event)  # set with `why`
 
     @property
     def ordered(self) -> bool:
@@ -124,6 +125,7 @@ class Run:
         if self.work.done() or self.cancellation.why:
             return
         self.cancellation.why = why
+        self.cancellation.asked.set()
         if self.cancellation.ordered:
             self.row = replace(self.row, note=f"{why}; the hosts finish what they have begun")
         else:
@@ -135,6 +137,7 @@ class Run:
             self.cancel(why)
             return
         self.cancellation.why = why
+        self.cancellation.asked.set()
         self.cancellation.abort.set()
         self.row = replace(self.row, note=f"{why}; a migration that cannot be aborted runs to completion")
 

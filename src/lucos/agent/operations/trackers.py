@@ -19,13 +19,14 @@ from lucos.agent.queries.trackers import (
     warn_of_overloads,
 )
 from lucos.api.answers import Outcome
-from lucos.common.errors import InputError, LucError, Refused, Unreachable, from_wire
+from lucos.common.errors import ErrorKind, InputError, LucError, Refused, Unreachable, from_wire
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
     ForUser,
     Managed,
     SwitchVe,
+    Withdraw,
 )
 from lucos.environments.name_lookup import (
     host_of,
@@ -35,6 +36,7 @@ from lucos.environments.name_lookup import (
 from lucos.model import Event, Migrate, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.resources.messages import HOST, Execute, Executed
+from lucos.resources.vm_orders import Delivery
 
 # Keep-alive interval: clients time out if the agent sends nothing.
 QUIET_S = 60.0
@@ -74,23 +76,47 @@ async def with_progress(context: Context, work: Awaitable[Any], about: set[str])
         log.unfollow(queue)
 
 
+async def ask_tracker(context: Context, question: Callable[[int], Any], about: set[str]) -> Any:
+    """Ask the environments tracker for the caller. A cancellation withdraws a request that still waits."""
+    caller, runtime = context.caller, context.agent.runtime
+    unanswered: list[int] = []
+
+    def for_user(call_id: int) -> ForUser:
+        unanswered.append(call_id)
+        confined = bool(caller.confined_to)
+        return ForUser(caller.name, question(call_id), confined, caller.owner, caller.is_automatic)
+
+    def withdraw(_cancelled: object) -> None:
+        for call_id in unanswered:
+            runtime.deliver(ENVIRONMENTS, Withdraw(call_id), "api")
+
+    async def ask() -> Any:
+        cancelled = asyncio.create_task(context.cancellation.asked.wait())
+        cancelled.add_done_callback(withdraw)
+        try:
+            answer = await runtime.ask(ENVIRONMENTS, for_user, ACTION_TIMEOUT_S)
+            unanswered.clear()
+            return answer
+        finally:
+            cancelled.cancel()
+
+    answer = await with_progress(context, ask(), about)
+    if answer.kind == ErrorKind.BUSY:
+        raise asyncio.CancelledError
+    return answer
+
+
 async def managed(
     context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
 ) -> list[Outcome]:
     """Send a request to the environments tracker, and wait while it works, up to `limit_s` if given."""
-    confined = bool(context.caller.confined_to)
     async with reusing_names(context, question(0)):
         context.begin_step()
         try:
             async with asyncio.timeout(limit_s):
-                asked = context.agent.runtime.ask(
-                    ENVIRONMENTS,
-                    lambda c: ForUser(context.caller.name, question(c), confined, context.caller.owner),
-                    ACTION_TIMEOUT_S,
-                )
-                answer = await with_progress(context, asked, about)
+                answer = await ask_tracker(context, question, about)
         except TimeoutError:
-            hint = "the hosts continue; luc events --follow shows what they do"
+            hint = "the hosts continue what they have begun; luc events --follow shows that"
             raise Unreachable(f"{min(about)} is not done after {limit_s:g} s", hint=hint) from None
         assert isinstance(answer, Managed)
         if answer.error:
@@ -127,13 +153,35 @@ async def ask_hosts(
             return Outcome(vm, False, error="it is on no host that answers")
         node = where[vm]
         try:
-            done = await executed(context, node, partial(question, vm=vm), timeout_s)
+            node, done = await order_vm(context, vm, node, question, timeout_s)
         except LucError as error:
             return Outcome(vm, False, node=node, error=error.message)
         image = f"{vm}@{done.version}" if done.version else ""
         return Outcome(vm, True, node=node, image=image, note=done.note)
 
     return list(await with_progress(context, asyncio.gather(*map(one, vms)), set(vms)))
+
+
+async def order_vm(
+    context: Context, vm: str, node: str, question: Callable[..., Any], timeout_s: float
+) -> tuple[str, Executed]:
+    """Give an order that waits for a busy VM, and follows a migrated one. Returns host and answer."""
+    now_s = asyncio.get_running_loop().time
+    delivery = Delivery(now_s(), node)
+    while True:
+        answer = await context.agent.runtime.ask(
+            address(delivery.node, HOST), partial(question, vm=vm), timeout_s
+        )
+        assert isinstance(answer, Executed)
+        if answer.ok:
+            return delivery.node, answer
+        if not delivery.repeats(answer):
+            raise from_wire(answer.kind, answer.error)
+        if answer.busy and (text := delivery.report(now_s(), answer.error)):
+            await context.emit(Event(time.time(), context.agent.node, EventKind.VM_PROGRESS, vm, text))
+        await asyncio.sleep(delivery.pause_s(now_s()))
+        if context.cancellation.why:
+            raise Refused(f"cancelled while {answer.error}")
 
 
 async def executed(context: Context, node: str, question: Callable[[int], Any], timeout_s: float) -> Executed:

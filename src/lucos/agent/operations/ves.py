@@ -20,11 +20,10 @@ from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_f
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed, placed, switch, with_progress
+from lucos.agent.operations.trackers import ask_tracker, managed, placed, switch, with_progress
 from lucos.agent.queries.listings import ve_rows
 from lucos.agent.queries.nearness import nearness_of
 from lucos.agent.queries.trackers import (
-    SURVEY_TIMEOUT_S,
     documents_of,
     explained,
     lineages_of,
@@ -58,7 +57,6 @@ from lucos.environments.messages import (
     TagVe,
 )
 from lucos.environments.ownership import select
-from lucos.environments.placement import SOLVE_TIMEOUT_S
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.specs import likely_renames
 from lucos.environments.workflows.boot_order import checked_after
@@ -175,7 +173,7 @@ async def proposal_for(
 ) -> Proposal:
     older = hosts_up_to_0_3(await context.agent.roster.hosts())
     question = partial(PlanVe, ve=ve, keep_stopped=keep_stopped, older_hosts=older)
-    answer = await context.agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S)
+    answer = await ask_tracker(context, question, {ve.name} if ve else set())
     assert isinstance(answer, Planned)
     if answer.proposal is None:
         raise await explained(context.agent, answer.kind, answer.error, answer.hint)

@@ -16,7 +16,15 @@ from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name, vjobs_of
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import abort_moves, ask_hosts, managed, placed, switch, until_abort
+from lucos.agent.operations.trackers import (
+    ABORT_RETRY_S,
+    abort_moves,
+    ask_hosts,
+    managed,
+    placed,
+    switch,
+    until_abort,
+)
 from lucos.agent.queries.listings import vm_rows
 from lucos.agent.queries.trackers import (
     best_effort_survey,
@@ -244,6 +252,7 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
     try:
         if not await until_abort(context, moving):
             return (await moving)[0]
+        await asyncio.wait({moving}, timeout=ABORT_RETRY_S)  # a queued request ends at once
         while not moving.done():  # the migration may not have started yet
             going = ""
             with suppress(Unreachable):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -146,7 +147,7 @@ async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ..
     ctx.world.emit(
         EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} from {request.clone_of or 'a backup'}"
     )
-    async with ctx.lock(ve.name):
+    async with ctx.lock(ve.name, patience_s=inf):
         disks: list[str] = []
         try:
             await _fill(ctx, stopped, request, disks)

@@ -19,6 +19,7 @@ from lucos.environments.own_rules import own_rules
 from lucos.environments.placement import with_rules
 from lucos.environments.records import ves
 from lucos.environments.vefile.reader import rules_in
+from lucos.environments.waiting.obstacles import check_still
 from lucos.environments.workflows.change import ORDER_TIMEOUT_S
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind
@@ -115,7 +116,7 @@ async def settle(ctx: TrackerContext) -> None:
         try:
             if rebound(ve, names) is not ve:
                 with suppress(ves.Gone):
-                    await _rebind(ctx, ve.name)
+                    await ctx.in_turn(partial(_rebind, ctx, ve.name))
         except InputError as error:  # to try again would not help
             ctx.world.emit(EventKind.RULES_UNFINISHED, ve.name, f"it keeps its rules: {error.message}")
         except LucError as error:
@@ -149,6 +150,7 @@ async def _rebind(ctx: TrackerContext, name: str) -> None:
             for vm in ve.vms
             if vm.id in running and running[vm.id].spec.constraints != vm.constraints
         }
+        check_still(survey, name, orders)
         answers = await ctx.ask_hosts(orders, where, ORDER_TIMEOUT_S)
         check_answers(answers, where, "{vm} was not given its rules: {why}", "")
         await ves.amend(ctx.calls, name, partial(rebound, names=names))

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from math import inf
 from types import TracebackType
 from typing import Self, TypeVar
 
 from lucos.actors import Calls, Reminder, Reply, World, perform
-from lucos.common.errors import LucError, Refused, RegistryFailed
+from lucos.common.errors import LucError, RegistryFailed
 from lucos.environments.records.ves import VES, check_not_renaming, create, name_taken
+from lucos.environments.waiting.queue import Occupied
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry.encoding import failure
 from lucos.registry.lease import HeldLeases, Lease
@@ -22,16 +24,20 @@ from lucos.registry.lease import HeldLeases, Lease
 LOCK_S = 10.0
 PATIENCE_S = 10.0
 BEAT_S = 0.25
-# Well below `PATIENCE_S`, so that a command that waits for the lock gets it.
+# A command that has not got the lock by then waits in the queue, and starts again with fresh records.
+QUEUE_S = 1.0
+# Well below `PATIENCE_S`, so that a failover that waits for the lock gets it.
 COPY_S = 3.0
-# After a copy of hours, a slow shutdown is worth waiting for.
-RETAKE_S = 3600.0
 
 T = TypeVar("T")
 
 
 class LocksBeat(Reminder, frozen=True):
     """Timer of the environments tracker: renew the held locks, and retry the awaited ones."""
+
+
+def locked(ve: str, holder: str) -> Occupied:
+    return Occupied(ve, f"{ve} is being changed by {holder}")
 
 
 class Locks:
@@ -44,8 +50,8 @@ class Locks:
         self._waiting: list[Callable[[None], None]] = []
         self._beating = False
 
-    async def take(self, ve: str, patience_s: float = PATIENCE_S, *, renaming: bool = False) -> None:
-        """Wait for the lock. Raises `Refused` when another holder keeps it for too long.
+    async def take(self, ve: str, patience_s: float = inf, *, renaming: bool = False) -> None:
+        """Wait for the lock. Raises `Occupied` when another holder keeps it for too long.
 
         A VE that is not on record has no lock, so any host gets through. During a rename, only the
         `renaming` workflow gets the lock.
@@ -53,8 +59,7 @@ class Locks:
         until_s = self._world.now_s() + patience_s
         while (holder := await self._holder(ve, renaming)) is not None:
             if self._world.now_s() >= until_s:
-                hint = "try again when that has ended; luc kill ends VMs that take long to shut down"
-                raise Refused(f"{ve} is being changed by {holder}", hint=hint)
+                raise locked(ve, holder)
             await Reply(self._wait)
 
     async def create(self, ve: VirtualEnvironment) -> None:
@@ -121,12 +126,14 @@ class Lock:
         locks: Locks,
         calls: Calls,
         ve: str,
+        patience_s: float,
         new: VirtualEnvironment | None = None,
         *,
         renaming: bool = False,
     ) -> None:
         """Entering creates the record `new`, if one is given."""
         self._new = new
+        self._patience_s = patience_s
         self._renaming = renaming
         self._locks = locks
         self._calls = calls
@@ -137,7 +144,7 @@ class Lock:
         await (
             self._locks.create(self._new)
             if self._new
-            else self._locks.take(self._ve, renaming=self._renaming)
+            else self._locks.take(self._ve, self._patience_s, renaming=self._renaming)
         )
         self._held = True
         return self
@@ -167,7 +174,7 @@ class Lock:
         finally:
             copying = False
         if not self._held:
-            await self._locks.take(self._ve, RETAKE_S)
+            await self._locks.take(self._ve)
             self._held = True
         return result
 

@@ -8,7 +8,8 @@ from hashlib import sha256
 
 from lucos.actors import Calls
 from lucos.actors.ports import REGISTRY, RegistryPut, RegistryReply
-from lucos.common.errors import AlreadyExists, Refused, RegistryFailed, Stale, UnknownObject
+from lucos.common.errors import AlreadyExists, RegistryFailed, Stale, UnknownObject
+from lucos.environments.waiting.queue import Occupied
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry import encoding
 from lucos.registry.client import TIMEOUT_S, ask, in_batches
@@ -56,8 +57,7 @@ async def create(calls: Calls, ve: VirtualEnvironment) -> None:
 
 def check_not_renaming(ve: VirtualEnvironment) -> None:
     if ve.renaming:
-        hint = "try again when that has finished; luc events says what it waits for"
-        raise Refused(f"luc rename is changing {ve.name}", hint=hint)
+        raise Occupied(ve.name, f"luc rename is changing {ve.name}", hint="luc events shows its progress")
 
 
 async def check_same_vms(calls: Calls, known: VirtualEnvironment) -> None:

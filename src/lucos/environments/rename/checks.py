@@ -13,8 +13,6 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import (
-    check_no_checkpoint,
-    check_still,
     find_ve,
     instances_of,
     locations,
@@ -27,6 +25,8 @@ from lucos.environments.records.disk_claims import read_disks
 from lucos.environments.records.ves import check_not_renaming
 from lucos.environments.rename.intent import RENAMES
 from lucos.environments.rename.specs import renamed, with_references
+from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
+from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.boot_order import checked_after
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import VeState, VirtualEnvironment, VmState
@@ -115,10 +115,10 @@ async def _check_idle(
     await check_ended(ctx, survey, ve, ids, "rename it")
     for name, lineage in (await read_named(ctx.calls, volumes_of(v for v in ve.on if v.id in ids))).items():
         if lineage.current and lineage.current.hosts[1:]:  # the next start would wait for that copy
-            raise Refused(f"{said(name)} is still being copied from its former host", hint=_LATER)
+            raise Occupied(ve.name, f"{said(name)} is still being copied from its former host")
     running = (STATES.value(record).name for record in await STATES.records(ctx.calls) if record.holder)
     if ve.name in running or await TESTS.record(ctx.calls, ve.name):
-        raise Refused(f"a backup of {ve.name} is being made or tested", hint=_LATER)
+        raise Occupied(ve.name, f"a backup of {ve.name} is being made or tested")
 
 
 async def check_free(

@@ -17,6 +17,7 @@ from lucos.environments.publishing.ports import PUBLISHED, Published
 from lucos.environments.records import checkpoints
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.locks import PATIENCE_S
 from lucos.environments.records.undo_log import PARKED, UNDO, number_in, read_undos
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.intent import Intent, advance, write_with, writing
@@ -145,5 +146,5 @@ async def update_references(ctx: TrackerContext, intent: Intent) -> None:
     for table in tables:
         for record in await table.records(calls):
             if updated(value := table.value(record)) != value:
-                async with ctx.lock(value.name) if table is VES else nullcontext():
+                async with ctx.lock(value.name, patience_s=PATIENCE_S) if table is VES else nullcontext():
                     await advance(calls, intent, intent, partial(changes, table, record.key))

@@ -9,6 +9,7 @@ import re
 import unicodedata
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 from msgspec.structs import replace
 
@@ -27,6 +28,7 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.messages import AdoptVm, ReleaseVm, Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations, unknown
 from lucos.environments.records.ves import Gone, amend, create
+from lucos.environments.waiting.obstacles import check_still
 from lucos.environments.workflows.start import running
 from lucos.model import (
     Adopted,
@@ -74,7 +76,7 @@ async def adopt(ctx: TrackerContext, request: AdoptVm) -> tuple[Outcome, ...]:
         if why := survey.snapshots[node].node.rules_refusal(name):
             raise Refused(f"{request.vm} cannot be adopted: {why}", hint="luc rules show lists the rules")
         await create(ctx.calls, replace(ve, owner=ctx.owner))
-    async with ctx.lock(name):
+    async with ctx.lock(name, patience_s=inf):
         (spec,) = ve.vms
         boot = {spec.id: Boot(spec.id, node)}
         answers = await ctx.act(boot, {spec.id: node}, "taken over from libvirt", specs={spec.id: spec})
@@ -102,6 +104,7 @@ async def release(ctx: TrackerContext, request: ReleaseVm) -> tuple[Outcome, ...
         if any(request.vm in (spec.id, spec.ve) for spec in _specs(survey)):
             raise Refused(f"{request.vm} was not adopted from libvirt", hint="luc stop ends it")
         raise unknown("VM that was adopted", request.vm, adopted)
+    check_still(survey, vm.ve)
     node = locations(survey).get(vm.id, "")
     if not node and survey.silent:
         hint = "try again when luc host ls shows it alive"
@@ -113,7 +116,7 @@ async def release(ctx: TrackerContext, request: ReleaseVm) -> tuple[Outcome, ...
             await amend(ctx.calls, vm.ve, lambda _: None, f"{vm.id}: ")
         if not node:
             return (Outcome(vm.id, True, VmState.READY),)
-        answer = await ctx.ask_host(node, partial(GiveBack, vm=vm.id), RELEASE_TIMEOUT_S)
+        answer = await ctx.ask_host(vm.id, node, partial(GiveBack, vm=vm.id), RELEASE_TIMEOUT_S)
         if not answer.ok:
             raise OperationFailed(f"{vm.id}: {answer.error}", hint=f"luc release {vm.id} tries again")
     return (Outcome(vm.id, True, "released", node),)

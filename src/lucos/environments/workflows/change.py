@@ -24,8 +24,6 @@ from lucos.environments.machine_state import keep_sizes, with_boards
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
 from lucos.environments.name_lookup import (
     check_placeable,
-    check_still,
-    doing,
     find_ve,
     instances_of,
     locations,
@@ -48,6 +46,7 @@ from lucos.environments.records.ves import amend, check_same_vms, create, overwr
 from lucos.environments.rename.specs import likely_renames
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.vefile.diff import Difference, difference
+from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.disks.sealing import upload_for_unreplicated
 from lucos.environments.workflows.power import end_moves, moves_of
@@ -86,8 +85,6 @@ from lucos.volumes.records import read_named
 
 ORDER_TIMEOUT_S = 35.0
 WATCH_S = 5.0
-# How long a change waits for the migrations of its VMs, and how often it asks.
-MIGRATION_WAIT_S, POLL_S = 60.0, 0.5
 _MAKE_ROOM = "free capacity with luc migrate or luc stop, then run luc plan again"
 CHANGED = "the cluster has changed since the plan was made"
 
@@ -102,6 +99,9 @@ async def plan(ctx: TrackerContext, request: PlanVe) -> Proposal:
         try:
             return await _propose(ctx, request, survey, near)
         except Refused:
+            # The VE may be between two states.
+            await ctx.check_unlocked(request.ve.name)
+            check_arrived(survey, request.ve.name)
             if not survey.partial or survey.silent:  # more hosts would not help
                 raise
     return await _propose(ctx, request, await ctx.survey(), near)
@@ -201,12 +201,14 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
     )
     # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
     foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
+    await ctx.check_unlocked(request.ve.name)
     survey = await ctx.survey_for(request.ve, hosts, room=foreign)
     check_awake(survey, request.ve.name, hosts)
-    if not any(isinstance(step.action, Migrate) for step in request.plan.actions):
-        if _migrating(survey, request.ve.name):
-            check_still(await _await_migrations(ctx, request.ve.name), request.ve.name)
-            survey = await ctx.survey_for(request.ve, hosts, room=foreign)
+    check_still(survey, request.ve.name)
+    moving = {step.action.vm for step in request.plan.actions if isinstance(step.action, Migrate)}
+    for name in sorted({*map(ve_of, moving)}):
+        check_no_checkpoint(survey, name, moving)
+    if not moving:
         request = replace(request, plan=_on_present_hosts(request.plan, locations(survey)))
     known = find_ve(survey, request.ve.name)
     _check_revision(request, known)
@@ -219,10 +221,6 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
     change = await _checked_difference(ctx, survey, ve, request)
     # Loads change from moment to moment, and make no plan invalid.
     _check_plan(request.plan, change_problem(survey, _to_place(ve, change), change.removed, overload=True))
-    moving = {step.action.vm for step in request.plan.actions if isinstance(step.action, Migrate)}
-    for vm in (vm for vm in sorted(moving) if vm in doing(survey, ve_of(vm), "checkpoint")):
-        hint = "try again when it has finished; luc events shows its progress"
-        raise Refused(f"{vm} cannot migrate while its checkpoint is in progress", hint=hint)
     ve = with_owner(ctx, ve, known)
     if ctx.confined:
         await _check_moves(ctx, request)
@@ -249,7 +247,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
             await create(ctx.calls, goal)
         except AlreadyExists:
             raise Refused(f"{CHANGED}: somebody else has started {ve.name}") from None
-    async with ctx.lock(ve.name) as lock:
+    async with ctx.lock(ve.name, patience_s=0.0 if known else inf) as lock:
         if known and request.revision:  # another command may have had the lock first
             _check_revision(request, await read(ctx.calls, ve.name))
         elif known:
@@ -294,19 +292,6 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
         return outcomes
 
 
-def _migrating(survey: Surveyed, ve: str) -> bool:
-    incoming = (vm for snapshot in survey.snapshots.values() for vm in snapshot.incoming)
-    return any(ve_of(vm) == ve for vm in (*moves_of(survey), *incoming))
-
-
-async def _await_migrations(ctx: TrackerContext, ve: str) -> Surveyed:
-    """Survey the VE until none of its VMs migrates, or for `MIGRATION_WAIT_S`."""
-    until_s = ctx.world.now_s() + MIGRATION_WAIT_S
-    while _migrating(survey := await ctx.poll(ve), ve) and ctx.world.now_s() < until_s:
-        await ctx.calls.pause(POLL_S)
-    return survey
-
-
 def _on_present_hosts(plan: Plan, where: Mapping[str, str]) -> Plan:
     """A VM that has migrated since the plan was made shuts down on its new host."""
 
@@ -316,11 +301,6 @@ def _on_present_hosts(plan: Plan, where: Mapping[str, str]) -> Plan:
         return step
 
     return replace(plan, actions=tuple(map(moved, plan.actions)))
-
-
-def _rest(plan: Plan, done: Container[int]) -> Plan:
-    steps = (step for step in plan.actions if step.number not in done)
-    return Plan(tuple(replace(s, depends_on=tuple(n for n in s.depends_on if n not in done)) for s in steps))
 
 
 async def _yield_to_restarts(ctx: TrackerContext, ve: str, leased: set[str], long: set[str]) -> None:
@@ -418,16 +398,7 @@ async def _change(
     await _tell(ctx, _described(_loosened(change)), where, "rules")
     # Added rules may not hold yet, so they bind only after the last action. The plan assumes the same.
     pending = set(change.rules_added)
-    carry_out = partial(ctx.carry_out, specs={vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
-    answers = await carry_out(plan)
-    errors = [
-        step.action for step in plan.actions if not _outcome(step, answers).ok and step.number in answers
-    ]
-    if errors and all(isinstance(action, Shutdown) for action in errors):
-        moved = _on_present_hosts(plan, locations(await _await_migrations(ctx, ve.name)))
-        if moved != plan:
-            plan = moved
-            answers |= await carry_out(_rest(plan, {n for n, each in answers.items() if each and each.ok}))
+    answers = await ctx.carry_out(plan, {vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
         ctx.world.emit(EventKind.VE_UNFINISHED, ve.name, f"{failed[0].vm}: {failed[0].error}")
@@ -469,13 +440,8 @@ def _described(specs: Mapping[str, VmSpec]) -> dict[str, Callable[[int], Message
 async def _tell(
     ctx: TrackerContext, orders: Mapping[str, Callable[[int], Message]], where: Mapping[str, str], what: str
 ) -> dict[str, str]:
-    """Give orders to the VMs in `where`, and return their notes. An order follows a VM that has migrated."""
+    """Give orders to the VMs in `where`, and return their notes."""
     answers = await ctx.ask_hosts({vm: orders[vm] for vm in orders if vm in where}, where, ORDER_TIMEOUT_S)
-    if failed := [vm for vm, answer in answers.items() if answer and not answer.ok]:
-        now = locations(await _await_migrations(ctx, ve_of(failed[0])))
-        moved = {vm: orders[vm] for vm in failed if now.get(vm, where[vm]) != where[vm]}
-        where = {**where, **now}
-        answers |= await ctx.ask_hosts(moved, where, ORDER_TIMEOUT_S)
     check_answers(answers, where, f"{{vm}} was not given its {what}: {{why}}", _AGAIN)
     return {vm: answer.note for vm, answer in answers.items() if answer and answer.note}
 

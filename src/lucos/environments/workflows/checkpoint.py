@@ -25,7 +25,6 @@ from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import pending_in, with_machines
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, Surveyed
 from lucos.environments.name_lookup import (
-    check_no_checkpoint,
     check_savable,
     find_ve,
     instances_of,
@@ -46,6 +45,8 @@ from lucos.environments.records.checkpoints import (
     write,
 )
 from lucos.environments.vefile.pending import as_booted
+from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
+from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing, keeps_seals
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
@@ -147,6 +148,7 @@ async def _make(
         if not (ve.on or (request.time_s and ve.off)):
             raise Refused(f"{name} has no VMs that run", hint=f"luc start {name}")
         check_no_checkpoint(survey, name)
+        check_still(survey, name, only or None, beside_crossing=True)
         if request.memory:
             check_savable(
                 survey, name, "have its memory saved", "without --memory, a checkpoint has the disks"
@@ -174,7 +176,7 @@ async def _make(
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))
         disks = uploaded | disks
         ids = {volume: ids[volume] for volume in disks if volume in ids}
-        time_s = max(times_s) or request.time_s
+        time_s = max(times_s) or request.time_s + (ctx.ticket.waited_s if ctx.ticket else 0.0)
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
         here, pending = instances_of(survey, name), pending_in(survey, name)
         booted = tuple(as_booted(here[vm.id].spec, vm) for vm in running.vms if vm.id in pending)
@@ -242,7 +244,11 @@ async def _keep(
         orders = {vm.id: partial(order, vm=vm.id) for vm in ve.vms}
         # A failover invalidates the checkpoint, so do not wait for the other uploads.
         vital = sorted({where[vm.id] for vm in ve.vms if vm.leased})
-        answers = await ctx.ask_hosts(orders, where, timeout_s, vital=vital)
+        answers = await ctx.ask_hosts(orders, where, timeout_s, vital=vital, once=True)
+        # The other VMs are frozen, so start again instead of waiting.
+        for vm, answer in answers.items():
+            if answer and (answer.busy or answer.moved_to):
+                raise Occupied(vm, answer.error)
         if None in answers.values() and (lost := [host for host in vital if host in ctx.gone]):
             raise OperationFailed(f"{lost[0]} did not answer; no checkpoint was made", hint="try again")
         check_answers(
@@ -262,7 +268,7 @@ async def _keep(
         stood = await with_renewals(ctx, {vm.id: where[vm.id] for vm in ve.vms}, hold, stand_still())
         # All VMs are paused now. A host whose hold has expired refuses to save the disk.
         kept = await ask(take, SILENCE_S)
-    except OperationFailed:
+    except (OperationFailed, Occupied):
         for vm in ve.vms:
             ctx.world.send(address(where[vm.id], HOST), LetGo(vm.id, hold))
         raise
@@ -313,7 +319,7 @@ async def remove_checkpoint(ctx: TrackerContext, request: RemoveCheckpoint) -> t
             raise Refused(f"{ve.name} is being restored to it", hint="luc ve ls shows when it runs")
         # While the VE exists, a void record keeps the number from being reused.
         if ve and not await write(ctx.calls, VeCheckpoint(next_number(found), ve, void=True)):
-            raise Refused("a checkpoint was made meanwhile", hint="try again")
+            raise Occupied(ve.name, f"a checkpoint of {ve.name} is being recorded")
         try:
             await forget(ctx.calls, [each for each in found if is_garbage(each) or each is chosen])
         except LucError as error:

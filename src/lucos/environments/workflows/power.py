@@ -33,6 +33,8 @@ from lucos.environments.protection import check_unprotected
 from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
 from lucos.environments.records.ves import VES, Gone, amend
 from lucos.environments.sleepers import as_awake, check_awake
+from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still
+from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import upload_seals
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms
 from lucos.environments.workflows.terminate import (
@@ -109,6 +111,10 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
             vms = resolve_target(survey, target, request.tags)
         if verb == "note-off" and not _is_newly_off(survey, ve, target):
             return ()
+        if _VERBS[verb] is Kill:
+            check_arrived(survey, name, {*vms})
+        else:
+            check_still(survey, name, {*vms}, stopping=verb != "unpause")
         if verb in ("pause", "unpause"):
             return await _hold(ctx, survey, ve, vms, request)
         if ve and any(vm.adopted for vm in ve.vms):
@@ -316,10 +322,25 @@ async def end_moves(ctx: TrackerContext, where: Mapping[str, str], cause: str) -
     await ctx.act({vm: Migrate(vm, node, node) for vm, node in where.items()}, where, cause)
 
 
+async def _check_idle(ctx: TrackerContext, survey: Surveyed, vm: str) -> None:
+    """A migration takes no lock. It starts right after this check, so the next lock holder sees it."""
+    check_no_checkpoint(survey, ve_of(vm), [vm])
+    check_still(survey, ve_of(vm), [vm])
+    await ctx.check_unlocked(ve_of(vm))
+
+
+def _check_unmoved(survey: Surveyed, vm: str, source: str) -> None:
+    """Repeat a request that another migration has overtaken."""
+    check_arrived(survey, ve_of(vm), [vm])
+    if (node := locations(survey).get(vm, source)) != source:
+        raise Occupied(vm, f"{vm} has just migrated to {node}")
+
+
 async def _move_anywhere(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]:
     """Migrate a VM to any host, preferring the least disk copying. Each host checks capacity and rules."""
     survey = await ctx.survey(ve_of(request.vm), room=True)
     vm = resolve_vm(survey, request.vm)
+    await _check_idle(ctx, survey, vm)
     here, instance = host_of(survey, vm), instances_of(survey)[vm]
     check_movable(instance.spec)
     if survey.partial and instance.replica and instance.replica not in survey.snapshots:
@@ -344,6 +365,7 @@ async def _move_anywhere(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]
             outcome = outcome_of(vm, node, answer, VmState.RUNNING)
             return (outcome if outcome.ok else replace(outcome, node=here),)
         refusals[answer.error] = None
+    _check_unmoved(await ctx.poll(ve_of(vm)), vm, here)
     why = "; ".join([*refusals][:3]) or "no other host answers"
     raise Refused(f"no host takes {vm}: {why}", hint=f"luc migrate {vm} HOST also takes one that lacks CPU")
 
@@ -363,8 +385,10 @@ async def move(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]:
             raise Refused(f"{vm} is still migrating to {going}", hint=hint)
     if where.get(vm) == node:
         return (Outcome(vm, True, VmState.RUNNING, node),)
+    check_arrived(survey, ve_of(vm), [vm])
     check_move(as_awake(survey), vm, node)
     check_awake(survey, vm, [node])
+    await _check_idle(ctx, survey, vm)
     action = {vm: Migrate(vm, where[vm], node)}
     until_s = ctx.world.now_s() + DROPPING_S
     while True:
@@ -373,6 +397,8 @@ async def move(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]:
         if outcome.ok:
             return (outcome,)
         survey = await ctx.poll(ve_of(vm), (node,))
+        if (answer := answers[vm]) and answer.kind == ErrorKind.REFUSED:
+            _check_unmoved(survey, vm, where[vm])
         if vm not in survey.dropped.get(node, ()) or ctx.world.now_s() > until_s:
             return (replace(outcome, node=where[vm]),)
         # The destination still has a stale copy from before it was lost, and will drop it soon.

@@ -13,8 +13,6 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.machine_state import cold, on_any_driver, with_machines
 from lucos.environments.messages import RebootVms, Surveyed, SwitchVe
 from lucos.environments.name_lookup import (
-    check_no_checkpoint,
-    check_still,
     instances_of,
     resolve_ve,
     without,
@@ -24,6 +22,7 @@ from lucos.environments.placement import solution_of, solve_or_wake, wake_proble
 from lucos.environments.records.spans import SPANS, check_not_moving
 from lucos.environments.records.ves import amend
 from lucos.environments.vefile.pending import pending_changes
+from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.workflows.devices.make_space import space_plan
 from lucos.environments.workflows.restart import Restarter
 from lucos.environments.workflows.suspend_resume import execute_plan

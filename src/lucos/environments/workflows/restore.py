@@ -21,7 +21,7 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_boards
 from lucos.environments.messages import RestoreVe, Surveyed
-from lucos.environments.name_lookup import check_still, doing, find_ve, locations, ve_of, without
+from lucos.environments.name_lookup import doing, find_ve, locations, ve_of, without
 from lucos.environments.ownership import owned_as
 from lucos.environments.placement import Posed, solution_of
 from lucos.environments.protection import check_unprotected
@@ -39,6 +39,7 @@ from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks,
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import VES, amend, create, overwrite
+from lucos.environments.waiting.obstacles import check_still
 from lucos.environments.workflows.disks.sealing import revertible, upload_seals
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.restart import (

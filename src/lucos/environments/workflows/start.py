@@ -55,6 +55,8 @@ async def run(ctx: TrackerContext, request: RunVe) -> tuple[Outcome, ...]:
     known = find_ve(survey, ve.name)
     ve = with_owner(ctx, ve, known)
     if known:
+        if known.state in (VeState.STOPPED, VeState.TERMINATED):
+            await ctx.check_unlocked(ve.name)
         check_not_ending(known)
         if known.state is VeState.STOPPED:
             return await _start_again(ctx, survey, known, ve)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import count
 
 from msgspec import UNSET
@@ -22,9 +23,7 @@ from lucos.environments.durability import out_of_reach, volumes_of
 from lucos.environments.machine_state import with_machines
 from lucos.environments.messages import CheckpointVe, Surveyed, SwitchVe
 from lucos.environments.name_lookup import (
-    check_no_checkpoint,
     check_savable,
-    check_still,
     doing,
     find_ve,
     instances_of,
@@ -35,6 +34,7 @@ from lucos.environments.records.locks import COPY_S
 from lucos.environments.records.spans import SPANS, check_not_moving
 from lucos.environments.records.ves import amend, overwrite, read
 from lucos.environments.sleepers import with_wakes
+from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still
 from lucos.environments.workflows.boot_order import held_back
 from lucos.environments.workflows.checkpoint import make_checkpoint
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
@@ -73,8 +73,13 @@ _WANTED = {
 
 
 async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
-    attempts = count()
-    return await with_wakes(ctx.world, ctx.calls, lambda: _switch(ctx, request, again=next(attempts) > 0))
+    wakes = count()
+
+    async def attempt() -> tuple[Outcome, ...]:
+        # Other workflows end with a switch, and must not be repeated for it.
+        return await ctx.in_turn(partial(_switch, ctx, request, again=next(wakes) > 0))
+
+    return await with_wakes(ctx.world, ctx.calls, attempt)
 
 
 async def _switch(ctx: TrackerContext, request: SwitchVe, *, again: bool) -> tuple[Outcome, ...]:
@@ -188,6 +193,7 @@ async def _start(
         after_ve_event(ve.state, "start")
     if going := wanted & {*ve.deleting, *ve.leaving}:
         raise Refused(f"{min(going)} is being deleted", hint="luc events says what that waits for")
+    check_arrived(survey, ve.name, wanted)
     missing = [vm for vm in ve.vms if vm.id in wanted and vm.id not in here]
     unleased = [vm.id for vm in missing if not vm.leased]
     await check_ended(ctx, survey, ve, unleased, f"luc start {min(unleased, default='')} --from-store")
@@ -216,6 +222,7 @@ async def _record_goal(
     ctx: TrackerContext, ve: VirtualEnvironment, event: str, here: Mapping[str, Instance], survey: Surveyed
 ) -> VirtualEnvironment:
     goal = after_ve_event(ve.state, event)
+    check_still(survey, ve.name)
     if ve.is_part and goal is not VeState.RUNNING and (span := await SPANS.get(ctx.calls, ve.name)):
         check_not_moving(span.moving)
     _check_whole(ve, here, survey, waking=goal is VeState.RUNNING)
@@ -310,10 +317,16 @@ def _outcomes(
     return tuple(outcomes.values())
 
 
+async def _checkpoint_asleep(ctx: TrackerContext, name: str) -> tuple[Outcome, ...]:
+    if (ve := await read(ctx.calls, name)) and ve.state is not VeState.SLEEPING:
+        return ()  # a queued command came first
+    return await make_checkpoint(ctx, CheckpointVe(0, name))
+
+
 async def _keep(ctx: TrackerContext, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
     """Checkpoint the suspended VE, so that it can resume without its present hosts."""
     try:
-        kept = await make_checkpoint(ctx, CheckpointVe(0, name))
+        kept = await ctx.in_turn(partial(_checkpoint_asleep, ctx, name))
     except LucError as error:
         with suppress(RegistryFailed):
             if (ve := await read(ctx.calls, name)) is None or ve.state is not VeState.SLEEPING:
@@ -326,11 +339,10 @@ async def _keep(ctx: TrackerContext, name: str, outcomes: tuple[Outcome, ...]) -
 
 
 def _check_whole(ve: VirtualEnvironment, here: Collection[str], survey: Surveyed, *, waking: bool) -> None:
-    """Raise `Refused` unless hosts report all VMs of the VE and none is migrating.
+    """Raise `Refused` unless hosts report all VMs of the VE.
 
     On resume, leased VMs may be missing: the reconciler restarts VMs that were lost while suspended.
     """
-    check_still(survey, ve.name)
     if not waking:
         check_no_checkpoint(survey, ve.name)
         check_savable(survey, ve.name, "be suspended", f"luc stop {ve.name} frees the devices")

@@ -18,7 +18,7 @@ from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import TrackerContext
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed, SwitchVe, UndoVe
-from lucos.environments.name_lookup import check_still, find_ve, ve_of
+from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.ownership import owned_as
 from lucos.environments.placement import with_rules
 from lucos.environments.protection import check_unprotected
@@ -26,6 +26,7 @@ from lucos.environments.records.disk_claims import DiskRecord, let_go, read_disk
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos, unpark_checkpoints
 from lucos.environments.records.ves import amend, create, overwrite
+from lucos.environments.waiting.obstacles import check_still
 from lucos.environments.workflows.disks.trash import delete_volumes, fetch, recover_volume
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import reserve

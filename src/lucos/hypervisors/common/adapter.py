@@ -60,6 +60,7 @@ from lucos.actors.ports import (
     Subscribe,
 )
 from lucos.common.errors import (
+    Busy,
     EnvironmentMissing,
     ErrorKind,
     InputError,
@@ -407,8 +408,8 @@ class Adapter(ABC, Generic[M]):
         def reply(error: LucError | None, done: _Done = _Done()) -> None:  # noqa: B008 - immutable
             why = (error.in_full, error.kind) if error else ("", ErrorKind.NONE)
             took_s = time.monotonic() - started_s
-            ok, time_s = error is None, time.time()
-            self._deliver(sender, Performed(call_id, ok, *why, took_s, **done._asdict(), time_s=time_s))
+            facts = done._asdict() | {"time_s": time.time(), "busy": isinstance(error, Busy)}
+            self._deliver(sender, Performed(call_id, error is None, *why, took_s, **facts))
 
         def tell(progress: str) -> None:
             self._deliver(sender, UnderWay(call_id, progress))
@@ -438,13 +439,13 @@ class Adapter(ABC, Generic[M]):
                     self._migrations.end(vm)
 
         if len(self._tasks) >= _TASKS_MAX:
-            reply(Refused("too many calls are under way on this hypervisor", hint="try again later"))
+            reply(Busy(f"too many calls are under way on the hypervisor of {self._config.node}"))
         elif interrupts:
             self._spawn(run())
         elif self._is_crossing(vm) and not beside:
             reply(held_error(vm))
         elif (vm in self._busy and not beside) or uploading or self._checkpoints.holder(vm) not in (0, hold):
-            reply(Refused(f"{vm} is busy: {self._busy.get(vm, 'checkpoint')}", hint="wait for it to end"))
+            reply(Busy(f"{vm} is busy: {self._busy.get(vm, 'checkpoint')} is under way"))
         else:
             busy[vm] = what
             if what == "migrate":

@@ -57,7 +57,7 @@ from lucos.actors.ports import (
     Subscribe,
 )
 from lucos.actors.world import Timer
-from lucos.common.errors import ErrorKind, LucError, Refused
+from lucos.common.errors import Busy, ErrorKind, LucError, Refused
 from lucos.hypervisors.simulated import registry_load
 from lucos.hypervisors.simulated.disks import Superseded
 from lucos.hypervisors.simulated.fleet import SimulatedFleet
@@ -288,7 +288,9 @@ class SimulatedHypervisor(Actor):
 
     def _answer(self, call_id: int, sender: str, error: LucError | None = None) -> None:
         why = (error.message, error.kind) if error else ("", ErrorKind.NONE)
-        done = Performed(call_id, error is None, *why, time_s=self.world.now_s())
+        done = Performed(
+            call_id, error is None, *why, time_s=self.world.now_s(), busy=isinstance(error, Busy)
+        )
         self.world.send(sender, done)
 
     def _hold(self, request: Hold, sender: str) -> None:

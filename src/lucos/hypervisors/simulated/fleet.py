@@ -17,7 +17,7 @@ from lucos.actors.crossing import Crossing
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, Perform, Performed, VmSample
 from lucos.actors.simulated import Simulation
-from lucos.common.errors import ErrorKind, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import Busy, ErrorKind, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.simulated.checkpoints import HELD, Checkpoints
 from lucos.hypervisors.simulated.contention import Boots, SharedWork, cores_each
 from lucos.hypervisors.simulated.crossings import Crossings
@@ -386,9 +386,11 @@ class SimulatedFleet:
 
         def finish(error: LucError | None, downtime_ms: float, note: str = "") -> None:
             why = (error.message, error.kind) if error else ("", ErrorKind.NONE)
-            took_s = self.simulation.now_s - started_s
+            took_s, busy = self.simulation.now_s - started_s, isinstance(error, Busy)
             if here.up:
-                done(Performed(request.call_id, error is None, *why, took_s, downtime_ms, note=note))
+                done(
+                    Performed(request.call_id, error is None, *why, took_s, downtime_ms, note=note, busy=busy)
+                )
 
         try:
             match request.action:

@@ -10,7 +10,7 @@ import msgspec
 
 from lucos.actors.crossing import Crossing, held_error
 from lucos.actors.ports import DomainChanged, VmSample
-from lucos.common.errors import AlreadyExists, ErrorKind, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, Busy, ErrorKind, Refused, UnknownObject
 from lucos.hypervisors.simulated.bandwidth import Link
 from lucos.hypervisors.simulated.energy import Meter, Power
 from lucos.hypervisors.simulated.guest_program import Run
@@ -323,7 +323,7 @@ class Host:
         if domain.crossing and not (checkpoint and domain.crossing.sends_only_disks):
             raise held_error(vm)
         if busy := domain.busy or ("checkpoint" if uploaded and domain.uploading else ""):
-            raise Refused(f"{vm} on {self.name} is busy: {busy}", hint="wait for it to end")
+            raise Busy(f"{vm} is busy: {busy} is under way")
         return domain
 
     def samples(self, now_s: float, since_version: int = -1) -> tuple[VmSample, ...]:

@@ -13,10 +13,11 @@ Order = tuple[str, int]
 """Who ordered an action, and the id of that call."""
 
 
-class Flight(msgspec.Struct, frozen=True):
+class Flight(msgspec.Struct):
     """An action in progress on a VM of this host. `partition` is "" if no partition ordered it.
 
-    `long`: a migration that copies large disks, which may take hours.
+    `long`: a migration that copies large disks, which may take hours. `automatic`: a migration that no user
+    asked for. `aborted`: why the action is being aborted.
     """
 
     what: str
@@ -25,13 +26,16 @@ class Flight(msgspec.Struct, frozen=True):
     order: Order = ("", 0)
     brings: bool = False
     long: bool = False
+    automatic: bool = False
+    aborted: str = ""
+    probing: bool = False  # a question to the destination is unanswered
 
 
 class Flights(dict[str, Flight]):
     """At most one action per VM. `answers` keeps recent answers, since senders repeat unanswered orders.
 
     `reboots` and `checkpoints` track those orders separately, as they change neither a VM's host nor its
-    state.
+    state. `departed` has the destinations of the VMs that have recently migrated away.
     """
 
     def __init__(self) -> None:
@@ -39,6 +43,7 @@ class Flights(dict[str, Flight]):
         self.answers: dict[Order, Executed] = {}
         self.reboots: dict[str, Flight] = {}
         self.checkpoints: dict[str, Flight] = {}
+        self.departed: dict[str, str] = {}
 
     def doing(self, vm: str) -> str:
         flight = self.get(vm) or self.reboots.get(vm) or self.checkpoints.get(vm)
@@ -48,6 +53,11 @@ class Flights(dict[str, Flight]):
         self.answers[order] = answer
         if len(self.answers) > ANSWERS_KEPT:
             del self.answers[next(iter(self.answers))]
+
+    def depart(self, vm: str, destination: str) -> None:
+        self.departed[vm] = destination
+        if len(self.departed) > ANSWERS_KEPT:
+            del self.departed[next(iter(self.departed))]
 
     def counts(self, inventory: Inventory) -> dict[str, int]:
         """Count actions and incoming VMs by partition; "" counts those without a partition."""

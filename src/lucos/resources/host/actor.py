@@ -50,7 +50,7 @@ from lucos.model import (
     VmState,
 )
 from lucos.model.events import EventKind
-from lucos.model.migration_cost import copied_by_pool, migration_limit_s, move_cost
+from lucos.model.migration_cost import copied_by_pool, move_cost
 from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.messages import NETWORKS, MigratedAway
 from lucos.overlay.messages import MembersChanged
@@ -64,9 +64,10 @@ from lucos.resources.host.incidents import Risks, report_change
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.memory_pressure import MemoryPressure
 from lucos.resources.host.orders import Order, Orders
+from lucos.resources.host.precedence import Precedence
 from lucos.resources.host.preparations import Preparations
 from lucos.resources.host.settings import HostSettings
-from lucos.resources.host.snapshots import AskLastSample, AskRoom, PowerMeasured, Snapshots
+from lucos.resources.host.snapshots import AskLastSample, AskRoom, PowerMeasured, Room, Snapshots
 from lucos.resources.host.symptoms import Probed
 from lucos.resources.host.terms import GraceOver, HostTerms
 from lucos.resources.leases import Beat, Leases
@@ -106,8 +107,10 @@ from lucos.resources.messages import (
 
 # Extra time around an action: admission, libvirt's own calls, an abort.
 MARGIN_S = 30.0
-# How long a reservation lasts if the hypervisor does not see the migration begin.
+# A reservation ends when its source reports no progress for this long.
 RESERVATION_S = 20.0
+# A migration is aborted when the agent of its destination is silent for this long.
+DESTINATION_SILENCE_S = 45.0
 _ENDINGS = ("kill", "shutdown")
 
 
@@ -148,6 +151,7 @@ class Host(Actor):
         if settings.witness:
             node = Node(world.node, Resources(), settings.site, witness=True)
         self._inventory = Inventory(node, settings.room, settings.memory_overcommit)
+        self._precedence = Precedence(world, self._inventory, self._flights)
         self._platforms = Platforms(world, self._calls, node)
         self._monitor = Monitor(world, self._inventory, settings.monitor)
         self._preparations = Preparations(world, self._calls, has_volumes=settings.volumes)
@@ -286,7 +290,8 @@ class Host(Actor):
             case StepAside(call_id=call_id):
                 self._step_aside(call_id, sender)
             case _ if isinstance(message, Order):
-                self._orders.take(message, sender)
+                if not self._precedence.defers(message, sender):
+                    self._orders.take(message, sender)
             case LetGo() | RenewHold():
                 self.world.send(HYPERVISOR, message)
             case _:
@@ -310,12 +315,19 @@ class Host(Actor):
             return
         self._sampled_s = self.world.now_s()
         self._inventory.update(answer, self._sampled_s)
+        self._abort_abandoned()
         self._leases.poll()
         self._platforms.tell()
         self._heartbeats.poll()
         self._boots.poll()
         self._poll()
         self._report_flights()
+
+    def _abort_abandoned(self) -> None:
+        """An incoming VM whose source is silent names this host as an owner, which blocks its failover."""
+        for vm, reservation in self._inventory.reservations.items():
+            if reservation.expires_s < self.world.now_s() and self._leases.holds(vm):
+                self.world.send(HYPERVISOR, AbortMigration(vm))
 
     def _wait(self) -> None:
         """Ask the port to report changes. Also tick each period while time alone can change the verdict."""
@@ -336,6 +348,7 @@ class Host(Actor):
         silent = self._heartbeats.changed(vm, message.change)
         match message.change:
             case "arrived":
+                self._flights.departed.pop(vm, None)
                 self._inventory.arrived(vm, message.spec, self.world.now_s())
             case "left" | "stopped" | "crashed" as how:
                 reported = how == "left" or (vm in self._flights and self._flights[vm].what in _ENDINGS)
@@ -381,14 +394,24 @@ class Host(Actor):
         if order.call_id and vm in self._flights and self._flights[vm].order == call:
             self.world.send(sender, UnderWay(order.call_id))
             return
-        if self._interrupts(order) and self._urgent.setdefault(vm, (order, sender)) == (order, sender):
-            self.world.send(HYPERVISOR, AbortMigration(vm))
+        if self._precedence.interrupts(order):
+            self._precedence.abort(vm, order.cause)
+            if self._urgent.setdefault(vm, (order, sender)) == (order, sender):
+                self.world.send(sender, UnderWay(order.call_id))
+                return
+        if self._precedence.defers(order, sender):
             return
+        if order.brings:
+            self._flights.departed.pop(vm, None)
         refusal = self._admission.objection(order)
         if refusal:
-            absent = isinstance(order.action, Kill) and not (vm in self._flights or self._inventory.get(vm))
-            kind = ErrorKind.UNKNOWN_OBJECT if absent else ErrorKind.REFUSED
-            self.world.send(sender, Executed(order.call_id, False, refusal, kind))
+            absent = self._inventory.get(vm) is None
+            kind = (
+                ErrorKind.UNKNOWN_OBJECT if absent and isinstance(order.action, Kill) else ErrorKind.REFUSED
+            )
+            follows = absent and not isinstance(order.action, Migrate)
+            moved_to = self._flights.departed.get(vm, msgspec.UNSET) if follows else msgspec.UNSET
+            self.world.send(sender, Executed(order.call_id, False, refusal, kind, moved_to=moved_to))
             return
         destination = order.action.destination if isinstance(order.action, Migrate) else ""
         what = type(order.action).__name__.lower()
@@ -422,16 +445,6 @@ class Host(Actor):
             else:
                 specs.append(order.spec)
             self._claimed(order, sender, partial(gather, volumes))
-
-    def _interrupts(self, order: Execute) -> bool:
-        """Whether the order aborts a transfer, as it cancels the migration or cannot wait for hours."""
-        action, flight = order.action, self._flights.get(order.action.vm)
-        if flight and flight.what in ("suspend", "resume"):
-            return isinstance(action, Kill) and not order.partition
-        if flight is None or not flight.destination or order.partition:
-            return False
-        stays = isinstance(action, Migrate) and action.destination == self.world.node
-        return stays or (flight.long and isinstance(action, Kill | Shutdown | Pause))
 
     def _claimed(self, order: Execute, sender: str, then: Callable[[dict[str, Attachment]], None]) -> None:
         """Before a boot or resume: connect the VM's network, own it if it is leased, and open its volumes."""
@@ -481,7 +494,8 @@ class Host(Actor):
         assert sample is not None  # `Admission.objection` checked
         instance = self._inventory.instance(sample, self.world.now_s())
         cost = move_cost(instance, action.destination)
-        self._flights[action.vm] = msgspec.structs.replace(self._flights[action.vm], long=cost.large)
+        flight = self._flights[action.vm]
+        flight.long, flight.automatic = cost.large, not order.by
 
         def reserved(answer: Reserved | None) -> None:
             if answer and answer.ok and not answer.keeps_rules and self._inventory.node.kept_terms.binding:
@@ -494,7 +508,7 @@ class Host(Actor):
                 begin(answer, answer.error if answer else f"{action.destination} does not answer")
 
         def begin(answer: Reserved | None, refusal: str) -> None:
-            if answer and answer.ok and not refusal:
+            if answer and answer.ok and not (refusal or flight.aborted):
                 text = f"{action.source} -> {action.destination}: {order.cause}"
                 if cost.large:
                     text += f"; copies {amount(cost.disk_mib << 20)} of disk"
@@ -511,9 +525,7 @@ class Host(Actor):
                 self._reservations[action.vm] = partial(
                     reserve, disk_mib=msgspec.UNSET, pool_mib=msgspec.UNSET
                 )
-                cap_mibps = self._settings.bandwidth_mibps
-                limit_s = migration_limit_s(sample.spec.memory_mib, cap_mibps)
-                self._perform(order, sender, self._settings.migration_timeout_s or limit_s, answer)
+                self._perform(order, sender, self._settings.action_timeout_s, answer)
                 return
             self._finish(order, sender, Performed(order.call_id, False, refusal, ErrorKind.REFUSED))
 
@@ -537,7 +549,7 @@ class Host(Actor):
         vm, timeout_s = order.vm, self._settings.action_timeout_s + MARGIN_S
         if doing := self._flights.doing(vm):
             why = f"{vm} is busy: {doing} is under way"
-            self.world.send(sender, Executed(order.call_id, False, why, ErrorKind.REFUSED))
+            self.world.send(sender, Executed(order.call_id, False, why, ErrorKind.REFUSED, busy=True))
             return
 
         def reported(progress: str) -> None:
@@ -570,6 +582,21 @@ class Host(Actor):
             HYPERVISOR, lambda c: msgspec.structs.replace(order, call_id=c), timeout_s, sent, told=reported
         )
 
+    def _prolong(self, vm: str, flight: Flight) -> None:
+        """Renew the destination's reservation, and check that its agent still answers."""
+
+        def probed(answer: Room | None) -> None:
+            flight.probing = False
+            if answer is None and self._flights.get(vm) is flight:
+                why = f"{flight.destination} has not answered for {DESTINATION_SILENCE_S:g} s"
+                self._precedence.abort(vm, why)
+
+        there = address(flight.destination, HOST)
+        self.world.send(there, Prolong(vm, RESERVATION_S))
+        if not flight.probing:
+            flight.probing = True
+            self._calls.ask(there, AskRoom, DESTINATION_SILENCE_S, probed, self._settings.reserve_timeout_s)
+
     def _reserve_again(self, vm: str, destination: str) -> None:
         """Renew a lapsed reservation, or abort: the destination would own neither the VM nor its volumes."""
         flight = self._flights.get(vm)
@@ -580,12 +607,8 @@ class Host(Actor):
         def reserved(answer: Reserved | None) -> None:
             if self._flights.get(vm) is flight:
                 self._reservations[vm] = reserve
-                if not (answer and answer.ok):
-                    why = answer.error if answer else "it does not answer"
-                    self.world.emit(
-                        EventKind.MIGRATION_PROGRESS, vm, f"{destination} has no place for it now: {why}"
-                    )
-                    self.world.send(HYPERVISOR, AbortMigration(vm))
+                if answer and not answer.ok:
+                    self._precedence.abort(vm, f"{destination} has no place for it now: {answer.error}")
 
         self._calls.ask(address(destination, HOST), reserve, self._settings.reserve_timeout_s, reserved)
 
@@ -599,7 +622,8 @@ class Host(Actor):
     ) -> None:
         if order.brings and order.spec is not None:
             self._inventory.demands.booted(order.spec, self.world.now_s())
-        vm, limit_s = order.action.vm, timeout_s
+        vm, flight = order.action.vm, self._flights[order.action.vm]
+        limit_s = self._settings.migration_timeout_s if destination else timeout_s
         if isinstance(order.action, Shutdown) and (sample := self._inventory.get(vm)):
             limit_s = order.shutdown_s or sample.spec.shutdown_timeout_s
 
@@ -607,10 +631,9 @@ class Host(Actor):
             self.world.emit(
                 EventKind.MIGRATION_PROGRESS if destination else EventKind.VM_PROGRESS, vm, progress
             )
-            if destination and destination.prolongs and isinstance(order.action, Migrate):
-                # Large disks take hours to copy, before any memory is sent.
-                self.world.send(address(order.action.destination, HOST), Prolong(vm, RESERVATION_S))
-            if vm in self._urgent:  # the first abort may have come between two steps
+            if destination and destination.prolongs:
+                self._prolong(vm, flight)
+            if flight.aborted:  # the first abort may have come between two steps
                 self.world.send(HYPERVISOR, AbortMigration(vm))
 
         self._calls.ask(
@@ -638,7 +661,7 @@ class Host(Actor):
         self, order: Execute, sender: str, answer: Performed | None, cause: Cause = msgspec.UNSET
     ) -> None:
         vm, action, unsure = order.action.vm, order.action, answer is None or answer.unsure
-        self._flights.pop(vm, None)
+        flight = self._flights.pop(vm, None)
         reserve = self._reservations.pop(vm, None)
         self._inventory.loading.pop(vm, None)
         if answer is None:
@@ -652,12 +675,19 @@ class Host(Actor):
             if answer.ok:
                 self._leases.ended(vm)
                 self._inventory.gone(vm, self.world.now_s())
+                self._flights.depart(vm, action.destination)
                 links = reserve(0).spec.links if reserve else ()
                 if unfiltered := tuple(link.mac for link in links if not link.filter):
                     self.world.send(NETWORKS, MigratedAway(unfiltered, action.destination))
                 text = f"on {action.destination} after {answer.duration_s:.1f} s"
                 text += f", frozen for {answer.downtime_ms:.0f} ms"
             else:
+                if flight and flight.aborted:
+                    self._precedence.yielded(vm)
+                    error = "; ".join(filter(None, (f"aborted: {flight.aborted}", answer.error)))
+                    answer = msgspec.structs.replace(
+                        answer, error=error, kind=ErrorKind.OPERATION_FAILED, busy=False
+                    )
                 self._leases.check(vm)
                 self.world.send(address(action.destination, HOST), Unreserve(vm))
                 text = f"{action.source} -> {action.destination}: {answer.error}"
@@ -705,12 +735,19 @@ class Host(Actor):
             text = f"{order.cause}{'' if answer.ok else ': ' + answer.error}"
             if answer.note:
                 text += f": {answer.note}"
-            if vm and not isinstance(action, BootNode | ShutdownNode):
+            if vm and not answer.busy and not isinstance(action, BootNode | ShutdownNode):
                 world.emit(EventKind(f"vm.{what}" if answer.ok else f"vm.{what}-failed"), vm, text)
         times = answer.duration_s, answer.downtime_ms
         why = answer.error, answer.kind
         executed = Executed(
-            order.call_id, answer.ok, *why, *times, unsure=unsure, note=answer.note, cause=cause
+            order.call_id,
+            answer.ok,
+            *why,
+            *times,
+            unsure=unsure,
+            note=answer.note,
+            busy=answer.busy,
+            cause=cause,
         )
         self._flights.keep((sender, order.call_id), executed)
         self.world.send(sender, executed)

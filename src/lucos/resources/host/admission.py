@@ -51,9 +51,6 @@ class Admission:
     def objection(self, order: Execute) -> str:
         """Why the action cannot start now; empty when it can."""
         vm = order.action.vm
-        flight = self._flights.get(vm)
-        if flight is not None:
-            return f"{vm} is busy: {flight.what} is under way"
         if self._outside(order.partition):
             return f"{self._world.node} has left partition {order.partition}"
         if isinstance(order.action, BootNode | ShutdownNode):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from msgspec.structs import astuple, replace
 
 from lucos.actors import Calls, UnderWay, World
@@ -31,7 +32,7 @@ from lucos.resources.host.actions_in_flight import Flight, Flights
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.preparations import Preparations
 from lucos.resources.leases import Leases
-from lucos.resources.messages import Executed, Purpose, VolumesPrepared
+from lucos.resources.messages import Execute, Executed, Purpose, VolumesPrepared
 
 SILENCE_S = 330.0
 """Timeout for a host's answer or progress report. Hosts of earlier releases report no progress."""
@@ -45,6 +46,12 @@ _TIMEOUTS_S = {SetWorkload: 20, Hold: 20, Checkpoint: 90, Reboot: 90, GiveBack: 
 _IMPATIENT = "ask-"
 
 Order = SetSpec | SetWorkload | Hold | Checkpoint | GiveBack | Reboot | RunCommand | CutPower
+
+
+def vm_of(order: Order | Execute) -> str:
+    if isinstance(order, Execute):
+        return order.action.vm
+    return order.spec.id if isinstance(order, SetSpec) else order.vm
 
 
 class Orders:
@@ -77,11 +84,12 @@ class Orders:
         self._holds.clear()
 
     def take(self, order: Order, sender: str) -> None:
-        vm = order.spec.id if isinstance(order, SetSpec) else order.vm
+        vm = vm_of(order)
         sample = self._inventory.get(vm)
         if sample is None:
             error = f"{vm} is not on {self._world.node}"
-            self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.UNKNOWN_OBJECT))
+            absent = Executed(order.call_id, False, error, ErrorKind.UNKNOWN_OBJECT)
+            self._world.send(sender, replace(absent, moved_to=self._flights.departed.get(vm, UNSET)))
             return
         if sample.spec.adopted and isinstance(order, SetWorkload | Hold | Checkpoint):
             what = "takes no workload" if isinstance(order, SetWorkload) else "has no checkpoints"

@@ -119,6 +119,7 @@ class Snapshots:
                     at_risk=inventory.drive.at_risk(spec.id),
                     replicas=tuple(inventory.drive.replicas_mib(spec.id)),
                     cause=sample.cause if sample.trouble else UNSET,
+                    automatic=(spec.id in flights and flights[spec.id].automatic) or UNSET,
                 )
                 views.append(view)
         crossing_in = tuple(spec.id for spec in inventory.crossing_in())

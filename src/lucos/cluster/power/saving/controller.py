@@ -146,7 +146,9 @@ class PowerSaver(Controller):
 
     async def _migrate(self, vm: str, destination: str) -> None:
         answer = await self._agent.runtime.ask(
-            ENVIRONMENTS, lambda call_id: ForUser(SAVER, MoveVm(call_id, vm, destination)), ACTION_TIMEOUT_S
+            ENVIRONMENTS,
+            lambda call_id: ForUser(SAVER, MoveVm(call_id, vm, destination), automatic=True),
+            ACTION_TIMEOUT_S,
         )
         assert isinstance(answer, Managed)
         if error := answer.error or answer.outcomes[0].error:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from lucos.common.errors import LucError
 from lucos.environments.context import TrackerContext, outcome_of
+from lucos.environments.records.locks import PATIENCE_S
 from lucos.environments.records.ves import amend, read
 from lucos.environments.workflows.reboot import boot_again
 from lucos.model import Instance, Outcome, Shutdown, Unpause, VeState, VirtualEnvironment, VmState
@@ -33,7 +34,7 @@ async def vacate(ctx: TrackerContext, vms: Sequence[Instance]) -> dict[str, Outc
         if await VJOBS.record(ctx.calls, name):
             await VJOBS.update(ctx.calls, name, requeued)
             return await _shut_down(ctx, vms)
-        async with ctx.lock(name):
+        async with ctx.lock(name, patience_s=PATIENCE_S):
             if (ve := await read(ctx.calls, name)) and ve.state is VeState.RUNNING:
                 await amend(ctx.calls, name, rebooting, f"{name}: ")
                 ended = await _shut_down(ctx, vms)

@@ -34,7 +34,7 @@ async def change_cd(ctx: TrackerContext, request: ChangeCd) -> tuple[Outcome, ..
             if not now.cdroms:
                 raise Refused(f"the CD drive of {vm} is a pending change", hint=f"luc reboot {vm}")
             order = partial(SetSpec, spec=replace(now, cdroms=changed(now.cdroms)))
-            answer = await ctx.ask_host(node, order, SET_SPEC_S)
+            answer = await ctx.ask_host(vm, node, order, SET_SPEC_S)
             if not answer.ok:
                 raise from_wire(answer.kind, answer.error, f"luc info {vm} shows its CDs")
         elif vm not in ve.off:

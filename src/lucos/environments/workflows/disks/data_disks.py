@@ -9,7 +9,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lucos.actors import address
 from lucos.actors.keeping import Revert
 from lucos.actors.ports import HYPERVISOR, LAST, Checkpoint, Performed, SetSpec
 from lucos.common.errors import (
@@ -24,7 +23,6 @@ from lucos.common.errors import (
 from lucos.environments.context import TrackerContext
 from lucos.environments.messages import ManageDisk, Surveyed
 from lucos.environments.name_lookup import (
-    check_no_checkpoint,
     find_ve,
     hidden,
     instances_of,
@@ -48,6 +46,7 @@ from lucos.environments.records.disk_claims import (
     undone,
 )
 from lucos.environments.records.ves import amend
+from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.workflows.disks.origins import store_origins
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.terminate import check_ended
@@ -56,7 +55,7 @@ from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import DISKS_MAX
 from lucos.model.vm.volume import seal_of
 from lucos.resources.host.orders import SILENCE_S
-from lucos.resources.messages import HOST, Executed
+from lucos.resources.messages import Executed
 from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.records import change, finish_tasks, read_named
 from lucos.volumes.records import look_up as look_up_images
@@ -146,6 +145,7 @@ async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
         spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
         if ve and spec:
             check_unprotected(ve, [vm], f"lose its disk {name}")
+            check_still(survey, ve.name, [vm])
             disks = tuple(disk for disk in spec.disks if disk.name != name)
             node, answer = await _set_disks(ctx, survey, ve, spec, disks)
             if answer and not answer.ok:
@@ -172,12 +172,13 @@ async def _resize(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
     def larger(before: DiskRecord | None) -> DiskRecord | None:
         return before and replace(before, disk=replace(before.disk, size_gib=size_gib))
 
-    await DISKS.update(ctx.calls, name, larger)
     if not vm:
+        await DISKS.update(ctx.calls, name, larger)
         return Outcome(name, True, note="it grows when a VM gets it")
     async with ctx.lock(ve_of(vm)):
         survey, ve, spec = await look_up(ctx, vm)
         check_no_checkpoint(survey, ve.name)  # reopening the disk would abort its upload
+        await DISKS.update(ctx.calls, name, larger)
         disks = tuple(replace(disk, size_gib=size_gib) if disk.name == name else disk for disk in spec.disks)
         await record_change(ctx, ve, vm, disks=disks)
         node, answer = await _set_disks(ctx, survey, ve, spec, disks)
@@ -192,16 +193,17 @@ async def _snapshot(ctx: TrackerContext, request: ManageDisk, record: DiskRecord
     node = note = ""
     if vm:
         survey = await ctx.survey(ve_of(vm))
+        check_still(survey, ve_of(vm), [vm], beside_crossing=True)
+        check_no_checkpoint(survey, ve_of(vm), [vm])
         node, ve = locations(survey).get(vm, ""), find_ve(survey, ve_of(vm))
         if not node and ve and vm not in ve.off and (why := hidden(survey, vm)):
             hint = "try again when luc host ls shows its host as alive"
             raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
     if node:
         keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name, by=ctx.by)
-        answer = await ctx.calls.reply(address(node, HOST), keep, SILENCE_S)
-        if answer is None or not answer.ok:
-            why = answer.error if answer else f"{node} did not answer in time"
-            raise OperationFailed(f"no snapshot of the disk {disk.name}: {why}")
+        answer = await ctx.ask_host(vm, node, keep, SILENCE_S)
+        if not answer.ok:
+            raise OperationFailed(f"no snapshot of the disk {disk.name}: {answer.error}")
         version, note = answer.version, answer.note
     else:
         await _check_stored(ctx, disk)
@@ -216,6 +218,7 @@ async def look_up(ctx: TrackerContext, vm: str) -> tuple[Surveyed, VirtualEnviro
     spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
     if ve is None or spec is None:
         raise Refused(f"{vm} belongs to no VE on record", hint="disks and CDs of jobs do not change")
+    check_still(survey, name, [vm])
     return survey, ve, spec
 
 
@@ -240,7 +243,7 @@ async def _set_disks(
         await check_ended(ctx, survey, ve, [vm], "repeat this", ended="lost")
         return "", None
     now = replace(instances_of(survey)[vm].spec, disks=disks)
-    return where[vm], await ctx.ask_host(where[vm], partial(SetSpec, spec=now), SET_SPEC_S)
+    return where[vm], await ctx.ask_host(vm, where[vm], partial(SetSpec, spec=now), SET_SPEC_S)
 
 
 # --- Commands on detached disks -------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 from msgspec.structs import replace
 
@@ -137,7 +138,7 @@ async def _recover_for_vm(ctx: TrackerContext, vm: str, name: str, volume: Volum
         for outcome in await manage(ctx, ManageVms(0, "finish", vm)):
             if not outcome.ok:
                 raise Refused(f"{vm} did not stop: {outcome.error}", hint="luc ps shows its state")
-    async with ctx.lock(ve_of(vm)):
+    async with ctx.lock(ve_of(vm), patience_s=inf if ran else 0.0):
         await is_off(must=True)
         await recover_volume(ctx, name, volume.id, replaces=True)
     if not ran:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 import msgspec
 
@@ -77,7 +78,7 @@ async def _deploy(ctx: TrackerContext, fleet: Fleet) -> tuple[Outcome, ...]:
     hosts = counted(len({*where.values()}), "host")
     ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} for {hosts}")
     rolling = RollingStart(ctx, Fleet(ve, fleet.rollout), began_s)
-    async with ctx.lock(ve.name):
+    async with ctx.lock(ve.name, patience_s=inf):
         new: list[str] = []
         try:
             new = await new_volumes(ctx, ve)

@@ -1,0 +1,1 @@
+"""Commands wait for other work on their VMs, instead of failing."""

@@ -1,0 +1,76 @@
+"""Finds the work for which a request must wait. Each check raises `Occupied`."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import doing, locations, ve_of
+from lucos.environments.waiting.queue import Occupied
+from lucos.model.migration_cost import move_cost
+from lucos.resources.messages import Snapshot, VmView
+
+_ACTIVITIES = {
+    "resume": "is loading its memory",
+    "suspend": "is saving its memory",
+    "shutdown": "is shutting down",
+    "reboot": "is rebooting",
+}
+
+
+def check_still(
+    survey: Surveyed,
+    ve: str,
+    vms: Container[str] | None = None,
+    *,
+    stopping: bool = False,
+    beside_crossing: bool = False,
+) -> None:
+    """Wait while these VMs, or any of the VE, migrate or change their state.
+
+    An automatic migration yields, unless it belongs to a drain. A request that is `stopping` the VMs needs no
+    such wait, as their hosts abort automatic and long migrations for it. With `beside_crossing`, a migration
+    to another site is no obstacle.
+    """
+    found: dict[str, str] = {}
+    yielding: dict[str, str] = {}
+    for vm, host, view in _views(survey, ve, vms):
+        if view.doing in _ACTIVITIES:
+            found[vm] = _ACTIVITIES[view.doing]
+        elif view.parked:
+            found[vm] = "is suspended until its host has free capacity"
+        elif view.migrating_to:
+            crosses = "/" in view.migrating_to
+            aborted = crosses or view.automatic or move_cost(view.instance, view.migrating_to).large
+            if not ((stopping and aborted) or (beside_crossing and crosses)):
+                found[vm] = f"is migrating to {view.migrating_to}"
+                if view.automatic and not host.node.draining:
+                    yielding[vm] = host.node.name
+    if found:
+        # Aborts are wasted while other work remains.
+        vm = min(found.keys() - yielding.keys(), default=min(found))
+        raise Occupied(vm, f"{vm} {found[vm]}", yielding=yielding if vm in yielding else {})
+    check_arrived(survey, ve, vms)
+
+
+def check_arrived(survey: Surveyed, ve: str, vms: Container[str] | None = None) -> None:
+    """Wait for the VMs that no host reports, because they are switching over."""
+    for node, host in survey.snapshots.items():
+        for vm in host.incoming:
+            wanted = ve_of(vm) == ve and (vms is None or vm in vms)
+            if wanted and vm not in (host.crossing_in or ()) and vm not in locations(survey):
+                raise Occupied(vm, f"{vm} is migrating to {node}")
+
+
+def check_no_checkpoint(survey: Surveyed, ve: str, vms: Container[str] | None = None) -> None:
+    """Wait while a host takes or uploads a checkpoint of these VMs, or of any of the VE."""
+    for vm in doing(survey, ve, "checkpoint"):
+        if vms is None or vm in vms:
+            raise Occupied(vm, f"a checkpoint of {vm} is in progress")
+
+
+def _views(survey: Surveyed, ve: str, vms: Container[str] | None) -> Iterator[tuple[str, Snapshot, VmView]]:
+    for host in survey.snapshots.values():
+        for view in host.vms:
+            if (spec := view.instance.spec).ve == ve and (vms is None or spec.id in vms):
+                yield spec.id, host, view
