@@ -124,9 +124,31 @@ def test_a_vm_that_boots_counts_before_it_is_first_seen() -> None:
 
 def test_a_new_workload_ends_the_warm_up() -> None:
     guest = booting("cpu:10")
-    guest.live(5, gets_pct=50.0)
-    guest.tracker.assume("ve.vm", 0.0, 0.0)
-    assert guest.wanted_pct == pytest.approx(50.0, abs=2.0)
+    guest.live(5, gets_pct=100.0)
+    guest.tracker.loaded("ve.vm", "cpu:20")
+    assert guest.wanted_pct == 20.0
+    guest.live(1, gets_pct=30.0)
+    assert guest.wanted_pct == pytest.approx(30.0), "nothing of the boot is left in the average"
+
+
+def test_a_guest_that_is_told_to_idle_finishes_its_boot() -> None:
+    guest = booting("cpu:10")
+    guest.live(5, gets_pct=100.0)
+    guest.tracker.loaded("ve.vm", "idle")
+    guest.live(5, gets_pct=100.0)
+    assert guest.wanted_pct == IDLE_CPU_PCT
+
+
+def test_waiting_for_a_neighbours_boot_is_no_demand() -> None:
+    tracker, old, new = DemandTracker(), VmSpec("ve.old", "ve", "mini"), VmSpec("ve.new", "ve", "mini")
+    tracker.booted(new, 0.0)
+    wanted = []
+    for second in range(int(BOOT_S_MAX) + 10):
+        both = (VmSample(spec, VmState.RUNNING, 0.5 * second, 0.4 * second) for spec in (old, new))
+        tracker.update(tuple(both), second)
+        wanted.append(tracker.of("ve.old", second)[0])
+    assert wanted[10] == pytest.approx(50.0, abs=1.0)
+    assert wanted[-1] == pytest.approx(90.0, abs=1.0), "the neighbour stays busy"
 
 
 def test_an_arriving_vm_keeps_its_demand_until_its_new_counters_say_something() -> None:

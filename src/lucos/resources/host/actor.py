@@ -355,6 +355,8 @@ class Host(Actor):
                 self._leases.ended(vm, "" if reported else silent or how)
                 self._inventory.gone(vm, self.world.now_s())
                 self._monitor.park(vm, False)
+            case "rebooted" if sample := self._inventory.get(vm):
+                self._inventory.demands.booted(sample.spec, self.world.now_s())
             case "migration-failed":
                 self._inventory.never_came(vm, self.world.now_s())
                 if self._inventory.get(vm) is None:
@@ -709,6 +711,8 @@ class Host(Actor):
             elif not answer.ok and order.brings:
                 self._leases.ended(vm)
             elif answer.ok and order.brings and order.spec is not None:
+                # The guest boots only now, however long the start has taken.
+                self._inventory.demands.booted(order.spec, self.world.now_s())
                 crossing = order.arrival is not msgspec.UNSET
                 self._inventory.booted(order.spec, self.world.now_s(), crossing=crossing)
                 if isinstance(action, Resume):  # it was read as suspended while its memory came in

@@ -194,8 +194,7 @@ class Orders:
     def _note(self, order: Order, answer: Performed) -> None:
         match order:
             case SetWorkload(vm=vm, workload=workload):
-                # The warm-up assumption was about the former workload.
-                self._inventory.demands.assume(vm, 0.0, 0.0)
+                self._inventory.demands.loaded(vm, workload)
                 self._inventory.loaded(vm, workload)
                 on_behalf(self._world, order.by).emit(EventKind.VM_WORKLOAD, vm, f"workload {workload}")
             case Checkpoint(vm=vm, disk=disk):

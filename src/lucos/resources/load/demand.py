@@ -81,6 +81,21 @@ class DemandTracker:
         self.assume(spec.id, expected_cpu_pct(spec.workload), now_s + self._warmup_s)
         self._booting[spec.id] = now_s + BOOT_S_MAX
 
+    def loaded(self, vm: str, workload: str) -> None:
+        """A new workload ends the warm-up. A guest that is to stay idle may still be booting."""
+        if vm in self._booting and workload == "idle":
+            self._assumed[vm] = IDLE_CPU_PCT, self._assumed[vm][1]
+            return
+        if vm in self._booting:
+            self._end_boot(vm, expected_cpu_pct(workload))
+        self._assumed.pop(vm, None)
+
+    def _end_boot(self, vm: str, cpu_pct: float) -> None:
+        """Restart the average, which still contains the load of the boot."""
+        del self._booting[vm]
+        if demand := self._demands.get(vm):
+            self._demands[vm] = msgspec.structs.replace(demand, cpu_pct=cpu_pct, born_s=demand.time_s)
+
     def arrived(self, vm: str, demand: Resources, now_s: float) -> None:
         self.assume(vm, demand.cpu_pct, now_s + self._arrival_s)
 
@@ -95,11 +110,14 @@ class DemandTracker:
     def forget(self, vm: str) -> None:
         """Drop the exact and the assumed demand of a VM that is gone."""
         self._told_pct.pop(vm, None)
+        self._booting.pop(vm, None)
         self._assumed.pop(vm, None)
 
     def update(self, samples: tuple[VmSample, ...], time_s: float) -> None:
         """Take one reading of all VMs of the host; those gone are forgotten."""
-        self._demands = {s.spec.id: self._next(s, time_s) for s in samples if not s.incoming}
+        booting = ((self._demands[vm], self._assumed[vm][0]) for vm in self._booting if vm in self._demands)
+        boots_pct = sum(max(demand.used_pct - assumed_pct, 0.0) for demand, assumed_pct in booting)
+        self._demands = {s.spec.id: self._next(s, time_s, boots_pct) for s in samples if not s.incoming}
         for vm, latest_s in list(self._booting.items()):
             demand = self._demands.get(vm)
             if time_s >= latest_s:
@@ -107,7 +125,7 @@ class DemandTracker:
             elif demand and demand.time_s > demand.born_s and time_s >= self._assumed[vm][1] - 1.0:
                 # A boot takes longer on a busy host, so extend the warm-up while the demand stays high.
                 if demand.cpu_pct < BOOTED_CPU_PCT:
-                    del self._booting[vm]
+                    self._end_boot(vm, self._assumed[vm][0])
                 else:
                     self._assumed[vm] = (self._assumed[vm][0], time_s + 2.0)
         self._assumed = {
@@ -116,7 +134,8 @@ class DemandTracker:
             if assumed[1] > time_s or vm in self._demands or vm in self._booting
         }
 
-    def _next(self, sample: VmSample, time_s: float) -> Demand:
+    def _next(self, sample: VmSample, time_s: float, boots_pct: float) -> Demand:
+        """`boots_pct` is the CPU that boots take. Other VMs wait for that only until those have ended."""
         old = self._demands.get(sample.spec.id)
         if old is None or sample.cpu_time_s < old.cpu_time_s:
             return Demand(
@@ -136,6 +155,8 @@ class DemandTracker:
             return Demand(old.cpu_pct, old.used_pct, *counters, old.born_s)
         used = 100.0 * (sample.cpu_time_s - old.cpu_time_s) / elapsed_s
         waited = 100.0 * max(sample.run_delay_s - old.run_delay_s, 0.0) / elapsed_s
+        if sample.spec.id not in self._booting:
+            waited = max(waited - boots_pct, 0.0)
         busy = self._busy.get(sample.spec.id.lower()) if time_s < self._busy_until_s else None
         wanted = used + waited if busy is None else 100.0 * busy * sample.spec.cpu
         # A vCPU cannot want more than a core; QEMU's own threads add little.
