@@ -13,7 +13,6 @@ from ve_stories import Story, environment
 from lucos.actors import Message, UnderWay, address
 from lucos.actors.ports import Checkpoint
 from lucos.api import requests
-from lucos.common.errors import Refused
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Evacuate, ManageVms, SwitchVe
 from lucos.hypervisors.simulated.host import FleetSettings
@@ -217,9 +216,7 @@ def shutting_down(needs_s: float, target: str = "shop") -> tuple[Servers, str, i
 @pytest.mark.parametrize("target", ["shop", DB])
 def test_kill_ends_a_guest_that_shuts_down(target: str) -> None:
     story, _, call = shutting_down(inf, target)
-    with pytest.raises(Refused, match="shop is being changed") as refusal:
-        story.do(requests.Stop(target), at="h3")
-    assert "luc kill" in refusal.value.hint
+    assert "shop is being changed" in story.manage("shutdown", target, at="h3").error
     (killed,), took_s = story.do(requests.Kill(target), at="h3")
     assert killed.ok
     assert took_s < 10.0

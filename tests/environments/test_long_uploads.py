@@ -204,7 +204,7 @@ def test_an_apply_that_would_migrate_the_uploading_vm_changes_nothing() -> None:
     story, _ = uploading(checkpoint)
     before, rules = story.records, (Constraint("fence", ("shop.db",), ("h1",)),)
     call = apply(story, environment("shop", "db", "web", rules=rules, restart=Restart.ON_FAILURE))
-    assert "while its checkpoint is in progress" in story.wait(call).error
+    assert "a checkpoint of shop.db is in progress" in story.wait(call).error
     assert story.records == before
 
 

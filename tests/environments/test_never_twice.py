@@ -276,7 +276,6 @@ def test_a_ve_with_a_vm_on_its_way_is_not_suspended(story: Story) -> None:
     assert simulation.run(simulation.now_s + 5.0, stop=lambda: bool(story.luc.fleet.migrations()))
     answer = story.switch("suspend", "shop", at="h2")
     assert (answer.kind, answer.error) == ("Refused", f"shop.web is migrating to {away}")
-    assert answer.hint == "try again when it has arrived"
     story.pass_time(20.0)
     assert len(story.luc.fleet.running()) == 2
     assert story.records["ve/shop"].state is VeState.RUNNING

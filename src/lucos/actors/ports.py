@@ -57,8 +57,8 @@ class Perform(Message, frozen=True):
     load a VM have no time limit: they fail when they stall. Until the answer to this or any other message,
     the port reports its progress by `UnderWay`.
 
-    Migrate needs `destination_address`; `bandwidth_mibps` 0 means no cap. By `timeout_s` the migration has
-    finished, or was aborted with the VM still on the source. With `post_copy` a slow migration switches to
+    Migrate needs `destination_address`; `bandwidth_mibps` 0 means no cap. `timeout_s` limits the memory
+    transfer (0: no limit). An aborted VM stays on the source. With `post_copy` a slow migration switches to
     the destination early, and then cannot be aborted. `force` overrides the refusal on QEMU < 8.
     """
 

@@ -19,8 +19,6 @@ QEMU throttles a write-heavy guest to 1 % of its speed in about 20 passes.
 """
 SLOWEST_MIBPS = 10.0
 """The bandwidth to assume if none is configured."""
-OVERHEAD_S = 120.0
-"""The time allowed for all parts of a migration except the memory transfer."""
 
 
 class MoveCost(NamedTuple):
@@ -119,8 +117,3 @@ class DriveSpace(NamedTuple):
 def favours_replica(vm: Instance) -> bool:
     """Whether the VM's replica is large enough to make its host the preferred migration destination."""
     return vm.replica_mib >= LARGE_MIB
-
-
-def migration_limit_s(memory_mib: float, bandwidth_mibps: float = 0.0) -> float:
-    """The timeout of a migration. It is generous, so that slow migrations can finish."""
-    return OVERHEAD_S + COPIES_MAX * memory_mib / (bandwidth_mibps or SLOWEST_MIBPS)

@@ -174,7 +174,9 @@ def test_neither_name_starts_a_vm_during_the_rename():
     assert "interrupted" in story.type("rename", requests.Rename("a", "b", restart=True)).error
     story.luc.registry.on_write.pop()
     for name in "ab":
-        assert "luc rename is changing" in story.type("run", requests.Run(file=VeFile(simple(name)))).error
+        assert story.type("run", requests.Run(file=VeFile(simple(name)))).error == "Ctrl-C"
+        waited = f"waiting: luc rename is changing {name}"
+        assert any(event.text.startswith(waited) for event in story.luc.simulation.events)
         assert not story.type("start", requests.Start(name)).ok
     assert not story.fleet.running()
     story.store.away.clear()

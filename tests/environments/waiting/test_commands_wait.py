@@ -82,7 +82,12 @@ def test_a_migration_that_starts_after_the_commands_survey_yields_too(story, com
 
     def race(_now_s, to, sender, message):
         locked = story.luc.registry.records["ve/shop"].holder
-        if locked and sender == address("h2", HOST) and type(message).__name__ == "Snapshot" and not migrations:
+        if (
+            locked
+            and sender == address("h2", HOST)
+            and type(message).__name__ == "Snapshot"
+            and not migrations
+        ):
             migrations.append(balance(story))
 
     story.luc.simulation.observers.append(race)

@@ -10,7 +10,7 @@ from lucos.actors import node_of
 from lucos.actors.ports import Record
 from lucos.common.errors import InputError
 from lucos.environments.messages import ENVIRONMENTS, ManageVms
-from lucos.model import Constraint, Kill, Migrate, Resources, VeState, VmSpec
+from lucos.model import Constraint, Kill, Resources, Shutdown, VeState, VmSpec
 from lucos.resources.messages import HOST, Execute, Reserve, SetDraining
 
 
@@ -180,22 +180,23 @@ def test_a_vm_that_may_run_on_a_silent_host_stays_on_record(story: Story) -> Non
 
 
 def test_a_vm_that_its_host_cannot_kill_stays_on_record(story: Story) -> None:
-    """It has just begun to migrate when the start is undone."""
+    """It has just begun to shut down when the start is undone."""
     call = story.ask_run(environment("shop", "a", "b", rules=(Constraint("fence", ("shop.b",), ("h2",)),)))
     simulation = story.luc.simulation
     assert simulation.run(simulation.now_s + 5.0, stop=lambda: "ve.submitted" in story.kinds("shop"))
     story.pass_time(0.2)
     story.luc.fleet.crash_host("h2")
 
-    def move_first(_now_s, to, _sender, message):
+    def stop_first(_now_s, to, _sender, message):
         if isinstance(message, Execute) and isinstance(message.action, Kill):
             here = node_of(to)
-            move = Migrate("shop.a", here, "h3" if here == "h1" else "h1")
-            simulation.nodes[here].deliver(HOST, "h1/client", Execute(0, move, "asked to"))
+            story.luc.fleet.long.shutdowns_s["shop.a"] = 1000.0
+            stop = Shutdown("shop.a", here)
+            simulation.nodes[here].deliver(HOST, "h1/client", Execute(0, stop, "asked to", shutdown_s=1000.0))
 
-    simulation.observers.append(move_first)
+    simulation.observers.append(stop_first)
     answer = story.wait(call)
-    simulation.observers.remove(move_first)
+    simulation.observers.remove(stop_first)
     assert answer.hint == GOES_WITH_H2
     assert story.where("shop.a")
     assert [vm.id for vm in story.records["ve/shop"].vms] == ["shop.a", "shop.b"]

@@ -12,7 +12,7 @@ from lucos.actors import Message, address
 from lucos.actors.ports import SetSpec, SetWorkload
 from lucos.hypervisors.simulated.adapter import SimulatedHypervisor
 from lucos.model import Boot, Kill, Migrate, Pause, Resources, Resume, Shutdown, Suspend, Unpause, VmState
-from lucos.resources.messages import HOST, Reserve, SetDraining, Unreserve
+from lucos.resources.messages import HOST, Execute, Reserve, SetDraining, Unreserve
 
 
 def test_a_vm_is_booted_paused_unpaused_suspended_resumed_and_shut_down(story: Story) -> None:
@@ -92,14 +92,15 @@ def test_the_demand_of_a_vm_travels_with_it(story: Story) -> None:
 
 def test_while_a_vm_is_busy_a_second_order_is_refused(story: Story) -> None:
     vm = story.boot("a", "h1")
-    first = story.tell("h1", Migrate(vm, "h1", "h2"))
+    first = story.client.tell("h1", HOST, lambda c: Execute(c, Migrate(vm, "h1", "h2"), "asked", by="ada"))
     second = story.tell("h1", Pause(vm, "h1"))
     third = story.tell("h1", Migrate(vm, "h1", "h3"))
     for call in (second, third):
         refused = story.client.wait(call)
-        assert (refused.ok, refused.kind) == (False, "Refused")
-        assert refused.error == f"{vm} is busy: migrate is under way"
+        assert (refused.ok, refused.kind, refused.busy) == (False, "Refused", True)
+        assert refused.error == f"{vm} is migrating to h2"
     assert story.client.wait(first).ok
+    assert story.client.wait(story.tell("h1", Pause(vm, "h1"))).moved_to == "h2"
     assert story.where(vm) == ["h2"]
 
 

@@ -37,7 +37,7 @@ class LocksBeat(Reminder, frozen=True):
 
 
 def locked(ve: str, holder: str) -> Occupied:
-    return Occupied(ve, f"{ve} is being changed by {holder}")
+    return Occupied(ve, f"{ve} is being changed by {holder}", hint="luc operation ls lists the commands")
 
 
 class Locks:

@@ -630,9 +630,9 @@ class Host(Actor):
             limit_s = order.shutdown_s or sample.spec.shutdown_timeout_s
 
         def reported(progress: str) -> None:
-            self.world.emit(
-                EventKind.MIGRATION_PROGRESS if destination else EventKind.VM_PROGRESS, vm, progress
-            )
+            if progress:
+                kind = EventKind.MIGRATION_PROGRESS if destination else EventKind.VM_PROGRESS
+                self.world.emit(kind, vm, progress)
             if destination and destination.prolongs:
                 self._prolong(vm, flight)
             if flight.aborted:  # the first abort may have come between two steps
