@@ -27,6 +27,7 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.table import check_permission
 from lucos.api.auth.signing import Signer, seed_of
+from lucos.api.protocol import OUTAGE_S
 from lucos.api.requests import Request
 from lucos.api.web import Credentials, Role
 from lucos.common.errors import Busy, Forbidden, InputError, Unauthenticated, Unreachable
@@ -44,19 +45,34 @@ BRIDGED_S = 45.0
 RECHECK_S = 5.0
 _NEW_TOKEN = "an admin can create another: luc token create"
 
-Identify = Callable[[Records], Caller]
-"""Raises `Unauthenticated`."""
+Identify = Callable[[Records, float], Caller]
+"""The caller at a Unix time. Raises `Unauthenticated`."""
+
+
+@dataclasses.dataclass
+class _Login:
+    """The login of one connection. `confirmed`: fresh records have admitted it.
+
+    `admitted_s` is set for a request that ends by itself. Expiry is then judged at that time.
+    """
+
+    identify: Identify
+    confirmed: bool
+    admitted_s: float | None = None
+
+    def caller(self, known: Records) -> Caller:
+        return self.identify(known, self.admitted_s or time.time())
 
 
 class Gate(Api):
     connections_max = 512
-    request_s = 60.0
+    request_s = OUTAGE_S
 
     def __init__(self, agent: AgentComponents, path: Path | None) -> None:
         super().__init__(agent, path)
         self._held = Counter[str]()
         self.known = Cache(self._read)
-        self._unconfirmed: dict[object, Identify] = {}
+        self._logins: dict[object, _Login] = {}
 
     async def stop(self) -> None:
         await super().stop()
@@ -73,7 +89,9 @@ class Gate(Api):
         except (ValueError, TimeoutError):
             raise InputError("the connection did not begin with a token") from None
         async with self._authenticated(
-            lambda known: described(_caller(known, credentials), known.access), credentials.address, writer
+            lambda known, at_s: described(_caller(known, credentials, at_s), known.access),
+            credentials.address,
+            writer,
         ) as caller:
             writer.write(encode_line({"ok": True, "result": None}))
             yield caller
@@ -84,7 +102,7 @@ class Gate(Api):
     ) -> AsyncIterator[Caller]:
         try:
             known, confirmed = await self._records_for(identify)
-            caller = identify(known)
+            caller = identify(known, time.time())
         except Unauthenticated as error:
             await note_refusal(self._agent, Caller("", address=address), "", "", error)
             raise
@@ -97,21 +115,24 @@ class Gate(Api):
             why = f"{holder} already has {OPEN_MAX} connections to {self._agent.node}"
             raise Busy(why, hint="close some, or ask another host")
         self._held[holder] += 1
-        if not confirmed:
-            self._unconfirmed[asyncio.current_task()] = identify
-        watching = asyncio.create_task(self._close_when_revoked(identify, known, writer))
+        login = self._logins[asyncio.current_task()] = _Login(identify, confirmed)
+        watching = asyncio.create_task(self._close_when_revoked(login, known, writer))
         try:
             yield caller
         finally:
             watching.cancel()
             self._held -= Counter([holder])
-            self._unconfirmed.pop(asyncio.current_task(), None)
+            del self._logins[asyncio.current_task()]
+
+    def received(self, request: Request[object]) -> None:
+        if not request.endless:
+            self._logins[asyncio.current_task()].admitted_s = time.time()
 
     @asynccontextmanager
     async def watched(self, context: Context, request: Request[object]) -> AsyncIterator[Context]:
-        entry = TABLE[type(request)]
-        if entry.needs is not Permission.LOOK and (identify := self._unconfirmed.get(asyncio.current_task())):
-            context = dataclasses.replace(context, caller=identify(await self.known.fresh()))
+        entry, login = TABLE[type(request)], self._logins[asyncio.current_task()]
+        if entry.needs is not Permission.LOOK and not login.confirmed:
+            context = dataclasses.replace(context, caller=login.caller(await self.known.fresh()))
         try:
             check_permission(context, request)
         except Forbidden as error:
@@ -130,7 +151,7 @@ class Gate(Api):
             return records, True
         if records := self.known.recent(BRIDGED_S):
             with suppress(Unauthenticated):
-                identify(records)
+                identify(records, time.time())
                 return records, False
         return await self.known.fresh(time.monotonic() - began_s), True
 
@@ -141,21 +162,27 @@ class Gate(Api):
             why = f"{self._agent.node} cannot check tokens: {error.message}"
             raise Unreachable(why, hint="ask another host; luc doctor on a host says more") from None
 
-    async def _close_when_revoked(
-        self, identify: Identify, known: Records, writer: asyncio.StreamWriter
-    ) -> None:
+    async def _close_when_revoked(self, login: _Login, known: Records, writer: asyncio.StreamWriter) -> None:
         """Disconnect when the token becomes invalid or its rights change.
 
-        Without the registry, the connection lasts until the token expires.
+        Without the registry, a revocation is not seen.
         """
         with suppress(Unauthenticated):
-            caller = identify(known)
-            while identify(known) == caller:
+            caller = login.caller(known)
+            while login.caller(known) == caller:
                 await asyncio.sleep(RECHECK_S / 2)
                 with suppress(Unreachable):
-                    known = await self.known.fresh(RECHECK_S / 2)
+                    known = _with_expired_sessions(await self.known.fresh(RECHECK_S / 2), known, caller)
         with suppress(OSError):  # not `close`: a worker may have the connection, too
             writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+
+
+def _with_expired_sessions(fresh: Records, earlier: Records, caller: Caller) -> Records:
+    """Any login deletes the expired sessions. That is no logout."""
+    now_s = time.time()
+    expired = {key: it for key, it in earlier.sessions.items() if it.expires_s <= now_s}
+    own = {key: it for key, it in expired.items() if session_name(key) == caller.token}
+    return fresh._replace(sessions=own | fresh.sessions) if own else fresh
 
 
 def described(caller: Caller, access: Access) -> Caller:
@@ -164,11 +191,11 @@ def described(caller: Caller, access: Access) -> Caller:
     return dataclasses.replace(caller, groups=access.groups_of(caller.name), totp=totp)
 
 
-def _caller(records: Records, credentials: Credentials) -> Caller:
+def _caller(records: Records, credentials: Credentials, at_s: float) -> Caller:
     if records.settings is None:
         raise Unauthenticated("the HTTPS API of this cluster is disabled", hint="luc web enable, on a host")
     if session := records.sessions.get(key := digest(credentials.token)):
-        if session.expires_s <= time.time() or not records.access.honours(session):
+        if session.expires_s <= at_s or not records.access.honours(session):
             raise Unauthenticated("this session has ended", hint="log in again")
         permissions = PERMISSIONS.get(records.access.users[session.user].role, frozenset())
         signer = (
@@ -181,7 +208,7 @@ def _caller(records: Records, credentials: Credentials) -> Caller:
         raise Unauthenticated(
             "this token is not one of this cluster, or was revoked", hint=f"log in again, or {_NEW_TOKEN}"
         )
-    if token.expires_s <= time.time():
+    if token.expires_s <= at_s:
         raise Unauthenticated(f"the token {token.name} has expired", hint=_NEW_TOKEN)
     permissions = PERMISSIONS.get(records.access.in_force(token).role, frozenset())
     # No user of a host or of the cluster has a colon in the name.

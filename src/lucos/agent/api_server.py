@@ -25,7 +25,7 @@ from lucos.agent.operations.journal import Run
 from lucos.agent.operations.records import repeated
 from lucos.agent.operations.table import check_permission, for_owner
 from lucos.agent.storage.requested_images import with_images
-from lucos.api.protocol import REQUEST_BYTES_MAX, Envelope, op_at, open_envelope
+from lucos.api.protocol import HEARTBEAT_S, REQUEST_BYTES_MAX, Envelope, op_at, open_envelope
 from lucos.api.requests import Request
 from lucos.cluster.sites.spans.routing import site_of_vm
 from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
@@ -33,7 +33,7 @@ from lucos.common.jsonlines import Failure, defect, encode_line
 from lucos.model import Event
 
 CONNECTIONS_MAX = 64
-# A separate limit for connections to VMs, since a browser opens many.
+# A separate limit for connections to VMs, since a browser opens many, and for operations, which may queue.
 CARRIED_MAX = 512
 T = TypeVar("T")
 
@@ -102,6 +102,9 @@ class Api:
         """Hook for subclasses: a context around the handling of one request."""
         return nullcontext(context)
 
+    def received(self, request: Request[object]) -> None:
+        """Hook for subclasses, called before a request is handled or forwarded."""
+
     async def request_line(self, reader: asyncio.StreamReader) -> bytes:
         return await asyncio.wait_for(reader.readline(), self.request_s)
 
@@ -139,6 +142,7 @@ class Api:
                     envelope, request = open_envelope(await self.request_line(reader))
                 except (ValueError, TimeoutError) as error:
                     raise InputError(f"not a request: {error}") from None
+                self.received(request)
                 asked = Context(self._agent, caller, emit, connection=SocketStream(reader, writer))
                 if envelope.site or caller.from_site:
                     asked = replace(asked, one_site=True)
@@ -161,7 +165,11 @@ class Api:
                             )
                         await self._carry(context, request, tell_id)
                         return
-                    result = await _result(context, request, envelope, reader, tell_id)
+                    with (
+                        _heartbeats(writer) if envelope.heartbeat else nullcontext(),
+                        self._carrying() if TABLE[type(request)].recorded else nullcontext(),
+                    ):
+                        result = await _result(context, request, envelope, reader, tell_id)
         except LucError as error:
             await line({"ok": False, "error": Failure.of(error)})
         except ConnectionError:
@@ -193,6 +201,22 @@ class Api:
                 await run.result()
             else:
                 await _answer_ignoring_case(context, request)
+
+
+@contextmanager
+def _heartbeats(writer: asyncio.StreamWriter) -> Iterator[None]:
+    async def beat() -> None:
+        with suppress(ConnectionError):
+            while not writer.is_closing():
+                writer.write(encode_line({}))
+                await writer.drain()
+                await asyncio.sleep(HEARTBEAT_S)
+
+    beating = asyncio.create_task(beat())
+    try:
+        yield
+    finally:
+        beating.cancel()
 
 
 def _peer(writer: asyncio.StreamWriter) -> Caller:

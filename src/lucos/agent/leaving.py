@@ -22,8 +22,6 @@ from lucos.hypervisors.watchdog import RecordsWatchdog, Watchdog
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
 
-# The agent reports at least each minute while it works.
-SILENCE_S = 600.0
 # Minimum interval between progress lines for one VM.
 PROGRESS_S = 10.0
 
@@ -54,7 +52,7 @@ def evacuate(config: AgentConfig) -> None:
         Client(config.agent.socket),
         progress_printer(lambda line: print(f"luc: {line}", flush=True)),
     )
-    for outcome in client.call(requests.Evacuate(), on_event=tell, answer_timeout_s=SILENCE_S):
+    for outcome in client.call(requests.Evacuate(), on_event=tell):
         if not outcome.ok:
             print(f"luc: {outcome.vm} boots again when this host is back: {outcome.error}", flush=True)
 

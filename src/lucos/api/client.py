@@ -13,10 +13,10 @@ from typing import Any, ClassVar, TypeVar, cast, overload
 
 import msgspec
 
-from lucos.api.errors import UnknownArgument, UnknownOperation, read_ending
+from lucos.api.errors import ConnectionLost, UnknownArgument, UnknownOperation, read_ending
 from lucos.api.login import SCHEME, SavedLogin, read_login, update_login
-from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX, op_at
-from lucos.api.requests import Connect, Console, Request, Screen, WebHosts
+from lucos.api.protocol import API_VERSION, OUTAGE_S, REQUEST_BYTES_MAX, op_at
+from lucos.api.requests import Connect, Console, Ping, Request, Screen, WebHosts
 from lucos.common.child_processes import run_program
 from lucos.common.errors import (
     EnvironmentMissing,
@@ -24,6 +24,7 @@ from lucos.common.errors import (
     InputError,
     LucError,
     OperationFailed,
+    Refused,
     Unreachable,
 )
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
@@ -45,6 +46,7 @@ _OLDER_AGENT = "the agent is of an earlier release: upgrade this host, or system
 
 T = TypeVar("T")
 OnEvent = Callable[[Event], None]
+Timeout = float | msgspec.UnsetType | None
 ready(Event)
 
 
@@ -68,6 +70,8 @@ class Client:
     """Set while `luc` runs a command for a site."""
     default_owner: ClassVar[str] = ""
     """Set while `luc` runs a command with `--owner`."""
+    default_on_event: ClassVar[OnEvent | None] = None
+    """Set while `luc` runs. It gets the events of calls that have no `on_event`."""
 
     def __init__(self, path: str | os.PathLike[str] = "", site: str = "") -> None:
         self.site = site or self.default_site
@@ -86,7 +90,7 @@ class Client:
         *,
         key: str = "",
         on_event: OnEvent | None = None,
-        answer_timeout_s: float | None = ANSWER_TIMEOUT_S,
+        answer_timeout_s: Timeout = msgspec.UNSET,
     ) -> T: ...
 
     @overload
@@ -99,12 +103,13 @@ class Client:
         *,
         key: str = "",
         on_event: OnEvent | None = None,
-        answer_timeout_s: float | None = ANSWER_TIMEOUT_S,
+        answer_timeout_s: Timeout = msgspec.UNSET,
         **args: Any,
     ) -> T:
         """The result of `request`; `on_event` gets each event as it comes.
 
-        `answer_timeout_s` bounds each wait for a line (None: no bound). Raises `Unreachable`, or what the
+        The call lasts as long as the agent sends heartbeats, and rides out an outage of `OUTAGE_S`. Instead,
+        `answer_timeout_s` bounds each wait for an event (None: no bound). Raises `Unreachable`, or what the
         agent raised. If the `key` was used before, the agent starts nothing, and gives the earlier answer.
         Deprecated: `request` may be an operation's name, with the type of its `result` and its `args`.
         """
@@ -121,11 +126,26 @@ class Client:
         try:
             with closing(_Connection(self.path, answer_timeout_s, self.site)) as connection:
                 self._latest = connection
-                return connection.ask(request, on_event, key)
+                with self.checking_login():
+                    return connection.ask(request, on_event or Client.default_on_event, key)
         except UnknownOperation:
             if (older := request.for_older_agent()) is None:
                 raise
         return self.call(older, key=key, on_event=on_event, answer_timeout_s=answer_timeout_s)
+
+    @contextmanager
+    def checking_login(self) -> Iterator[None]:
+        """An agent closes the connections of an invalid login without a word. A new connection tells why."""
+        try:
+            yield
+        except ConnectionLost as lost:
+            if self.path.startswith(SCHEME):
+                try:
+                    with suppress(Unreachable):
+                        _connect(self.path).close()
+                except Refused as refusal:
+                    raise ConnectionLost(f"{lost.message}: {refusal.message}", hint=refusal.hint) from None
+            raise
 
     def hang_up(self) -> None:
         """Abort the latest call. A thread that waits for it gets `Unreachable`."""
@@ -155,7 +175,8 @@ class Client:
         """For a request that `carries_bytes`: its answer, the socket, and the bytes already read."""
         connection = self._latest = _Connection(self.path, answer_timeout_s, self.site)
         try:
-            answer = connection.ask(request, on_event)
+            with self.checking_login():
+                answer = connection.ask(request, on_event or Client.default_on_event)
         except BaseException:
             connection.close()
             raise
@@ -165,12 +186,13 @@ class Client:
 
 class _Connection:
     def __init__(
-        self, path: str, timeout_s: float | None, site: str = "", opened: socket.socket | None = None
+        self, path: str, timeout_s: Timeout, site: str = "", opened: socket.socket | None = None
     ) -> None:
         self._path, self._site = path, site
         self.operation_id = ""
         self.socket = opened or _connect(path)
-        self.socket.settimeout(timeout_s)
+        self._wants_heartbeat, self._has_heartbeat = timeout_s is msgspec.UNSET, False
+        self.socket.settimeout(OUTAGE_S if timeout_s is msgspec.UNSET else timeout_s)
         self.lines = LineReader(self.socket)
 
     def close(self) -> None:
@@ -185,7 +207,7 @@ class _Connection:
         addressed = op_at(self._site, op, Client.default_owner)
         envelope = {"v": API_VERSION, "op": addressed, "args": args, "key": key, "tell_id": True}
         try:
-            line = encode_line(envelope)
+            line = encode_line(envelope | {"heartbeat": self._wants_heartbeat})
         except UnicodeEncodeError:
             hint = "set the terminal to UTF-8; luc cp copies binary data"
             raise InputError(f"an argument of {op} is not UTF-8 text", hint=hint) from None
@@ -196,6 +218,7 @@ class _Connection:
         with self._explained(op):
             self.socket.sendall(line)
         while (answer := self._line(op)).ok is None:
+            self._has_heartbeat |= answer == _Line()
             self.operation_id = answer.operation or self.operation_id
             if on_event and answer.item is not msgspec.UNSET:
                 on_event(self._decoded(op, answer.item, Event))
@@ -214,13 +237,37 @@ class _Connection:
     def _line(self, op: str) -> _Line:
         try:
             with self._explained(op):
-                line = self.lines.read()
+                line = self._read_while_alive() if self._wants_heartbeat else self.lines.read()
         except (EOFError, LineTooLong):
-            raise Unreachable(
+            raise ConnectionLost(
                 f"the agent at {self._path} ended the connection before it answered {op}",
                 hint=self._hint("it may have just stopped: luc doctor says more"),
             ) from None
         return self._decoded(op, line, _Line)
+
+    def _read_while_alive(self) -> bytes:
+        self.socket.settimeout(ANSWER_TIMEOUT_S)
+        with suppress(TimeoutError):
+            return self.lines.read()
+        if self._has_heartbeat:
+            import logging  # too slow to import for each command
+
+            text = "%s does not answer; waiting up to %g minutes"
+            logging.getLogger("lucos.api").warning(text, self._site or self._path, OUTAGE_S / 60)
+        elif self._is_hung():
+            raise TimeoutError
+        self.socket.settimeout(OUTAGE_S if self._has_heartbeat else None)
+        return self.lines.read()
+
+    def _is_hung(self) -> bool:
+        """Agents of 0.4.0 work without heartbeats. A remote agent has just checked the token, so it runs."""
+        if self.operation_id or self._path.startswith(SCHEME):
+            return False
+        try:
+            Client(self._path, self._site).call(Ping(), answer_timeout_s=ANSWER_TIMEOUT_S)
+        except LucError as error:
+            return isinstance(error, Unreachable)
+        return False
 
     def _hint(self, otherwise: str) -> str:
         name = self.operation_id
@@ -237,7 +284,7 @@ class _Connection:
                 hint=self._hint("luc events shows what it is doing"),
             ) from None
         except OSError as error:
-            raise Unreachable(
+            raise ConnectionLost(
                 f"the agent at {self._path} ended: {error.strerror}", hint=self._hint("luc doctor says more")
             ) from None
 

@@ -21,8 +21,9 @@ import msgspec
 
 from lucos.api.answers import ImageVersion
 from lucos.api.client import Client, OnEvent
+from lucos.api.errors import ConnectionLost
 from lucos.api.requests import ExportImage, ImportImage
-from lucos.common.errors import InputError, Unreachable
+from lucos.common.errors import InputError
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.model.ready import ready
 
@@ -97,9 +98,9 @@ class DiskStream:
         raise _Ended
 
 
-class _Ended(Unreachable):
+class _Ended(ConnectionLost):
     def __init__(self) -> None:
-        hint = "the agent may have just stopped: luc doctor says more; then repeat the command"
+        hint = "the network has failed, or the agent has stopped; repeat the command"
         super().__init__("the connection ended before the disk was through", hint=hint)
 
 
@@ -138,7 +139,7 @@ def import_image(
 ) -> list[ImageVersion]:
     """Send the agent a disk for each size of `request`. Returns the versions that it has made of them."""
     _, connection, pending = client.stream(request, on_event=on_event, answer_timeout_s=None)
-    with connection:
+    with client.checking_login(), connection:
         stream = DiskStream(connection, pending)
         with suppress(_Ended):  # the agent's last line says why
             for pieces in disks:
@@ -152,7 +153,7 @@ def export_image(
 ) -> Iterator[tuple[ImageVersion, IncomingDisk]]:
     """A version of an image, and its data."""
     version, connection, pending = client.stream(request, on_event=on_event, answer_timeout_s=None)
-    with connection:
+    with client.checking_login(), connection:
         yield (
             version,
             IncomingDisk(DiskStream(connection, pending), version.size_bytes, salvage=request.salvage),

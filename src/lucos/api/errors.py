@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.common.errors import ErrorKind, InputError, LucError, Refused
+from lucos.common.errors import ErrorKind, InputError, LucError, Refused, Unreachable
 from lucos.model.ready import ready
 
 
@@ -25,6 +25,10 @@ class UnknownOperation(InputError):
 
 class UnknownArgument(InputError):
     """The agent has the operation, but not one of its arguments."""
+
+
+class ConnectionLost(Unreachable):
+    """The connection to the agent ended before the answer."""
 
 
 class Removed(Refused):

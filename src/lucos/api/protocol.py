@@ -5,6 +5,7 @@ lines `{"item": ...}` and one last line `{"ok": true, "result": ...}` or
 `{"ok": false, "error": {"kind", "message", "hint"}}`. After the `ok` of `console` the socket carries the raw
 serial line both ways, after that of `connect` a TCP connection to a VM, after that of `screen` VNC,
 and after those of `importimage` and `exportimage` disks.
+With `"heartbeat": true` beside `"op"`, other requests also get a line `{}` every 3 s until their answer.
 Any agent answers for the whole cluster. `lucos.api.requests` has the operations; many send events as items
 while they work, and `ps` and `nodes` send warnings.
 The op `SITE/NAME` goes to that autonomous site, and `NAME@OWNER` acts for that owner.
@@ -26,13 +27,17 @@ from lucos.model.ready import ready
 API_VERSION = 1
 REQUEST_BYTES_MAX = 4 * 1024 * 1024
 """The limit for one request. A host's report of all its VMs is one message with the same limit."""
+HEARTBEAT_S = 3.0
+OUTAGE_S = 600
+"""How long the connection of a running request may be silent, at each hop between client and agent."""
 
 
 @ready
 class Envelope(msgspec.Struct, frozen=True):
     """`key`: an idempotency key; a repeated key starts nothing. `tell_id`: send the operation's id.
 
-    `detach`: an operation with an id continues if its client disconnects. Earlier releases ignore all three.
+    `detach`: an operation with an id continues if its client disconnects.
+    `heartbeat`: send the line `{}` each `HEARTBEAT_S` until the answer. Earlier releases ignore these fields.
     """
 
     op: str
@@ -41,6 +46,7 @@ class Envelope(msgspec.Struct, frozen=True):
     key: Annotated[str, msgspec.Meta(max_length=200)] = ""
     tell_id: bool = False
     detach: bool = False
+    heartbeat: bool = False
 
     @property
     def site(self) -> str:

@@ -21,6 +21,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketExce
 
 from lucos.api.auth.sessions import Form, PasswordLogin, Session
 from lucos.api.login import SCHEME, SavedLogin, update_login
+from lucos.api.protocol import OUTAGE_S
 from lucos.api.web import END, TOKEN_PREFIX, WEB_PORT, authority_mark
 from lucos.common.errors import ErrorKind, InputError, LucError, Unreachable
 from lucos.common.jsonlines import Failure
@@ -223,7 +224,7 @@ async def _connect(login: SavedLogin, timeout_s: float) -> ClientConnection:
     with suppress(OSError, AttributeError):  # already closed, or this system has no such option
         line = remote.transport.get_extra_info("socket")
         line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in (("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3), ("TCP_KEEPIDLE", 30)):
+        for name, value in (("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", OUTAGE_S // 10), ("TCP_KEEPIDLE", 30)):
             line.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
     return remote
 

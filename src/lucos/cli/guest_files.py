@@ -147,7 +147,7 @@ class _Guests:
             shell=self.lines.shell,
             piece=piece,
         )
-        results = self._client.call(request, answer_timeout_s=None)
+        results = self._client.call(request)
         for ran in results:
             if ran.code != 0:
                 text = ran.error or ran.err.strip().partition("\n")[0][:200]

@@ -66,14 +66,14 @@ class ImageClient:
     def call(self, request: requests.Request[T], doing: str = "") -> T:
         with self._told(doing) as tell:
             return self._either(
-                lambda agent: agent.call(request, on_event=tell, answer_timeout_s=None),
+                lambda agent: agent.call(request, on_event=tell),
                 lambda: self._here(tell).answer(request),
             )
 
     def of_other_sites(self, request: requests.SiteImages) -> requests.SiteImageList:
         if not Client.default_site and (agent := self.agent_at("")):
             with suppress(UnknownOperation):
-                return agent.call(request, answer_timeout_s=None)
+                return agent.call(request)
         return requests.SiteImageList([], {})
 
     def agent_at(self, site: str) -> Client | None:
@@ -147,6 +147,8 @@ class ImageClient:
                     say(one_line(event.text))
                 elif tell:
                     tell(event)
+                elif event.is_wait:
+                    say(one_line(event.text))
 
             yield on_progress
 

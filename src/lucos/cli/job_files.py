@@ -21,7 +21,6 @@ from lucos.common.plain import one_line, plain
 from lucos.model import VjobRow
 from lucos.model.ve.vjob import GUEST_FILES, INPUT_BYTES_MAX, PIECE_BYTES
 
-TIMEOUT_S = 120.0
 LIVE_BYTES = 64 * 1024
 
 
@@ -62,7 +61,7 @@ def upload(client: Client, file: Path, inputs: Sequence[str]) -> str:
         size_bytes, stored = packed.tell(), ""
         packed.seek(0)
         while piece := packed.read(PIECE_BYTES):
-            stored = client.call(requests.Upload(piece, stored), answer_timeout_s=TIMEOUT_S)
+            stored = client.call(requests.Upload(piece, stored))
             progress("sending the input of", packed.tell(), size_bytes)
     return stored
 
@@ -77,7 +76,7 @@ def _name_in_guest(file: Path, path: str) -> str:
 def _pieces(client: Client, stored: str) -> Iterator[bytes]:
     offset, more = 0, bool(stored)
     while more:
-        piece = client.call(requests.Download(stored, offset), answer_timeout_s=TIMEOUT_S)
+        piece = client.call(requests.Download(stored, offset))
         offset, more = offset + len(piece), len(piece) == PIECE_BYTES
         yield piece
 
@@ -116,9 +115,7 @@ def print_log(client: Client, row: VjobRow, *, titles: bool) -> None:
     if row.state == "running" and len(row.exits) < row.vms:
         line = f"tail -c {LIVE_BYTES} {GUEST_FILES}{row.key}/log"
         up = client.call(requests.Ps(row.name))
-        for ran in (
-            client.call(requests.Exec(f"{row.name}.*", line, 30.0), answer_timeout_s=None) if up else ()
-        ):
+        for ran in client.call(requests.Exec(f"{row.name}.*", line, 30.0)) if up else ():
             if ran.code != 0:
                 say(f"{ran.vm} has not started its command, or does not answer")
             elif ran.vm not in row.exits:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from lucos.common.errors import InputError, LucError, UnknownObject
@@ -67,7 +69,8 @@ def add_site_choice(command: Any, path: str) -> None:
 
     def invoke_with_hint(context: Any, site: str | None) -> Any:
         try:
-            return invoke(context)
+            with _showing_delays() if asks_agent else nullcontext():
+                return invoke(context)
         except UnknownObject as error:
             if site or "socket" in context.params:  # image commands may use a private store
                 from lucos.cli.site_hints import point_to_site
@@ -101,6 +104,19 @@ def add_site_choice(command: Any, path: str) -> None:
             Client.default_site = ""
 
     command.invoke = invoke_at_site
+
+
+@contextmanager
+def _showing_delays() -> Iterator[None]:
+    """Any request may wait in a queue, also that of a command without a progress display."""
+    from lucos.api.client import Client
+    from lucos.cli.output.render import delay_printer
+
+    Client.default_on_event = delay_printer()
+    try:
+        yield
+    finally:
+        Client.default_on_event = None
 
 
 def _qualifiable(path: str, arguments: list[str], values: dict[str, Any]) -> list[str]:

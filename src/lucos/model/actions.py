@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.model.events import EventKind
 from lucos.model.ready import ready
 from lucos.model.safe_strings import VmId
 
@@ -170,3 +171,8 @@ class Event(msgspec.Struct, frozen=True):
     def by(self) -> str:
         """The user who caused the event; "" if LUC OS or a guest caused it."""
         return str(self.data.get(BY, ""))
+
+    @property
+    def is_wait(self) -> bool:
+        """Whether the event says what an operation waits for."""
+        return self.kind == EventKind.VM_PROGRESS and self.text.startswith("waiting")

@@ -106,9 +106,11 @@ async def _body(http: HttpRequest, bytes_max: int = REQUEST_BYTES_MAX) -> bytes:
         raise Problem.too_large(bytes_max)
     body = bytearray()
     try:
-        async with asyncio.timeout(limits.BODY_S):
+        async with asyncio.timeout(limits.BODY_S) as timeout:
             async for piece in http.stream():
                 body += piece
+                if len(body) > limits.LOGIN_BYTES_MAX:  # a client without a token gets no more time
+                    timeout.reschedule(asyncio.get_running_loop().time() + limits.BODY_S)
                 if len(body) > bytes_max:
                     raise Problem.too_large(bytes_max)
     except TimeoutError:

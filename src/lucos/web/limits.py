@@ -10,8 +10,6 @@ HEAD_S = 10.0
 """Timeout for the TLS handshake, and again for the headers of each request."""
 HEAD_BYTES_MAX = 32 * 1024
 BODY_S = 30.0
-STALLED_S = 60
-"""A client that reads nothing for this time, or has vanished, is disconnected."""
 REQUESTS_PER_S = 50.0
 BURST = 500.0
 BAD_TOKEN_COST = 50.0

@@ -17,6 +17,7 @@ from uvicorn import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
+from lucos.api.protocol import OUTAGE_S
 from lucos.api.tls import server_context
 from lucos.api.web import ServerTask
 from lucos.common.errors import InputError, Refused
@@ -112,9 +113,9 @@ class Listener:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option, value in (
                 (socket.TCP_NODELAY, 1),
-                (socket.TCP_KEEPIDLE, limits.STALLED_S // 2),
+                (socket.TCP_KEEPIDLE, 30),
                 (socket.TCP_KEEPINTVL, 10),
-                (socket.TCP_USER_TIMEOUT, limits.STALLED_S * 1000),
+                (socket.TCP_USER_TIMEOUT, OUTAGE_S * 1000),
             ):
                 connection.setsockopt(socket.IPPROTO_TCP, option, value)
             await asyncio.get_running_loop().connect_accepted_socket(

@@ -11,13 +11,13 @@ from lucos.access.forwarding.origin import signed_stream
 from lucos.agent.operations.context import Context
 from lucos.api.protocol import Envelope, op_at
 from lucos.api.requests import Request
-from lucos.cluster.sites.link import MESSAGE_BYTES_MAX, decode, error_of, unreachable
+from lucos.cluster.sites.link import MESSAGE_BYTES_MAX, decode, error_of, tolerate_outage, unreachable
 from lucos.common.errors import Refused
 from lucos.common.jsonlines import Failure
 from lucos.model import Event
 
 SILENCE_S = 360.0
-"""A working agent sends an event each minute, and gives up on a silent host after five minutes."""
+"""Heartbeats renew this default. Any other `silence_s` limits the wait for an event or the answer."""
 
 T = TypeVar("T")
 
@@ -32,8 +32,9 @@ class _Line(msgspec.Struct):
 async def call_site(context: Context, site: str, request: Request[T], silence_s: float = SILENCE_S) -> T:
     """Passes the site's events on. After `Unreachable`, the request may still have taken effect."""
     op = op_at("", request.op, context.caller.acts_for)
-    envelope, pending = Envelope(op, msgspec.Raw(msgspec.json.encode(request.args))), b""
-    async with signed_stream(context, site, envelope) as stream:
+    args, pending = msgspec.Raw(msgspec.json.encode(request.args)), b""
+    async with signed_stream(context, site, Envelope(op, args, heartbeat=silence_s == SILENCE_S)) as stream:
+        tolerate_outage(stream, silence_s)
         while len(pending) <= MESSAGE_BYTES_MAX:
             try:
                 async with asyncio.timeout(silence_s):

@@ -14,9 +14,9 @@ from lucos.access.site_login import signer_of
 from lucos.agent.guests.streams import ByteStream, SocketStream
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.table import TABLE
-from lucos.api.protocol import Envelope, op_at
+from lucos.api.protocol import OUTAGE_S, Envelope, op_at
 from lucos.api.requests import RemoveToken, Request
-from lucos.cluster.sites.link import unreachable
+from lucos.cluster.sites.link import tolerate_outage, unreachable
 from lucos.cluster.sites.service import Sites
 from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject
 from lucos.common.jsonlines import encode_line
@@ -55,6 +55,8 @@ async def forward(
         raise Forbidden("all sites share their tokens", hint="repeat the command without --site")
     op = op_at("", request.op, envelope.owner)
     async with signed_stream(context, site, msgspec.structs.replace(envelope, op=op)) as target:
+        if envelope.heartbeat or request.carries_bytes:
+            tolerate_outage(target, OUTAGE_S)
         try:
             await protocol.relay(client, target)
         except LucError as error:

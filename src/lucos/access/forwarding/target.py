@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 import socket
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -19,8 +18,8 @@ from lucos.access.signatures import verify
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import READ_BYTES, ByteStream
 from lucos.agent.operations.context import Caller
-from lucos.api.protocol import REQUEST_BYTES_MAX
-from lucos.cluster.sites.link import decode
+from lucos.api.protocol import OUTAGE_S, REQUEST_BYTES_MAX
+from lucos.cluster.sites.link import decode, tolerate_outage
 from lucos.common.errors import Forbidden, Unauthenticated
 from lucos.common.plain import one_line
 
@@ -47,6 +46,7 @@ class SiteGate(Gate):
         async with asyncio.timeout(protocol.HANDSHAKE_S):
             await stream.write(nonce)
             hello = decode(await stream.read(), protocol.Hello)
+        tolerate_outage(stream, OUTAGE_S)
         outer, inner = socket.socketpair()
         with outer:
             reader, writer = await asyncio.open_unix_connection(sock=inner, limit=REQUEST_BYTES_MAX)
@@ -75,12 +75,12 @@ class SiteGate(Gate):
             raise Unauthenticated("the signature is for another request")
         return line
 
-    def _identify(self, handshake: _Handshake, records: Records) -> Caller:
+    def _identify(self, handshake: _Handshake, records: Records, at_s: float) -> Caller:
         origin, nonce, hello = handshake
         signed = protocol.signed_bytes(
             origin, self._agent.sites.name, nonce, hello.client, hello.request_sha256
         )
-        name, role, token = verify(records.access, hello.proof, protocol.PURPOSE, signed, time.time())
+        name, role, token = verify(records.access, hello.proof, protocol.PURPOSE, signed, at_s)
         permissions = PERMISSIONS.get(role, frozenset())
         token = token or session_name(origin)
         return described(

@@ -22,11 +22,10 @@ from lucos.access.quotas.accounts import Account
 from lucos.access.quotas.fields import defaults_of
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Context
-from lucos.agent.operations.trackers import UNDER_WAY
 from lucos.api.requests import Request
 from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject, Unreachable
 from lucos.model import Event
-from lucos.model.events import EventKind
+from lucos.model.events import UNDER_WAY, EventKind
 
 REGISTRY_WAIT_S = 0.3
 _last_read: WeakKeyDictionary[object, dict[str, Account]] = WeakKeyDictionary()
@@ -47,7 +46,11 @@ async def confined(
     view = View(agent, accounts or [Account(owner, math.inf)], await read_live(agent))
 
     async def emit(event: Event) -> None:
-        if event.kind == EventKind.WARNING or event.text == UNDER_WAY:
+        if (
+            event.kind == EventKind.WARNING
+            or event.text == UNDER_WAY
+            or (event.is_wait and not event.subject)
+        ):
             await context.emit(view.masked(event))
             return
         with suppress(Unreachable):  # the operation continues without progress events

@@ -146,3 +146,6 @@ class Context:
 
     async def warn(self, subject: str, text: str) -> None:
         await self.emit(Event(time.time(), self.agent.node, EventKind.WARNING, subject, text))
+
+    async def progress(self, subject: str, text: str) -> None:
+        await self.emit(Event(time.time(), self.agent.node, EventKind.VM_PROGRESS, subject, text))

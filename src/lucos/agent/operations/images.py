@@ -58,7 +58,9 @@ async def worker_slot(context: Context, *, carries_bytes: bool) -> AsyncIterator
     async with AsyncExitStack() as held:
         for group, limit in limits.items():
             key = context.whole_agent, carries_bytes, group
-            await held.enter_async_context(_slots.setdefault(key, asyncio.Semaphore(limit)))
+            if (slots := _slots.setdefault(key, asyncio.Semaphore(limit))).locked():
+                await context.progress("", f"waiting for one of {limit} other image operations to end")
+            await held.enter_async_context(slots)
         yield
 
 

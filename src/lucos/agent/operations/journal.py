@@ -38,6 +38,7 @@ from lucos.common.errors import (
 )
 from lucos.common.jsonlines import Failure, defect
 from lucos.model import Event, Outcome
+from lucos.model.events import UNDER_WAY
 from lucos.registry.client import ask, overwrite, put
 from lucos.registry.encoding import write
 from lucos.registry.table import Table
@@ -118,7 +119,7 @@ class Run:
     raised: LucError | None = None
 
     def tell(self, progress: Event) -> None:
-        if not self.row.ended_s:
+        if not (self.row.ended_s or (self.row.progress and progress.text == UNDER_WAY)):
             self.row = replace(self.row, progress=progress)
 
     def cancel(self, why: str) -> None:

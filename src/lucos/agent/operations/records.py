@@ -14,18 +14,18 @@ from msgspec.structs import replace
 from lucos.access.owners.rules import rule
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import answer, operation
-from lucos.agent.operations.trackers import QUIET_S, UNDER_WAY
+from lucos.agent.operations.trackers import QUIET_S
 from lucos.api import requests
 from lucos.api.answers import OperationRow, OperationState
 from lucos.common.errors import ErrorKind, Refused, ResultLost, Unreachable
 from lucos.common.jsonlines import Failure
 from lucos.model import Event
-from lucos.model.events import EventKind
+from lucos.model.events import UNDER_WAY, EventKind
 
 POLL_S = 0.5
 ABORT_S = 5.0
 """How long `cancel` waits for an aborted migration to stop."""
-_ABORTED = ("migrate", "drain")
+_ABORTED = ("migrate", "drain", "restarthost", "hostpoweroff")
 T = TypeVar("T")
 
 

@@ -29,6 +29,11 @@ class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=Tru
         return type(self).__name__.lower()
 
     @property
+    def endless(self) -> bool:
+        """Whether the request lasts until its client leaves. It then ends when its login expires."""
+        return self.op in ("console", "screen", "connect") or getattr(self, "follow", False)
+
+    @property
     def subject(self) -> str:
         """The name of what the request is about; "" if it has none."""
         for field in ("target", "disk", "vm", "ve", "fleet", "name", "node", "image", "reference", "file"):

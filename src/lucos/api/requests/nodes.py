@@ -48,7 +48,7 @@ class Events(Request[None], frozen=True):
 
 
 class Drain(Request[answers.DrainReport], frozen=True):
-    """Without `timeout_s`, waits until no VM has been migrating for five minutes, then for the disks.
+    """Without `timeout_s`, gives up after five minutes without a migration or other work on a VM.
 
     `restart_vms`: shut down the VMs with host devices, and start them on other hosts.
     """

@@ -15,9 +15,9 @@ import msgspec
 
 from lucos.cli.options import Format
 from lucos.cli.site_choice import site_note, with_site
-from lucos.common.plain import one_line
+from lucos.common.plain import amount, one_line
 from lucos.model import Event
-from lucos.model.events import EventKind
+from lucos.model.events import PROGRESS_KINDS, UNDER_WAY, EventKind
 
 WIDTH_MAX = 100
 PROGRESS_S = 30.0
@@ -154,7 +154,8 @@ def warn(event: Event) -> None:
 def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterator[Callable[[Event], None]]:
     """Show the progress of a long operation. Yields a callback for its events.
 
-    With `watch`, each event is printed. Otherwise a terminal shows the latest beside a spinner.
+    With `watch`, each event is printed. Otherwise a terminal shows the latest beside a spinner,
+    and a log gets what `delay_printer` prints.
     `goes_on` means that the operation continues if this process is interrupted.
     """
 
@@ -173,44 +174,78 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
         raise
 
 
-def event_printer() -> Callable[[Event], None]:
+def event_printer(line: Callable[[Event, TextIO], str] = event_line) -> Callable[[Event], None]:
     """Prints events as lines. Progress that differs only in its figures gets one each `PROGRESS_S`."""
-    from lucos.model.events import PROGRESS_KINDS
-
-    last: dict[str, tuple[str, float]] = {}
+    reported_s: dict[tuple[str, str], float] = {}
 
     def tell(event: Event) -> None:
         if event.kind in PROGRESS_KINDS:
-            words = re.sub(r"[\d.]+", "", event.text)
-            reported, reported_s = last.get(event.subject, ("", 0.0))
-            if words == reported and 0.0 <= event.time_s - reported_s < PROGRESS_S:
+            key = event.subject, re.sub(r"[\d.]+", "", event.text)
+            if key in reported_s and 0.0 <= event.time_s - reported_s[key] < PROGRESS_S:
                 return
-            last[event.subject] = words, event.time_s
-        say(event_line(event, sys.stderr))
+            reported_s[key] = event.time_s
+        say(line(event, sys.stderr))
 
     return tell
+
+
+def delay_printer() -> Callable[[Event], None]:
+    """Prints why a command takes long: waits and failed migrations at once, progress after `PROGRESS_S`."""
+    due_s, printer = time.monotonic() + PROGRESS_S, event_printer(lambda event, _: _brief(event))
+
+    def tell(event: Event) -> None:
+        is_progress = event.kind in PROGRESS_KINDS and event.text != UNDER_WAY
+        if (
+            event.is_wait
+            or event.kind == EventKind.MIGRATION_FAILED
+            or (is_progress and time.monotonic() >= due_s)
+        ):
+            printer(event)
+
+    return tell
+
+
+def _brief(event: Event) -> str:
+    failed = "migration failed" if event.kind == EventKind.MIGRATION_FAILED else ""
+    return one_line(": ".join(filter(None, (event.subject, failed, event.text))))
 
 
 @contextmanager
 def _shown(what: str, watch: bool) -> Iterator[Callable[[Event], None]]:
     if watch or not sys.stderr.isatty():
-        yield event_printer() if watch else (lambda _event: None)
+        yield event_printer() if watch else delay_printer()
         return
     from rich.console import Console
     from rich.markup import escape
 
+    waits: set[str] = set()
+
+    def tell(event: Event) -> None:
+        # These get a line of their own, as the next event replaces the spinner's text.
+        words = re.sub(r"\b[\d.]+", "", _brief(event))
+        if event.is_wait and words not in waits:
+            waits.add(words)
+            say(_brief(event))
+        elif event.kind == EventKind.MIGRATION_FAILED:
+            say(_brief(event))
+        elif event.text != UNDER_WAY:
+            status.update(escape(one_line(f"{what}: {event.subject} {event.text}")))
+
     with Console(stderr=True).status(escape(what)) as status:
-        yield lambda event: status.update(escape(one_line(f"{what}: {event.subject} {event.text}")))
+        yield tell
 
 
 @contextmanager
 def byte_bar(of: str) -> Iterator[Callable[[str, int, int], None]]:
     """A progress bar. The function that it yields takes the step's name, the bytes done and the total.
 
-    On terminals only.
+    Without a terminal, it prints a line each `PROGRESS_S`.
     """
     if not sys.stderr.isatty():
-        yield lambda _what, _done, _total: None
+        printer = delay_printer()
+        yield lambda what, done, total: printer(
+            Event(time.time(), "", EventKind.VM_PROGRESS, of, f"{what} {amount(done)} of {amount(total)}")
+        )
         return
     from rich.console import Console
     from rich.markup import escape

@@ -27,7 +27,6 @@ from lucos.hostnet.etc_hosts import write_names
 from lucos.hypervisors.adapters import find_driver
 from lucos.storage.settings import FETCHED
 
-DEPARTURE_S = 180.0
 # Marker file beside the configuration: the cluster has released this host; only local cleanup remains.
 _DEPARTED = ".left"
 # Its content if the cluster has confirmed that it needs no data of this host.
@@ -94,9 +93,7 @@ def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> boo
     ending = read_ending(me.socket)
     if not (ending and ending.removed):
         try:
-            Client(me.socket).call(
-                requests.Depart(force), on_event=progress_printer(say), answer_timeout_s=DEPARTURE_S
-            )
+            Client(me.socket).call(requests.Depart(force), on_event=progress_printer(say))
             return not (force or me.witness)
         except Unreachable as error:
             if not force:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
@@ -94,6 +94,17 @@ class FramedStream:
 
     def _lost(self) -> Unreachable:
         return unreachable(self._peer, "the connection was lost")
+
+
+@runtime_checkable
+class _TcpStream(Protocol):
+    def limit_silence(self, limit_s: float) -> None: ...
+
+
+def tolerate_outage(stream: ByteStream, outage_s: float) -> None:
+    """Keep a stream of the site link open through an outage of this length. Each end has its own limit."""
+    if isinstance(stream, FramedStream) and isinstance(stream._raw, _TcpStream):
+        stream._raw.limit_silence(outage_s)
 
 
 def unreachable(cell: str, why: str) -> Unreachable:

@@ -31,9 +31,10 @@ DIALS_PER_CELL_MAX = HANDSHAKES_PER_ADDRESS_MAX // 2
 YIELD_S = 3 * NEXT_ADDRESS_S
 """A host without its registry answers this late, so that the peer chooses another host if it can."""
 SILENT_MAX_S = 60.0
-"""A connection through a cut ends after this time. Keepalive covers only connections without pending data."""
+"""A connection through a cut ends after this time. Keepalive only supplies the probes of an idle one."""
 _TCP_INFO = struct.Struct("=2xBB52xI")  # tcpi_retransmits, tcpi_probes, tcpi_last_ack_recv
-_KEEPALIVE = {socket.TCP_KEEPIDLE: 20, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 4}
+_PROBE_S, _PROBES_MAX = 10, 127
+_KEEPALIVE = {socket.TCP_KEEPIDLE: 20, socket.TCP_KEEPINTVL: _PROBE_S, socket.TCP_KEEPCNT: _PROBES_MAX}
 
 log = logging.getLogger("lucos.sites")
 
@@ -184,7 +185,11 @@ class _TlsStream(SocketStream):
     ) -> None:
         super().__init__(reader, writer)
         self._plain = plain  # a writer that is garbage collected closes its socket
+        self._silent_max_s = SILENT_MAX_S
         self._abort_if_silent()
+
+    def limit_silence(self, limit_s: float) -> None:
+        self._silent_max_s = limit_s
 
     def _abort_if_silent(self) -> None:
         """TCP retransmits for 15 minutes. TCP_USER_TIMEOUT would also end the connection of a slow reader."""
@@ -194,7 +199,7 @@ class _TlsStream(SocketStream):
         except OSError:  # closed
             return
         retransmits, probes, silent_ms = _TCP_INFO.unpack(info)
-        if retransmits + probes >= 3 and silent_ms >= SILENT_MAX_S * 1000:
+        if retransmits + probes >= 3 and silent_ms >= self._silent_max_s * 1000:
             self._plain.transport.abort()
         else:
             asyncio.get_running_loop().call_later(SILENT_MAX_S / 12, self._abort_if_silent)

@@ -106,7 +106,7 @@ def execute(
         # The timeout applies to each VM, and VMs may be queued.
         request = requests.Exec(target, line, timeout_s, parallel, shell="any", tags=tags)
         try:
-            results = Client(socket).call(request, answer_timeout_s=None)
+            results = Client(socket).call(request)
         except KeyboardInterrupt:
             say("the command continues in the guests where it has started")
             raise

@@ -21,7 +21,6 @@ MEASURE_S = 2
 DATA_MIB = 16
 """The guest rewrites this much of its disk. Each migration copies it, also over a WAN."""
 BOOT_S = 180.0
-SILENCE_S = 300.0
 POLL_S = 0.3
 TRIES = 3
 
@@ -218,7 +217,7 @@ class BurnIn:
             _checked(outcome)
 
     def _call(self, request: requests.Request[T]) -> T:
-        return self._client.call(request, answer_timeout_s=SILENCE_S)
+        return self._client.call(request)
 
     def _ok(self, host: str, check: str, text: str) -> None:
         self._findings.append(Finding(host, check, Status.OK, text))

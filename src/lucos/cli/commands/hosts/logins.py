@@ -140,7 +140,7 @@ def totp(
     me = client.call(requests.WhoAmI())
     is_own = name.lower() in ("", me.name)
     if name and remove and (not is_own or "govern" in me.permissions):
-        client.call(requests.RemoveTotp(name), on_event=warn, answer_timeout_s=None)
+        client.call(requests.RemoveTotp(name), on_event=warn)
     elif not (is_own and saved and isinstance(me.totp, bool)):
         hint = "use the web UI, or luc login --user NAME; an admin can run luc user totp NAME --remove"
         raise InputError("only the user of a password can do this, after a login", hint=hint)

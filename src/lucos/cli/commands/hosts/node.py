@@ -39,7 +39,7 @@ from lucos.cli.options import (
 )
 from lucos.cli.output.columns import NODE_COLUMNS, VE_COLUMNS, disks_copied
 from lucos.cli.output.other_sites import LAST_SEEN, rows_of_other_sites
-from lucos.cli.output.render import say, show, show_rows, warn, working
+from lucos.cli.output.render import say, show, show_rows, warn
 from lucos.common.errors import InputError, LucError, OperationFailed
 from lucos.common.plain import one_line
 from lucos.model.rules.script import RulesChange
@@ -52,7 +52,6 @@ node.add_typer(power, name="power")
 node.add_typer(bmc, name="bmc")
 app.add_typer(ve, name="ve")
 
-REMOVAL_TIMEOUT_S = 90.0
 
 Ve = Annotated[str, typer.Argument(help="The VE.")]
 Node = Annotated[str, typer.Argument(help="The host.")]
@@ -185,11 +184,9 @@ def reboot(
     """Drain a host, reboot it, and let it take VMs again once it is healthy."""
     client = Client(socket)
     request = partial(requests.RestartHost, name, tuple(ignore or ()), downtime, restart_vms=restart_vms)
-    say(one_line(client.call(request(dry_run=True), answer_timeout_s=None)))
+    say(one_line(client.call(request(dry_run=True))))
     confirm(f"reboot {name}?", yes)
-    with working(f"rebooting {name}", watch=True, goes_on=True) as tell:
-        summary = client.call(request(), on_event=tell, answer_timeout_s=None)
-    print(one_line(summary))
+    print(one_line(act(request(), f"rebooting {name}", True, socket)))
 
 
 @node.command(
@@ -254,7 +251,7 @@ def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
         f"is {name} permanently off{', and is that given up' if lost else ''}? all hosts then forget it", yes
     )
     # Another host may first have to replace it as a voter.
-    Client(socket).call(requests.Remove(name), answer_timeout_s=REMOVAL_TIMEOUT_S)
+    Client(socket).call(requests.Remove(name))
     print(f"{name} is out of the cluster", flush=True)
     try:
         if follow_change(Client(socket)):

@@ -19,8 +19,6 @@ from lucos.common.errors import InputError
 from lucos.common.plain import one_line
 from lucos.model.ve.owners import QuotaRow
 
-USAGE_S = 240.0
-
 app = typer.Typer()
 quota = group("Quotas of owners: CPUs, memory, disk, ports and LANs.", "luc quota ls")
 app.add_typer(quota, name="quota")
@@ -232,8 +230,8 @@ def usage(
     client = Client(socket)
     local = local or bool(client.site)
     if csv:
-        sys.stdout.write(client.call(requests.UsageCsv(month, owner, local), answer_timeout_s=USAGE_S))
+        sys.stdout.write(client.call(requests.UsageCsv(month, owner, local)))
         return
-    rows = client.call(requests.Usage(month, owner, local), on_event=warn, answer_timeout_s=USAGE_S)
+    rows = client.call(requests.Usage(month, owner, local), on_event=warn)
     columns = (*_USAGE, _DEVICE_HOURS) if any(row.device_hours for row in rows) else _USAGE
     show_rows(rows, columns, output, empty="no hours; they are counted after luc web enable")

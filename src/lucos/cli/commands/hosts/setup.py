@@ -161,7 +161,7 @@ def join(
 
 def _join_site(socket: str, address: str, token: str, site: str) -> None:
     try:
-        texts = Client(socket).call(requests.SiteJoin(address, token), answer_timeout_s=None)
+        texts = Client(socket).call(requests.SiteJoin(address, token))
     except LucError:
         say(f"the join of {site} is incomplete: repeat this command to continue")
         raise
@@ -229,7 +229,7 @@ def _init_from_backup(address: str, backup: str, key_file: Path | None, options:
     row = admin.put_authority(DIRECTORY, access, backup)
     print(one_line(f"restoring the backup {describe(row)}"))
     socket = admin.init(DIRECTORY, options, print)
-    ves = Client(socket).call(requests.RestoreLuc(access, row.id), answer_timeout_s=None)
+    ves = Client(socket).call(requests.RestoreLuc(access, row.id))
     print(f"the cluster has the rules, users, tokens, targets and schedules of {moment(row.time_s)}")
     print("the cluster has new keys, and accepts none of the old hosts")
     if ves:

@@ -30,7 +30,6 @@ app.add_typer(web, name="web")
 app.add_typer(token, name="token")
 web.add_typer(oidc, name="oidc")
 
-ANSWER_S = 120.0
 FIRST, FIRST_DAYS = "first", 7
 FIRST_USER = "admin"
 _TRUST = """
@@ -134,13 +133,13 @@ def disable(socket: Socket = "") -> None:
 @web.command("show", epilog=examples("luc web show"))
 def status(output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Show where each host serves the HTTPS API, or why it does not."""
-    _show_state(Client(socket).call(requests.WebStatus(), on_event=warn, answer_timeout_s=ANSWER_S), output)
+    _show_state(Client(socket).call(requests.WebStatus(), on_event=warn), output)
 
 
 @web.command(epilog=examples("luc web ca > luc-web-ca.pem"))
 def ca(socket: Socket = "") -> None:
     """Print the CA certificate for browsers. It is valid only for the current hosts."""
-    print(Client(socket).call(requests.WebCa(), on_event=warn, answer_timeout_s=ANSWER_S), end="")
+    print(Client(socket).call(requests.WebCa(), on_event=warn), end="")
 
 
 def _show_state(state: WebState, output: Format) -> None:
@@ -200,4 +199,4 @@ def audit(
 ) -> None:
     """Show the audit log: changes and refusals over HTTPS, and all changes of users and tokens."""
     request = requests.Audit(time.time() - duration_s(since) if since else 0.0, None, by.lower(), limit)
-    show_rows(Client(socket).call(request, on_event=warn, answer_timeout_s=ANSWER_S), _AUDIT, output)
+    show_rows(Client(socket).call(request, on_event=warn), _AUDIT, output)

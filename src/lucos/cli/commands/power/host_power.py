@@ -10,8 +10,9 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import PowerRow
 from lucos.api.client import Client
+from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group
-from lucos.cli.output.render import Column, show_rows, working
+from lucos.cli.output.render import Column, show_rows
 from lucos.common.plain import lasted, one_line
 
 power = group("Switch hosts off and on.", "luc host power status")
@@ -49,9 +50,7 @@ def on(name: Host, socket: Socket = "") -> None:
 
 
 def _switch(socket: str, request: requests.Request[str], doing: str) -> None:
-    with working(doing, watch=True, goes_on=True) as tell:
-        summary = Client(socket).call(request, on_event=tell, answer_timeout_s=None)
-    print(one_line(summary))
+    print(one_line(act(request, doing, True, socket)))
 
 
 @power.command(epilog=examples("luc host power status", "luc host power status h6"))

@@ -17,7 +17,6 @@ app = typer.Typer()
 saving = group("Switch idle hosts off, and wake them on demand.", "luc power-saving status")
 app.add_typer(saving, name="power-saving")
 
-STATUS_S = 120.0
 _FIRST = SavingSettings()
 _COLUMNS = [
     Column("HOST", lambda row: row.host),
@@ -70,7 +69,7 @@ def off(output: Output = Format.TABLE, socket: Socket = "") -> None:
 @saving.command(epilog=examples("luc power-saving status"))
 def status(output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Show the settings, and why each host is on or off."""
-    found = Client(socket).call(requests.PowerSaving(), answer_timeout_s=STATUS_S)
+    found = Client(socket).call(requests.PowerSaving())
     show(found, output, lambda: [_summary(found.settings), *(f"warning: {text}" for text in found.warnings)])
     if output is Format.TABLE:
         show_rows(found.hosts, _COLUMNS, output)
@@ -90,7 +89,7 @@ def estimate(
     """Simulate power saving on the cluster's load history."""
     from lucos.simulator.sleep import saving_estimate
 
-    history = Client(socket).call(requests.EnergyHistory(spare, copy_gib), answer_timeout_s=STATUS_S)
+    history = Client(socket).call(requests.EnergyHistory(spare, copy_gib))
     with working("simulating") as tell:
         found = saving_estimate.estimate(
             history, lambda done: tell(Event(0.0, "", EventKind.VM_PROGRESS, "history", f"{done:.0%}"))

@@ -25,7 +25,6 @@ site.command(epilog=examples("luc site logout"))(logout)
 site.command(epilog=examples("luc site split nantes", "luc site split nantes --yes"))(split)
 site.registered_commands += settings.app.registered_commands + standby.app.registered_commands
 
-ANSWER_S = 60.0
 CURRENT_S = 15.0
 NO_SITE = "(none)"
 FAULTS = {"host_loss": "host loss", "uplink_loss": "uplink loss", "site_loss": "site loss"}
@@ -40,7 +39,7 @@ def list_sites(
     socket: Socket = "",
 ) -> None:
     """List the sites, and whether each survives the loss of a host, its uplink or itself."""
-    rows = Client(socket).call(requests.SiteLs(cached), answer_timeout_s=ANSWER_S)
+    rows = Client(socket).call(requests.SiteLs(cached))
     columns = COLUMNS + [LAG] * any(row.lag_s is not None for row in rows)
     show(rows, output, lambda: [*rows_for_people(rows, columns), "", *_reasons(rows)])
 

@@ -19,7 +19,6 @@ from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Unreach
 from lucos.common.plain import counted, listed, one_line
 
 POLL_S = 1.0
-ANSWER_S = 120.0
 QUIET_S, REPEAT_S = 5.0, 30.0
 NAMED_MAX = 20
 STEPS = {
@@ -58,7 +57,7 @@ def split(
                 raise Refused(why, hint="nothing has changed")
             return
         announce_ca_rotation(client)
-        if text := client.call(requests.SplitSite(site), answer_timeout_s=ANSWER_S):
+        if text := client.call(requests.SplitSite(site)):
             say(text)
     elif not yes:
         show(status, output, lambda: [*map(one_line, (STEPS[status.phase], *status.waiting))])
@@ -76,7 +75,7 @@ def _plan(client: Client, site: str, last: SplitStatus) -> SplitPlan | None:
     if last.site == site and last.phase not in ENDED:
         return None
     try:
-        return client.call(requests.PlanSplit(site), answer_timeout_s=ANSWER_S)
+        return client.call(requests.PlanSplit(site))
     except AlreadyExists:
         if (last.site, last.phase) != (site, "done"):
             raise

@@ -8,7 +8,7 @@ import typer
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.cli.commands.vms.lifecycle import ACTION_TIMEOUT_S, Vm
+from lucos.cli.commands.vms.lifecycle import Vm
 from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.render import show
 from lucos.model.vm.hardware import CD_DRIVES
@@ -29,7 +29,7 @@ def insert(
     socket: Socket = "",
 ) -> None:
     """Put a CD into a drive, in place of the one that is there."""
-    done = Client(socket).call(requests.Cdrom(vm, image, drive), answer_timeout_s=ACTION_TIMEOUT_S)
+    done = Client(socket).call(requests.Cdrom(vm, image, drive))
     show(done, output, lambda: [f"{done.vm} {done.note}"])
 
 

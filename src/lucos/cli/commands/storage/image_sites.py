@@ -41,7 +41,7 @@ def remove_in_all_sites(name: str, yes: bool) -> None:
     failed = []
     for site, copy in copies.items():
         try:
-            Client(agent.path, site).call(requests.DeleteImage(name), answer_timeout_s=None)
+            Client(agent.path, site).call(requests.DeleteImage(name))
             print(f"removed {copy}")
         except LucError as error:
             say(one_line(f"{copy}: {error.message}"))

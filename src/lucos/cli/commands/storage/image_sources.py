@@ -30,7 +30,7 @@ def fetch(
 ) -> None:
     """Download and verify an image of the catalogue. Repeat the command to resume."""
     with working(f"fetching {name}") as tell:
-        image = Client(socket).call(requests.FetchImage(name, update), on_event=tell, answer_timeout_s=None)
+        image = Client(socket).call(requests.FetchImage(name, update), on_event=tell)
     stored = f"{image.image}@{image.version}"
     if image.changed:
         print(f"downloaded and verified {stored}")
@@ -60,12 +60,12 @@ def add(
     socket: Socket = "",
 ) -> None:
     """Add a source, or change its URL. All users can start VMs from a source."""
-    added = Client(socket).call(requests.AddSource(name, url, checksums), answer_timeout_s=None)
+    added = Client(socket).call(requests.AddSource(name, url, checksums))
     print(f"added {added.name}; luc image fetch {added.name} --update downloads it now")
 
 
 @source.command(epilog=examples("luc image source rm rocky:9"))
 def rm(name: Name, socket: Socket = "") -> None:
     """Remove a source from the catalogue. A downloaded image stays."""
-    Client(socket).call(requests.RemoveSource(name), answer_timeout_s=None)
+    Client(socket).call(requests.RemoveSource(name))
     print(f"removed {name.lower()}")

@@ -20,8 +20,6 @@ checkpoint_group = group("Checkpoints (snapshots) of VEs.", "luc checkpoint crea
 app.add_typer(checkpoint_group, name="checkpoint")
 from_trash = typer.Typer()
 
-REMOVAL_TIMEOUT_S = 90.0
-
 
 @checkpoint_group.command(
     "create",
@@ -88,7 +86,7 @@ def rm(
 ) -> None:
     """Remove a checkpoint."""
     confirm(f"remove checkpoint {number} of {ve}?", yes)
-    Client(socket).call(requests.Forget(ve, number), answer_timeout_s=REMOVAL_TIMEOUT_S)
+    Client(socket).call(requests.Forget(ve, number))
     say(f"removed checkpoint {number} of {ve}")
 
 

@@ -69,7 +69,7 @@ def deploy(
         else:
             request = requests.Deploy(file=described, count=count or 0)
             try:
-                outcomes = Client(socket).call(request, on_event=tell, answer_timeout_s=None)
+                outcomes = Client(socket).call(request, on_event=tell)
             except KeyboardInterrupt:
                 say(f"no more VMs start; if some are up, they stay until luc rm {name}")
                 raise

@@ -36,8 +36,6 @@ from lucos.model.vm.fields import SHUTDOWN_MAX_S
 
 app = typer.Typer()
 
-# Idle timeout for the agent's reply. Agents of earlier releases send nothing during an action.
-ACTION_TIMEOUT_S = 915.0
 
 T = TypeVar("T")
 Target = Annotated[str, typer.Argument(help="A VM, or a VE for all its VMs.", show_default=False)]
@@ -308,7 +306,6 @@ def load(
     outcomes = Client(socket).call(
         requests.Workload(vm, workload, timeout_s),
         on_event=lambda event: say(one_line(event.text)),
-        answer_timeout_s=ACTION_TIMEOUT_S,
     )
     report(outcomes, output)
 
@@ -323,15 +320,17 @@ def console(vm: Vm, socket: Socket = "") -> None:
         attach(line, buffered, vm)
 
 
-def act(request: Request[T], doing: str, watch: bool, socket: str, timeout_s: float = ACTION_TIMEOUT_S) -> T:
+def act(request: Request[T], doing: str, watch: bool, socket: str) -> T:
     """Ask the agent for a change, and show its events meanwhile."""
     client = Client(socket)
     try:
         with working(doing, watch=watch, goes_on=True) as tell:
-            return client.call(request, on_event=tell, answer_timeout_s=timeout_s)
+            return client.call(request, on_event=tell)
     except KeyboardInterrupt:
-        if client.operation_id:
-            say(f"luc operation wait {client.operation_id} shows how it ends")
+        if isinstance(request, requests.Drain):
+            say(f"luc host undrain {request.node} stops the drain")
+        elif name := client.operation_id:
+            say(f"luc operation wait {name} shows how it ends, and luc operation cancel {name} cancels it")
         raise
 
 

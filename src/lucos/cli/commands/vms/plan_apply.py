@@ -27,8 +27,6 @@ from lucos.placement.verification.timeline import kind_of
 
 app = typer.Typer()
 
-# The agent times out earlier, and reports the reason.
-PLANNING_TIMEOUT_S = 150.0
 PLANS_MAX = 3
 
 KeepStopped = Annotated[
@@ -113,9 +111,7 @@ def apply(
 def _proposed(client: Client, described: Packed | None, keep_stopped: bool) -> Proposal:
     file, files = (described.file, described.told) if described else (None, ())
     with working("planning") as tell:
-        proposal = client.call(
-            requests.Plan(None, file, keep_stopped), on_event=tell, answer_timeout_s=PLANNING_TIMEOUT_S
-        )
+        proposal = client.call(requests.Plan(None, file, keep_stopped), on_event=tell)
     return msgspec.structs.replace(proposal, files=files)
 
 

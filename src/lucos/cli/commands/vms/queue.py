@@ -36,7 +36,6 @@ queue = group(
 app.add_typer(queue, name="job")
 
 _EMPTY = "the queue is empty; luc job submit FILE adds a job, and luc job history lists past ones"
-TIMEOUT_S = 300.0
 POLL_S = 1.0
 # `wait` outlasts a restart of the agent, or an election in the registry.
 PATIENCE_S = 120.0
@@ -110,7 +109,7 @@ def submit(
             stored = upload(client, file, each.inputs)
         jobs.append(requests.JobFile(each.file, name, indexes, stored, user, priority, duration_max_s, due_s))
     with working("submitting", goes_on=True) as tell:
-        rows = client.call(requests.Submit(files=tuple(jobs)), on_event=tell, answer_timeout_s=TIMEOUT_S)
+        rows = client.call(requests.Submit(files=tuple(jobs)), on_event=tell)
     show(rows, output, lambda: _table(rows))
 
 
@@ -169,7 +168,7 @@ def cancel(
 ) -> None:
     """Remove a job from the queue, and power its VMs off."""
     confirm(f"cancel {name} and cut the power of its VMs?", yes)
-    show_rows([Client(socket).call(requests.Cancel(name), answer_timeout_s=TIMEOUT_S)], VJOB_COLUMNS, output)
+    show_rows([Client(socket).call(requests.Cancel(name))], VJOB_COLUMNS, output)
 
 
 @queue.command(
@@ -183,7 +182,7 @@ def priority(
     socket: Socket = "",
 ) -> None:
     """Change the priority of a job in the queue."""
-    rows = Client(socket).call(requests.Prioritize(name, value), answer_timeout_s=TIMEOUT_S)
+    rows = Client(socket).call(requests.Prioritize(name, value))
     show(rows, output, lambda: _table(rows))
 
 
@@ -329,5 +328,5 @@ def results(
 def queue_rm(name: Job, yes: Yes = False, socket: Socket = "") -> None:
     """Delete a job that has ended from the history, with its output and results."""
     confirm(f"delete the output and results of {name}?", yes)
-    rows = Client(socket).call(requests.Purge(name), answer_timeout_s=TIMEOUT_S)
+    rows = Client(socket).call(requests.Purge(name))
     print(f"deleted {counted(len(rows), 'job')}")

@@ -14,7 +14,7 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.commands.vms.device_options import device_counts, device_option
 from lucos.cli.commands.vms.lifecycle import act, report
-from lucos.cli.commands.vms.plan_apply import PLANNING_TIMEOUT_S, proposal_lines
+from lucos.cli.commands.vms.plan_apply import proposal_lines
 from lucos.cli.commands.vms.status import pending_text
 from lucos.cli.commands.vms.tuning_options import DedicatedCores, HugePages, NumaNodes, tuning_keys
 from lucos.cli.options import Format, Output, Socket, WaitS, Yes, confirm, examples, gib_of, mib_of
@@ -159,9 +159,7 @@ def _edits(given: dict[str, Any]) -> Edits:
 
 def _edit(client: Client, request: requests.Edit, yes: bool, output: Format) -> Edited:
     with working("planning") as tell:
-        draft = client.call(
-            replace(request, dry_run=True), on_event=tell, answer_timeout_s=PLANNING_TIMEOUT_S
-        )
+        draft = client.call(replace(request, dry_run=True), on_event=tell)
     if output is Format.TABLE:
         print("\n".join(proposal_lines(draft.proposal)))
     if request.dry_run or not draft.proposal.changes:

@@ -254,9 +254,7 @@ def events(
             line = event_line(event, sys.stdout)
         print(line, flush=True)
 
-    Client(socket).call(
-        requests.Events(since_s, limit, follow), on_event=tell, answer_timeout_s=None if follow else 30.0
-    )
+    Client(socket).call(requests.Events(since_s, limit, follow), on_event=tell)
 
 
 def duration_s(text: str) -> float:

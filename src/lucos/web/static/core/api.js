@@ -2,11 +2,13 @@
 
 import { connected } from "./failover.js";
 import { ApiError, exchange, sleep } from "./http.js";
-import { chosenOwner, forget, host, secret } from "./session.js";
+import { chosenOwner, forget, host, identity, secret } from "./session.js";
 import { otherSite } from "./site.js";
 
 const RETRY_MS = 400;
 const RETRY_FOR_MS = 30_000;
+/** As `OUTAGE_S` of the server. */
+export const OUTAGE_MS = 600_000;
 const PROGRESS_MS = 700;
 const ROWS_MAX = 10_000;
 
@@ -17,6 +19,7 @@ const ROWS_MAX = 10_000;
  * @property {string} [owner] act for this owner, instead of the chosen one
  * @property {boolean} [repeatable] the request changes nothing, so another host may simply run it again
  * @property {(warnings: string[]) => void} [onWarnings]
+ * @property {(text: string) => void} [onStep]
  * @property {(operation: Luc.OperationRow) => void} [onProgress]
  */
 /** @typedef {<Op extends keyof Luc.Results>(op: Op, args?: Record<string, any>, options?: Options) => Promise<Luc.Results[Op]>} Call */
@@ -120,13 +123,14 @@ export async function post(op, args = {}, options = {}) {
 }
 
 /** @type {(id: string, options: Options) => Promise<any>} */
-async function resultOf(id, { signal, onProgress }) {
+async function resultOf(id, { signal, onProgress, onStep }) {
   const hint = `luc operation show ${id}`;
   for (; ; await sleep(PROGRESS_MS)) {
     const row = await get("showoperation", { id }, { signal, owner: "" }).catch((error) => {
       signal?.throwIfAborted();
-      if (!isTransient(error))
-        throw new ApiError({ message: `its end is not known: ${error.message}`, hint }, error.status, id);
+      if (error.status === 401 && identity.value) return onStep?.("Log in again to follow it.");
+      if (isTransient(error)) return onStep?.(`waiting for the connection: ${error.message}`);
+      throw new ApiError({ message: `its end is not known: ${error.message}`, hint }, error.status, id);
     });
     if (!row) continue;
     if (row.state === "running") onProgress?.(row);

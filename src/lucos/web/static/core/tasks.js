@@ -56,7 +56,7 @@ export async function perform(title, command, work, showsError = () => false) {
   tasks.set([...tasks.value, task]);
   try {
     const result = await work({
-      onProgress: (row) => update({ operation: row.id, progress: row.progress?.text }),
+      onProgress: (row) => update({ operation: row.id, progress: progressOf(row) }),
       onStep: (progress) => update({ progress }),
       onWarnings: (notes) => update({ notes }),
     });
@@ -70,6 +70,13 @@ export async function perform(title, command, work, showsError = () => false) {
   } finally {
     refresh();
   }
+}
+
+/** A drain, or work on a whole VE, reports on several VMs. @param {Luc.OperationRow} row */
+function progressOf({ progress, subject }) {
+  if (!progress) return "";
+  const failed = progress.kind === "migration.failed" && "migration failed";
+  return [progress.subject !== subject && progress.subject, failed, progress.text].filter(Boolean).join(": ");
 }
 
 /** Throws if an outcome has failed. @param {any} result */

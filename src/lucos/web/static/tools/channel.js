@@ -35,13 +35,14 @@ export class Channel {
     return this.#socket.bufferedAmount;
   }
 
-  /** The next result. Throws the agent's error. */
-  async answer() {
+  /** The next result. Throws the agent's error. @param {(text: string) => void} [onProgress] */
+  async answer(onProgress) {
     for (;;) {
       const end = this.#unread.indexOf(NEWLINE);
       if (end >= 0) {
         const line = JSON.parse(new TextDecoder().decode(this.#unread.subarray(0, end)));
         this.#unread = this.#unread.subarray(end + 1);
+        if (line.item?.kind === "vm.progress") onProgress?.(line.item.text);
         if (line.ok) return line.result;
         if (line.error) throw new ApiError(line.error);
       } else if (this.open) {

@@ -23,7 +23,7 @@ import { Command, ErrorNote } from "./notes.js";
  * @property {boolean} [danger]
  * @property {string} [confirm] what the user must type
  * @property {(import("./field.js").FieldProps & {name: string, shown?: (values: Values) => unknown, half?: boolean})[]} [fields]
- * @property {(values: Values) => Promise<Review>} [review] changes nothing; the user sees its result before `run`
+ * @property {(values: Values, options: import("../core/api.js").Options) => Promise<Review>} [review] changes nothing; the user sees its result before `run`
  * @property {(values: Values) => string} command
  * @property {(values: Values, options: import("../core/tasks.js").TaskOptions, reviewed?: any) => Promise<any>} run
  * @property {(result: any, values: Values) => unknown} [outcome] what the user must read or copy afterwards
@@ -74,7 +74,9 @@ function ActionDialog({ action }) {
     Object.fromEntries(fields.map((field) => [field.name, firstValue(field)])),
   );
   const [typed, setTyped] = useState("");
-  const [{ error }, setAttempt] = useState(/** @type {{error?: ApiError}} */ ({}));
+  const [{ error, progress }, setAttempt] = useState(
+    /** @type {{error?: ApiError, progress?: string}} */ ({}),
+  );
   const [latest, setLatest] = useState(/** @type {(Review & {of: Values}) | null} */ (null));
   const review = latest?.of === values ? latest : null;
   const danger = action.danger || review?.danger;
@@ -113,7 +115,9 @@ function ActionDialog({ action }) {
     setAttempt({});
     try {
       if (action.review && !review) {
-        const found = await action.review(values);
+        const found = await action.review(values, {
+          onProgress: (row) => setAttempt({ progress: row.progress?.text }),
+        });
         busy.current = false;
         return setLatest({ ...found, of: values });
       }
@@ -144,6 +148,7 @@ function ActionDialog({ action }) {
       ${confirm && html`<${Field} label="Type ${confirm} to confirm" value=${typed} onValue=${setTyped} />`}
       <${Command} line=${action.command(values)} />
       <${ErrorNote} error=${error} />
+      ${busy.current && progress && html`<small role="status">${progress}</small>`}
       <div class="row end" ref=${buttons}>
         ${busy.current && html`<span class="state busy">Working…</span>`}
         <button type="button" autofocus=${asksNothing && danger} onClick=${close}>

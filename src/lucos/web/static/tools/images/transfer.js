@@ -1,6 +1,6 @@
 // Sends a disk to the cluster. The upload continues while the user looks at other views.
 
-import { Store, host, identity, refresh } from "../../kit.js";
+import { OUTAGE_MS, Store, host, identity, refresh } from "../../kit.js";
 import { Channel } from "../channel.js";
 
 /** @import { Disk } from "./file-reader.js" */
@@ -11,13 +11,13 @@ import { Channel } from "../channel.js";
  * @property {number} done_bytes
  * @property {number} size_bytes
  * @property {() => void} cancel
+ * @property {string} [waiting]
  * @property {unknown} [error]
  */
 
 const UNSENT_BYTES_MAX = 16 * 2 ** 20;
 const PROGRESS_MS = 250;
 const DRAIN_MS = 20;
-/** A saturated link can trigger a failover. So an upload is aborted only if it has also stalled. */
 const STALLED_MS = 15_000;
 
 /** The latest upload. */
@@ -39,17 +39,24 @@ export async function uploadDisk(image, file, disk) {
   const request = { image, sizes_bytes: [size_bytes], note: `from ${file.name}` };
   const channel = new Channel("importimage", request, stop.signal);
   const { url } = host.value;
-  let [done_bytes, moved_ms] = [0, performance.now()];
+  let [done_bytes, moved_ms, queued] = [0, performance.now(), ""];
   /** @param {Partial<Upload>} changes */
   const tell = (changes) => upload.value && upload.set({ ...upload.value, ...changes });
 
   upload.set({ image, state: "running", done_bytes, size_bytes, cancel: () => stop.abort() });
   const watch = setInterval(() => {
-    tell({ done_bytes });
-    if (host.value.url !== url && performance.now() - moved_ms > STALLED_MS) channel.close();
+    const stalled_ms = performance.now() - moved_ms;
+    const stalled = stalled_ms > STALLED_MS && done_bytes < size_bytes;
+    tell({
+      done_bytes,
+      waiting: queued || (stalled ? `waiting for ${new URL(url).host} to take more data` : ""),
+    });
+    // A saturated link can trigger a failover. So an upload is aborted only if it has also stalled.
+    if (host.value.url !== url && !queued && stalled_ms > OUTAGE_MS) channel.close();
   }, PROGRESS_MS);
   try {
-    await channel.answer();
+    await channel.answer((text) => (queued = text));
+    [queued, moved_ms] = ["", performance.now()];
     await sendDisk(channel, disk, (offset) => ([done_bytes, moved_ms] = [offset, performance.now()]));
     await channel.answer();
     tell({ state: "done" });

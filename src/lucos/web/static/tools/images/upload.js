@@ -61,7 +61,7 @@ export function UploadForm() {
 }
 
 /** @param {import("./transfer.js").Upload} props */
-function Progress({ image, state, done_bytes, size_bytes, cancel, error }) {
+function Progress({ image, state, done_bytes, size_bytes, cancel, error, waiting }) {
   if (state === "failed") return html`<${ErrorNote} error=${error} />`;
   if (state === "done") return html`<${Note} tone="ok">${image} is uploaded.<//>`;
   if (state === "cancelled") return html`<${Note}>The upload of ${image} is cancelled.<//>`;
@@ -70,6 +70,7 @@ function Progress({ image, state, done_bytes, size_bytes, cancel, error }) {
       <strong>${sent ? "Storing" : "Uploading"} ${image}</strong>
       <progress max=${size_bytes} value=${done_bytes} />
       <span class="muted">${bytes(done_bytes)} of ${bytes(size_bytes)}. Keep this tab open.</span>
+      ${waiting && html`<span role="status">${waiting}</span>`}
     </label>
     <div class="row"><button disabled=${sent} onClick=${cancel}>Cancel upload</button></div>`;
 }

@@ -18,11 +18,12 @@ export const editing = (target, { edits, options, revision = "", ...action }) =>
   title: `${action.label}: ${target}`,
   ...action,
   command: (values) => luc("set", target, ...options(values)),
-  async review(values) {
+  async review(values, task) {
     /** @type {string[]} */
     const warnings = [];
     const asked = { target, edits: edits(values), revision, dry_run: true };
     const { proposal, revision: planned } = await post("edit", asked, {
+      ...task,
       onWarnings: (more) => warnings.push(...more),
     });
     return {

@@ -15,8 +15,8 @@ export const renaming = (target, to) => ({
   text: "Its disks, checkpoints, backups, addresses and ssh host keys stay with it.",
   fields: to ? [] : [{ name: "name", label: "New name", value: shortName(target), required: true }],
   command: ({ name = to }) => luc("rename", target, name || "NAME"),
-  async review({ name = to }) {
-    const found = await post("rename", { target, name, dry_run: true });
+  async review({ name = to }, options) {
+    const found = await post("rename", { target, name, dry_run: true }, options);
     const changes = Object.entries({ [found.old]: found.new, ...found.vms }).map(([old, name]) => ({
       field: old.includes(".") ? "VM" : "environment",
       old,

@@ -78,7 +78,7 @@ function Browser({ source }) {
   }
   useEffect(() => {
     attempt(async () => {
-      setUnmounted(await channel.answer());
+      setUnmounted(await channel.answer(setDoing));
       await list("/");
     })();
     return () => channel.close();
