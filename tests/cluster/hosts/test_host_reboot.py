@@ -48,7 +48,7 @@ def cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(maintenance, "POLL_S", 0.01)
     for kind, handler in ((requests.Releases, made.releases), (requests.RebootHost, made.reboot)):
         monkeypatch.setitem(TABLE, kind, dataclasses.replace(TABLE[kind], handler=handler))
-    with closing(SimulatedAgent(made.socket, SchedulerSettings(), luc=device_cluster(1, 1))):
+    with closing(SimulatedAgent(made.socket, SchedulerSettings(), luc=device_cluster(1, 1))) as made.agent:
         yield made
 
 
@@ -92,3 +92,24 @@ def test_a_vm_with_devices_restarts_elsewhere_only_on_request(cluster):
     (after,) = cluster.call(requests.Ps())
     assert after.state == "running"
     assert cluster.rebooted == [before.node] != [after.node]
+
+
+def test_a_cancelled_reboot_aborts_its_migration(cluster):
+    cluster.call(requests.Launch("mini", "a", memory_mib=1024))
+    (before,), client = cluster.call(requests.Ps()), Client(cluster.socket)
+
+    async def pass_time(seconds):
+        cluster.agent.pass_time(seconds)
+
+    def migrates():
+        cluster.agent._in_loop(pass_time(0.2))
+        return cluster.call(requests.Ps())[0].migrating_to
+
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(client.call, requests.RestartHost(before.node))
+        wait_until(migrates, PATIENCE_S, "the migration")
+        cluster.call(requests.CancelOperation(client.operation_id))
+        with pytest.raises(LucError, match="does not reboot"):
+            waiting.result()
+    cluster.agent._in_loop(pass_time(120.0))
+    assert cluster.call(requests.Ps())[0].node == before.node

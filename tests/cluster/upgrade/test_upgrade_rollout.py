@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.api import requests
-from lucos.api.answers import DrainReport, Finding, NodeRow, Status, VmRow
+from lucos.api.answers import DrainReport, Finding, NodeRow, OperationRow, Status, VmRow
 from lucos.api.releases import HostRelease
 from lucos.cluster.upgrade.package import Package
 from lucos.cluster.upgrade.rollout import PIECE_BYTES, Rollout
@@ -261,3 +261,21 @@ def test_it_changes_nothing_if_a_host_fails_to_wake(hosts: Hosts) -> None:
     with pytest.raises(OperationFailed, match="no host was changed: h3 failed to wake"):
         hosts.upgrade()
     assert not hosts.done
+
+
+def test_ctrl_c_cancels_the_drain(hosts: Hosts) -> None:
+    call, hosts.operation_id = hosts.call, "3f9c"
+
+    def interrupted(request: requests.Request[Any], key: str = "", **_: Any) -> Any:
+        if isinstance(request, requests.Drain):
+            assert key, "without a key, the drain's operation ends with its connection"
+            raise KeyboardInterrupt
+        if isinstance(request, requests.CancelOperation):
+            hosts.done.append(f"cancel {request.id}")
+            return OperationRow(request.id, "drain", "h1", "root", "h2", 0.0)
+        return call(request)
+
+    hosts.call = interrupted
+    with pytest.raises(KeyboardInterrupt):
+        hosts.upgrade(reboot=True)
+    assert hosts.done == [*INSTALLS, "cancel 3f9c"]

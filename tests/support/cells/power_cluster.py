@@ -22,13 +22,22 @@ class PowerCluster(SimulatedPower):
     """Hosts `h1`.. with 4 GiB each. With `voters`, the first five are voters."""
 
     def __init__(
-        self, hosts=4, *, seed=1, voters=False, overlay="oracle", boot_s=30.0, remote=(), scheduler=None
+        self,
+        hosts=4,
+        *,
+        seed=1,
+        voters=False,
+        overlay="oracle",
+        boot_s=30.0,
+        remote=(),
+        scheduler=None,
+        **rates,
     ):
         names = [f"h{number + 1}" for number in range(hosts)]
         plans = tuple(HostPlan(n, "s2" if n in remote else "s1", Resources(800.0, 4096.0)) for n in names)
         sites = tuple(map(SitePlan, sorted({plan.site for plan in plans})))
         platform = Platform(sites, plans, **({"registry": "voters"} if voters else {}))
-        fleet = FleetSettings(disks_stay=True)
+        fleet = FleetSettings(disks_stay=True, **rates)
         cluster = SimulatedCluster(
             seed, platform, overlay=overlay, membership=CALM, fleet=fleet, scheduler=scheduler
         )

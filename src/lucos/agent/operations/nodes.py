@@ -18,13 +18,14 @@ from lucos.actors.ports import HYPERVISOR, AbortMigration
 from lucos.agent.disks import shares_images
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import abort_moves, executed, managed, until_abort, with_progress
+from lucos.agent.operations.trackers import executed, managed, until_abort, with_progress
 from lucos.agent.queries.event_history import report_events
 from lucos.agent.queries.listings import node_rows
 from lucos.agent.queries.trackers import (
     best_effort_survey,
     lineages_of,
     member_of,
+    reachable_survey,
     survey_of,
     warn_of_overloads,
     without_witness,
@@ -45,11 +46,12 @@ from lucos.backups.control.targets import hosts_without
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.hosts import calls
 from lucos.cluster.hosts.address_book import read_addresses
+from lucos.cluster.hosts.drain import IDLE_S, undo_drain, work_ahead, work_on
 from lucos.cluster.hosts.pinned_vms import settle_pinned
 from lucos.cluster.power.records import HostPower, check_awake, power_records
 from lucos.cluster.power.saving.drains import wake_for_drain
 from lucos.cluster.sites.split.record import SPLIT, Phase
-from lucos.common.clock import unix_s
+from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.plain import counted
 from lucos.environments.messages import (
@@ -76,7 +78,7 @@ from lucos.volumes.messages import TendVolumes
 
 REMOVAL_TIMEOUT_S = 10.0
 EVACUATIONS_MAX = 3
-DRAIN_IDLE_S = 300.0
+DRAIN_POLL_S = 1.0
 FINAL_CHECK_S = 2.0
 
 
@@ -307,23 +309,8 @@ async def drain(context: Context, request: requests.Drain) -> DrainReport:
     finally:
         draining.cancel()
         await asyncio.gather(draining, return_exceptions=True)
-    context.cancellation.outcome = await _abort_drain(context, request.node, before)
+    context.cancellation.outcome = await undo_drain(context, before)
     raise asyncio.CancelledError
-
-
-async def _abort_drain(context: Context, node: str, before: Snapshot) -> str:
-    """Undo a drain and describe the result. Migrations already running in the snapshot `before` continue."""
-    if before.node.draining:
-        return f"{node} was drained before, so its VMs continue to leave: luc host undrain {node} stops that"
-    await executed(context, node, lambda c: SetDraining(c, False, by=context.caller.name), 5.0)
-    earlier = {view.instance.spec.id for view in before.vms if view.migrating_to}
-    quiet = 0
-    while quiet < 3:  # after an aborted migration, the scheduler may start the next one
-        now = await _snapshot_of(context, node)
-        moving = {view.instance.spec.id for view in now.vms if view.migrating_to} - earlier
-        quiet = 0 if moving else quiet + 1
-        await abort_moves(context, node, sorted(moving))
-    return f"{node} takes VMs again, and keeps {counted(len(now.vms), 'VM')}"
 
 
 async def _drain(context: Context, request: requests.Drain, snapshot: Snapshot) -> DrainReport:
@@ -373,34 +360,52 @@ async def _drained(
     context: Context, node: str, before: set[str], wait: bool, timeout_s: float | None
 ) -> DrainReport:
     queue = context.agent.events.follow()
-    why, nowhere = "has not moved yet", False
-    reported: dict[str, str] = {}
     try:
         await executed(context, node, lambda c: SetDraining(c, True, by=context.caller.name), 5.0)
-        deadline_s = time.monotonic() + (DRAIN_IDLE_S if timeout_s is None else timeout_s)
-        snapshot = (await survey_of(context.agent)).snapshots.get(node) if wait else None
-        left = before | set(_vms_here(snapshot) if snapshot else ())
-        pinned = {vm.spec.id for vm in (snapshot.instances if snapshot else ()) if vm.spec.devices}
-        while wait and left - pinned and time.monotonic() < deadline_s and not nowhere:
-            try:
-                event = await asyncio.wait_for(queue.get(), 1.0)
-                if event.kind == EventKind.VIOLATION_UNRESOLVED and event.subject == node:
-                    if event.data.get("no_drain"):  # the end of a search that began before the drain
-                        continue
-                    why, nowhere = event.text, bool(event.data.get("nowhere"))
-                elif event.kind != EventKind.MIGRATION_END:
-                    continue
-            except TimeoutError:
-                pass
-            if snapshot := (await survey_of(context.agent)).snapshots.get(node):
-                reported = _vms_here(snapshot)
-                left = set(reported)
-                if timeout_s is None and any(view.migrating_to for view in snapshot.vms):
-                    deadline_s = time.monotonic() + DRAIN_IDLE_S
+        if not wait:
+            return DrainReport(node, (), {})
+        stuck = await _await_vms(context, node, before, queue, timeout_s)
     finally:
         context.agent.events.unfollow(queue)
-    stuck = {vm: reported.get(vm) or why for vm in sorted(left)} if wait else {}
-    return DrainReport(node, tuple(sorted(before - left)), stuck)
+    return DrainReport(node, tuple(sorted(before - stuck.keys())), stuck)
+
+
+async def _await_vms(
+    context: Context, node: str, vms: set[str], events: asyncio.Queue[Event], timeout_s: float | None
+) -> dict[str, str]:
+    """Wait while the VMs of a drained host can still leave. Returns why the rest stay."""
+    left, why, told, nowhere = dict.fromkeys(vms, ""), "", "", False
+    deadline_s = now_s() + (IDLE_S if timeout_s is None else timeout_s)
+    while True:
+        snapshots = (await reachable_survey(context.agent)).snapshots
+        if host := snapshots.get(node):
+            left = _vms_here(host)
+            pinned = {vm.spec.id for vm in host.instances if vm.spec.devices}
+            if left and not host.node.draining:
+                raise Refused(f"{node} was undrained meanwhile", hint="luc events shows by whom")
+            if left.keys() <= pinned or (nowhere and not work_on(host)):
+                break
+        if (work := work_ahead(snapshots, node)) and timeout_s is None:
+            deadline_s = now_s() + IDLE_S
+        if now_s() >= deadline_s:
+            break
+        awaited = work or (why and f"the scheduler's next attempt: {why}") if host else f"{node} to answer"
+        if awaited and awaited != told:
+            await context.progress(node, f"waiting for {awaited}")
+        told, verdict = awaited, await _next_verdict(events, node)
+        why, nowhere = (verdict.text, bool(verdict.data.get("nowhere"))) if verdict else (why, False)
+    return {vm: left[vm] or why or "has not moved yet" for vm in sorted(left)}
+
+
+async def _next_verdict(events: asyncio.Queue[Event], node: str) -> Event | None:
+    """The scheduler's next failure to drain the host. None after `DRAIN_POLL_S`, or a migration's end."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(DRAIN_POLL_S):
+            while (event := await events.get()).kind != EventKind.MIGRATION_END:
+                unresolved = event.kind == EventKind.VIOLATION_UNRESOLVED and event.subject == node
+                if unresolved and not event.data.get("no_drain"):  # that search began before the drain
+                    return event
+    return None
 
 
 @operation(requests.Undrain, needs=Permission.GOVERN)

@@ -20,6 +20,7 @@ from lucos.agent.queries.description import AGENT, Describe, Description
 from lucos.agent.queries.trackers import member_of
 from lucos.api import requests
 from lucos.api.answers import Finding
+from lucos.api.protocol import OUTAGE_S
 from lucos.api.releases import HeldPackage, HostRelease
 from lucos.cluster.hosts.reboot import drain_and_reboot
 from lucos.cluster.sites.health import outages_of
@@ -36,7 +37,10 @@ from lucos.cluster.upgrade.messages import (
     PlanReboot,
 )
 from lucos.cluster.upgrade.rollout import PIECE_BYTES
+from lucos.common.backoff import Backoff
 from lucos.common.errors import InputError, Refused, Unreachable
+from lucos.common.plain import amount
+from lucos.common.retries import Attempts
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records.moves import MOVES
 from lucos.monitoring.doctor.connectivity import EXAMINE_S
@@ -121,7 +125,7 @@ async def lead_upgrade(context: Context, request: requests.LeadUpgrade) -> None:
 async def send_package(context: Context, request: requests.SendPackage) -> None:
     if len(request.data) > PIECE_BYTES_MAX:
         raise InputError(f"a piece of a package has at most {PIECE_BYTES_MAX} bytes")
-    await _order(context, request.node, partial(PackagePiece, offset=request.offset, data=request.data))
+    await _send_piece(context, request.node, request.offset, partial(PackagePiece, data=request.data))
 
 
 @operation(requests.SitesToUpgrade, needs=Permission.GOVERN, reads=True, local=True)
@@ -162,8 +166,8 @@ async def pass_package(context: Context, request: requests.PassPackage) -> None:
         raise InputError(f"{request.node} cannot send a package to itself")
     held = await show_package(context, requests.ShowPackage(request.source))
     for offset in range(0, held.size_bytes, PIECE_BYTES):
-        piece = partial(PassPiece, node=request.node, offset=offset, size_bytes=PIECE_BYTES)
-        await _order(context, request.source, piece)
+        piece = partial(PassPiece, node=request.node, size_bytes=PIECE_BYTES)
+        await _send_piece(context, request.node, offset, piece, request.source)
 
 
 @operation(requests.InstallPackage, needs=Permission.GOVERN, local=True, forwarded=True)
@@ -180,6 +184,23 @@ async def reboot_host(context: Context, request: requests.RebootHost) -> None:
 @operation(requests.RestartHost, needs=Permission.GOVERN)
 async def restart_host(context: Context, request: requests.RestartHost) -> str:
     return await drain_and_reboot(context, request)
+
+
+async def _send_piece(
+    context: Context, node: str, offset: int, piece: Callable[..., Message], source: str = ""
+) -> None:
+    """Retries through an outage. A host refuses a piece that it has already, so a retry asks first."""
+    await context.progress(node, f"has {amount(offset)} of the package")
+    async for retries in Attempts(Backoff(1.0, 30.0), OUTAGE_S):
+        try:
+            if retries and 0 < offset < (await show_package(context, requests.ShowPackage(node))).size_bytes:
+                return
+            await _order(context, source or node, partial(piece, offset=offset))
+            return
+        except Unreachable as error:
+            failure = error
+            await context.progress(node, f"waiting to send more of the package: {error.message}")
+    raise failure
 
 
 async def _order(

@@ -17,16 +17,16 @@ from lucos.agent.operations.context import Context
 from lucos.agent.operations.journal import Cancellation
 from lucos.agent.operations.table import TABLE
 from lucos.agent.operations.trackers import until_abort
+from lucos.agent.queries.trackers import survey_of
 from lucos.api import requests
 from lucos.api.releases import HostRelease
+from lucos.cluster.hosts.drain import undo_drain
 from lucos.cluster.power.records import check_awake, sleeping_hosts
 from lucos.cluster.upgrade.lead import FOR_REBOOT, LEAD_S, UPGRADE_LEADER
 from lucos.cluster.upgrade.maintenance import REBOOT_S, START_S, Maintenance, check_no_devices
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.environments.name_lookup import unknown
-from lucos.model import Event
-from lucos.model.events import EventKind
 
 T = TypeVar("T")
 
@@ -89,17 +89,13 @@ class _Reboot(Maintenance):
         self._wait(lambda: self._busy(self._release(node)), REBOOT_S, f"{node} is not back")
         return f"{node} has rebooted, and is healthy"
 
-    def call(self, request: requests.Request[T], **_options: object) -> T:
+    def call(self, request: requests.Request[T]) -> T:
         self.ordered |= isinstance(request, requests.RebootHost) and request.now
         return self._await(_ask(self._context, request))
 
     def _say(self, text: str) -> None:
-        async def emit() -> None:
-            node, me = self._request.node, self._context.agent.node
-            told = text.strip().removeprefix(f"{node}: ")
-            await self._context.emit(Event(time.time(), me, EventKind.VM_PROGRESS, node, told))
-
-        self._await(emit())
+        node = self._request.node
+        self._await(self._context.progress(node, text.strip().removeprefix(f"{node}: ")))
 
     def _await(self, work: Coroutine[Any, Any, T]) -> T:
         if self.cancelled.is_set():
@@ -151,7 +147,7 @@ async def drain_and_reboot(context: Context, request: requests.RestartHost) -> s
 
 async def _carry_out(context: Context, request: requests.RestartHost) -> str:
     node, reboot = request.node, _Reboot(context, request)
-    drained = any(row.name == node and row.draining for row in await _ask(context, requests.Nodes()))
+    before = (await survey_of(context.agent)).snapshots.get(node)
     work = asyncio.create_task(asyncio.to_thread(reboot.run))
     try:
         if not await until_abort(context, work):
@@ -160,6 +156,6 @@ async def _carry_out(context: Context, request: requests.RestartHost) -> str:
         reboot.cancelled.set()
         await asyncio.gather(work, return_exceptions=True)
     context.cancellation.outcome = f"{node} reboots anyway" if reboot.ordered else f"{node} does not reboot"
-    if not (reboot.ordered or drained):
-        await _ask(context, requests.Undrain(node))
+    if before and not (reboot.ordered or request.downtime):
+        context.cancellation.outcome += f"; {await undo_drain(context, before)}"
     raise asyncio.CancelledError

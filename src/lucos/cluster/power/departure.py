@@ -7,7 +7,10 @@ from collections.abc import Callable
 from functools import partial
 
 from lucos.agent.components import AgentComponents
+from lucos.agent.queries.trackers import survey_of
 from lucos.agent.storage.replica_handover import hand_replicas_over
+from lucos.cluster.hosts.drain import IDLE_S, work_ahead, work_on
+from lucos.cluster.power.records import SAVER
 from lucos.cluster.power.safety import remaining_data
 from lucos.cluster.power.workflow import ANSWER_S, POLL_S, check_safety, gather_facts, stays_on
 from lucos.common.clock import now_s
@@ -18,8 +21,6 @@ from lucos.environments.messages import ENVIRONMENTS, EmptyHost, Managed
 from lucos.model import Event
 from lucos.resources.messages import HOST, Executed, SetDraining, Snapshot, TakeSnapshot
 
-IDLE_S = 300.0
-"""The stop is given up after this time without progress."""
 RECHECK_S = 15.0
 
 
@@ -69,11 +70,15 @@ async def _await_migrations(agent: AgentComponents, tell: Callable[[str], None])
         own = await _drained_snapshot(agent)
         if not (vms := sorted({*own.starting, *own.incoming, *(vm.spec.id for vm in own.instances)})):
             return
-        if vms != before or own.incoming or any(view.migrating_to for view in own.vms):
+        work = work_on(own)
+        if not work and now_s() > moved_s + IDLE_S / 2:
+            work = work_ahead((await survey_of(agent)).snapshots, agent.node)
+        if vms != before or work:
             moved_s, before = now_s(), vms
         elif now_s() > moved_s + IDLE_S:
             raise stays_on(agent.node, f"has VMs that do not leave: {listed(vms, 3)}")
-        tell(f"draining: {counted(len(vms), 'VM')} left")
+        left = f"draining: {counted(len(vms), 'VM')} left"
+        tell(f"{left}; waiting for {work}" if work else left)
         await asyncio.sleep(POLL_S)
 
 
@@ -84,7 +89,9 @@ async def _check_again(agent: AgentComponents, by: str, tell: Callable[[str], No
         await check_safety(facts, me, by)
         if why := await machine.obstacle():
             raise stays_on(me, why)
-        why = next(remaining_data(facts, me), "") or await machine.work(me)
+        if (work := await machine.work(me)) and by != SAVER:  # the saver tries another host instead
+            until_s = now_s() + IDLE_S
+        why = next(remaining_data(facts, me), "") or work
         await _drained_snapshot(agent)
         if not why:
             return

@@ -7,10 +7,11 @@ import asyncio
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import until_abort
-from lucos.agent.queries.trackers import member_of
+from lucos.agent.operations.trackers import until_abort, with_progress
+from lucos.agent.queries.trackers import member_of, survey_of
 from lucos.api import requests
 from lucos.api.answers import PowerRow
+from lucos.cluster.hosts.drain import undo_drain
 from lucos.cluster.power import workflow
 from lucos.cluster.power.records import POWER, PowerState
 from lucos.cluster.power.safety import Facts, lasting_reasons, reasons_to_stay
@@ -30,8 +31,11 @@ async def _check_name(agent: AgentComponents, host: str) -> None:
 async def host_power_off(context: Context, request: requests.HostPowerOff) -> str:
     agent, host, by = context.agent, request.node, context.caller.name
     await _check_name(agent, host)
+    before = (await survey_of(agent)).snapshots.get(host)
+    vms = {each.spec.id for each in before.instances} if before else set()
     context.begin_step()
-    work = asyncio.create_task(workflow.power_off(agent, host, by, "", context.emit))
+    stopping = workflow.power_off(agent, host, by, "", context.emit)
+    work = asyncio.create_task(with_progress(context, stopping, vms))
     try:
         if not await until_abort(context, work):
             record = await work
@@ -42,6 +46,8 @@ async def host_power_off(context: Context, request: requests.HostPowerOff) -> st
         await asyncio.gather(work, return_exceptions=True)
     await workflow.begin_on(agent, host, by, "the command was cancelled")
     context.cancellation.outcome = f"{host} stays on, or is woken again"
+    if before and not ((record := await POWER.get(agent, host)) and record.boot):
+        context.cancellation.outcome = f"{host} stays on; {await undo_drain(context, before)}"
     raise asyncio.CancelledError
 
 

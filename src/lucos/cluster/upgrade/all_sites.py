@@ -14,9 +14,9 @@ import msgspec
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import UnknownOperation
+from lucos.api.protocol import OUTAGE_S
 from lucos.api.releases import HeldPackage, HostRelease
 from lucos.cluster.upgrade.lead import leading
-from lucos.cluster.upgrade.maintenance import ANSWER_S
 from lucos.cluster.upgrade.rollout import PIECE_BYTES, Rollout
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Unreachable
 from lucos.common.jsonlines import Failure, LineReader
@@ -46,7 +46,7 @@ class RemoteRollout(Rollout):
 
     def _send(self, node: str) -> None:
         if node != self._source and self._source and self._holds_package(self._source):
-            self.client.call(requests.PassPackage(self._source, node), answer_timeout_s=None)
+            self.client.call(requests.PassPackage(self._source, node))
         else:
             self._upload(node)
 
@@ -65,7 +65,7 @@ class RemoteRollout(Rollout):
         with line:
             with suppress(OSError):  # the answer says why
                 for start in range(0, len(rest), PIECE_BYTES):
-                    line.settimeout(ANSWER_S)
+                    line.settimeout(OUTAGE_S)
                     line.sendall(rest[start : start + PIECE_BYTES])
                 line.shutdown(socket.SHUT_WR)
                 line.settimeout(None)  # buffers can hold minutes of a slow link

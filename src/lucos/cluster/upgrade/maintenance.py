@@ -8,19 +8,16 @@ from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
 
 from lucos.api import requests
-from lucos.api.answers import VmRow
+from lucos.api.answers import DrainReport, VmRow
 from lucos.api.releases import HostRelease
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.common.plain import listed
-from lucos.model import Event
-from lucos.model.events import EventKind
 from lucos.model.vm.counted import has_devices
 from lucos.model.vm.redundancy import is_temporary
 
 T = TypeVar("T")
 
 POLL_S = 2.0
-ANSWER_S = 120.0
 START_S, INSTALL_S, REBOOT_S = 60.0, 300.0, 1800.0
 """How long hosts may be unhealthy: before the first step, after an installation, and after a reboot."""
 REPLICAS, BACKUPS = "replicas", "backups"
@@ -36,13 +33,7 @@ class Trouble(NamedTuple):
 
 
 class Caller(Protocol):
-    def call(
-        self,
-        request: requests.Request[T],
-        *,
-        on_event: Callable[[Event], None] | None = None,
-        answer_timeout_s: float | None = None,
-    ) -> T: ...
+    def call(self, request: requests.Request[T]) -> T: ...
 
 
 class Maintenance:
@@ -66,9 +57,7 @@ class Maintenance:
         self._wait(partial(self._indispensable, node), START_S, f"{self.name} stops before {node} reboots")
         self._call(requests.RebootHost(node))
         self.say(f"{node}: draining")
-        report = self.client.call(
-            requests.Drain(node, restart_vms=self.restart_vms), on_event=self._tell, answer_timeout_s=None
-        )
+        report = self._drain(requests.Drain(node, restart_vms=self.restart_vms))
         if report.stuck:
             stuck = listed((f"{vm} ({why})" for vm, why in report.stuck.items()), 3)
             raise OperationFailed(
@@ -79,9 +68,8 @@ class Maintenance:
         self.say(f"{node}: rebooting")
         self._call(requests.RebootHost(node, True, self._ignored))
 
-    def _tell(self, event: Event) -> None:
-        if event.kind in (EventKind.WARNING, EventKind.MIGRATION_END, EventKind.MIGRATION_FAILED):
-            self.say(f"  {event.subject}: {event.text}")
+    def _drain(self, request: requests.Drain) -> DrainReport:
+        return self._call(request)
 
     def _working(self, node: str) -> Trouble | None:
         """A running backup or migration, which a disk service restart would abort, possibly after hours."""
@@ -143,7 +131,7 @@ class Maintenance:
         return self._call(requests.Releases(node))[0]
 
     def _call(self, request: requests.Request[T]) -> T:
-        return self.client.call(request, answer_timeout_s=ANSWER_S)
+        return self.client.call(request)
 
 
 def check_no_devices(vms: Iterable[VmRow], hosts: Container[str]) -> None:

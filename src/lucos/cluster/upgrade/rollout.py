@@ -5,14 +5,17 @@ It is stateless, since hosts report their own progress. So the same command resu
 
 from __future__ import annotations
 
+import secrets
 import shlex
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from lucos.agent.leaving import progress_printer
 from lucos.api import requests
-from lucos.api.answers import Finding, Status
+from lucos.api.answers import DrainReport, Finding, Status
 from lucos.api.client import Client
 from lucos.api.releases import HostRelease
 from lucos.cluster.power.records import PowerState
@@ -27,7 +30,7 @@ from lucos.cluster.upgrade.maintenance import (
     silent,
 )
 from lucos.cluster.upgrade.package import FOLDER, LOG, Package, incompatibility
-from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.common.plain import amount, listed
 from lucos.compat.ssh_upgrade import install_by_ssh
 
@@ -133,6 +136,18 @@ class Rollout(Maintenance):
             self.say(f"{node}: its agent is too old to install a package, and ssh does not help: {why}")
             line = f"apt install {shlex.quote(f'./{self.package.path.name}')}"
             self.say(f"{node}: copy {self.package.path} to {node}, and type there: {line}")
+
+    def _drain(self, request: requests.Drain) -> DrainReport:
+        """Ctrl-C is how an upgrade is cancelled. With a key, the drain outlives it, and can be undone."""
+        tell = progress_printer(lambda line: self.say(f"  {line}"))
+        try:
+            return self.client.call(request, key=secrets.token_hex(8), on_event=tell)
+        except KeyboardInterrupt:
+            self.say(f"{request.node}: cancelling the drain")
+            with suppress(LucError):
+                row = self._call(requests.CancelOperation(self.client.operation_id))
+                self.say(row.error.message if row.error else row.note)
+            raise
 
     def _send(self, node: str) -> None:
         self.say(f"  sending {amount(self.package.path.stat().st_size)}")
