@@ -317,7 +317,7 @@ def test_seals_end_with_a_failed_backup_or_after_its_agent_has_crashed(host, mon
 
     async def crash(agent):
         context = Context(agent, runner.SCHEDULER, nobody)
-        async with registry.attempt(agent, "nas", "shop", "a backup"):
+        async with registry.turn(agent, "nas", "shop", "a backup", nobody):
             seal = partial(
                 SnapshotVms, ve="shop", vms=(), note=f"{FOR_BACKUP}nas", time_s=1.0, temporary=True
             )
@@ -468,3 +468,60 @@ def test_backups_follow_a_rename_and_ignore_a_new_ve_with_the_old_name(host):
     own += back_up("shop", 1)
     host.prune()
     assert listed("shop") == deleted + own[1:]
+
+
+def slow_down(monkeypatch, is_slow, for_s):
+    quick = service.ask_service
+
+    async def slow(agent, request, _silence_s=None):
+        if isinstance(request, protocol.BackupJobs):
+            return {}
+        await asyncio.sleep(for_s if is_slow(request) else 0)
+        return await quick(agent, request)
+
+    monkeypatch.setattr(service, "ask_service", slow)
+
+
+@pytest.mark.parametrize(
+    ("command", "wait"),
+    [
+        (requests.RunBackup("shop"), "another backup of shop to nas on h1"),
+        (requests.PruneBackups("nas"), "another prune of nas on h1"),
+        (requests.Rename("shop", "store", restart=True), "the backup of shop to nas"),
+    ],
+)
+def test_a_command_waits_for_scheduled_work(host, monkeypatch, command, wait):
+    slow_down(monkeypatch, lambda it: isinstance(it, protocol.BackUp | protocol.PruneBackups), 90.0)
+    host.do(requests.AddSchedule("prod", Schedule()))
+    told = []
+
+    async def story(agent):
+        agent.controllers.start(runner.BackupRunner(agent))
+        await asyncio.sleep(30.0)
+        await agent.call(command, told.append)
+        agent.controllers.close()
+
+    host.run(story)
+    assert f"waiting for {wait}" in [event.text for event in told]
+    assert not host.trouble()
+
+
+def test_a_cancelled_backup_is_no_failure(host, monkeypatch):
+    slow_down(monkeypatch, lambda it: isinstance(it, protocol.BackUp), 90.0)
+
+    async def story(agent):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(agent.call(requests.RunBackup("shop")), 30.0)
+        await asyncio.sleep(10.0)
+
+    host.run(story)
+    assert not host.trouble()
+
+
+def test_long_backups_do_not_starve_the_others(host, monkeypatch):
+    for name in ("big1", "big2"):
+        host.do(requests.Launch("mini", name, tags=("prod",)))
+    slow_down(monkeypatch, lambda it: getattr(it, "name", "").startswith("big"), 36_000.0)
+    host.do(requests.AddSchedule("prod", Schedule()))
+    host.run_schedules(runner.LONG_S + 60.0)
+    assert sorted(row.name for row in host.do(requests.Backups())) == [OF_CLUSTER, "shop"]

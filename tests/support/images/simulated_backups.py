@@ -21,7 +21,7 @@ def at_once(work):
 
 
 async def disk_service(following, _agent, request, _silence_s=None):
-    if isinstance(request, protocol.UseTargets | protocol.Restores):
+    if isinstance(request, protocol.UseTargets | protocol.Restores | protocol.CancelBackupJob):
         return following
     if isinstance(request, protocol.RestoreRoom):
         return ROOM_BYTES

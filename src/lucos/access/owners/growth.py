@@ -229,7 +229,8 @@ async def undo(scope: Scope, request: requests.Undo) -> Any:
     amounts |= _returning(stock, [it.id for _, it in stock.volumes if it.undo == key], ve.vms)
     # Without the lease, a concurrent undo would be checked against this record but undo the previous one.
     agent, owner = scope.context.whole_agent, scope.view.account.owner
-    async with registry.leased(agent, ACCOUNTS.key(owner), f"another luc trash restore ve of {owner}"):
+    what, tell = f"another luc trash restore ve of {owner}", partial(scope.context.progress, "")
+    async with registry.leased(agent, ACCOUNTS.key(owner), what, tell):
         if [*await documents_of(agent, UNDO, f"{ve.name}/")][-1:] != [last]:
             raise Refused(f"{ve.name} has changed meanwhile", hint="repeat the command")
         return await scope.make(request, _new_names(ve, known), amounts)

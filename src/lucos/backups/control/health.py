@@ -78,7 +78,8 @@ async def troubles_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) ->
         seen, now_s = await overview(agent, ves), unix_s()
         found = {ve: [text] for ve, (_, text) in (await _restoring(agent, seen)).items()}
         for duty in seen.duties:
-            if why := seen.trouble(duty, now_s):
+            # A backup that runs or waits is no fault of the VM. `luc doctor` still says when it is late.
+            if (why := seen.trouble(duty, now_s)) and not (duty.running and duty.state.failures <= 1):
                 found.setdefault(duty.state.name, []).append(why)
     return {ve: "; ".join(whys) for ve, whys in found.items()}
 

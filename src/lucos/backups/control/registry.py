@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
@@ -20,9 +21,11 @@ from lucos.backups.environments.records import (
     TargetRecord,
 )
 from lucos.backups.repository.sessions import new_id
+from lucos.common.backoff import Backoff
 from lucos.common.clock import unix_s
-from lucos.common.errors import InputError, LucError, Refused
+from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.plain import listed
+from lucos.common.retries import Attempts
 from lucos.environments.name_lookup import unknown
 from lucos.registry.client import put, update
 from lucos.registry.lease import Lease
@@ -32,56 +35,88 @@ LEASE_S = 30.0
 ERROR_MAX = 500
 UNFINISHED_MAX = 256
 INTERRUPTED = "it was interrupted"
+POLL = Backoff(0.5, 5.0)
+
+Tell = Callable[[str], Awaitable[None]]
 
 
 @asynccontextmanager
-async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None]:
-    """Hold a record's lease. Raises `Refused` while another task holds it, even on this host.
+async def leased(agent: AgentContext, key: str, what: str, tell: Tell) -> AsyncIterator[None]:
+    """Hold a record's lease. Waits while another task holds it, even on this host.
 
     Work continues if the lease is lost, since a target supports concurrent writers.
     """
     lease = Lease(key, f"{agent.node} {secrets.token_hex(4)}", LEASE_S)
-    if not (reply := await lease.acquire(agent)).ok:
-        where = "".join(f" on {record.holder.partition(' ')[0]}" for record in reply.records)
-        raise Refused(f"{what} is under way{where}", hint="luc operation ls shows it")
+    async for number in Attempts(POLL):
+        try:
+            if (reply := await lease.acquire(agent)).ok:
+                break
+        except Unreachable:
+            if not number:
+                raise
+            await tell("waiting for the registry")
+            continue
+        if not reply.records:
+            raise Refused(f"the record of {what} was removed meanwhile", hint="luc events shows by whom")
+        await tell(f"waiting for {what} on {reply.records[0].holder.partition(' ')[0]}")
     async with renewing(agent, lease):
         yield
 
 
 @asynccontextmanager
-async def attempt(
-    agent: AgentContext, target: str, name: str, what: str, *, counts: bool = True
-) -> AsyncIterator[str]:
-    """Record a backup, prune or scrub attempt, and yield its id. It counts as failed until it succeeds.
+async def turn(agent: AgentContext, target: str, name: str, what: str, tell: Tell) -> AsyncIterator[None]:
+    """Exclude other backups of the VE `name` to a target, or other prunes, or other scrubs."""
+    new = State(target, name)
+    await put(agent, new.key, new)
+    async with leased(agent, new.key, what, tell):
+        yield
 
-    Unless it `counts`, the attempt only takes the lease.
+
+@asynccontextmanager
+async def attempt(agent: AgentContext, target: str, name: str, *, manual: bool = False) -> AsyncIterator[str]:
+    """Record an attempt within its `turn`, and yield its id. It counts as failed until it succeeds.
+
+    A `manual` attempt that is cancelled has not failed.
     """
     new, began_s, own = State(target, name), unix_s(), new_id()
 
     async def note(change: Callable[[State], State]) -> None:
-        if counts:
-            await update(agent, new.key, State, lambda state: change(state or new))
+        await update(agent, new.key, State, lambda state: change(state or new))
 
-    await put(agent, new.key, new)
-    async with leased(agent, new.key, what):
-        await note(
-            lambda s: replace(
-                s,
-                tried_s=began_s,
-                failures=s.failures + 1,
-                error=s.error or INTERRUPTED,
-                unfinished=(*s.unfinished, own)[-UNFINISHED_MAX:],
-            )
+    await note(
+        lambda s: replace(
+            s,
+            tried_s=began_s,
+            failures=s.failures + 1,
+            error=s.error or INTERRUPTED,
+            unfinished=(*s.unfinished, own)[-UNFINISHED_MAX:],
         )
-        try:
-            yield own
-        except LucError as error:
-            why = error.message[:ERROR_MAX]
+    )
+    try:
+        yield own
+    except LucError as error:
+        why = error.message[:ERROR_MAX]
+        with suppress(LucError):
+            await note(lambda state: replace(state, error=why, tried_s=unix_s()))
+        raise
+    except asyncio.CancelledError:
+        if manual:
             with suppress(LucError):
-                await note(lambda state: replace(state, error=why, tried_s=unix_s()))
-            raise
-        with suppress(LucError):  # the work on the target has succeeded anyway
-            await note(lambda s: s.succeeded(began_s))
+                await note(lambda s: replace(s, failures=0, error="") if s.failures == 1 else s)
+        raise
+    with suppress(LucError):  # the work on the target has succeeded anyway
+        await note(lambda s: s.succeeded(began_s))
+
+
+async def await_backups(agent: AgentContext, ve: str, tell: Tell) -> bool:
+    """Wait until no backup of the VE runs. Returns whether one did."""
+    waited = False
+    async for _ in Attempts(POLL):
+        if not (busy := [state.target for state, runs in await states(agent) if runs and state.name == ve]):
+            break
+        waited = True
+        await tell(f"waiting for the backup of {ve} to {listed(busy)}")
+    return waited
 
 
 async def luc_id(agent: AgentContext) -> str:

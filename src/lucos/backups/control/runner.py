@@ -15,10 +15,11 @@ from typing import Any
 
 import msgspec
 
-from lucos.actors import Message, UnderWay
+from lucos.actors import Message, UnderWay, address, node_of
 from lucos.agent import catalog
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
+from lucos.agent.event_log import EVENTS, EventsPushed
 from lucos.agent.operations.context import Context, drop_event
 from lucos.agent.operations.journal import Run
 from lucos.agent.queries.trackers import without_witness
@@ -46,8 +47,8 @@ from lucos.registry.lease import Lease
 
 POLL_S = 10.0
 LEASE_S = 45.0
-AT_ONCE = 2
-"""Concurrent VE backups per target. Prune, scrub and the cluster backup are exempt from this limit."""
+AT_ONCE, LONG_S, AT_ONCE_MAX = 2, 300.0, 8
+"""Concurrent VE backups per target. After `LONG_S`, a backup counts only towards `AT_ONCE_MAX`."""
 SESSIONS_S = 3600.0
 """How often a host clears the repository sessions of its dead processes, which block other hosts' prunes."""
 SEALS_S = 120.0
@@ -66,6 +67,7 @@ class BackupRunner(Controller):
         self._agent = agent
         self._context = Context(agent, SCHEDULER, drop_event)
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by target and VE, or by kind and id
+        self._began_s: dict[tuple[str, str], float] = {}
         self._had_targets = False
         self._defect: Exception | None = None
         self._tidied_s: dict[str, float] = {}
@@ -82,7 +84,7 @@ class BackupRunner(Controller):
                 self._begin(key, self._tell(message.call_id, sender, self._probe(message), []))
             case AskBackups():
                 warnings: list[Event] = []
-                work = self._carry_out(message, warnings)
+                work = self._carry_out(message, sender, warnings)
                 self._begin(("+asked", message.id), self._tell(message.call_id, sender, work, warnings))
             case AbortBackups() if task := self._tasks.get(("+asked", message.id)):
                 task.cancel()
@@ -94,7 +96,8 @@ class BackupRunner(Controller):
             work.close()
             return
         self._tasks[key] = self.spawn(self._guard(work))
-        self._tasks[key].add_done_callback(lambda _: self._tasks.pop(key))
+        self._began_s[key] = now_s()
+        self._tasks[key].add_done_callback(lambda _: (self._tasks.pop(key), self._began_s.pop(key)))
 
     async def _guard(self, work: Coroutine[Any, Any, None]) -> None:
         try:
@@ -140,7 +143,6 @@ class BackupRunner(Controller):
         waiting = [
             duty for duty in due(seen.duties, name, unix_s()) if (name, duty.state.name) not in self._tasks
         ]
-        room = max(AT_ONCE - sum(target == name and ve not in _BESIDE for target, ve in self._tasks), 0)
         if waiting:  # probe even if all slots are taken: the running backups may be hung
             try:
                 await probe(known.record.access)
@@ -149,9 +151,17 @@ class BackupRunner(Controller):
                 await Lease(known.record.key, agent.node, LEASE_S).release(agent)
                 return
         of_ves = [duty for duty in waiting if duty.state.name not in _BESIDE]
-        for duty in (*(duty for duty in waiting if duty.state.name in _BESIDE), *of_ves[:room]):
+        for duty in (
+            *(duty for duty in waiting if duty.state.name in _BESIDE),
+            *of_ves[: self._free_slots(name)],
+        ):
             self._begin((name, duty.state.name), self._do(duty))
         await self._tidy(name, seen.gone)
+
+    def _free_slots(self, target: str) -> int:
+        began_s = [at_s for (to, ve), at_s in self._began_s.items() if to == target and ve not in _BESIDE]
+        recent = sum(now_s() < at_s + LONG_S for at_s in began_s)
+        return max(min(AT_ONCE - recent, AT_ONCE_MAX - len(began_s)), 0)
 
     async def _is_runner(self, known: registry.Known) -> bool:
         agent = self._agent
@@ -204,10 +214,12 @@ class BackupRunner(Controller):
         await probe((await registry.find_target(self._agent, message.target)).record.access)
         await self._hand_over(await registry.targets(self._agent))
 
-    async def _carry_out(self, message: AskBackups, warnings: list[Event]) -> object:
+    async def _carry_out(self, message: AskBackups, asker: str, warnings: list[Event]) -> object:
         async def emit(event: Event) -> None:
             if event.kind == EventKind.WARNING:  # the requesting host subscribes to other events itself
                 warnings.append(event)
+            elif event.is_wait and event.node == self._agent.node != node_of(asker):  # no log has these
+                self._agent.runtime.deliver(address(node_of(asker), EVENTS), EventsPushed((event,)), BACKUPS)
 
         op, _, owner = message.op.partition("@")
         if (kind := requests.REQUESTS.get(op)) not in RELAYED:

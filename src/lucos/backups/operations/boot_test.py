@@ -35,7 +35,8 @@ async def boot_test(
     ve = contents.as_test(contents.without_network(await ve_in(target, row)))
     name = f"{ve.name[:40]}-verify-{secrets.token_hex(4)}"
     await TESTS.put(context.agent, name, row.id)
-    async with registry.leased(context.agent, TESTS.key(name), f"a test of {ve.name}"):
+    tell = partial(context.progress, ve.name)
+    async with registry.leased(context.agent, TESTS.key(name), f"a test of {ve.name}", tell):
         try:
             started = await restore(context, target, row, ve, name)
             asked = (o for o in started if o.state == VmState.RUNNING or not o.ok)

@@ -27,6 +27,7 @@ from lucos.backups.environments.records import TARGETS_MAX, TargetRecord
 from lucos.backups.repository import Backup
 from lucos.backups.rows import rows_of
 from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.model import Event
 
 RELAYED = (
     requests.RunBackup,
@@ -36,7 +37,7 @@ RELAYED = (
     requests.PlanPrune,
     requests.PruneBackups,
 )
-UNDER_WAY_S = 10.0
+UNDER_WAY_S, SILENCE_S = 10.0, 180.0
 
 T = TypeVar("T")
 Work = Callable[[Context, TargetRecord], Coroutine[Any, Any, T]]
@@ -69,7 +70,12 @@ async def at_target(context: Context, request: requests.Request[T], target: str,
         working = relay(own, request, runner)
     else:
         working = work(own, record)
-    return await cancellable(context, working, {request.subject, record.name})
+    return await cancellable(context, working, {request.subject, record.name, *_ve_of(request)})
+
+
+def _ve_of(request: requests.Request[Any]) -> tuple[str, ...]:
+    """With a target in the request, its `subject` is that target."""
+    return (ve, f"{ve}.*") if (ve := getattr(request, "ve", "")) else ()
 
 
 async def cancellable(context: Context, working: Coroutine[Any, Any, T], subjects: set[str]) -> T:
@@ -92,7 +98,7 @@ async def relay(context: Context, request: requests.Request[T], node: str) -> T:
         AskBackups, id=name, user=context.caller.name, op=op, request=msgspec.json.encode(request)
     )
     try:
-        answer = await runtime.ask(to, asked, 4 * UNDER_WAY_S)
+        answer = await runtime.ask(to, asked, SILENCE_S)
     except asyncio.CancelledError:
         runtime.deliver(to, AbortBackups(name), BACKUPS)
         raise
@@ -118,9 +124,10 @@ def _manifests(_repository: str) -> dict[str, Backup]:
 
 
 def quiet(context: Context) -> Context:
-    """A context that emits no events, for steps whose events `at_target` already forwards."""
+    """A context that emits only waits, for steps whose other events `at_target` already forwards."""
 
-    async def emit(_event: object) -> None:
-        pass
+    async def emit(event: Event) -> None:
+        if event.is_wait:
+            await context.emit(event)
 
     return replace(context, emit=emit)

@@ -69,7 +69,7 @@ async def run_backup(context: Context, request: requests.RunBackup) -> list[Outc
                 if node := await _nearer_host(context, target, name):
                     return await relay(context, replace(request, ve=name, target=target.name, tags=()), node)
                 try:
-                    return [await _back_up(context, target, name, request.note)]
+                    return [await _back_up_in_turn(context, target, name, request.note)]
                 except _SealLost as error:
                     why = error.message
                     note(context.agent, EventKind.VM_PROGRESS, name, f"{why}; the backup starts again")
@@ -102,6 +102,14 @@ async def _nearer_host(context: Context, target: TargetRecord, name: str) -> str
     return ""
 
 
+async def _back_up_in_turn(context: Context, target: TargetRecord, name: str, remark: str) -> Outcome:
+    if name != OF_CLUSTER:
+        await _ve_called(context, name)
+    what = f"another backup of {said(name)} to {target.name}"
+    async with registry.turn(context.agent, target.name, name, what, partial(context.progress, name)):
+        return await _back_up(context, target, name, remark)
+
+
 async def _back_up(context: Context, target: TargetRecord, name: str, remark: str) -> Outcome:
     agent, by = context.agent, {BY: context.caller.name}
     ve = await _ve_called(context, name) if name != OF_CLUSTER else None
@@ -112,9 +120,7 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
         if charge == MANUAL:  # a refusal is no failed backup
             await _check_quota(context, target, account, name)
     began_s = asyncio.get_running_loop().time()
-    async with registry.attempt(
-        agent, target.name, name, f"a backup of {said(name)} to {target.name}"
-    ) as own:
+    async with registry.attempt(agent, target.name, name, manual=context.caller != SCHEDULER) as own:
         try:
             if account and charge:
                 await _check_quota(context, target, account, name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -83,7 +83,11 @@ async def scrub_target(context: Context, state: State) -> BackupVerification:
         )
 
     async def work() -> BackupVerification:
-        async with registry.attempt(agent, target.name, SCRUB, f"a scrub of {target.name}"):
+        what, tell = f"another scrub of {target.name}", partial(context.progress, target.name)
+        async with (
+            registry.turn(agent, target.name, SCRUB, what, tell),
+            registry.attempt(agent, target.name, SCRUB),
+        ):
             done = await job(agent, target.name, asked)
             await update(agent, state.key, State, lambda now: now and replace(now, cursor=done.cursor))
             if done.timed_out:
@@ -150,8 +154,12 @@ async def _prune(
 ) -> BackupsPruned:
     agent = context.agent
     # An owner's deletion must not put off the daily prune.
-    what, counts = f"a prune of {target.name}", not context.caller.confined_to
-    async with registry.attempt(agent, target.name, PRUNE, what, counts=counts):
+    what, counts = f"another prune of {target.name}", not context.caller.confined_to
+    tell = partial(context.progress, target.name if counts else "")
+    async with (
+        registry.turn(agent, target.name, PRUNE, what, tell),
+        registry.attempt(agent, target.name, PRUNE) if counts else nullcontext(),
+    ):
         spare: list[str] = []
         if request is None or context.caller.confined_to:
             states = (state for state, _ in await registry.states(agent) if state.target == target.name)
