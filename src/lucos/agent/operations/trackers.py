@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -33,14 +32,13 @@ from lucos.environments.name_lookup import (
     instances_of,
     resolve_vm,
 )
-from lucos.model import Event, Migrate, VmSpec, VmState
-from lucos.model.events import EventKind
+from lucos.model import Migrate, VmSpec, VmState
+from lucos.model.events import UNDER_WAY
 from lucos.resources.messages import HOST, Execute, Executed
 from lucos.resources.vm_orders import Delivery
 
 # Keep-alive interval: clients time out if the agent sends nothing.
 QUIET_S = 60.0
-UNDER_WAY = "under way"
 ABORT_RETRY_S = 0.5
 
 
@@ -67,9 +65,7 @@ async def with_progress(context: Context, work: Awaitable[Any], about: set[str])
                     await context.emit(event)
             if now_s >= reported_s + QUIET_S:
                 reported_s, subject = now_s, min(about, default="")
-                await context.emit(
-                    Event(time.time(), context.agent.node, EventKind.VM_PROGRESS, subject, UNDER_WAY)
-                )
+                await context.progress(subject, UNDER_WAY)
         return await task
     finally:
         task.cancel()
@@ -178,7 +174,7 @@ async def order_vm(
         if not delivery.repeats(answer):
             raise from_wire(answer.kind, answer.error)
         if answer.busy and (text := delivery.report(now_s(), answer.error)):
-            await context.emit(Event(time.time(), context.agent.node, EventKind.VM_PROGRESS, vm, text))
+            await context.progress(vm, text)
         await asyncio.sleep(delivery.pause_s(now_s()))
         if context.cancellation.why:
             raise Refused(f"cancelled while {answer.error}")
