@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing
-from functools import singledispatchmethod
+from functools import lru_cache, singledispatchmethod
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -32,6 +32,7 @@ from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.blobs.pins import orphans
 from lucos.images.formats.qemu import Progress
 from lucos.images.salvage import DiskExport
+from lucos.images.stores.outages import patiently
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
@@ -309,7 +310,22 @@ class ImageOperations:
 
     @_answer.register
     def _verify(self, request: requests.VerifyImages) -> answers.ImageVerification:
-        found = verify(self.images.blobs)
+        @lru_cache(maxsize=1)  # only changes
+        def tell(waiting: str) -> None:
+            self.emit(
+                Event(
+                    time.time(),
+                    self.images.blobs.node,
+                    EventKind.VM_PROGRESS,
+                    "images",
+                    f"verifying{waiting}",
+                )
+            )
+
+        with patiently(tell):
+            found = verify(self.images.blobs)
+        for store in found.away:
+            self._warn(store, "did not answer, so its copies are not verified")
         if request.repair and found.damages:
             blobs, targets = self.images.blobs, KnownTargets(self.images.state_dir / TARGETS)
             with closing(Recovery(blobs, targets)) as recovery:

@@ -30,7 +30,7 @@ from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.service import control
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, Reference
-from lucos.images.blobs.maintenance.garbage_collection import Collected, collect
+from lucos.images.blobs.maintenance.garbage_collection import Collected, collect, forget_drafts
 from lucos.images.boot_detection import CD, examine
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores.base import StoreFull
@@ -329,11 +329,12 @@ class Library:
         return (self._disks_dir / name / MIRROR_STATE).exists()
 
     def collect(self) -> Collected:
-        """Collect garbage, and delete cached read-only versions and partial downloads."""
+        """Collect garbage, and delete cached read-only versions and partial transfers."""
         from lucos.images.formats.download import forget_fetched  # lazy: HTTP modules take memory
 
         check_hold(self.state_dir)
         forget_fetched(self.downloads_dir)
+        forget_drafts(self.blobs)
         self.release_dead_senders()
         self._forget_abandoned_pulls()
         fetched = [self._disks_dir / disk for disk in self._disks() if "@" in disk]

@@ -18,8 +18,7 @@ from lucos.images.blobs import Blobs, BlobSettings, ChunkRef, versions
 from lucos.images.blobs import blobs as writing
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import digest
-from lucos.images.blobs.maintenance import bloom
-from lucos.images.blobs.maintenance import garbage_collection as collecting
+from lucos.images.blobs.maintenance import bloom, listing
 from lucos.images.blobs.maintenance import repair as repairing
 from lucos.images.blobs.maintenance.bloom import ChunkFilter
 from lucos.images.blobs.maintenance.garbage_collection import collect
@@ -80,8 +79,8 @@ def test_a_filter_that_was_too_small_keeps_too_much_for_a_while(monkeypatch: pyt
 def test_long_lists_of_another_host_are_worked_off_in_parts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(collecting, "LISTED_MAX", 7)
-    monkeypatch.setattr(collecting, "ASKED_MAX", 3)
+    monkeypatch.setattr(listing, "LISTED_MAX", 7)
+    monkeypatch.setattr(listing, "ASKED_MAX", 3)
     with (
         closing(FileStore(tmp_path)) as files,
         closing(ChunkServer("127.0.0.1", 0, store_handlers(files))) as server,
@@ -146,7 +145,7 @@ def test_memory_does_not_grow_with_the_chunks(
 ) -> None:
     """What has a bound is made small. The filter's memory is not traced, and has a fixed size."""
     monkeypatch.setattr(versions, "NODES_CACHED", 4)
-    monkeypatch.setattr(collecting, "LISTED_MAX", 100)
+    monkeypatch.setattr(listing, "LISTED_MAX", 100)
     monkeypatch.setattr(writing, "SPREAD", 100)
     peaks = []
     for count in (500, 5000):

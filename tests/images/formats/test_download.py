@@ -17,6 +17,7 @@ import pytest
 
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import InputError, LucError, OperationFailed, Unreachable
+from lucos.common.retries import Attempts
 from lucos.images.formats import download
 from lucos.images.formats.checksums import find_checksum
 from lucos.images.formats.download import name_in, opened
@@ -88,7 +89,7 @@ def serving(context: ssl.SSLContext | None = None) -> Iterator[Web]:
 @pytest.fixture
 def web(monkeypatch: pytest.MonkeyPatch) -> Iterator[Web]:
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    monkeypatch.setattr(download, "PAUSE_S", 0.001)
+    monkeypatch.setattr(download, "outage_attempts", lambda: Attempts(0.0, tries=5))
     with serving() as made:
         yield made
 

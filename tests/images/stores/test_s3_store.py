@@ -18,7 +18,7 @@ from lucos.backups.repository.target import CONFIG, Objects
 from lucos.cli.backup_access import full_address
 from lucos.common.errors import AlreadyExists, EnvironmentMissing
 from lucos.images.blobs import CHUNK_BYTES, Blobs
-from lucos.images.stores import ChunkStore, StoreFailed, open_store, open_stores
+from lucos.images.stores import ChunkStore, StoreFailed, open_store, open_stores, outages
 from lucos.images.stores.s3 import S3Settings, S3Store
 
 SERVER = Path(__file__).parents[2] / "support" / "images" / "s3_server.py"
@@ -199,6 +199,28 @@ def test_only_one_of_two_clusters_creates_a_repository(
     Repository.create(first)
     assert not rivals
     Objects(first).close()
+
+
+@pytest.mark.parametrize("fault", ["status=503", "status=503&applied=1"])
+def test_a_backup_waits_for_its_target(driver: S3Driver, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outages, "OUTAGE_S", 240.0)
+    monkeypatch.setattr("lucos.backups.repository.target._S3", SETTINGS)
+    Repository.create(target := Target(driver.connect().name, new_key(), DUMMY))
+    told, create = [], S3Store.create
+
+    def interrupted(store: S3Store, key: str, data: bytes) -> bool:
+        if key.startswith("data/") and not told:
+            driver.fault(f"{fault}&count=1000")
+        return create(store, key, data)
+
+    def tell(waiting: str) -> None:
+        told.append(waiting)
+        driver.fault("count=0")
+
+    monkeypatch.setattr(S3Store, "create", interrupted)
+    with outages.patiently(tell), Repository.open(target) as repository:
+        assert repository.document(repository.write("shop", documents={"note": b"hello"}), "note") == b"hello"
+    assert "503" in told[0]
 
 
 def test_the_region_of_the_shell_reaches_the_agent(driver: S3Driver, monkeypatch: pytest.MonkeyPatch) -> None:

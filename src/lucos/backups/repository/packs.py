@@ -34,6 +34,8 @@ _LENGTH = struct.Struct(">I")
 _INDEX = b"index"
 _OVERHEAD_BYTES = _LENGTH.size + 28
 _FIRST_BYTES = _OVERHEAD_BYTES + SLOTS * _ROW.size
+_WHOLE_BYTES = 1 << 30
+"""More than any pack has. A read that names a size gets a longer timeout from S3."""
 _NAME = re.compile(r"([0-9a-f]{2})/(\1[0-9a-f]{30})")
 
 Slots = dict[bytes, int]
@@ -150,7 +152,7 @@ class Packs:
 
     def whole(self, pack: bytes) -> tuple[list[Row], memoryview]:
         """Read a whole pack in one request. Raises `Damaged`."""
-        data = self._get(pack, 0, None)
+        data = self._get(pack, 0, _WHOLE_BYTES)
         return [*rows_of(self._index(pack, data))], memoryview(data)
 
     def thin(self, pack: bytes, slots: int) -> int:
@@ -224,7 +226,7 @@ class Packs:
             return self.cipher(pack).decrypt(data[_LENGTH.size : _OVERHEAD_BYTES + length], _INDEX)
         raise self.damaged(pack, "its index is not as it was written")
 
-    def _get(self, pack: bytes, offset: int, size_bytes: int | None) -> bytes:
+    def _get(self, pack: bytes, offset: int, size_bytes: int) -> bytes:
         try:
             return self.objects.get(pack_key(pack), offset, size_bytes)
         except NoObject:

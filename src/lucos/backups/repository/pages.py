@@ -10,7 +10,7 @@ import struct
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import lru_cache
 from itertools import islice
 from math import inf
@@ -24,6 +24,7 @@ from lucos.backups.repository.target import Damaged
 from lucos.images.blobs.chunks import digest
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.salvage import add_range
+from lucos.images.stores.outages import TransferThreads
 
 _ENTRY = struct.Struct(f">32s{NAME_BYTES}sH")
 ZEROS = bytes(_ENTRY.size)
@@ -169,7 +170,7 @@ class Pages:
 
         source = iter(chunks)
         waiting: deque[Future[list[tuple[int, Entry, bytes | Damaged]]]] = deque()
-        with ThreadPoolExecutor(BATCHES, thread_name_prefix="backup-batches") as threads:
+        with TransferThreads(BATCHES, thread_name_prefix="backup-batches") as threads:
             while batch := [*islice(source, max(1, BATCH_BYTES // stream.chunk_bytes))]:
                 if len(waiting) == BATCHES:
                     yield from waiting.popleft().result()

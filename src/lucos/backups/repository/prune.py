@@ -8,7 +8,6 @@ next prune continues.
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import msgspec
@@ -32,6 +31,7 @@ from lucos.backups.repository.sessions import Session, Sessions
 from lucos.backups.repository.target import Damaged
 from lucos.common.errors import Refused, UnknownObject
 from lucos.images.formats.qemu import Progress
+from lucos.images.stores.outages import TransferThreads
 
 UNUSED_SHARE_MAX = 0.2
 """A pack is repacked once this fraction of it is unused."""
@@ -173,7 +173,7 @@ class Prune:
             if pack in sizes and self._slots(pack) & to_delete[pack] & ~self._used.get(pack, 0)
         ]
         total_bytes, done_bytes = sum(sizes[pack] for pack in parts), 0
-        with ThreadPoolExecutor(REPACK_THREADS, thread_name_prefix="backup-prune") as threads:
+        with TransferThreads(REPACK_THREADS, thread_name_prefix="backup-prune") as threads:
             for at in range(0, len(parts), BATCH_PACKS):
                 self._progress("freeing space", done_bytes, total_bytes)
                 freed_bytes += sum(threads.map(thin, parts[at : at + BATCH_PACKS]))

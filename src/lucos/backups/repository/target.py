@@ -7,7 +7,6 @@ import os
 import re
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from threading import Lock
@@ -19,9 +18,10 @@ from lucos.backups.repository.keys import Keys
 from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.images.mounts import unmounted
 from lucos.images.stores.addresses import S3, folder_of, open_bucket
-from lucos.images.stores.base import ChunkStore, Data, NoObject, StoreAway, StoreFailed
+from lucos.images.stores.base import ChunkStore, Data, NoObject, StoreAway, StoreFailed, StoreUnusable
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.media_errors import media_error
+from lucos.images.stores.outages import TransferThreads, attempt, patiently, retried
 from lucos.images.stores.packs import is_local
 from lucos.images.stores.s3 import S3Settings, S3Store
 from lucos.model.ready import ready
@@ -38,6 +38,7 @@ _S3 = S3Settings(tries=6, timeout_s=300.0, give_up_s=600.0)
 """Several packs share a link that may be slow."""
 _NO_FILES = re.compile(r"[.@#].*|lost\+found|data|backups|sessions|damage|claims")
 """Names allowed in a new target: file system artefacts, and a repository that lost its `CONFIG`."""
+_LOST_SERVER = (errno.EIO, errno.ETIMEDOUT, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EAGAIN)
 
 Record = TypeVar("Record")
 
@@ -76,9 +77,10 @@ class Objects:
         self._store = _open(target.address, target.credentials)
         self._lock = Lock()
         self._writing_bytes = 0
-        self.threads = ThreadPoolExecutor(READS, thread_name_prefix="backup-reads")
+        self.threads = TransferThreads(READS, thread_name_prefix="backup-reads")
         try:
-            self.id = self._identify()
+            with patiently(None):  # a wrong address must fail at once
+                self.id = self._identify()
         except BaseException:
             self.close()
             raise
@@ -87,6 +89,7 @@ class Objects:
         self.threads.shutdown()
         self._store.close()
 
+    @retried
     def get(self, name: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
         """Raises `NoObject`, `Damaged`, or `StoreAway` if the whole repository has gone."""
         with self._failures():
@@ -106,6 +109,7 @@ class Objects:
         if isinstance(self._store, FileStore):
             self._store.drop_cached(name)
 
+    @retried
     def has(self, name: str) -> bool:
         with self._failures():
             found = bool(self._store.has([name]))
@@ -113,6 +117,7 @@ class Objects:
             self.check_there()
         return found
 
+    @retried
     def sizes(self, folder: str) -> dict[str, int]:
         """The objects below a folder, by the rest of their names."""
         self.check_there()
@@ -121,11 +126,14 @@ class Objects:
         self.check_there()
         return found
 
+    @retried
     def add(self, name: str, data: Data, *, spare: bool = False) -> None:
         """Write a new object. With `spare`, fail unless a folder keeps `SPARE_BYTES` free."""
         if self._folder is None:
             with self._failures():
-                if not _add_to_bucket(self._store, name, data):
+                added = _add_to_bucket(self._store, name, data)
+                # An earlier attempt may have lost only the answer.
+                if not (added or (attempt() > 1 and self._store.get(name) == data)):
                     raise AlreadyExists(f"the target {self.address} has {name} already")
             return
         with self._lock:
@@ -142,6 +150,7 @@ class Objects:
             with self._lock:
                 self._writing_bytes -= len(data)
 
+    @retried
     def replace(self, name: str, data: Data) -> None:
         self.check_there()
         with self._failures():
@@ -153,9 +162,13 @@ class Objects:
 
     def delete(self, names: Iterable[str]) -> None:
         if gone := [*names]:
-            self.check_there()
-            with self._failures():
-                self._store.delete(gone)
+            self._delete(gone)
+
+    @retried
+    def _delete(self, names: list[str]) -> None:
+        self.check_there()
+        with self._failures():
+            self._store.delete(names)
 
     def write(self, name: str, record: object) -> None:
         self.add(name, b"".join(self.keys.cipher(name).encrypt(msgspec.json.encode(record))))
@@ -189,7 +202,7 @@ class Objects:
     def check_there(self) -> None:
         """Raise `StoreAway` if the target was unmounted, as writes would fill the underlying drive."""
         if self._folder and not _has_config(self._folder):
-            raise StoreAway(f"the target {self.address} has gone", hint="mount it again")
+            raise StoreUnusable(f"the target {self.address} has gone", hint="mount it again")
 
     def _identify(self) -> str:
         try:
@@ -309,7 +322,7 @@ def _has_config(folder: Path) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     except OSError as error:
-        raise StoreAway(f"the target {folder} failed: {error.strerror}") from None
+        raise _kind(error)(f"the target {folder} failed: {error.strerror}") from None
     return True
 
 
@@ -338,11 +351,18 @@ def _opened(address: str, credentials: Mapping[str, str]) -> Iterator[ChunkStore
             raise _failed(address, store, error) from error
 
 
+def _kind(error: Exception) -> type[StoreAway]:
+    """Whether waiting may help. A share that has lost its server fails with one of `_LOST_SERVER`."""
+    cause = error.__cause__ or error
+    lost = isinstance(cause, OSError) and cause.errno in _LOST_SERVER
+    return StoreAway if lost or isinstance(error, StoreAway) else StoreUnusable
+
+
 def _failed(address: str, store: ChunkStore, error: StoreFailed) -> StoreAway:
     why = error.message.removeprefix(f"store {store.name}: ")
     hint = "backups need the rights to list, read and create; a prune also to replace and delete"
     if re.search("AccessDenied|403 Forbidden|401 Unauthorized", why):
-        return StoreAway(
+        return StoreUnusable(
             f"the target {address} refuses these credentials, or this use of them: {why}", hint=hint
         )
     if "error sending request" in why:
@@ -351,6 +371,6 @@ def _failed(address: str, store: ChunkStore, error: StoreFailed) -> StoreAway:
         )
     if re.search("redirect without LOCATION|AuthorizationHeaderMalformed", why):
         hint = "name the bucket's region: export AWS_REGION, or add region=NAME to the address"
-        return StoreAway(f"the target {address} failed: {why}", hint=hint)
+        return StoreUnusable(f"the target {address} failed: {why}", hint=hint)
     denied = re.search("Permission denied|Read-only", why)
-    return StoreAway(f"the target {address} failed: {why}", hint=hint if denied else "")
+    return _kind(error)(f"the target {address} failed: {why}", hint=hint if denied else "")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
@@ -18,6 +17,7 @@ from lucos.images.blobs.chunks import digest
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores.base import StoreFailed
+from lucos.images.stores.outages import TransferThreads
 
 BATCH_PACKS = 64
 """Packs between two reports of progress."""
@@ -189,7 +189,7 @@ class _Check:
     def read(self, others: Iterable[bytes]) -> int:
         """Read the backups' packs and `others`. Returns the bytes read."""
         packs, size_bytes = [*dict.fromkeys((*self._used, *others))], 0
-        with ThreadPoolExecutor(BATCHES, thread_name_prefix="backup-verify") as threads:
+        with TransferThreads(BATCHES, thread_name_prefix="backup-verify") as threads:
             for at in range(0, len(packs), BATCH_PACKS):
                 self._progress("verifying", size_bytes, size_bytes * len(packs) // at if at else 0)
                 size_bytes += sum(threads.map(self._read, packs[at : at + BATCH_PACKS]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -15,6 +15,7 @@ from lucos.backups.repository.pages import ZEROS, Entry, Pages
 from lucos.images.blobs.chunks import CODECS, digest, pack
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.stores.base import Data
+from lucos.images.stores.outages import TransferThreads
 
 PACK_BYTES = 16 << 20
 """The target size of a pack, before compression."""
@@ -40,11 +41,11 @@ class Writer:
         self._session = session
         self._packs = pages.packs
         self.pages, self.index, self.avoided = pages, index, avoided
-        self.readers = ThreadPoolExecutor(READERS, thread_name_prefix="backup-reads")
+        self.readers = TransferThreads(READERS, thread_name_prefix="backup-reads")
         # Pages have packs of their own, so that a whole tree takes few requests.
         self._open = {page: _Open(new_pack(session)) for page in (False, True)}
         self._unsent: dict[bytes, tuple[bytes, int]] = {}
-        self._threads = ThreadPoolExecutor(UPLOADS, thread_name_prefix="backup-uploads")
+        self._threads = TransferThreads(UPLOADS, thread_name_prefix="backup-uploads")
         self._uploads: deque[tuple[_Open, Future[tuple[bytes, int, int]]]] = deque()
         self.read_bytes = self.sent_bytes = 0
 

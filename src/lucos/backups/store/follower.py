@@ -6,8 +6,9 @@ import logging
 import time
 from collections import deque
 from collections.abc import Collection, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from contextlib import closing, suppress
+from functools import partial
 from itertools import islice
 
 import msgspec
@@ -29,6 +30,7 @@ from lucos.images.blobs.maintenance.reachability import Traversal
 from lucos.images.blobs.maintenance.verify import ASKED_MAX
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores.base import ChunkStore, StoreFailed
+from lucos.images.stores.outages import Started
 
 REPORT_S = 5.0
 SPACE_CHECK_BYTES = 256 << 20
@@ -85,7 +87,7 @@ class Follower:
                     blobs.versions.shelf.create(*graft.branch(number))
             except Damaged as error:
                 self._note(error)
-        storing: deque[Future[list[ChunkRef]]] = deque()
+        storing: deque[Started[object]] = deque()
         try:
             with closing(
                 pages.fetch(self._lacking(pages.chunks(disk, lambda error, _: self._note(error))), disk)
@@ -100,10 +102,10 @@ class Follower:
                     self._take_room(len(whole) * disk.chunk_bytes)
                     if len(storing) == BATCHES:
                         storing.popleft().result()
-                    storing.append(blobs.threads.submit(blobs.providers.store, whole))
+                    storing.append(Started(blobs.threads, partial(blobs.providers.store, whole)))
                     self._advance(len(whole))
         finally:
-            wait(storing)
+            wait([each.future for each in storing])
         for each in storing:
             each.result()
         # The guest may have overwritten what is damaged.

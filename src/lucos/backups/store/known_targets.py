@@ -11,7 +11,7 @@ import msgspec
 from lucos.backups.repository.keys import Keys
 from lucos.backups.repository.target import Target
 from lucos.common.atomic_files import write_durably
-from lucos.images.stores.base import StoreAway
+from lucos.images.stores.base import StoreUnusable
 from lucos.model.ready import ready
 
 INDEXES = "backup-indexes"
@@ -52,7 +52,7 @@ class KnownTargets:
         found = [each.target for each in self._read() if each.place.check == place.check]
         if not found:
             hint = f"if luc backup target ls lacks it: luc backup target add NAME {place.address} --key"
-            raise StoreAway(f"this host does not have the key of the target {place.address}", hint=hint)
+            raise StoreUnusable(f"this host does not have the key of the target {place.address}", hint=hint)
         return next((each for each in found if each.address == place.address), found[0])
 
     def add(self, targets: Iterable[Target]) -> None:

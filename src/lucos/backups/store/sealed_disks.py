@@ -13,22 +13,20 @@ import msgspec
 
 from lucos.actors.boot import boot_id
 from lucos.common.errors import InputError, LucError, OperationFailed, UnknownObject
-from lucos.common.retries import Attempts, retry
 from lucos.disks.guest.seals import Seals
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.images.blobs.chunks import CODECS, digest, pack, unpack, zeros_digest
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.peer import Peer
-from lucos.images.stores.base import Data, NoObject, StoreFailed
+from lucos.images.stores.base import Data, NoObject, StoreAway, StoreFailed
+from lucos.images.stores.outages import retried
 from lucos.images.stores.wire import Certificates, Dialler, Frame, Op, Timeouts
 from lucos.model.ready import ready
 
 OPEN_MAX = 8
 LEAVES_MAX = 32
 """Leaves of hashes in one answer."""
-RETRY_S, OUTAGE_S = 2.0, 120.0
-"""A backup outlasts a restart of another host's disk service, or a short loss of its link."""
 TIMEOUTS = Timeouts(connect_s=10.0, stalled_s=120.0, dead_s=30.0)
 
 log = logging.getLogger("lucos.images")
@@ -187,19 +185,18 @@ class SealedContent:
         except LucError as error:
             log.warning("the next backup reads the whole disk: %s", error.message)
 
+    @retried
     def _ask(self, request: _Request) -> bytearray:
-        def ask() -> bytearray:
+        failed = f"cannot read {self._volume} on {self._node}"
+        try:
             with self._dialler.connection() as connection:
                 connection.send(Op.SEAL_READ, self._id, payload=msgspec.msgpack.encode(request))
                 return connection.answer()
-
-        failed = f"cannot read {self._volume} on {self._node}"
-        try:
-            return retry(ask, OSError, Attempts(RETRY_S, OUTAGE_S))
         except NoObject:
             why = "the disk has migrated, or was replaced or removed"
             raise UnknownObject(f"{failed}: {why}", hint="try again") from None
         except StoreFailed as error:
-            raise OperationFailed(f"{failed}: {error.message}", hint=error.hint) from None
+            kind = StoreAway if isinstance(error, StoreAway) else OperationFailed
+            raise kind(f"{failed}: {error.message}", hint=error.hint) from None
         except OSError as error:
-            raise OperationFailed(f"{failed}: {error.strerror or error}", hint="luc doctor --all") from None
+            raise StoreAway(f"{failed}: {error.strerror or error}", hint="luc doctor --all") from None

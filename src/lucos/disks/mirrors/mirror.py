@@ -532,7 +532,7 @@ class Mirror(LazyDisk):
     ) -> Version:
         state, failures = self._base.state, self._unflushed.failures
         self._instant = Instant(self._folder, self._local, retried(self._fetcher.demand), self._read_original)
-        patience = ExitStack()
+        patience, self.waiting = ExitStack(), ""
         try:
             with self._gate.closed():
                 self._masks.replace({DIRTY: FROZEN})
@@ -572,7 +572,7 @@ class Mirror(LazyDisk):
             raise
         finally:
             patience.close()
-            self.upload, self.waiting = None, ""
+            self.upload = None
             self._instant.close()
         with self._gate.closed():
             self._masks.replace({TAKEN: CLEAN})

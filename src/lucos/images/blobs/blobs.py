@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, closing
 from functools import partial
 from itertools import islice
@@ -34,13 +35,17 @@ from lucos.images.blobs.tree import FANOUT, NOTHING
 from lucos.images.blobs.version_formats import SmallVersions, WholeVersions, pack_small
 from lucos.images.blobs.versions import Versions
 from lucos.images.stores.base import ChunkStore, Data, StoreAway, StoreFailed, StoreFull, Transaction
-from lucos.images.stores.outages import ride_out
+from lucos.images.stores.outages import Started, retried
 
 BATCH_BYTES = 8 * 1024 * 1024
 BATCHES = 4
 """Limit on concurrent uploads of chunk batches."""
 DRAFT_CHUNKS, DRAFT_LEAVES = 65_536, 4096
 """The number of changed chunks, or leaves, at which a draft is published. Either takes 20 MB."""
+DRAFT_S = 300.0
+"""A slow upload publishes a draft at this interval."""
+DRAFTS = "drafts/"
+"""Prefix of the records that keep the drafts of unfinished uploads, so that a retry finds their chunks."""
 
 SPREAD = 1024
 """Limit on the items queued for the thread pool."""
@@ -391,39 +396,46 @@ class Blobs:
         leaves: set[int] = set()
         with self.intents.held() as intent, closing(self._upload(version, chunks)) as batches:
             fields = msgspec.structs.replace(version, blob=uuid.uuid4().hex[:16], note="", intent=intent)
-            for batch in batches:
-                self.intents.renew()
-                if len(rest) >= DRAFT_CHUNKS or len(leaves) >= DRAFT_LEAVES:
-                    if not (draft := self.versions.create(fields, draft or base, rest)):
-                        raise Refused(f"there is a blob {fields.blob} already")
-                    rest, leaves = {}, set()
-                rest |= batch
-                leaves.update(index // FANOUT for index in batch)
+            home, key, due_s = self.records.home, DRAFTS + fields.blob, time.monotonic() + DRAFT_S
+            try:
+                for batch in batches:
+                    self.intents.renew()
+                    if len(rest) >= DRAFT_CHUNKS or len(leaves) >= DRAFT_LEAVES or time.monotonic() > due_s:
+                        if not (draft := self.versions.create(fields, draft or base, rest)):
+                            raise Refused(f"there is a blob {fields.blob} already")
+                        retried(home.put)([(key, str(time.time()).encode())])
+                        rest, leaves, due_s = {}, set(), time.monotonic() + DRAFT_S
+                    rest |= batch
+                    leaves.update(index // FANOUT for index in batch)
+            except StoreFull:
+                home.delete([key])
+                raise
+            if draft:
+                retried(home.delete)([key])
         return draft, rest
 
     def _upload(self, version: Version, chunks: Iterable[tuple[int, Data]]) -> Generator[Chunks]:
         """Upload a version's chunks in parallel, consuming the iterable only as fast as the upload."""
         codec = check_codec(version.codec)
         pace = Pace(BATCH_BYTES // version.chunk_bytes)
-        waiting: deque[tuple[Callable[[], Chunks], Future[Chunks]]] = deque()
+        waiting: deque[Started[Chunks]] = deque()
         source = iter(chunks)
         try:
             while pieces := list(islice(source, pace.chunks)):
                 for index, data in pieces:
                     _check_chunk(version, index, data)
                 if len(waiting) == BATCHES:
-                    yield ride_out(*waiting.popleft())
+                    yield waiting.popleft().result()
                 small = not waiting and len(pieces) == 1 < pace.chunks  # the whole write is one chunk
-                keep = partial(self._keep, pieces, codec, small, pace)
-                waiting.append((keep, self.threads.submit(keep)))
+                waiting.append(Started(self.threads, partial(self._keep, pieces, codec, small, pace)))
             while waiting:
-                yield ride_out(*waiting.popleft())
+                yield waiting.popleft().result()
         except StoreFull:
             self.freed()  # no version refers to the chunks that did fit
             raise
         finally:
             # Also after a failure, as the caller may reuse its buffers on return.
-            wait([future for _, future in waiting if not future.cancel()])
+            wait([each.future for each in waiting if not each.future.cancel()])
 
     def _keep(self, pieces: list[tuple[int, Data]], codec: int, small: bool, pace: Pace) -> Chunks:
         chunks: Chunks = {}

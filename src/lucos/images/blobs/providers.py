@@ -10,7 +10,6 @@ import logging
 import os
 import time
 from collections.abc import Callable, Container, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -25,7 +24,7 @@ from lucos.images.blobs.integrity import intact
 from lucos.images.blobs.standby import Standby
 from lucos.images.stores.base import FREE_SPACE, ChunkStore, Data, NoObject, StoreAway, StoreFailed, StoreFull
 from lucos.images.stores.media_errors import media_error
-from lucos.images.stores.outages import carried, retried
+from lucos.images.stores.outages import TransferThreads, retried
 
 log = logging.getLogger("lucos.images")
 
@@ -199,7 +198,7 @@ class Providers:
         self._turn = count()
         # Threads are made when they are needed.
         most = settings.threads * max(len(stores), PROVIDERS_USUAL)
-        self._threads = ThreadPoolExecutor(most, thread_name_prefix="providers")
+        self._threads = TransferThreads(most, thread_name_prefix="providers")
         self._stores: list[ChunkStore] = []
         self.use(stores, settings)
 
@@ -270,7 +269,7 @@ class Providers:
                 return error
 
         asked = list(providers)
-        results = map(one, asked) if len(asked) < 2 else self._threads.map(carried(one), asked)
+        results = map(one, asked) if len(asked) < 2 else self._threads.map(one, asked)
         return dict(zip(asked, results, strict=True))
 
     def free_bytes(self, copies: int) -> int | None:

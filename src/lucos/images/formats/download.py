@@ -13,7 +13,6 @@ import posixpath
 import shutil
 import ssl
 import string
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from hashlib import sha256
@@ -31,13 +30,10 @@ from lucos.common.texts import decoded, read_text, size_of
 from lucos.images.drive import unreserved_bytes
 from lucos.images.formats.checksums import compare, find_checksum, is_checksum
 from lucos.images.formats.qemu import Progress
+from lucos.images.stores.outages import outage_attempts
 
 STALLED_S = 30.0
 """Idle timeout of a connection."""
-TRIES = 6
-"""Limit on consecutive attempts without progress."""
-PAUSE_S = 1.0
-"""Delay before the first retry. It doubles with each further retry."""
 TEXT_BYTES_MAX = 16 * 1024 * 1024
 _BLOCK_BYTES = 1024 * 1024
 
@@ -177,11 +173,11 @@ def _check_room(url: str, folder: Path, needed_bytes: int) -> None:
 
 def _fetch(url: str, source: _Source, answer: HTTPResponse, file: IO[bytes], progress: Progress) -> None:
     """Complete a possibly partial download, retrying after failures."""
-    tries, most = 0, file.seek(0, os.SEEK_END)
+    attempts, most = iter(outage_attempts()), file.seek(0, os.SEEK_END)
     while True:
         try:
             had = file.seek(0, os.SEEK_END)
-            if had or tries:
+            if had or answer.closed:
                 answer.close()
                 answer = _ask_again(url, source, had)
             with closing(answer):
@@ -189,13 +185,13 @@ def _fetch(url: str, source: _Source, answer: HTTPResponse, file: IO[bytes], pro
             return
         except (OSError, HTTPException, Unreachable) as error:
             came = file.seek(0, os.SEEK_END)
-            tries = 1 if came > most else tries + 1
-            most = max(most, came)
-            if tries == TRIES:
+            if came > most:
+                attempts, most = iter(outage_attempts()), came
+            progress(f"fetching (retrying: {error})", came, source.size_bytes or came)
+            if next(attempts, None) is None:
                 raise Unreachable(
                     f"{url}: {error}", hint=f"{size_of(came)} are kept; the same command goes on from there"
                 ) from None
-            time.sleep(PAUSE_S * 2 ** (tries - 1))
 
 
 def _ask_again(url: str, source: _Source, had: int) -> HTTPResponse:

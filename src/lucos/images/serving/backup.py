@@ -28,6 +28,7 @@ from lucos.disks.service.control import Request
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.scrub import local_stores, scrub
 from lucos.images.formats.qemu import Progress
+from lucos.images.stores.outages import patient_progress, patiently
 from lucos.model.vm.volume import seal_of
 from lucos.storage.backup_jobs import Follow, Report
 from lucos.storage.daemon import ServiceSettings, begin_background
@@ -89,6 +90,7 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
                 return repository.verify((), progress, fetch=fetch, scrub=Scrub(asked.parts, asked.cursor))
         case ScrubStore():
             with (
+                patiently(None),  # the next source may have a good copy
                 closing(settings.open_blobs()) as blobs,
                 closing(Recovery(blobs, settings.targets)) as recovery,
             ):
@@ -141,7 +143,7 @@ def _good_copies(settings: ServiceSettings) -> Iterator[Callable[[bytes], bytes 
             blobs = stack.enter_context(closing(settings.open_blobs()))
             return stack.enter_context(closing(Recovery(blobs, settings.targets)))
 
-        yield lambda hashed: recovery().plain(hashed)
+        yield patiently(None)(lambda hashed: recovery().plain(hashed))
 
 
 def main(text: str) -> None:
@@ -153,12 +155,15 @@ def main(text: str) -> None:
 
     def progress(step: str, done_bytes: int, total_bytes: int) -> None:
         nonlocal due_s
+        if signal.getsignal(signal.SIGTERM) is signal.SIG_IGN:  # `_cancel` reaches only the main thread
+            raise OperationFailed("it was cancelled")
         if time.monotonic() > due_s:
             due_s = time.monotonic() + REPORT_S
             _report(Report(progress=(step, done_bytes, total_bytes)))
 
     try:
-        result = perform(settings, msgspec.json.decode(fields, type=_KINDS[op]), progress)
+        with patient_progress(progress, "starting") as report:
+            result = perform(settings, msgspec.json.decode(fields, type=_KINDS[op]), report)
         _report(Report(result=msgspec.Raw(msgspec.json.encode(result))))
     except LucError as error:
         log.warning("%s failed: %s", op, error.in_full)

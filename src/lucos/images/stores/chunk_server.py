@@ -15,12 +15,12 @@ import msgspec
 
 from lucos.common.errors import LucError, Refused
 from lucos.images.blobs.integrity import intact
-from lucos.images.stores.base import NoObject, StoreFailed, StoreFull
+from lucos.images.stores.base import NoObject, StoreAway, StoreFailed, StoreFull
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.packs import index_key
 from lucos.images.stores.remote import VERIFY
 from lucos.images.stores.requests import InvalidRequest, check_request
-from lucos.images.stores.wire import FULL, Answer, Certificates, Connection, Frame, Op
+from lucos.images.stores.wire import AWAY, FULL, Answer, Certificates, Connection, Frame, Op
 from lucos.model.host_port import at_port
 
 IDLE_S = 300.0
@@ -183,7 +183,7 @@ class _Session(BaseRequestHandler):
             connection.send(Answer.ABSENT, payload=str(error).encode())
         except (LucError, ValueError, msgspec.MsgspecError, RecursionError) as error:
             hint = error.hint if isinstance(error, LucError) else ""
-            cause = FULL if isinstance(error, StoreFull) else 0
+            cause = FULL if isinstance(error, StoreFull) else AWAY if type(error) is StoreAway else 0
             connection.send(Answer.FAILED, offset=cause, payload=f"{error}\n{hint}".encode())
 
 

@@ -9,14 +9,15 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from functools import wraps
-from typing import ParamSpec, TypeVar
+from typing import Generic, ParamSpec, TypeVar
 
 from lucos.common.backoff import Backoff
+from lucos.common.errors import LucError
 from lucos.common.retries import Attempts
 from lucos.images.stores.base import StoreAway
 
@@ -51,6 +52,10 @@ def patiently(tell: Tell | None) -> Iterator[None]:
     token = _transfer.set(_transfer.get() or _Transfer(tell) if tell else None)
     try:
         yield
+    except KeyboardInterrupt:
+        if transfer := _transfer.get():
+            transfer.gave_up = True
+        raise
     finally:
         _transfer.reset(token)
 
@@ -69,10 +74,17 @@ def patient_progress(progress: _Progress, step: str) -> Iterator[_Progress]:
         yield report
 
 
-def carried(work: Callable[_P, _T]) -> Callable[_P, _T]:
-    """Make `work` a part of this thread's transfer, in whichever thread it runs."""
-    context = copy_context()
-    return lambda *args, **kwargs: context.copy().run(work, *args, **kwargs)
+class TransferThreads(ThreadPoolExecutor):
+    """Runs work as a part of the submitting thread's transfer."""
+
+    def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
+        context = copy_context()
+        return super().submit(lambda: context.run(fn, *args, **kwargs))
+
+
+def outage_attempts() -> Attempts:
+    """The same pauses and limit, for a transfer that cannot block in `ride_out`."""
+    return Attempts(PAUSES, OUTAGE_S)
 
 
 def attempt() -> int:
@@ -85,16 +97,16 @@ def retried(step: Callable[_P, _T]) -> Callable[_P, _T]:
     return wraps(step)(lambda *args, **kwargs: ride_out(lambda: step(*args, **kwargs)))
 
 
-def ride_out(step: Callable[[], _T], first: Future[_T] | None = None) -> _T:
-    """Repeat `step` while a store is unreachable. `first` is an attempt that a shared thread has started."""
-    transfer, run = _transfer.get(), first.result if first else step
+def ride_out(step: Callable[[], _T]) -> _T:
+    """Repeat `step` while a store is unreachable."""
+    transfer = _transfer.get()
     if transfer is None or attempt():
-        return run()
+        return step()
     token, pause_s, until_s = _attempt.set(1), 0.0, 0.0
     try:
         while True:
             try:
-                result = run()
+                result = step()
                 break
             except (StoreAway, OSError) as error:
                 if (away := _outage(error)) is None:
@@ -103,7 +115,7 @@ def ride_out(step: Callable[[], _T], first: Future[_T] | None = None) -> _T:
                 if transfer.gave_up or time.monotonic() >= until_s:
                     transfer.gave_up = True  # its other threads and its clean-up must not wait again
                     raise
-            run, pause_s = step, PAUSES.after(pause_s)
+            pause_s = PAUSES.after(pause_s)
             log.info("retrying in %g s: %s", pause_s, away.message)
             for _ in Attempts(TELL_S, pause_s):
                 transfer.tell(f" (retrying: {away.message})")
@@ -111,8 +123,19 @@ def ride_out(step: Callable[[], _T], first: Future[_T] | None = None) -> _T:
     finally:
         _attempt.reset(token)
     if pause_s:
-        transfer.tell("")
+        with suppress(LucError):  # the step has taken effect, so a cancellation must wait for the next
+            transfer.tell("")
     return result
+
+
+class Started(Generic[_T]):
+    """A step on threads that others share. If it meets an outage, `result` repeats it in its own thread."""
+
+    def __init__(self, threads: Executor, step: Callable[[], _T]) -> None:
+        self._step, self.future = step, threads.submit(step)
+
+    def result(self) -> _T:
+        return ride_out(lambda: self._step() if attempt() > 1 else self.future.result())
 
 
 def _outage(error: BaseException | None) -> StoreAway | None:

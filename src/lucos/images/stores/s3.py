@@ -18,7 +18,7 @@ import msgspec
 from lucos.common.backoff import Backoff
 from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.common.retries import Attempts
-from lucos.images.stores.base import Data, Entry, NoObject, StoreFailed
+from lucos.images.stores.base import Data, Entry, NoObject, StoreAway, StoreFailed
 
 if TYPE_CHECKING:
     from obstore import GetOptions
@@ -29,6 +29,8 @@ THREADS = 16
 """Requests of one call under way at once."""
 LISTED = 1000
 """Objects per answer when listing."""
+TIMED_BYTES = 1 << 20
+"""The client cannot time the silence of an upload, so each such part of a request gets `timeout_s`."""
 REASON_CHARS_MAX = 600
 
 PROOF = ".created-once"
@@ -44,6 +46,7 @@ CREDENTIALS: dict[str, Literal["access_key_id", "secret_access_key", "session_to
 
 _NEEDS_CHECKSUM = re.compile(r"(Content-MD5|x-amz-checksum-)[^<]* required")
 _NOT_IMPLEMENTED = re.compile(r"NotImplemented|501 Not Implemented")
+_OUTAGE = re.compile(r"^(408|429|50[234]) |error sending request|response body|timed out")
 
 _S = TypeVar("_S")
 _T = TypeVar("_T")
@@ -89,7 +92,7 @@ class S3Store:
         self._settings = settings
         config = _config(bucket, endpoint, region, credentials or {})
         self._client = cache(partial(_open, config, prefix, endpoint, settings))
-        self._bucket = self._client(settings.tries - 1, False)
+        self._bucket = self._client(settings.tries - 1, False, 1)
         self._needs_checksum = False
         self.home = False
         """Whether versions are published here. If so, no write precedes the test for conditional writes."""
@@ -141,13 +144,13 @@ class S3Store:
 
         if not self._needs_checksum:
             try:
-                self._client(retries, False).put(key, data, use_multipart=False, **options)
+                self._client(retries, False, _parts(len(data))).put(key, data, use_multipart=False, **options)
                 return
             except GenericError as error:
                 if not _NEEDS_CHECKSUM.search(str(error)):
                     raise
                 self._needs_checksum = True
-        self._client(retries, True).put(key, data, use_multipart=False, **options)
+        self._client(retries, True, _parts(len(data))).put(key, data, use_multipart=False, **options)
 
     def _create(self, key: str, data: Data) -> bool:
         from obstore.exceptions import AlreadyExistsError, BaseError, GenericError
@@ -190,12 +193,15 @@ class S3Store:
 
         def part() -> bytes:
             if size_bytes is not None:
-                return bytes(self._bucket.get_range(key, start=offset, length=size_bytes))
+                bucket = self._client(self._settings.tries - 1, False, _parts(size_bytes))
+                return bytes(bucket.get_range(key, start=offset, length=size_bytes))
             options: GetOptions = {"range": {"offset": offset}} if offset else {}
             return bytes(self._bucket.get(key, options=options).bytes())
 
         try:
             return self._ask(key, part) if size_bytes != 0 else b""
+        except StoreAway:
+            raise
         except StoreFailed:
             # S3 refuses ranges that begin where the object ends, or after that.
             if (offset or size_bytes) and offset >= self._size(key):
@@ -266,7 +272,13 @@ class S3Store:
             raise self._failed(key, error) from error
 
     def _failed(self, key: str, error: object) -> StoreFailed:
-        return StoreFailed(f"store {self.name}: {key}: {_reason(str(error))}")
+        why = _reason(str(error))
+        return (StoreAway if _OUTAGE.search(why) else StoreFailed)(f"store {self.name}: {key}: {why}")
+
+
+def _parts(size_bytes: int) -> int:
+    """Rounded up to a power of two, as each timeout needs its own client."""
+    return 1 << min(size_bytes // TIMED_BYTES, 31).bit_length()
 
 
 def _reason(error: str) -> str:
@@ -294,7 +306,13 @@ def _config(bucket: str, endpoint: str, region: str, credentials: Mapping[str, s
 
 
 def _open(
-    config: S3Config, prefix: str, endpoint: str, settings: S3Settings, retries: int, checksum: bool
+    config: S3Config,
+    prefix: str,
+    endpoint: str,
+    settings: S3Settings,
+    retries: int,
+    checksum: bool,
+    parts: int,
 ) -> Bucket:
     try:
         from obstore.store import S3Store as Bucket
@@ -309,7 +327,7 @@ def _open(
             # With any option given here, the client ignores the variable.
             "allow_http": endpoint.startswith("http:") or os.environ.get("AWS_ALLOW_HTTP", "") == "true",
             "connect_timeout": timedelta(seconds=settings.connect_s),
-            "timeout": timedelta(seconds=settings.timeout_s),
+            "timeout": timedelta(seconds=parts * settings.timeout_s),
         },
         retry_config={
             "max_retries": retries,

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from lucos.common.errors import InputError
-from lucos.images.stores.base import Data, NoObject, StoreFailed, StoreFull
+from lucos.images.stores.base import Data, NoObject, StoreAway, StoreFailed, StoreFull
 from lucos.images.stores.outages import attempt
 
 _HEADER = struct.Struct(">BHQQQ")
@@ -83,8 +83,8 @@ class Answer(IntEnum):
     ELSEWHERE = 3
 
 
-FULL = 1
-"""The `offset` of a `FAILED` answer that stands for `StoreFull`. Earlier releases ignore it."""
+FULL, AWAY = 1, 2
+"""The `offset` of a `FAILED` answer for `StoreFull` or `StoreAway`. Earlier releases ignore it."""
 
 
 class Frame(NamedTuple):
@@ -232,7 +232,7 @@ class Connection:
         if frame.code == Answer.ABSENT:
             raise NoObject(message)
         message, _, hint = message.partition("\n")
-        raise (StoreFull if frame.offset == FULL else StoreFailed)(message, hint=hint)
+        raise {FULL: StoreFull, AWAY: StoreAway}.get(frame.offset, StoreFailed)(message, hint=hint)
 
     def read(self, size_bytes: int) -> bytearray:
         """Read exactly `size_bytes`. A large buffer grows as data arrives, not on the header's claim."""

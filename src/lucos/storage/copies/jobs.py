@@ -14,6 +14,7 @@ import msgspec
 from lucos.common.errors import LucError, UnknownObject
 from lucos.common.jsonlines import Failure
 from lucos.disks.guest.nvram import Nvram
+from lucos.images.stores.outages import patiently
 from lucos.storage.copies.protocol import SLOT_SUFFIX, Channel, Copy, Progress, Slot, Source
 from lucos.storage.copies.receiver import receive
 from lucos.storage.copies.sender import send
@@ -82,15 +83,16 @@ def _converse(
     descriptor: int,
     progress: Progress,
 ) -> list[Copy]:
-    reported_s = -inf
+    reported_s, last = -inf, (0, 0)
 
     def report(done_bytes: int, total_bytes: int) -> None:
-        nonlocal reported_s
+        nonlocal reported_s, last
+        last = done_bytes, total_bytes
         if time.monotonic() >= reported_s + PROGRESS_S:
             reported_s = time.monotonic()
             progress(done_bytes, total_bytes)
 
-    with socket.socket(fileno=descriptor) as connection:
+    with socket.socket(fileno=descriptor) as connection, patiently(lambda _: report(*last)):
         connection.settimeout(SILENCE_S)
         channel = Channel(connection)
         try:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 import zlib
 from collections import defaultdict, deque
-from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -20,6 +20,7 @@ from lucos.images.blobs.chunks import CODECS, check_codec, digest, pack, unpack
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.boot_detection import BOTH, CD
 from lucos.images.stores.base import Data
+from lucos.images.stores.outages import Started, ride_out
 from lucos.model.vm.hardware import FIELDS, Hardware
 from lucos.storage.copies import protocol
 from lucos.storage.copies.protocol import Channel, Copy, Description, Hashes, Origin, Slot, batches, malformed
@@ -153,20 +154,20 @@ class _Receiver:
             chunks.update({index: ref for ref in refs for index in places.pop(ref.hash)})
 
         group_size, threads = protocol.GROUP_BYTES // self._fields.chunk_bytes, self._blobs.threads
-        for refs in threads.map(self._stored, [*batches(places, group_size)]):
+        for refs in ride_out(lambda: [*threads.map(self._stored, [*batches(places, group_size)])]):
             place(refs)
         missing = [(indexes[0], name) for name, indexes in places.items()]
         self._channel.write([index for index, _ in missing])
         self._advance(len(offer) - len(missing))
-        waiting: deque[Future[list[ChunkRef]]] = deque()
+        waiting: deque[Started[list[ChunkRef]]] = deque()
         try:
             for group in batches(missing, group_size):
-                waiting.append(threads.submit(self._store, [self._read(*each) for each in group]))
+                waiting.append(Started(threads, partial(self._store, [self._read(*each) for each in group])))
                 if len(waiting) > protocol.GROUPS_MAX:
                     place(waiting.popleft().result())
         finally:
-            for future in waiting:
-                place(future.result())
+            for started in waiting:
+                place(started.result())
 
     def _read(self, index: int, name: bytes) -> tuple[bytes, Data]:
         compressed, data = self._channel.read(tuple[bool, bytes])

@@ -5,8 +5,8 @@ from __future__ import annotations
 import fcntl
 from collections import deque
 from collections.abc import Iterator
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from lucos.common.errors import LucError, UnknownObject
@@ -14,6 +14,7 @@ from lucos.disks.guest.nvram import Nvram
 from lucos.images.blobs import Blobs, ChunkRef, Snapshot, Version
 from lucos.images.blobs.chunks import CODECS, pack
 from lucos.images.blobs.tree import FANOUT
+from lucos.images.stores.outages import Started
 from lucos.storage.copies import protocol
 from lucos.storage.copies.protocol import Channel, Copy, Description, Hashes, Origin, Source, batches
 from lucos.storage.library import SENDING, Library
@@ -108,9 +109,9 @@ def _packed(blobs: Blobs, snapshot: Snapshot, refs: list[tuple[int, ChunkRef]]) 
         codec, data = pack(buffer[: snapshot.read_ref(index, ref, buffer)], CODECS["zstd"])
         return bool(codec), data
 
-    waiting: deque[Future[object]] = deque()
+    waiting: deque[Started[object]] = deque()
     for index, ref in refs:
-        waiting.append(blobs.threads.submit(read, index, ref))
+        waiting.append(Started(blobs.threads, partial(read, index, ref)))
         if len(waiting) * snapshot.chunk_bytes > protocol.GROUP_BYTES:
             yield waiting.popleft().result()
     while waiting:

@@ -10,6 +10,8 @@ from functools import partial
 from math import inf
 from types import NoneType
 
+from msgspec.structs import replace
+
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
 from lucos.cluster.etcd.member import authority_key
@@ -131,7 +133,7 @@ class SiteCopies(Controller):
             await work()
         except LucError as error:
             self._failed_s[record.name] = now_s()
-            await self._note(record, error)
+            await self._note(replace(record, error=""), error)  # progress may have cleared it
 
     async def _note(self, record: Protected, error: LucError) -> None:
         if (text := one_line(error.in_full[:ERROR_CHARS_MAX])) != record.error:

@@ -26,6 +26,7 @@ from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, Busy, Forbidden, InputError, UnknownObject, Unreachable
 from lucos.common.plain import amount, one_line
 from lucos.common.retries import Attempts
+from lucos.images.stores.outages import outage_attempts
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.registry.renewal import renewing
@@ -38,8 +39,6 @@ OFFER_S = 7 * 86_400.0
 OFFERS_PER_USER_MAX = 256
 LEASE_S = 30.0
 PAUSE_S = 1.0
-TRIES_MAX = 6
-"""Limit on consecutive attempts without progress."""
 
 
 class Fetch(msgspec.Struct, frozen=True):
@@ -65,10 +64,15 @@ async def offer_image(context: Context, request: requests.OfferImage) -> ImageOf
 
 
 async def send_offered(agent: AgentComponents, peer: str, request: Fetch, stream: ByteStream) -> None:
-    offer = await OFFERS.get(agent, request.ticket)
+    offer, began_s = await OFFERS.get(agent, request.ticket), unix_s()
     if not offer or offer.site != peer or offer.expires_s < unix_s():
         raise Forbidden(f"{agent.sites.name} has no such offer for {peer}", hint="repeat luc image pull")
-    await transfer.send(agent, stream, [Source(offer.reference, offer.blob)])
+    try:
+        await transfer.send(agent, stream, [Source(offer.reference, offer.blob)])
+    except Unreachable:  # the copy may have outlasted its offer, and must be able to resume
+        expires_s = offer.expires_s + unix_s() - began_s
+        await OFFERS.put(agent, request.ticket, msgspec.structs.replace(offer, expires_s=expires_s))
+        raise
     await OFFERS.delete(agent, request.ticket)
 
 
@@ -128,21 +132,24 @@ async def only_pull(context: Context, image: str) -> AsyncIterator[None]:
 
 
 async def _fetch(context: Context, site: str, request: requests.PullImage, slot: Slot) -> Copy:
-    agent, failures, least_left_bytes = context.whole_agent, 0, request.size_bytes
+    agent, attempts, least_left_bytes = context.whole_agent, outage_attempts(), request.size_bytes
 
-    async def progress(done_bytes: int, total_bytes: int) -> None:
-        nonlocal failures, least_left_bytes
-        if total_bytes - done_bytes < least_left_bytes:
-            failures, least_left_bytes = 0, total_bytes - done_bytes
-        text = f"fetching from {site}: {amount(done_bytes)} of {amount(total_bytes)}"
+    async def tell(detail: str) -> None:
+        text = f"fetching from {site}{detail}"
         await context.emit(Event(unix_s(), agent.node, EventKind.VM_PROGRESS, request.image, text))
 
-    async for _ in Attempts(lambda _: PAUSE_S * 2 ** (failures - 1)):
+    async def progress(done_bytes: int, total_bytes: int) -> None:
+        nonlocal attempts, least_left_bytes
+        if total_bytes and total_bytes - done_bytes < least_left_bytes:
+            attempts, least_left_bytes = outage_attempts(), total_bytes - done_bytes
+        await tell(f": {amount(done_bytes)} of {amount(total_bytes)}")
+
+    while True:
         try:
             async with transfer.connected(agent.sites, site, SERVICE, Fetch(request.ticket)) as stream:
                 return (await transfer.receive(agent, stream, [slot], progress))[0]
         except (Unreachable, Busy) as error:
-            if (failures := failures + 1) >= TRIES_MAX:
+            await tell(f" (retrying: {error.message})")
+            if await anext(attempts, None) is None:
                 error.hint = "repeat the command to resume"
                 raise
-    raise AssertionError

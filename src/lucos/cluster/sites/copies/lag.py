@@ -61,6 +61,8 @@ def _lag(ve: VirtualEnvironment, records: dict[str, Protected]) -> Lag:
     )
     if record.error:
         return Lag(name, site, lag_s, f"{text}: {record.error}", "remove that cause; copying then resumes")
+    if record.progress:
+        text += f" ({record.progress})"
     overdue = age_s > 2 * every_s + GRACE_S
     return Lag(name, site, lag_s, text, f"check the bandwidth to {site}, or choose a longer period" * overdue)
 

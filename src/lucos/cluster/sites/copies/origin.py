@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from lucos.access.records import ACCESS, Access
 from lucos.access.signatures import verify
 from lucos.agent.components import AgentComponents
+from lucos.agent.image_worker import CopyProgress
 from lucos.agent.operations.context import Caller, Context, Permission, drop_event
 from lucos.agent.operations.trackers import managed
 from lucos.api.web import Role
@@ -20,8 +21,9 @@ from lucos.cluster.sites.copies import messages, transfer
 from lucos.cluster.sites.copies.messages import Release, Update, layout_of
 from lucos.cluster.sites.copies.records import PROTECTED, Protected, Recovery
 from lucos.cluster.sites.service import REQUEST_S
-from lucos.common.clock import unix_s
-from lucos.common.errors import Forbidden, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.clock import now_s, unix_s
+from lucos.common.errors import Forbidden, LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.plain import amount
 from lucos.disks.mirrors.transfer import Throttle
 from lucos.environments.messages import CheckpointVe, ManageVms, RemoveCheckpoint
 from lucos.environments.records import checkpoints
@@ -31,6 +33,7 @@ from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.vm.durability import standby_of
 from lucos.storage.copies.protocol import Source
 
+REPORT_S = 15.0
 CLOCK_SKEW_S = 3600.0
 
 
@@ -62,9 +65,25 @@ async def update(context: Context, record: Protected, ve: VirtualEnvironment, th
     age_s = max(unix_s() - time_s, 0.0)
     request = Update(ve.name, record.id, ve.owner, layout_of(ve), (*disks,), frozenset(ve.off), age_s, keys)
     async with transfer.connected(agent.sites, record.site, messages.UPDATE, request) as stream:
-        await transfer.send(agent, stream, [*map(Source, disks.values())], throttle)
-    await amend(agent, record, checkpoint=checkpoint.number, copied_s=time_s, error="", admin_keys=keys)
+        await transfer.send(agent, stream, [*map(Source, disks.values())], throttle, _reporter(agent, record))
+    await amend(
+        agent, record, checkpoint=checkpoint.number, copied_s=time_s, error="", progress="", admin_keys=keys
+    )
     await _remove_checkpoints(context, record, {checkpoint.number})
+
+
+def _reporter(agent: AgentComponents, record: Protected) -> CopyProgress:
+    due_s = now_s() + REPORT_S
+
+    async def report(done_bytes: int, total_bytes: int) -> None:
+        nonlocal due_s
+        if now_s() >= due_s:
+            text = f"sending a disk: {amount(done_bytes)} of {amount(total_bytes)}"
+            with suppress(Unreachable):
+                await amend(agent, record, progress=text, error="")
+            due_s = now_s() + REPORT_S
+
+    return report
 
 
 async def release(context: Context, record: Protected) -> None:

@@ -33,7 +33,7 @@ class Protected(msgspec.Struct, frozen=True):
 
     `id` is random, so a recovery's signature works once. `checkpoint` is the last one that has arrived, and
     has the data of `copied_s`. `superseded`: the VE was stopped here, because `site` has recovered it.
-    `admin_keys` were valid at the last copy.
+    `admin_keys` were valid at the last copy. `progress` describes a long copy that is under way.
     """
 
     ve: str
@@ -45,6 +45,7 @@ class Protected(msgspec.Struct, frozen=True):
     error: str = ""
     superseded: bool = False
     admin_keys: tuple[bytes, ...] = ()
+    progress: str = ""
 
     @property
     def name(self) -> str:

@@ -62,10 +62,14 @@ async def connected(
 
 
 async def send(
-    agent: AgentContext, stream: ByteStream, sources: Sequence[Source], throttle: Throttle | None = None
+    agent: AgentContext,
+    stream: ByteStream,
+    sources: Sequence[Source],
+    throttle: Throttle | None = None,
+    progress: CopyProgress | None = None,
 ) -> list[Copy]:
     """Returns once the receiver has finished the stream, as a handler does by returning."""
-    return await _relay(agent, stream, jobs.Send(sources), None, throttle)
+    return await _relay(agent, stream, jobs.Send(sources), progress, throttle)
 
 
 async def receive(

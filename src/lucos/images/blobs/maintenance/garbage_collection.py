@@ -13,34 +13,34 @@ from __future__ import annotations
 import os
 import time
 import uuid
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import groupby, islice
+from itertools import groupby
+from math import inf
 from threading import Event
 from typing import NamedTuple
 
 import msgspec
 
 from lucos.common.errors import Refused
-from lucos.images.blobs.blobs import Blobs
+from lucos.images.blobs.blobs import DRAFTS, Blobs
 from lucos.images.blobs.headers import version_key
 from lucos.images.blobs.integrity import intact
 from lucos.images.blobs.intents import SILENCE_MAX_S, Intent, intents_in
 from lucos.images.blobs.maintenance.bloom import ChunkFilter
+from lucos.images.blobs.maintenance.listing import listed_batches
 from lucos.images.blobs.maintenance.reachability import Traversal
 from lucos.images.blobs.maintenance.repair import drop_stale_copies
 from lucos.images.blobs.providers import TRASH, Provider
-from lucos.images.stores.base import ChunkStore, Entry, NoObject, RecordLister, StoreFailed, objects_in
+from lucos.images.stores.base import ChunkStore, NoObject, RecordLister, StoreFailed, objects_in
 from lucos.model.ready import ready
 
 LOST_S = 2 * SILENCE_MAX_S
-"""Silence after which another host's intent counts as dead. This is the only decision based on a clock."""
+"""Silence after which another host's intent counts as dead."""
+DRAFT_KEPT_S = 86_400.0
+"""How long the data of an interrupted upload waits for a retry. Its source still has that data."""
 
-LISTED_MAX = 32_768
-"""Where a list has more objects to be moved or deleted, the rest is listed folder by folder."""
-ASKED_MAX = 1024
-"""Keys in one request."""
 RANGES_MAX = 8192
 """Limit on the ranges of unused versions in a record; the longest are kept."""
 
@@ -49,14 +49,6 @@ BLOB_KINDS = ("blobs", "tags", "labels", "nvram", "forgotten")
 
 Range = tuple[str, int, int]
 """Versions of a blob: the first number and the last."""
-
-_CHUNKS = tuple(f"chunks/{byte:02x}/" for byte in range(256))
-_FOLDERS = {
-    "chunks/": _CHUNKS,
-    TRASH: tuple(
-        TRASH + folder for folder in ("blobs/", *_CHUNKS, "forgotten/", "labels/", "nvram/", "tags/")
-    ),
-}
 
 _running: set[str] = set()
 """The collections of this process."""
@@ -146,6 +138,13 @@ def clear_dead(blobs: Blobs, removed: str = "") -> None:
         home.put([(keys[-1], msgspec.json.encode(record))])
 
 
+def forget_drafts(blobs: Blobs, age_s: float = -inf) -> None:
+    """Release the data of interrupted uploads. A running upload has its intent."""
+    drafts = objects_in(blobs.records.home, DRAFTS)
+    if old := [key for key, written_s in drafts.items() if time.time() - float(written_s) > age_s]:
+        blobs.records.home.delete(old)
+
+
 class _Collection:
     def __init__(self, blobs: Blobs, name: str) -> None:
         self._blobs = blobs
@@ -163,6 +162,7 @@ class _Collection:
         began_s, took_s, unused = time.monotonic(), before.took_s, before.unused
         chunks = before.chunks
         if not waiting:
+            forget_drafts(self._blobs, DRAFT_KEPT_S)
             used = ChunkFilter(chunks)
             self._settle(used)
             # With continuous writers, no run gets to strip the versions that it found itself.
@@ -265,7 +265,7 @@ class _Collection:
                 [key for key in learnt if f"blobs/{key.removeprefix('learnt/')}" not in reach.records]
             )
             self._rename(provider.store, ((key, TRASH + key) for key in records))
-            for batch in _batches(provider.store, "chunks/", lambda key: key not in used):
+            for batch in listed_batches(provider.store, "chunks/", lambda key: key not in used):
                 self._rename(provider.store, ((entry.key, TRASH + entry.key) for entry in batch))
 
         self._everywhere(move)
@@ -284,7 +284,7 @@ class _Collection:
             return name in reach.records or name in used
 
         def revive(provider: Provider) -> None:
-            for batch in _batches(
+            for batch in listed_batches(
                 provider.store, TRASH, lambda key: _blob(key.removeprefix(TRASH)) in reach.live
             ):
                 revived.set()
@@ -292,7 +292,7 @@ class _Collection:
 
         def settle(provider: Provider) -> None:
             store = provider.store
-            for batch in _batches(store, TRASH, lambda key: delete or needed(key)):
+            for batch in listed_batches(store, TRASH, lambda key: delete or needed(key)):
                 left = {key.removeprefix(TRASH): size_bytes for key, size_bytes in batch}
                 keep = {key for key in left if needed(key)}
                 there = store.has(keep) if keep else set()
@@ -369,28 +369,6 @@ def _renewal(name: str, intent: Intent) -> str:
 def _keys(home: ChunkStore, prefix: str) -> Iterable[str]:
     """List keys lazily, as there may be years of tombstones, unless the home has only small records."""
     return home.list_keys(prefix) if isinstance(home, RecordLister) else (key for key, _ in home.list(prefix))
-
-
-def _batches(store: ChunkStore, prefix: str, wanted: Callable[[str], bool]) -> Iterator[list[Entry]]:
-    """Yield the `wanted` objects under a prefix in batches.
-
-    No listing stays open while the caller works, because a remote store would time out.
-    """
-
-    def listed(folder: str, after: str = "", most: int | None = None) -> list[Entry]:
-        return [*islice((each for each in store.list(folder) if each.key > after and wanted(each.key)), most)]
-
-    def in_lots(entries: list[Entry]) -> Iterator[list[Entry]]:
-        return (entries[at : at + ASKED_MAX] for at in range(0, len(entries), ASKED_MAX))
-
-    first = listed(prefix, most=LISTED_MAX)
-    yield from in_lots(first)
-    if len(first) == LISTED_MAX:
-        last = first.pop().key
-        first.clear()
-        for folder in _FOLDERS[prefix]:
-            if folder > last or last.startswith(folder):
-                yield from in_lots(listed(folder, after=last))
 
 
 def _ranges(versions: Iterable[tuple[str, int]]) -> list[Range]:

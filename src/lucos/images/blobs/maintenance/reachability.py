@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
 from itertools import repeat
 
-from lucos.images.blobs.blobs import Blobs
+from lucos.images.blobs.blobs import DRAFTS, Blobs
 from lucos.images.blobs.catalogue import Catalogue, unpack_name
 from lucos.images.blobs.chunks import ENTRY_BYTES, ChunkRef
 from lucos.images.blobs.headers import Version, version_key
 from lucos.images.blobs.intents import intents_in
 from lucos.images.blobs.pins import REMOVED, pins_of
 from lucos.images.blobs.tree import NOTHING, NodeSet, Tree, children, height, place
-from lucos.images.stores.base import NoObject, StoreAway, StoreFailed, objects_in
+from lucos.images.stores.base import NoObject, StoreAway, StoreFailed, keys_in, objects_in
 
 _NO_CHUNK = bytes(ENTRY_BYTES)
 
@@ -113,7 +113,8 @@ class Traversal:
         for blob, numbers in self.found.items():
             if blob not in self._needed and self._maker(blob, numbers[0]) in writing:
                 self._needed.add(blob)
-        self.live = self._needed | {blob for blob, _ in pinned}
+        drafts = {key.removeprefix(DRAFTS) for key in keys_in(home, DRAFTS)} & self.found.keys()
+        self.live = self._needed | drafts | {blob for blob, _ in pinned}
         return pinned
 
     def _unreadable(self, blob: str, number: int, error: NoObject | StoreFailed) -> StoreFailed:

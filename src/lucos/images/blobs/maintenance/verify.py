@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from threading import Lock
 
@@ -15,13 +16,16 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, check_packed
 from lucos.images.blobs.headers import version_key, versions_in
 from lucos.images.blobs.maintenance.bloom import ChunkFilter
+from lucos.images.blobs.maintenance.listing import listed_batches
 from lucos.images.blobs.maintenance.reachability import Traversal
 from lucos.images.blobs.pending import RESTORES
 from lucos.images.blobs.providers import Provider
 from lucos.images.blobs.tree import NOTHING, Tree, children, place
-from lucos.images.stores.base import NoObject, StoreFailed, keys_in
+from lucos.images.stores.base import NoObject, StoreAway, StoreFailed, keys_in
 from lucos.images.stores.media_errors import media_error
+from lucos.images.stores.outages import Started, retried
 
+READS = 16
 ASKED_MAX = 256
 """Chunks that a store is asked for at once; a hard disk has to answer within seconds."""
 
@@ -71,6 +75,7 @@ def verify(blobs: Blobs) -> Verified:
         numbers = {blob: [*range(1, last + 1)] for blob, last in latest.items()}
     records = reach.records | {version_key(blob, each) for blob, found in numbers.items() for each in found}
     check = _Check(blobs)
+    check.away = {it.store.name for it, found in lists.items() if isinstance(found, StoreAway)}
     check.read(records, used)
     check.judge_records(records)
     leaves = Traversal(blobs, skip_broken=True).walk(compare=True)
@@ -99,14 +104,25 @@ class _Check:
         self._lock = Lock()
 
     def read(self, records: set[str], used: ChunkFilter) -> None:
+        def read_all(provider: Provider, keys: list[str]) -> None:
+            reads: deque[Started[None]] = deque()
+            for key in keys:
+                reads.append(Started(self._blobs.threads, partial(self._read, provider, key)))
+                if len(reads) > READS:
+                    reads.popleft().result()
+            for each in reads:
+                each.result()
+
         def read(provider: Provider) -> None:
             store = provider.store
             self._records[store.name] = set()
-            for prefix, needed in (("blobs/", records), ("chunks/", used)):
-                keys = (entry.key for entry in store.list(prefix) if entry.key in needed)
-                self._blobs.spread(lambda key: self._read(provider, key), keys)
+            read_all(provider, [key for key in retried(keys_in)(store, "blobs/") if key in records])
+            for batch in listed_batches(store, "chunks/", used.__contains__):
+                read_all(provider, [entry.key for entry in batch])
 
-        results = self._blobs.providers.each(self._blobs.records.everywhere, read)
+        results = self._blobs.providers.each(
+            (it for it in self._blobs.records.everywhere if it.store.name not in self.away), read
+        )
         self.away |= {provider.store.name for provider, failure in results.items() if failure}
 
     def judge_records(self, keys: set[str]) -> None:
@@ -120,7 +136,7 @@ class _Check:
     def judge_chunks(self, keys: set[str]) -> None:
         providers = self._blobs.providers
         asked = [provider for provider in providers.all if provider.store.name not in self.away]
-        answers = providers.each(asked, lambda provider: provider.store.has(keys))
+        answers = providers.each(asked, lambda provider: retried(provider.store.has)(keys))
         found = {provider.store.name: there for provider, there in answers.items() if isinstance(there, set)}
         self.away |= {provider.store.name for provider in asked} - found.keys()
         for key in keys:
