@@ -66,3 +66,16 @@ def test_a_cancelled_power_off_aborts_its_migration():
         assert not (await power.row("h3")).draining
 
     PowerCluster().run(story)
+
+
+@pytest.mark.parametrize("command", [requests.Pause("shop"), requests.Suspend("shop")])
+def test_a_drain_names_a_vm_that_must_resume_first(command):
+    async def story(power):
+        await power.launch("shop", "h3", durability="host")
+        await power.call(command)
+        began_s, report = now_s(), await power.call(requests.Drain("h3"))
+        assert now_s() - began_s < IDLE_S
+        await power.call(requests.Resume(report.stuck["shop.a"].partition("luc resume ")[2]))
+        assert not (await power.call(requests.Drain("h3"))).stuck
+
+    PowerCluster().run(story)

@@ -380,7 +380,7 @@ async def _await_vms(
         snapshots = (await reachable_survey(context.agent)).snapshots
         if host := snapshots.get(node):
             left = _vms_here(host)
-            pinned = {vm.spec.id for vm in host.instances if vm.spec.devices}
+            pinned = {it.instance.spec.id for it in host.vms if it.instance.spec.devices or _why_asleep(it)}
             if left and not host.node.draining:
                 raise Refused(f"{node} was undrained meanwhile", hint="luc events shows by whom")
             if left.keys() <= pinned or (nowhere and not work_on(host)):
@@ -475,4 +475,16 @@ def _vms_here(snapshot: Snapshot) -> dict[str, str]:
 def _why_here(view: VmView) -> str:
     """Why a VM is still on a draining host, if the VM itself is the reason."""
     adopted = view.instance.spec.adopted
-    return (adopted and adopted.stays) or (view.migrating_to and f"on its way to {view.migrating_to}")
+    moving = view.migrating_to and f"on its way to {view.migrating_to}"
+    return (adopted and adopted.stays) or moving or _why_asleep(view)
+
+
+def _why_asleep(view: VmView) -> str:
+    """Schedulers migrate no VM that a user has paused or suspended."""
+    if view.doing or view.migrating_to or view.parked or view.frozen or view.trouble:
+        return ""
+    spec = view.instance.spec
+    return {
+        VmState.PAUSED: f"it is paused; it migrates after luc resume {spec.id}",
+        VmState.SLEEPING: f"it is suspended; it leaves after luc resume {spec.ve}",
+    }.get(view.instance.state, "")
