@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from hostnet.namespaces import ip, run_apart
 from lucos.cluster.sites import tls_link
+from lucos.cluster.sites.link import tolerate_outage
 from lucos.cluster.sites.service import Sites
 from lucos.common.errors import Unreachable
 from support.cells import cells, in_loop
@@ -58,6 +59,7 @@ def test_a_cut_ends_a_sending_stream_and_a_slow_reader_does_not():
 
 async def send_through_a_cut(folder):
     async def sink(_peer, stream):
+        tolerate_outage(stream, 600.0)
         await asyncio.sleep(4 * tls_link.SILENT_MAX_S)
         while await stream.read():
             pass
@@ -66,10 +68,16 @@ async def send_through_a_cut(folder):
         net["lyon"].sites.serve("sink", sink)
         stream = await net["paris"].sites.open("lyon", "sink")
         await stream.write(bytes(2**25))
+        patient = await net["paris"].sites.open("lyon", "sink")
+        tolerate_outage(patient, 600.0)
         drop = "add table ip cut; add chain ip cut in { type filter hook input priority 0; policy drop; }"
         await asyncio.to_thread(subprocess.run, ["nft", drop], check=True)
+        sending = asyncio.create_task(patient.write(bytes(2**25)))
         with pytest.raises(Unreachable, match="connection was lost"):
             await stream.write(bytes(2**25))
+        assert not (await asyncio.wait([sending], timeout=2 * tls_link.SILENT_MAX_S))[0]
+        await asyncio.to_thread(subprocess.run, ["nft", "delete table ip cut"], check=True)
+        await sending
 
 
 if __name__ == "__main__":

@@ -158,3 +158,16 @@ async def test_refusals_come_before_any_installation(tmp_path, monkeypatch):
             await net.upgrade()
         assert not net.done
         assert await net.upgrade("paris") == "all hosts run luc 2"
+
+
+@in_loop
+async def test_a_piece_whose_answer_was_lost_is_not_sent_again(tmp_path, monkeypatch):
+    def lose_answer():
+        net.after_order = lambda: None
+        raise Unreachable("h2 did not answer")
+
+    async with three_sites(tmp_path, monkeypatch) as net:
+        for offset, data in enumerate((b"a", b"b")):
+            net.after_order = lose_answer
+            await net["paris"].call(r.SendPackage("h2", offset, data))
+        assert (net.hosts["paris", "h2"]._folder / FILE).read_bytes() == b"ab"

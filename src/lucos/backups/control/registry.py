@@ -108,17 +108,6 @@ async def attempt(agent: AgentContext, target: str, name: str, *, manual: bool =
         await note(lambda s: s.succeeded(began_s))
 
 
-async def await_backups(agent: AgentContext, ve: str, tell: Tell) -> bool:
-    """Wait until no backup of the VE runs. Returns whether one did."""
-    waited = False
-    async for _ in Attempts(POLL):
-        if not (busy := [state.target for state, runs in await states(agent) if runs and state.name == ve]):
-            break
-        waited = True
-        await tell(f"waiting for the backup of {ve} to {listed(busy)}")
-    return waited
-
-
 async def luc_id(agent: AgentContext) -> str:
     """The id that labels this cluster's backups. A restored cluster gets a new one: the old may still run."""
     if not (found := await LUC_ID.records(agent)):

@@ -17,7 +17,6 @@ from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
 from lucos.agent.queries.trackers import survey_of
 from lucos.api import requests
-from lucos.backups.control.registry import await_backups
 from lucos.cluster.sites.copies.records import PROTECTED, RECOVERIES
 from lucos.cluster.sites.split.record import refuse_during_split
 from lucos.common.clock import unix_s
@@ -34,18 +33,6 @@ from lucos.model.ve.rename import Renamed
     requests.Rename, needs=Permission.OPERATE, owners=rule("name restart dry_run", target=Scope.target)
 )
 async def rename(context: Context, request: requests.Rename) -> Renamed:
-    ve = name_change(await survey_of(context.agent), request.target, request.name).old_ve
-    backups_ended = partial(await_backups, context.whole_agent, ve, partial(context.progress, ve))
-    await backups_ended()
-    while True:
-        try:
-            return await _rename(context, request)
-        except Refused:
-            if not await backups_ended():  # one may have started while the rename was queued
-                raise
-
-
-async def _rename(context: Context, request: requests.Rename) -> Renamed:
     agent, survey = context.whole_agent, await survey_of(context.agent)
     names = name_change(survey, request.target, request.name)
     ve = resolve_ve(survey, names.old_ve)
