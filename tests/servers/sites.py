@@ -183,14 +183,14 @@ def least_lease_s(guards, guests, over):
     return least_s
 
 
-def wait(what, condition):
+def wait(what, condition, timeout_s=PATIENCE_S):
     """Wait for a condition, whose commands may fail meanwhile."""
 
     def holds():
         with suppress(RuntimeError):
             return condition()
 
-    wait_until(holds, PATIENCE_S, what, poll_s=1.0)
+    wait_until(holds, timeout_s, what, poll_s=1.0)
 
 
 @pytest.fixture(scope="module")

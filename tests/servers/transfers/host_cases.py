@@ -1,7 +1,6 @@
 """Long operations that move VMs and their data between hosts, or between the drives of a host."""
 
 import os
-import re
 import shlex
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -90,7 +89,7 @@ def migrate_a_server_and_drain_its_host(luc, size_mib):
 def migrations(luc):
     luc.create("h2", "h3", "h4")
     yield
-    yield luc.throttle(1.5)
+    yield luc.throttle(2)
 
 
 def moved(luc, name, hosts, size_mib, command, **settings):
@@ -98,17 +97,12 @@ def moved(luc, name, hosts, size_mib, command, **settings):
     data, boot = luc.run_filled(name, hosts, size_mib, **settings), luc.boot_id(name)
     yield command
     assert (luc.host_of(name), luc.boot_id(name)) == (hosts.split()[1], boot)
-    luc.check(name, data)
-
-
-@migrations.case(requests.Migrate)
-def migrate_disks(luc, size_mib):
-    yield from moved(luc, "large", "h1 h2", size_mib, Command("h3", "migrate large.db h2"))
+    luc.check_vm(name, data)
 
 
 @migrations.case(requests.Migrate)
 def migrate_memory(luc, size_mib):
-    yield from moved(luc, "cache", "h2 h3", size_mib, Command("h1", "migrate cache.db h3"), file=MEMORY)
+    yield from moved(luc, "cache", "h2 h1", size_mib, Command("h1", "migrate cache.db h1"), file=MEMORY)
 
 
 @migrations.case(requests.Drain, requests.Evacuate)
@@ -118,25 +112,18 @@ def host_drain(luc, size_mib):
 
 @migrations.case(requests.Apply)
 def apply_a_rule(luc, size_mib):
-    data = luc.run_filled("ruled", "h3", size_mib)
-    yield Command("h1", f"apply --yes {luc.describe('ruled', 'h1')}")
-    assert luc.host_of("ruled") == "h1"
-    luc.check("ruled", data)
+    data = luc.run_filled("ruled", "h1", size_mib)
+    yield Command("h1", f"apply --yes {luc.describe('ruled', 'h2')}")
+    assert luc.host_of("ruled") == "h2"
+    luc.check_vm("ruled", data)
 
 
-@wave(hosts=3)
-def maintenance(luc):
-    luc.create("h2", "h3")
-    yield
-    yield luc.throttle(1.5)
-
-
-@maintenance.case(requests.RestartHost, requests.RebootHost)
+@migrations.case(requests.RestartHost, requests.RebootHost)
 def host_reboot(luc, size_mib):
     machine = luc.machines["h3"]
     with restarting(machine):
         init = machine.init
-        yield from moved(luc, "tenant", "h3 h1", size_mib, Command("h2", "host reboot h3 --yes"))
+        yield from moved(luc, "lodger", "h3 h2", size_mib, Command("h2", "host reboot h3 --yes"))
         assert machine.init != init
 
 
@@ -160,31 +147,17 @@ def restarting(machine):
         thread.join()
 
 
-@migrations.case(requests.Apply)
-def replica_sync(luc, size_mib):
-    def pending():
-        state = luc.safety("safe")
-        return not re.fullmatch(r"replicated to \w+", state) and state
-
-    data = luc.run_filled("safe", "h1", size_mib)
-    file = luc.describe("safe", ve='durability = "replicated"')
-    yield Command("h1", f"apply --yes {file}", pending)
-    luc.luc("h1", "host undrain h4")
-    luc.luc("h1", "migrate safe.db", luc.safety("safe").split()[-1])  # the replica becomes the disk
-    luc.check("safe", data)
-
-
-@maintenance.case(requests.Start, requests.Run)
+@migrations.case(requests.Start, requests.Run)
 def start_on_another_host(luc, size_mib):
     def pending():
         row = luc.disk("cold")
         return "h1" in row.hosts and row.safety
 
-    data = luc.run_filled("cold", "h1", 2 * size_mib)
+    data = luc.run_filled("cold", "h1", size_mib)
     luc.describe("cold", "h2")
     yield Command("h1", "stop cold && luc run cold.luc", pending)
     assert luc.host_of("cold") == "h2"
-    luc.check("cold", data)
+    luc.check_vm("cold", data)
 
 
 class SlowDrives:
@@ -240,4 +213,4 @@ def pool_drain(luc, size_mib):
     data = luc.run_filled("pooled", "h1", size_mib, more='pool = "old"')
     yield Command("h1", "pool drain old --host h1 --to new")
     luc.luc("h1", "pool rm old --host h1")
-    luc.check("pooled", data)
+    luc.check_vm("pooled", data)

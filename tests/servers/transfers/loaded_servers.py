@@ -1,5 +1,7 @@
 """Stock servers whose guests hold random data, which a test reads back after a transfer."""
 
+import hashlib
+import os
 import re
 import shlex
 from contextlib import contextmanager, suppress
@@ -15,6 +17,9 @@ from support.stock_debian import newest_package, with_package
 
 BOOT_DISK, DATA_DISK, MEMORY = "/dev/vda", "/dev/vdb", "/run/data"
 OFFSET_MIB = 64  # behind the mini guest's file system
+BLOCK_BYTES = (2 << 20) + 512
+"""Too long for compression to find its repeats, and never aligned alike, so that no two chunks are equal."""
+FIRST_BLOCK = OFFSET_MIB // 2
 VE = """\
 [ve]
 name = "{name}"
@@ -33,6 +38,14 @@ disk_gib = 2
 class Data(NamedTuple):
     file: str
     size_mib: int
+    md5: str
+
+
+class Blocks(NamedTuple):
+    """Copies of one random block. An emulated guest writes them with little CPU, and a host checks them."""
+
+    file: str
+    copies: int
     md5: str
 
 
@@ -79,7 +92,7 @@ class LoadedServers(Servers):
             self.luc(on, "apply --yes", self.describe(name, hosts, on=on, **settings))
 
     def wait_up(self, name, on="h1"):
-        wait(f"an answer of {name}", lambda: self.sh(on, f"luc exec {name} 'echo up'"))
+        wait(f"an answer of {name}", lambda: self.sh(on, f"luc exec {name} 'echo up'"), 4 * PATIENCE_S)
 
     def in_guest(self, name, line, on="h1"):
         return self.sh(on, f"luc exec --timeout {4 * PATIENCE_S:.0f} {name} {shlex.quote(line)}").strip()
@@ -95,8 +108,25 @@ class LoadedServers(Servers):
         return Data(file, size_mib, self.in_guest(name, f"{write} && {_md5(file, size_mib)}", on))
 
     def run_filled(self, name, hosts, size_mib, file=BOOT_DISK, on="h1", **settings):
-        self.run(name, hosts, on, memory_mib=128 + 2 * size_mib if file == MEMORY else 96, **settings)
-        return self.fill(name, size_mib, file, on)
+        self.run(name, hosts, on, memory_mib=112 + 2 * size_mib if file == MEMORY else 96, **settings)
+        dd, copies = f"dd bs={BLOCK_BYTES}", size_mib // 2
+        write = f"of={file} conv=notrunc,fsync"
+        direct = "" if file == MEMORY else "iflag=direct oflag=direct"
+        steps = (
+            f"{dd} if=/dev/urandom {write} seek={FIRST_BLOCK} count=1",
+            f"{dd} if={file} skip={FIRST_BLOCK} {write} seek={FIRST_BLOCK + 1} count={copies - 1} {direct}",
+            f"{dd} if={file} skip={FIRST_BLOCK} count=1 | busybox md5sum",
+        )
+        return Blocks(file, copies, self.in_guest(name, " && ".join(steps), on).split()[0])
+
+    def check_vm(self, name, blocks, on="h1"):
+        """The guest answers, and a new checkpoint has the blocks."""
+        self.wait_up(name, on)
+        if blocks.file == MEMORY:
+            place = f"bs={BLOCK_BYTES} skip={FIRST_BLOCK} seek={FIRST_BLOCK}"
+            self.in_guest(name, f"dd if={MEMORY} of={BOOT_DISK} {place} oflag=direct conv=fsync", on)
+        self.luc(on, f"checkpoint create {name}.db")
+        self.check_image(f"{name}.db", blocks, on)
 
     def check(self, name, data, on="h1"):
         """The guest reads the data back."""
@@ -104,12 +134,20 @@ class LoadedServers(Servers):
         assert self.in_guest(name, _md5(data.file, data.size_mib), on) == data.md5
 
     def write_file(self, host, file, size_mib):
-        """Write a raw disk file, with its data where `fill` puts it."""
-        write = f"dd if=/dev/urandom of={file} bs=1M seek={OFFSET_MIB} count={size_mib}"
-        return Data(BOOT_DISK, size_mib, self.sh(host, f"{write}; {_md5(file, size_mib)}").strip())
+        """Write blocks to a raw disk file."""
+        path, block, copies = self.home(host) / file, os.urandom(BLOCK_BYTES), size_mib // 2
+        path.touch()
+        with path.open("r+b") as disk:
+            disk.seek(FIRST_BLOCK * BLOCK_BYTES)
+            disk.writelines([block] * copies)
+        return Blocks(BOOT_DISK, copies, hashlib.md5(block).hexdigest())
 
-    def check_file(self, host, file, data):
-        assert self.sh(host, f"{_md5(file, data.size_mib)}; rm {file}").strip() == data.md5
+    def check_file(self, host, file, blocks):
+        with (path := self.home(host) / file).open("rb") as disk:
+            disk.seek(FIRST_BLOCK * BLOCK_BYTES)
+            found = {hashlib.md5(disk.read(BLOCK_BYTES)).hexdigest() for _ in range(blocks.copies)}
+        path.unlink()
+        assert found == {blocks.md5}
 
     def check_image(self, image, data, on="h1"):
         self.luc(on, "image export", image, f"{data.md5}.raw")

@@ -7,20 +7,18 @@
 from math import ceil
 
 import pytest
-from host_cases import debian, maintenance, migrations, retirement
+from host_cases import debian, migrations, retirement
 from loaded_servers import booted
 from site_cases import far_upgrade, sites, split, upgrade
-from store_cases import downloads, imports, uploads
+from store_cases import downloads, uploads
 from waves import OUTAGE_S
 
 WAVES = (
     debian,
     uploads,
     downloads,
-    imports,
     migrations,
     sites,
-    maintenance,
     retirement,
     split,
     upgrade,

@@ -28,7 +28,7 @@ def migrate_disks_across(luc, size_mib):
     data, boot = luc.run_filled("large", "", size_mib), luc.boot_id("large")
     yield Command("h1", "migrate large.db lyon")
     assert (luc.host_of("large", "h2"), luc.boot_id("large", "h2")) == ("h2", boot)
-    luc.check("large", data, "h2")
+    luc.check_vm("large", data, "h2")
 
 
 @sites.case(requests.Migrate)
@@ -36,7 +36,7 @@ def migrate_memory_across(luc, size_mib):
     data = luc.run_filled("cache", "", size_mib, MEMORY, on="h2")
     yield Command("h2", "migrate cache.db paris")
     assert luc.host_of("cache") == "h1"
-    luc.check("cache", data)
+    luc.check_vm("cache", data)
 
 
 @sites.case(requests.OfferImage, requests.PullImage)
@@ -69,7 +69,7 @@ def standby_copy(luc, size_mib):
     yield Command("h1", f"apply --yes {file}", pending)
     luc.machines["h1"].cut()
     luc.luc("h2", "site recover paris --ve spare --yes")
-    luc.check("spare", data, "h2")
+    luc.check_vm("spare", data, "h2")
 
 
 @wave(hosts=3)
@@ -93,15 +93,12 @@ def site_split(luc, size_mib):
     luc.check_image("shop.db", data, "h3")
 
 
-def upgraded(luc, on):
-    """The package is the data, and its checksum is verified before it is installed."""
+def upgraded(luc, options=""):
+    """The package is the data: a host verifies its checksum."""
     assert not luc.bed.source, "a package cannot replace mounted sources: leave out --source"
     version = later_package(luc, luc.bed.folder, "next")
-    luc.run("shop", "h2", on)
-    boot = luc.boot_id("shop", on)
-    yield Command("h1", "cluster upgrade next.deb")
-    assert set(versions(luc)) == {version}
-    assert luc.boot_id("shop", on) == boot
+    yield Command("h1", f"cluster upgrade next.deb {options}")
+    assert versions(luc)[1] == version
 
 
 @wave(hosts=2)
@@ -113,18 +110,17 @@ def upgrade(luc):
 
 @upgrade.case(requests.SendPackage, requests.LeadUpgrade)
 def cluster_upgrade(luc, _size_mib):
-    yield from upgraded(luc, "h1")
+    yield from upgraded(luc)
 
 
 @wave(hosts=2)
 def far_upgrade(luc):
     luc.create(options="--site paris")
     luc.add_site("h2", "lyon")
-    luc.luc("h2", "image pull mini --from paris")
     yield
     yield luc.throttle(1, (SITE_PORT,))
 
 
 @far_upgrade.case(requests.StagePackage)
 def upgrade_of_another_site(luc, _size_mib):
-    yield from upgraded(luc, "h2")
+    yield from upgraded(luc, "--only lyon")

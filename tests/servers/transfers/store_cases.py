@@ -3,6 +3,7 @@
 import re
 from contextlib import contextmanager
 from functools import cache
+from threading import Lock
 
 from loaded_servers import DATA_DISK, MEMORY
 from machines import TRANSFER_PORT
@@ -15,6 +16,7 @@ from support.images.minio import OWNER, running_minio
 OFFICE = "h4"
 """No host of the cluster. It has an S3 server, and a user who is logged in over HTTPS."""
 HTTPS_PORT = 7443
+_BACKING_UP = Lock()
 
 
 @contextmanager
@@ -42,15 +44,16 @@ def publish(luc, file, size_mib):
 
 
 def with_data_disk(luc, name, host, size_mib):
-    luc.run(name, host, more=f'[[disk]]\nname = "{name}"\nvm = "db"\nsize_gib = 1')
-    return luc.fill(name, size_mib, DATA_DISK)
+    disk = f'[[disk]]\nname = "{name}"\nvm = "db"\nsize_gib = 1'
+    return luc.run_filled(name, host, size_mib, DATA_DISK, more=disk)
 
 
-@wave(hosts=3)
+@wave(hosts=4)
 def uploads(luc):
     luc.create("h2", "h3")
-    yield
-    yield luc.throttle(2)
+    with office(luc) as ports:
+        yield
+        yield luc.throttle(3, ports, ["h1", "h2", "h3"]) + luc.throttle(1.5, ports, [OFFICE])
 
 
 @uploads.case(requests.Checkpoint)
@@ -62,10 +65,10 @@ def checkpoint_create(luc, size_mib):
 
 @uploads.case(requests.Suspend)
 def suspend(luc, size_mib):
-    data = luc.run_filled("sleeper", "h2", size_mib, MEMORY)
+    data = luc.run_filled("sleeper", "h2", size_mib // 2, MEMORY)
     yield Command("h2", "suspend sleeper")
     luc.luc("h1", "resume sleeper")
-    luc.check("sleeper", data, "h2")
+    luc.check_vm("sleeper", data, "h2")
 
 
 @uploads.case(requests.Stop)
@@ -79,7 +82,7 @@ def stop_to_the_store(luc, size_mib):
 def clone(luc, size_mib):
     data = luc.run_filled("original", "h1", size_mib)
     yield Command("h3", "clone original twin")
-    luc.check("twin", data)
+    luc.check_vm("twin", data)
 
 
 @uploads.case(requests.CreateTemplate)
@@ -123,36 +126,41 @@ def image_clone_of_a_seal(luc, size_mib):
     luc.check_image("unsealed", data)
 
 
-@wave(hosts=4)
-def imports(luc):
-    luc.create("h2", "h3")
-    with office(luc) as ports:
-        yield
-        yield luc.throttle(1.5, ports)
+@uploads.case(requests.Apply)
+def replica_sync(luc, size_mib):
+    def pending():
+        state = luc.safety("safe")
+        return not re.fullmatch(r"replicated to \w+", state) and state
+
+    data = luc.run_filled("safe", "h1", size_mib)
+    file = luc.describe("safe", ve='durability = "replicated"')
+    yield Command("h1", f"apply --yes {file}", pending)
+    luc.luc("h1", "migrate safe.db", luc.safety("safe").split()[-1])  # the replica becomes the disk
+    luc.check_vm("safe", data)
 
 
-@imports.case(requests.ImportImage)
+@uploads.case(requests.ImportImage)
 def import_by_socket(luc, size_mib):
     data = luc.write_file("h2", "local.raw", 2 * size_mib)
     yield Command("h2", "image import local.raw --name local")
     luc.check_image("local", data)
 
 
-@imports.case(requests.ImportImage)
+@uploads.case(requests.ImportImage)
 def import_by_url(luc, size_mib):
     data, url = publish(luc, "public.raw", size_mib)
     yield Command("h2", f"image import {url} --name public")
     luc.check_image("public", data)
 
 
-@imports.case(requests.ImportImage)
+@uploads.case(requests.ImportImage)
 def import_by_https(luc, size_mib):
     data = luc.write_file(OFFICE, "remote.raw", size_mib)
     yield Command(OFFICE, "image import remote.raw --name remote")
     luc.check_image("remote", data)
 
 
-@imports.case(requests.FetchImage)
+@uploads.case(requests.FetchImage)
 def image_fetch(luc, size_mib):
     data, url = publish(luc, "cloud.raw", size_mib)
     luc.luc("h1", "image source add cloud:1", url)
@@ -160,7 +168,7 @@ def image_fetch(luc, size_mib):
     luc.check_image("cloud-1", data)
 
 
-@imports.case()
+@uploads.case()
 def image_commit(luc, size_mib):
     data = luc.write_file("h1", "changes.raw", 2 * size_mib)
     luc.sh("h1", "truncate -r changes.raw served.raw; luc image import served.raw --name served")
@@ -171,7 +179,7 @@ def image_commit(luc, size_mib):
     luc.check_image("served", data, "h2")
 
 
-@imports.case(requests.RunBackup)
+@uploads.case(requests.RunBackup)
 def backup_create(luc, size_mib):
     data = luc.run_filled("saved", "h3", size_mib)
     yield Command("h1", "backup create saved")
@@ -187,21 +195,26 @@ def downloads(luc):
         yield
         luc.join("h3")
         for host in ("h1", "h2"):
-            luc.luc("h1", "host drain", host)
+            luc.client("h1").call(requests.Drain(host, wait=False))
         yield luc.throttle(4, ports, ["h3"]) + luc.throttle(1.5, ports, ["h1", "h2", OFFICE])
 
 
 def imported(luc, name, size_mib):
-    data = luc.write_file("h1", "new.raw", size_mib)
-    luc.sh("h1", f"luc image import new.raw --name {name}; rm new.raw")
+    data = luc.write_file("h1", f"{name}.raw", size_mib)
+    luc.sh("h1", f"luc image import {name}.raw --name {name}; rm {name}.raw")
     return data
 
 
+def backed_up(luc, size_mib):
+    """The data of the VE `lost`, which only the backup target has."""
+    with _BACKING_UP:
+        return _back_up(luc, size_mib)
+
+
 @cache
-def backed_up(luc, name, size_mib):
-    """Data that only the backup target has."""
-    data = luc.run_filled(name, "", size_mib)
-    luc.sh("h1", f"luc backup create {name}; luc rm {name} --yes; luc trash purge --yes")
+def _back_up(luc, size_mib):
+    data = luc.run_filled("lost", "", size_mib)
+    luc.sh("h1", "luc backup create lost; luc rm lost --yes; luc trash purge --yes")
     return data
 
 
@@ -238,35 +251,35 @@ def backup_restore(luc, size_mib):
         state = luc.ps()["lost.db"].backup
         return "needs the target" in state and state
 
-    data = backed_up(luc, "lost", size_mib)
+    data = backed_up(luc, size_mib)
     yield Command("h1", "backup restore lost", pending)
-    luc.check("lost", data)
+    luc.check_vm("lost", data)
 
 
 @downloads.case(requests.VerifyBackups)
 def backup_verify(luc, size_mib):
-    backed_up(luc, "lost", size_mib)
+    backed_up(luc, size_mib)
     yield Command("h2", "backup verify lost")
 
 
 @downloads.case(requests.ReadBackup)
 def backup_export(luc, size_mib):
-    data = backed_up(luc, "lost", size_mib)
+    data = backed_up(luc, size_mib)
     yield Command("h2", "backup export lost.db lost.raw")
     luc.check_file("h2", "lost.raw", data)
 
 
 @downloads.case(requests.Resume)
 def resume_on_another_host(luc, size_mib):
-    data = luc.run_filled("sleeper", "", size_mib, MEMORY)
+    data = luc.run_filled("sleeper", "", size_mib // 2, MEMORY)
     luc.luc("h1", "suspend sleeper")
     yield Command("h1", "resume sleeper")
-    luc.check("sleeper", data)
+    luc.check_vm("sleeper", data)
 
 
 @downloads.case(requests.Restore)
 def checkpoint_restore(luc, size_mib):
-    data = luc.run_filled("point", "", size_mib, MEMORY)
+    data = luc.run_filled("point", "", size_mib // 2, MEMORY)
     luc.sh("h1", "luc checkpoint create point --memory; luc stop point")
     yield Command("h2", "checkpoint restore point --yes")
-    luc.check("point", data)
+    luc.check_vm("point", data)

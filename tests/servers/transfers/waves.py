@@ -79,6 +79,7 @@ class Wave:
         cases, commands = {name: self.cases[name](luc, size_mib) for name in names}, {}
 
         def prepare(name):
+            say(f"preparing {name}")
             with results[name].catching():
                 commands[name] = next(cases[name])
 
@@ -86,15 +87,15 @@ class Wave:
             with results[name].catching():
                 if not results[name].error:
                     next(cases[name], None)
+                    say(f"{name} is verified")
 
         with ExitStack() as stack:
             scene = self._scene(luc)
             for generator in (scene, *cases.values()):
                 stack.callback(generator.close)
             next(scene)
-            for name in names:
-                say(f"preparing {name}")
-                prepare(name)
+            with ThreadPoolExecutor(self.hosts - 1) as threads:
+                [*threads.map(prepare, names)]
             _run_slowly(luc, commands, results, next(scene), lasts_s)
             for name in names:
                 verify(name)
