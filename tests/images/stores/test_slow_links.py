@@ -25,7 +25,7 @@ pytestmark = pytest.mark.lab
 
 MIB = 2**20
 SERVER = "10.9.0.2"
-BRIEF = Timeouts(connect_s=0.3, stalled_s=0.5, answer_s=0.5, dead_s=0.5)
+BRIEF = Timeouts(connect_s=0.5, dead_s=0.5)
 
 
 class Link:

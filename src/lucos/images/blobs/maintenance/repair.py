@@ -233,6 +233,7 @@ class _Repair:
 
     def _copy_chunks(self, keys: set[str]) -> None:
         """Copy under-replicated chunks, then count again, as a write needs only a quorum."""
+        self._blobs.intents.renew()
         if not (before := self._lacking(keys)):
             return
         unnamed = self._more_lost
