@@ -307,6 +307,7 @@ class TrackerContext:
                 overbook=overbook,
                 shutdown_s=shutdown_s,
                 by=self.by,
+                controller=bool(self.ticket and self.ticket.automatic) or UNSET,
             )
             for vm, action in actions.items()
         }

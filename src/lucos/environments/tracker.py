@@ -175,6 +175,19 @@ class _StillAtWork(Reminder, frozen=True):
     number: int
 
 
+def _ticket_for(asked: ForUser) -> Ticket:
+    ticket = partial(Ticket, automatic=asked.automatic, urgent=False)
+    match asked.request:
+        case ManageVms(verb=verb, target=target):
+            return ticket(switches=[target], urgent=verb in ("kill", "remove"))
+        case SwitchVe(ve=ve, restart=vms):
+            return ticket(switches=vms or [ve])
+        case RestoreVe(ve=ve):
+            return ticket(switches=[ve])
+        case _:
+            return ticket(switches=())
+
+
 class Environments(Actor):
     def __init__(
         self, world: World, volumes: VolumeSettings | None = None, boot_hold: BootHold | None = None
@@ -229,8 +242,7 @@ class Environments(Actor):
         self.world.send(sender, await self._ctx.surveyor.part(request))
 
     async def _answer_user(self, asked: ForUser, request: Any, sender: str) -> None:
-        kills = isinstance(request, ManageVms) and request.verb == "kill"
-        ticket = self._tickets[request.call_id] = Ticket(automatic=asked.automatic, urgent=kills)
+        ticket = self._tickets[request.call_id] = _ticket_for(asked)
         ctx = self._ctx.for_user(asked.user, ticket, confined=asked.confined, owner=asked.owner)
         await self._answer(ctx, request, sender)
         self._tickets.pop(request.call_id, None)

@@ -39,6 +39,7 @@ class Execute(Message, frozen=True):
     suspension is a violation. `image` is as in `Perform`. `overbook` admits a VM although CPU is short,
     unless a rule forbids that. `returns` marks a VM that continues on its host after that host was down.
     `shutdown_s` overrides the VM's shutdown timeout. Earlier releases ignore `arrival`, and boot the VM.
+    `controller`: `by` names a controller, such as power saving.
     """
 
     call_id: int
@@ -54,6 +55,12 @@ class Execute(Message, frozen=True):
     shutdown_s: float = 0.0
     by: By = UNSET
     arrival: Arrival | UnsetType = UNSET
+    controller: bool | UnsetType = UNSET
+
+    @property
+    def automatic(self) -> bool:
+        """Whether no user asked for the action."""
+        return bool(self.controller or not self.by)
 
     @property
     def brings(self) -> bool:

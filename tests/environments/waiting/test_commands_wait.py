@@ -126,6 +126,22 @@ def test_commands_continue_in_the_order_of_their_arrival(story):
     assert [call for call in story.client.answers if call in calls] == calls
 
 
+def test_a_start_does_not_overtake_a_waiting_stop(story):
+    calls = (
+        migrate(story),
+        ask(story, COMMANDS["stop"]),
+        ask(story, partial(SwitchVe, ve="shop", event="start")),
+    )
+    assert all(succeeded(story.wait(call)) for call in calls)
+    assert story.where("shop.db")
+
+
+def test_a_migration_for_power_saving_yields(story):
+    migration = ask(story, partial(MoveVm, vm="shop.db", node="h3"), automatic=True)
+    assert succeeded(story.wait(ask(story, COMMANDS["checkpoint"])))
+    assert "a command goes first" in story.wait(migration).outcomes[0].error
+
+
 def test_a_cancelled_command_never_runs(story):
     migration, stop = migrate(story), ask(story, COMMANDS["stop"])
     story.client.tell("h1", ENVIRONMENTS, lambda _: Withdraw(stop))

@@ -256,7 +256,9 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
         while not moving.done():  # the migration may not have started yet
             going = ""
             with suppress(Unreachable):
-                going = moves_of(await survey_of(context.agent, ve_of(full))).get(full, "")
+                survey = await survey_of(context.agent, ve_of(full))
+                if going := moves_of(survey).get(full, ""):
+                    source = locations(survey)[full]  # the request may have waited for another migration
             await abort_moves(context, source, [full] if going and (site or node in ("", going)) else [])
         (outcome,) = await moving
     finally:

@@ -38,7 +38,7 @@ def check_still(
         if view.doing in _ACTIVITIES:
             found[vm] = _ACTIVITIES[view.doing]
         elif view.parked:
-            found[vm] = "is suspended until its host has free capacity"
+            found[vm] = "is suspended until its host has free capacity; luc kill does not wait"
         elif view.migrating_to:
             crosses = "/" in view.migrating_to
             aborted = crosses or view.automatic or move_cost(view.instance, view.migrating_to).large

@@ -9,9 +9,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import product, takewhile
 from math import inf
 from typing import TypeVar
 
@@ -44,13 +44,20 @@ class Withdrawn(Busy):
 
 
 class Ticket:
-    """A request that may wait. An `automatic` one aborts nothing. An `urgent` one overtakes the others."""
+    """A request that may wait. An `automatic` one aborts nothing. An `urgent` one overtakes the others.
 
-    def __init__(self, *, automatic: bool = False, urgent: bool = False) -> None:
-        self.automatic, self.urgent = automatic, urgent
+    `switches` has the VE or the VMs whose power state it changes. Such requests keep their order.
+    """
+
+    def __init__(self, *, automatic: bool, urgent: bool, switches: Collection[str]) -> None:
+        self.automatic, self.urgent, self.switches = automatic, urgent, switches
         self.withdrawn = False
         self.waited_s = 0.0
         self._wake: Callable[[], None] = lambda: None
+
+    def follows(self, earlier: Ticket) -> bool:
+        pairs = product(self.switches, earlier.switches)
+        return not self.urgent and any(f"{a}.".startswith(f"{b}.") or b.startswith(f"{a}.") for a, b in pairs)
 
     def withdraw(self) -> None:
         self.withdrawn = True
@@ -84,6 +91,9 @@ class RequestQueue:
         """Repeat `attempt` while it raises `Occupied`. `recheck` gets the subject before each repetition."""
         wait = Wait(self._world.now_s())
         try:
+            for earlier in takewhile(lambda each: each.ticket is not ticket, self._waiters):
+                if earlier.ahead_until_s == inf and ticket.follows(earlier.ticket):
+                    raise earlier.obstacle
             return await attempt()
         except Occupied as obstacle:
             waiter = _Waiter(ticket, obstacle)

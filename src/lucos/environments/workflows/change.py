@@ -208,6 +208,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
     moving = {step.action.vm for step in request.plan.actions if isinstance(step.action, Migrate)}
     for name in sorted({*map(ve_of, moving)}):
         check_no_checkpoint(survey, name, moving)
+        check_still(survey, name, moving)
     if not moving:
         request = replace(request, plan=_on_present_hosts(request.plan, locations(survey)))
     known = find_ve(survey, request.ve.name)

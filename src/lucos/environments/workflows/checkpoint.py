@@ -297,15 +297,18 @@ async def with_renewals(ctx: TrackerContext, where: Mapping[str, str], hold: int
 
 
 async def _record(ctx: TrackerContext, checkpoint: VeCheckpoint) -> None:
+    name = checkpoint.ve.name
     try:
         # Its number may have been taken, and freed again, during the upload.
-        is_next = next_number(await read(ctx.calls, checkpoint.ve.name)) <= checkpoint.number
-        counts = is_next and await write(ctx.calls, checkpoint)
-        why = "VMs were started again meanwhile, or another checkpoint came first"
+        later = [each for each in await read(ctx.calls, name) if each.number >= checkpoint.number]
+        if not later and await write(ctx.calls, checkpoint):
+            return
     except LucError as error:
-        counts, why = False, error.message
-    if not counts:
-        raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
+        raise OperationFailed(f"the checkpoint was not recorded: {error.message}", hint="try again") from None
+    if later and all(each.disks for each in later):
+        raise Occupied(name, f"another checkpoint of {name} came first")
+    why = "VMs were started again meanwhile, or another checkpoint came first"
+    raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
 
 
 async def remove_checkpoint(ctx: TrackerContext, request: RemoveCheckpoint) -> tuple[Outcome, ...]:

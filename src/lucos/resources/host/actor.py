@@ -201,6 +201,7 @@ class Host(Actor):
                 self._wait()
             case Beat():
                 self._leases.beat()
+                self._watch_arrivals()
             case Tick() if self._settings.notices:
                 self._ticks.came()
                 self._monitor.quiet = False
@@ -315,7 +316,6 @@ class Host(Actor):
             return
         self._sampled_s = self.world.now_s()
         self._inventory.update(answer, self._sampled_s)
-        self._abort_abandoned()
         self._leases.poll()
         self._platforms.tell()
         self._heartbeats.poll()
@@ -323,10 +323,13 @@ class Host(Actor):
         self._poll()
         self._report_flights()
 
-    def _abort_abandoned(self) -> None:
-        """An incoming VM whose source is silent names this host as an owner, which blocks its failover."""
+    def _watch_arrivals(self) -> None:
+        """A leased VM whose source is silent names this host as an owner, which blocks its failover."""
+        now_s = self.world.now_s()
         for vm, reservation in self._inventory.reservations.items():
-            if reservation.expires_s < self.world.now_s() and self._leases.holds(vm):
+            if reservation.spec.leased and not self._leases.lasts:  # this host is the one that is cut off
+                self._inventory.prolong(vm, now_s + RESERVATION_S)
+            elif reservation.spec.leased and reservation.expires_s < now_s:
                 self.world.send(HYPERVISOR, AbortMigration(vm))
 
     def _wait(self) -> None:
@@ -497,7 +500,7 @@ class Host(Actor):
         instance = self._inventory.instance(sample, self.world.now_s())
         cost = move_cost(instance, action.destination)
         flight = self._flights[action.vm]
-        flight.long, flight.automatic = cost.large, not order.by
+        flight.long, flight.automatic = cost.large, order.automatic
 
         def reserved(answer: Reserved | None) -> None:
             if answer and answer.ok and not answer.keeps_rules and self._inventory.node.kept_terms.binding:
@@ -594,7 +597,9 @@ class Host(Actor):
                 self._precedence.abort(vm, why)
 
         there = address(flight.destination, HOST)
-        self.world.send(there, Prolong(vm, RESERVATION_S))
+        # The reservation outlasts this host's patience, unless it would delay the VM's failover.
+        leased = vm in self._inventory.traits.leased
+        self.world.send(there, Prolong(vm, RESERVATION_S + (0.0 if leased else DESTINATION_SILENCE_S)))
         if not flight.probing:
             flight.probing = True
             self._calls.ask(there, AskRoom, DESTINATION_SILENCE_S, probed, self._settings.reserve_timeout_s)

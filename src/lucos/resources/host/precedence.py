@@ -51,7 +51,7 @@ class Precedence:
         if not (work := self._work_before(order, vm)):
             return False
         flight = self._flights.get(vm)
-        of_command = bool(order.by) if isinstance(order, Execute) else not isinstance(order, Hold)
+        of_command = not order.automatic if isinstance(order, Execute) else not isinstance(order, Hold)
         # A workflow holds its VE's lock, which failovers need. So it does not even wait for a drain.
         may_wait = self._inventory.node.draining and actor_of(sender) != ENVIRONMENTS
         if flight and flight.automatic and of_command and not may_wait:
@@ -78,6 +78,10 @@ class Precedence:
         if isinstance(order, Execute) and isinstance(order.action, Migrate | Suspend):
             if doing := self._flights.doing(vm):
                 return f"is busy: {doing} is under way"
-            if not order.by and vm in self._yielded_s and self._world.now_s() < self._yielded_s[vm] + YIELD_S:
+            if (
+                order.automatic
+                and vm in self._yielded_s
+                and self._world.now_s() < self._yielded_s[vm] + YIELD_S
+            ):
                 return "is kept here for a command" if isinstance(order.action, Migrate) else ""
         return ""
