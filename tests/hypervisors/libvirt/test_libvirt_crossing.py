@@ -153,6 +153,7 @@ def test_a_writing_guest_runs_only_where_the_decision_says(play, monkeypatch):
         assert (await client.ask(ContinueVm, VM, "wrong")).ok
         with monkeypatch.context() as patch:
             patch.setattr(transfer, "SILENT_S", 5.0)
+            patch.setattr(transfer, "SILENCES_MAX", 2)
             patch.setattr(cells, "passing_bytes", 8 << 20)
             assert "stopped answering" in (await cells.send("h1", "cut")).error
         await cells.more_flushes()

@@ -34,7 +34,7 @@ from lucos.images.drive import unreserved_bytes
 from lucos.model.vm.pools import PoolDisk, PoolRow
 
 POLL_S = 3.0
-RETRY_S, RETRY_FACTOR = 15.0, 10.0
+RETRY_S, RETRY_FACTOR, RETRY_MAX_S = 15.0, 10.0, 3600.0
 """After a failure a move pauses for `RETRY_S`, plus this multiple of the time that it took."""
 
 log = logging.getLogger(__name__)
@@ -139,7 +139,8 @@ class PoolMover:
                     self._attend(partial(self._move, kind, folder), keys, name)
             except (LucError, OSError) as error:
                 why = error.message if isinstance(error, LucError) else str(error.strerror)
-                self._failed[name] = why, monotonic() + RETRY_S + RETRY_FACTOR * (monotonic() - began_s)
+                pause_s = min(RETRY_S + RETRY_FACTOR * (monotonic() - began_s), RETRY_MAX_S)
+                self._failed[name] = why, monotonic() + pause_s
             self._sweep()
 
     def _repeat(self, work: Callable[[], None]) -> None:

@@ -18,7 +18,7 @@ from lucos.common.errors import Forbidden, OperationFailed, Refused
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.libvirt.crossing import qemu
 from lucos.hypervisors.libvirt.crossing.holds import Holds
-from lucos.hypervisors.libvirt.crossing.transfer import Stream, Transfer, heartbeat
+from lucos.hypervisors.libvirt.crossing.transfer import Stream, Transfer
 from lucos.hypervisors.libvirt.domains import Call
 from lucos.hypervisors.libvirt.xml.arrival import addresses_of
 from lucos.hypervisors.settings import HypervisorSettings
@@ -102,7 +102,7 @@ class Crossings:
             transfer = stack.enter_context(closing(await self._transfer(vm)))
             memory = await self.connect(request, Opening(vm, request.key, "memory"))
             stack.push_async_callback(memory.close)
-            await heartbeat(memory)  # the target is ready for the second stream
+            await transfer.heartbeat(memory)  # the target is ready for the second stream
             disks = await self.connect(request, Opening(vm, request.key, "disks"))
             stack.push_async_callback(disks.close)
             paused_ms = await transfer.send(memory, disks, begin, tell)

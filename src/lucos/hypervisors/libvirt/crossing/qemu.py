@@ -69,6 +69,7 @@ def progress(domains: Domains, vm: str) -> MigrationProgress | None:
         rounds=ram["dirty-sync-count"],
         sent_mib=ram["transferred"] / _MIB,
         dirty_mibps=ram["dirty-pages-rate"] * ram["page-size"] / _MIB,
+        can_wait=job.get("status") == "active",
     )
 
 

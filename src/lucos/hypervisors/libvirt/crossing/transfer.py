@@ -18,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.disks.migration.frames import HEADER, body_bytes, content, frame
 from lucos.disks.migration.tunnel import MEETING, meeting_name
@@ -25,14 +27,14 @@ from lucos.disks.mirrors.transfer import Throttle
 from lucos.disks.service.qemu_user import known_user, reserve
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.hypervisors.libvirt.crossing import qemu
-from lucos.hypervisors.libvirt.domains import Call
+from lucos.hypervisors.libvirt.domains import Call, Domains
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.hypervisors.timeouts import Pace, Step
-from lucos.model import VmSpec
+from lucos.hypervisors.timeouts import NOTICE_S, STANDSTILL_S, Pace, Step
+from lucos.model import VmSpec, VmState
 
 HEARTBEAT_S, SILENT_S = 1.0, 15.0
-SILENCES_MAX = 4
-"""While only disks are copied, the guest cannot be paused, so a short cut need not waste the copy."""
+SILENCES_MAX = round(STANDSTILL_S / SILENT_S)
+"""An outage does no harm until the guest is paused for the switchover."""
 _POLL_S = 0.25
 _READ_BYTES = 1 << 20
 _ALIVE, _COMPLETE = b".", b"!"
@@ -64,17 +66,6 @@ async def together(
         raise errors.exceptions[0] from None
 
 
-async def heartbeat(memory: Stream, patient: Callable[[], bool] = lambda: False) -> bytes:
-    for _ in range(SILENCES_MAX):
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SILENT_S):
-                if data := await memory.read():
-                    return data
-        if not patient():
-            break
-    raise Unreachable("the other site stopped answering", hint="luc site ls shows its state")
-
-
 class Transfer:
     """One end of a crossing. `uuid` names the domain."""
 
@@ -87,11 +78,11 @@ class Transfer:
         self._disks_path = str(settings.disks_socket.with_name("leaving") / secrets.token_hex(8))
         self._memory_path = str(MEETING / meeting_name(spec.id, uuid, settings.seen_from_here(str(MEETING))))
         self._loop = asyncio.get_running_loop()
-        self._threads = ThreadPoolExecutor(4, "crossing")
+        self._threads = ThreadPoolExecutor(6, "crossing")
         self._throttle = Throttle(settings.bandwidth_mibps * 2**20)
         self._in_sync = asyncio.Event()
         self._pace: Pace | None = None
-        self._paused_s = 0.0
+        self._paused_s, self._heard_s = 0.0, time.monotonic()
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
@@ -114,11 +105,34 @@ class Transfer:
         )
         return 1000 * (time.monotonic() - self._paused_s)
 
+    async def heartbeat(self, memory: Stream) -> bytes:
+        with suppress(TimeoutError):
+            if data := await self._patiently(memory.read(), SILENT_S):
+                self._heard_s = time.monotonic()
+                return data
+        raise Unreachable("the other site stopped answering", hint="luc site ls shows its state")
+
+    async def _patiently(self, work: Coroutine[Any, Any, T], paused_timeout_s: float) -> T:
+        """Await `work`. Raises `TimeoutError`: soon if the guest is paused for the switchover."""
+        task = asyncio.create_task(work)
+        try:
+            for _ in range(SILENCES_MAX):
+                if (await asyncio.wait({task}, timeout=paused_timeout_s))[0]:
+                    return task.result()
+                # libvirt knows the state without QEMU, which does not answer while its last write blocks.
+                if self._pace and await self._ask(Domains.state) is not VmState.RUNNING:
+                    break
+            raise TimeoutError
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
     async def _await_confirmation(self, link: Stream) -> None:
-        while not ((await heartbeat(link, lambda: not self._pace)).endswith(_COMPLETE) and self._paused_s):
+        while not ((await self.heartbeat(link)).endswith(_COMPLETE) and self._paused_s):
             pass
 
     async def _watch(self, tell: Callable[[Step], None]) -> None:
+        step = Step("copying its disks")
         while not self._paused_s:
             backlog = await self._in_thread(self._disks.backlog, self._disks_path)
             self._in_sync.set() if backlog.in_sync else self._in_sync.clear()
@@ -127,9 +141,11 @@ class Transfer:
                 progress = await self._ask(qemu.progress)
                 self._pace.poll(time.monotonic(), progress)
                 if progress:
-                    tell(Step(str(progress), progress.sent_mib))
+                    step = self._pace.step(time.monotonic(), progress)
             else:
-                tell(Step("copying its disks", backlog.done_bytes / 2**20, backlog.total_bytes / 2**20))
+                step = Step("copying its disks", backlog.done_bytes / 2**20, backlog.total_bytes / 2**20)
+            silent = time.monotonic() - self._heard_s > NOTICE_S
+            tell(replace(step, obstacle="the other site does not answer") if silent else step)
             await asyncio.sleep(_POLL_S)
         await asyncio.sleep(2 * SILENT_S)
         raise OperationFailed("the other site takes too long to confirm the last writes")
@@ -148,8 +164,7 @@ class Transfer:
                 await self._in_sync.wait()  # a backlog of the disks would prolong the guest's pause
                 packed = await self._in_thread(frame, data)
                 try:
-                    async with asyncio.timeout(2 * SILENT_S):  # the guest may be paused already
-                        await link.write(packed)
+                    await self._patiently(link.write(packed), 2 * SILENT_S)
                 except TimeoutError:
                     raise OperationFailed("the other site accepts no more memory") from None
                 await self._limit_rate(len(packed))
