@@ -103,6 +103,7 @@ def test_a_guest_keeps_every_write_through_two_migrations_and_a_cut():
             attempt = thread.submit(story.migrate, away, "s1")
             wait_until(lambda: attempt.done() or sends_memory(away), PATIENCE_S, "the memory transfer")
             lab_cut(name, ["s2"])
+            story.call(away, requests.Migrate(story.vm, away.name))  # else it waits for minutes
             assert not attempt.result().ok
         story.writer("s2")
         lab_heal(name)

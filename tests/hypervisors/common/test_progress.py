@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from math import inf
+from threading import Event
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock
@@ -17,6 +18,7 @@ from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.hypervisors.common.migration import Migrations
 from lucos.hypervisors.common.progress import ProgressMonitor
 from lucos.hypervisors.timeouts import STANDSTILL_S, MigrationProgress, StallDetector, Step
+from lucos.lab.processes import PATIENCE_S
 from lucos.model import DataDisk, Migrate, VmSpec
 from support.virtual_time import in_virtual_time
 
@@ -150,7 +152,7 @@ async def move_large(trouble: Callable[[float], float], told: list[str]) -> tupl
 
 def test_all_disks_are_copied_in_turn_before_the_memory() -> None:
     def restart(now_s: float) -> float:
-        if 100 < now_s < 130:
+        if 100 < now_s < 340:
             raise Unreachable("the disk service restarts")
         return now_s
 
@@ -158,6 +160,9 @@ def test_all_disks_are_copied_in_turn_before_the_memory() -> None:
     (why, disks), took_s = in_virtual_time(move_large(restart, told))
     assert (why.endswith("the destination is full"), int(took_s)) == (True, 3600)
     assert any(text.startswith("copying disk 2 of 2: 50 % of 4") for text in told)
+    assert any(
+        text.startswith("waiting: the disk service restarts (copying disk 1 of 2: 5 %") for text in told
+    )
     asked = [each.args for each in disks.precopy.call_args_list]
     assert asked[:2] == [(VM.id, "there", 100 << 20)] * 2
     assert asked[-2:] == [(VM.id, "there", 100 << 20), ("data", "there", 100 << 20)]
@@ -202,6 +207,42 @@ async def end_a_move(how: str) -> Any:
     await getattr(migrations, how)(VM.id)
     await asyncio.wait({move})
     return move.exception()
+
+
+@pytest.mark.parametrize("early", [True, False])
+def test_an_abort_does_not_wait_for_a_dead_destination(early: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lucos.hypervisors.common.migration._CLEANUP_S", 0.0)
+    asked, answered, kept, disks = Event(), Event(), Event(), MagicMock()
+    disks.elsewhere_bytes.return_value = None
+    disks.precopy.side_effect = lambda *_: asked.set() or answered.wait(PATIENCE_S)
+    disks.keep.side_effect = lambda *_: kept.set()
+
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        return what(SimpleNamespace(abort=str, uuid=str, spec_of=lambda _: VM))
+
+    async def story() -> None:
+        unused: Any = MagicMock()
+        migrations = Migrations(unused, call, unused, unused, disks)
+        migrations.begin(VM.id)
+        move = asyncio.create_task(migrations.run(VM.id, Perform(1, Migrate(VM.id, "h2", "h3"))))
+        if not early:
+            await asyncio.to_thread(asked.wait, PATIENCE_S)
+        await migrations.cancel(VM.id)
+        with pytest.raises(OperationFailed, match="aborted before it began"):
+            await move
+        assert not (asked if early else kept).is_set()
+        answered.set()
+        assert await asyncio.to_thread(kept.wait, PATIENCE_S)
+        migrations.close()
+
+    asyncio.run(story())
+
+
+def test_progress_reads_well_on_a_slow_link() -> None:
+    detector, step = StallDetector(0.0, 0.0), Step("copying", 40.0, 2.0**20)
+    detector.poll(0.0, replace(step, done_mib=0.0))
+    assert detector.poll(100.0, step) == "copying: 0 % of 1.0 TiB, 0.4 MiB/s, 30 days left"
+    assert detector.poll(220.0, step) == "copying: 0 % of 1.0 TiB, no progress for 2 min"
 
 
 def test_a_cancelled_move_blames_no_host() -> None:

@@ -38,13 +38,16 @@ def stores(store, tmp_path_factory):
 
 
 class Wire(SocketStream):
-    """Falls silent when the driver's `passing_bytes` are used up."""
+    """Falls silent when the driver's `passing_bytes` are used up, and once for `outage_s` amid the memory."""
 
     async def write(self, data):
         self.driver.sent_bytes[self.name] += len(data)
         self.driver.passing_bytes -= len(data)
         if self.driver.passing_bytes < 0:
             await asyncio.Future()
+        if self.driver.outage_s and self.name[1] == "memory" and self.driver.sent_bytes[self.name] > 1 << 20:
+            await asyncio.sleep(self.driver.outage_s)
+            self.driver.outage_s = 0.0
         await super().write(data)
 
 
@@ -56,6 +59,7 @@ class Cells(LibvirtDriver):
         self.client, self.serving, self.passing_bytes = Client(self), [], 2**60
         self.connected, self.sent_bytes = asyncio.Event(), Counter()
         self.connected.set()
+        self.outage_s = 0.0
         (folder / "console").mkdir()
         for host in OTHER:
             (folder / host).mkdir()
@@ -136,6 +140,19 @@ def play(hosts, tmp_path, runner):
             await asyncio.gather(*cells.serving, return_exceptions=True)
 
     return lambda scenario: runner.run(whole(scenario))
+
+
+def test_the_memory_crosses_through_an_outage(play):
+    async def scenario(cells, client):
+        spec = await client.boot("blocks")
+        await cells.guest_up()
+        cells.outage_s = 2.5 * transfer.SILENT_S
+        await cells.transfer(spec, "h1", "slow")
+        await cells.decide("h2", "slow")
+        await cells.more_flushes()
+        assert not cells.outage_s
+
+    play(scenario)
 
 
 def test_a_writing_guest_runs_only_where_the_decision_says(play, monkeypatch):
