@@ -266,6 +266,22 @@ def test_a_transfer_allows_checkpoints_but_no_pause_of_the_target():
     play(story)
 
 
+def test_commands_wait_for_a_hand_over():
+    async def story(history):
+        paris, link = history.agent("paris"), history.luc.fleet.host("h5").receiving
+        assert (await paris.call(requests.Migrate("shop.db", "lyon/h4"))).ok
+        await history.wait(2.0)
+        assert (await history.agent("lyon").call(requests.Migrate("shop.db", "paris"))).ok
+        await history.wait(2.0)
+        link.capacity_mibps = 1.0
+        moving = await start_transfer(history)
+        assert await history.type("paris", requests.Stop("shop"))
+        assert (await moving).ok
+        assert not history.site_of("shop.db")
+
+    play(story)
+
+
 def test_a_vm_in_doubt_does_not_hold_up_the_checkpoints_of_others():
     async def story(history):
         await cut_at_the_commit(history)

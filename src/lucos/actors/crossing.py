@@ -110,6 +110,7 @@ class SendVm(Message, frozen=True):
 
     After a success the guest is paused, and the target has its memory and has flushed all its blocks.
     `address` is that host's site link, if known. `AbortMigration` makes the transfer fail.
+    An `automatic` transfer yields to commands.
     """
 
     call_id: int
@@ -118,6 +119,7 @@ class SendVm(Message, frozen=True):
     cell: str
     host: str
     address: str = ""
+    automatic: bool = False
 
 
 class ContinueVm(Message, frozen=True):

@@ -19,7 +19,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.peers import Peer
 from lucos.lab.processes import PATIENCE_S, wait_until
-from support.images.disk_hosts import Host, hurry
+from support.images.disk_hosts import ACTIONS, Host, VmHistory, hurry
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import read
 
@@ -194,3 +194,23 @@ def test_the_first_sync_of_a_replica_resumes(story: Story, monkeypatch: pytest.M
     assert story.h1.replica("a") == "h2"
     story.migrate()
     assert story.cable.carried_bytes < 1.3 * SIZE
+
+
+class AbortedMigrations(VmHistory):
+    actions = ACTIONS | {"abort_migration": 20, "migrate": 10}
+
+    def abort_migration(self) -> None:
+        target = self.other()
+        for name in self.names.values():
+            self.precopy(name, target)
+            self.write()
+            self.host.disks.outgoing.keep(name, target.address)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", range(10))
+def test_resumed_copies_are_exact_amid_other_faults(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(AbortedMigrations(Random(seed), tmp_path, monkeypatch)) as history:
+        history.run()

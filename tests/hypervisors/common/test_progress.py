@@ -211,6 +211,7 @@ async def end_a_move(how: str) -> Any:
 
 @pytest.mark.parametrize("early", [True, False])
 def test_an_abort_does_not_wait_for_a_dead_destination(early: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()  # with threads
     monkeypatch.setattr("lucos.hypervisors.common.migration._CLEANUP_S", 0.0)
     asked, answered, kept, disks = Event(), Event(), Event(), MagicMock()
     disks.elsewhere_bytes.return_value = None

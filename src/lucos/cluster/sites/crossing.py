@@ -12,9 +12,10 @@ from lucos.agent.context import AgentContext
 from lucos.agent.guests.streams import ByteStream
 from lucos.agent.queries.trackers import member_of
 from lucos.cluster.sites.handover.messages import ArrivalBroken
-from lucos.cluster.sites.link import LINK_OFFSET, decode
+from lucos.cluster.sites.link import LINK_OFFSET, decode, tolerate_outage
 from lucos.cluster.sites.service import CALL_S, Sites
 from lucos.common.errors import UnknownObject
+from lucos.disks.migration.tunnel import OUTAGE_S
 from lucos.hypervisors.adapters import Hypervisor
 from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
 from lucos.hypervisors.libvirt.crossing.crossings import Opening
@@ -33,6 +34,7 @@ def link_crossings(agent: AgentContext, sites: Sites, hypervisor: Hypervisor) ->
     async def connect(request: SendVm, opening: Opening) -> ByteStream:
         address = request.address or await sites.call(request.cell, LOCATE, request.host, str)
         stream = await sites.open(request.cell, STREAM, address)
+        tolerate_outage(stream, OUTAGE_S)
         try:
             await stream.write(msgspec.json.encode(opening))
         except BaseException:
@@ -43,6 +45,7 @@ def link_crossings(agent: AgentContext, sites: Sites, hypervisor: Hypervisor) ->
     async def accept(peer: str, stream: ByteStream) -> None:
         async with asyncio.timeout(CALL_S):
             opening = decode(await stream.read(), Opening)
+        tolerate_outage(stream, OUTAGE_S)
         await crossings.accept(peer, opening, stream)
 
     def broken(vm: str, crossing: Crossing) -> None:

@@ -581,7 +581,9 @@ class Host(Actor):
             if urgent := self._urgent.pop(vm, None):
                 self._execute(*urgent)
 
-        self._flights[vm] = Flight("migrate", "", f"{order.cell}/{order.host}", long=True)
+        self._flights[vm] = Flight(
+            "migrate", "", f"{order.cell}/{order.host}", long=True, automatic=order.automatic
+        )
         self._report_flights()
         self._calls.ask(
             HYPERVISOR, lambda c: msgspec.structs.replace(order, call_id=c), timeout_s, sent, told=reported

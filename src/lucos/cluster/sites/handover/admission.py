@@ -71,7 +71,18 @@ async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -
         raise from_wire(answer.kind, answer.error)
     place, load = (request.site.lower(), request.host), (instance.demand.cpu_pct, instance.disk_mib)
     key, backed_up = secrets.token_hex(16), await _is_backed_up(agent, spec)
-    return Offer(vm, key, span.id, span.revision, answer.machine, *place, *load, request.overbook, backed_up)
+    return Offer(
+        vm,
+        key,
+        span.id,
+        span.revision,
+        answer.machine,
+        *place,
+        *load,
+        request.overbook,
+        backed_up,
+        bool(request.by),
+    )
 
 
 async def _is_backed_up(agent: AgentComponents, spec: VmSpec) -> bool:
@@ -111,7 +122,8 @@ async def hosts_for(agent: AgentComponents, peer: str, offer: Offer) -> list[str
     if all(objections.values()):
         why = "; ".join([*objections.values()][:HOSTS_TRIED_MAX]) or "none answers"
         raise Refused(f"no host of {offer.site} takes {spec.id}: {why}", hint="luc host ls shows the hosts")
-    takers = [n for n, why in objections.items() if not why and (offer.overbook or hosts[n].busy < BUSY_MAX)]
+    urgent = offer.overbook or offer.by_user
+    takers = [n for n, why in objections.items() if not why and (urgent or hosts[n].busy < BUSY_MAX)]
     if not takers:
         raise Busy(f"the hosts of {offer.site} are busy with other migrations")
 

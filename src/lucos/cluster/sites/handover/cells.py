@@ -153,10 +153,9 @@ class SourceCell(AgentCell):
     async def send(self, move: Move) -> None:
         self._on_start()
         warming = asyncio.create_task(self._keep_warm(move.peer))
+        order = partial(SendVm, vm=move.vm, key=move.key, cell=move.peer, host=self.host)
         try:
-            sent = await performed(
-                self._agent, HOST, lambda c: SendVm(c, move.vm, move.key, move.peer, self.host)
-            )
+            sent = await performed(self._agent, HOST, partial(order, automatic=not self._offer.by_user))
         finally:
             warming.cancel()
         self._paused_s = now_s() - sent.downtime_ms / 1000

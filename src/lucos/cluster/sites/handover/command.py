@@ -5,12 +5,15 @@ from __future__ import annotations
 from lucos.actors.crossing import Machine
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.trackers import with_progress
+from lucos.agent.queries.trackers import survey_of
 from lucos.cluster.sites.handover.controller import ask_handover
 from lucos.cluster.sites.spans.members import add_member
+from lucos.cluster.sites.spans.waiting import HandoverWait
 from lucos.common.errors import Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import host_of, instances_of, resolve_ve, ve_of
+from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import check_movable
 from lucos.model import Outcome, VmState
 from lucos.resources.messages import MigrateToSite
@@ -46,6 +49,11 @@ async def destination_of(context: Context, survey: Surveyed, vm: str, name: str)
 
 
 async def migrate_to_site(context: Context, survey: Surveyed, vm: str, site: str, host: str) -> list[Outcome]:
+    wait, waited = HandoverWait(context, ve_of(vm), goes_first=True), False
+    while await wait.pause(vm, in_handover=bool(await MOVES.get(context.agent, vm))):
+        waited = True
+    if waited:
+        survey = await survey_of(context.agent, ve_of(vm))
     if vm in resolve_ve(survey, ve_of(vm)).off:
         raise Refused(f"{vm} is stopped", hint=f"{_RUNNING_ONLY}: luc start {vm}")
     source, instance = host_of(survey, vm), instances_of(survey)[vm]

@@ -20,7 +20,7 @@ _Key = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 class Offer(msgspec.Struct, frozen=True):
     """Answered by `Accepted`. An empty `host` is any host of `site`. `overbook` is as in `Execute`.
 
-    `backed_up`: the source makes scheduled backups of the VM.
+    `backed_up`: the source makes scheduled backups of the VM. `by_user`: busy hosts take it too.
     """
 
     vm: VmId
@@ -34,6 +34,7 @@ class Offer(msgspec.Struct, frozen=True):
     disk_mib: Annotated[int, Meta(ge=0, le=2**40)]
     overbook: bool
     backed_up: bool = False
+    by_user: bool = False
 
 
 class Accepted(msgspec.Struct, frozen=True):

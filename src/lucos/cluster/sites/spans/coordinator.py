@@ -25,6 +25,7 @@ from lucos.access.forwarding.origin import is_other_site
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.table import answer
 from lucos.api.requests import GetPart, RecordPart, Request
+from lucos.cluster.sites.spans.waiting import HandoverWait
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.common.plain import listed
 from lucos.environments.records.spans import SPANS, Span, check_not_moving
@@ -99,8 +100,28 @@ async def act_on_each(
     return outcomes
 
 
-async def read_parts(context: Context, name: str, members: Iterable[str], disks: Iterable[str] = ()) -> Parts:
-    """Raises unless all members answer, and agree on who owns each VM."""
+async def read_parts(
+    context: Context,
+    name: str,
+    members: Iterable[str],
+    disks: Iterable[str] = (),
+    *,
+    goes_first: bool = False,
+) -> Parts:
+    """Waits for hand-overs among the members. Raises unless all answer, and agree on who owns each VM."""
+    members, disks, here = (*members,), (*disks,), context.agent.sites.name
+    wait = HandoverWait(context, name, goes_first=goes_first)
+    parts = first = await _read_parts(context, name, members, disks)
+    while moving := [vm for part in parts.values() for vm, peer in part.moving.items() if peer in members]:
+        if not await wait.pause(min(moving), in_handover=True):
+            break
+        parts = await _read_parts(context, name, members, disks)
+    if parts[here].span != first[here].span:  # the caller has planned with the earlier revision
+        raise Refused(f"another command has changed {name} meanwhile", hint="repeat this command")
+    return parts
+
+
+async def _read_parts(context: Context, name: str, members: Iterable[str], disks: Iterable[str]) -> Parts:
     here, requests = context.agent.sites.name, dict.fromkeys(members, GetPart(name, (*disks,)))
     if len(requests) > MEMBERS_MAX:
         raise InputError(f"a VE can span {MEMBERS_MAX} sites, not {len(requests)}", hint="divide the VE")

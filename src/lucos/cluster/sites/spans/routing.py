@@ -41,7 +41,7 @@ def on_all_parts(context: Context, request: Request[list[Outcome]], act: Act) ->
         each = replace(request, tags=(), **{"target" if hasattr(request, "target") else "ve": target})
         if isinstance(each, requests.Delete):
             return await remove(context, span, each)
-        parts = await read_parts(context, target, span.members)
+        parts = await read_parts(context, target, span.members, goes_first=True)
         for part in parts.values():
             check_not_moving(part.moving)
         context.begin_step()
