@@ -23,6 +23,7 @@ from lucos.cluster.join.roster import REMOVED, Removal
 from lucos.cluster.sites.handover.automatic import round_trip_s
 from lucos.cluster.sites.handover.messages import OFFER, Accepted, ArrivalBroken, Offer
 from lucos.cluster.sites.health import examine_sites
+from lucos.cluster.sites.spans import coordinator
 from lucos.cluster.sites.spans.parts import ask_tracker
 from lucos.common.errors import LucError
 from lucos.environments.messages import CheckpointVe, RestoreVe, SwitchVe
@@ -266,8 +267,14 @@ def test_a_transfer_allows_checkpoints_but_no_pause_of_the_target():
     play(story)
 
 
-def test_commands_wait_for_a_hand_over():
+def test_commands_wait_for_a_hand_over(monkeypatch):
     async def story(history):
+        async def unsigned(context, site, request, _silence_s):
+            return await coordinator.ask(
+                Context(history.agent(site), context.caller, context.emit), site, request
+            )
+
+        monkeypatch.setattr(coordinator, "call_site", unsigned)
         paris, link = history.agent("paris"), history.luc.fleet.host("h5").receiving
         assert (await paris.call(requests.Migrate("shop.db", "lyon/h4"))).ok
         await history.wait(2.0)
@@ -275,7 +282,7 @@ def test_commands_wait_for_a_hand_over():
         await history.wait(2.0)
         link.capacity_mibps = 1.0
         moving = await start_transfer(history)
-        assert await history.type("paris", requests.Stop("shop"))
+        assert all(outcome.ok for outcome in await paris.call(requests.Stop("shop")))
         assert (await moving).ok
         assert not history.site_of("shop.db")
 

@@ -13,10 +13,12 @@ from threading import Thread
 import pytest
 
 from lucos.common.errors import Unreachable
+from lucos.disks.guest import inventory
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.replicas import chunk_copy, follower, secondaries
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.drive import Drive
 from lucos.images.peers import Peer
 from lucos.lab.processes import PATIENCE_S, wait_until
 from support.images.disk_hosts import ACTIONS, Host, VmHistory, hurry
@@ -152,6 +154,20 @@ def test_a_copy_that_its_host_has_deleted_is_made_again(story: Story) -> None:
     story.h2.sweep()
     assert not story.copies()
     story.migrate()
+
+
+def test_a_paused_copy_counts_as_free_space(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
+    story.interrupt()
+    story.abort()
+    paused, h2, h3 = story.copies(), story.h2, story.h3
+    monkeypatch.setattr(secondaries, "PAUSED_S", 0.0)
+    for module in (secondaries, inventory):
+        monkeypatch.setattr(module, "measure_drive", lambda _, more=0: Drive(SIZE // 8 + more, False))
+    assert inventory.Inventory(h2.disks_dir, h2.disks, h2.blobs).list()[2] > SIZE // 2
+    h3.disks.attach(Attach("b", "base", "shop.web"))
+    h3.served("b").write(0, memoryview(story.content)[: SIZE // 4])
+    h3.disks.outgoing.precopy("b", h2.address)
+    assert not paused & story.copies()
 
 
 def test_a_restarted_source_replaces_its_copy(story: Story) -> None:

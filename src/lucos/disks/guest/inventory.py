@@ -87,7 +87,10 @@ class Inventory:
         """
         found = [(self._with_fetched(disk, base), base) for disk, base in self.rows(machines or {})]
         fetched = self._blobs.fetched
-        drive = measure_drive(self._root, fetched.reclaimable_bytes(self._root) if fetched else 0)
+        paused_bytes = sum(self._disks.replication.secondaries.paused_precopies().values())
+        drive = measure_drive(
+            self._root, paused_bytes + (fetched.reclaimable_bytes(self._root) if fetched else 0)
+        )
         return self._with_store_risks(found), drive.nearly_full, drive.room_bytes
 
     def rows(self, machines: Mapping[str, object]) -> Sequence[Row]:

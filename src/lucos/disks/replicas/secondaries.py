@@ -23,7 +23,7 @@ from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import Handover, unpack
-from lucos.disks.mirrors.local.chain import read_chain
+from lucos.disks.mirrors.local.chain import allocated_bytes, read_chain
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.pools.layout import in_pool, is_shared
@@ -75,6 +75,8 @@ PRECOPY = "precopy"
 """Marker file with the name of the disk for whose migration the replica was made."""
 SILENT_S = 60.0
 """Idle timeout of a session."""
+PAUSED_S = 10.0
+"""A pre-copy that is silent for this long yields its space."""
 PINNED_S = 60.0
 """How long a replica stays in its pool for a promotion that has been announced."""
 BUFFER_BYTES = 1 << 20
@@ -389,6 +391,13 @@ class Secondaries:
                 return (self._folder(replica) / PRECOPY).read_text()
         return ""
 
+    def paused_precopies(self, key: str = "") -> dict[str, int]:
+        """Their sizes in a pool. They count as free space, or a copy would block its own resumption."""
+        since_s = monotonic() - PAUSED_S
+        active = {replica for replica, session in [*self._sessions.items()] if session.used_s > since_s}
+        idle = (it for it in self.folders() if it.record.pool == key and it.name not in active)
+        return {it.name: allocated_bytes(it.path) for it in idle if self.precopy_of(it.name)}
+
     def _closable(self) -> list[str]:
         return [it for it in [*self._mirrors] if not self._pools.hangs(self._entry(it).record.pool)]
 
@@ -449,6 +458,11 @@ class Secondaries:
             raise Refused(f"its {self.root} and {self._disks} are on two file systems")
         fetched = self._blobs.fetched
         free_bytes = measure_drive(root, fetched.reclaimable_bytes(root) if fetched else 0).room_bytes
+        paused = self.paused_precopies(key) if size_bytes >= free_bytes else {}
+        while free_bytes <= size_bytes < free_bytes + sum(paused.values()):
+            other, freed_bytes = paused.popitem()
+            self.drop(other)
+            free_bytes += freed_bytes
         if size_bytes >= free_bytes:
             raise Refused(f"its drive has space for {amount(free_bytes)}, not for {amount(size_bytes)}")
         with self.locks.held(replica), _failing():
