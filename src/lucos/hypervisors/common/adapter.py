@@ -444,6 +444,8 @@ class Adapter(ABC, Generic[M]):
             self._spawn(run())
         elif self._is_crossing(vm) and not beside:
             reply(held_error(vm))
+        elif vm in self._migrations.inherited:
+            reply(Busy(f"{vm} is migrating"))
         elif (vm in self._busy and not beside) or uploading or self._checkpoints.holder(vm) not in (0, hold):
             reply(Busy(f"{vm} is busy: {self._busy.get(vm, 'checkpoint')} is under way"))
         else:

@@ -60,6 +60,8 @@ class Migrations:
         self._attempts: dict[str, _Attempt] = {}
         self._cleanups: dict[str, asyncio.Task[None]] = {}
         self._totals: dict[tuple[str, str, str], int] = {}  # of unfinished copies, by VM, address and step
+        self.inherited: set[str] = set()
+        """The VMs whose migrations a previous agent started."""
         self.dispossessed: set[str] = set()
         """The boot disks of VMs that are being killed here, because their destination has taken over a disk.
         """
@@ -241,6 +243,7 @@ class Migrations:
     async def inherit(self, vm: str) -> None:
         """Watch a migration that a previous agent started, and abort it if it makes no progress."""
         pace, why, tries = Pace(_now_s(), self._config.migration_timeout_s), "", _ABORT_TRIES
+        self.inherited.add(vm)
         with suppress(LucError):  # the VM has left, or libvirtd is down
             while tries and (progress := await self.progress(vm)) is not None:
                 try:
@@ -252,6 +255,7 @@ class Migrations:
             if why:
                 text = f"begun before the agent restarted: {why}; it is still here"
                 self._publish(DomainChanged(vm, "migration-failed", text))
+        self.inherited.discard(vm)
 
     async def cancel(self, vm: str) -> None:
         """Abort a migration on request, so that the failure is not blamed on a host."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 
 from lucos.agent.operations.context import Context
@@ -12,8 +11,6 @@ from lucos.agent.queries.trackers import survey_of
 from lucos.common.clock import now_s
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.waiting.queue import Occupied
-from lucos.model import Event
-from lucos.model.events import EventKind
 from lucos.resources.vm_orders import Wait
 
 SETTLING_S = 60.0
@@ -50,7 +47,7 @@ class HandoverWait:
     async def _sleep(self, vm: str, reason: str) -> None:
         context = self._context
         if text := self._wait.report(now_s(), reason):
-            await context.emit(Event(time.time(), context.agent.node, EventKind.VM_PROGRESS, vm, text))
+            await context.progress(vm, text)
         with suppress(TimeoutError):
             async with asyncio.timeout(self._wait.pause_s(now_s())):
                 await context.cancellation.asked.wait()
