@@ -18,7 +18,7 @@ from lucos.api.login import SavedLogin, save_login
 from lucos.api.remote import open_remote
 from lucos.api.web import Role
 from lucos.cli.main import main
-from lucos.common.errors import Unreachable
+from lucos.common.errors import OperationFailed, Unreachable
 from lucos.common.jsonlines import encode_line
 from lucos.lab.processes import PATIENCE_S, wait_until
 
@@ -115,3 +115,12 @@ def test_expiry_ends_only_endless_requests(luc, queue, monkeypatch, tmp_path, ki
     else:
         queue.released.set()
         assert answer.result() is None
+
+
+def test_a_removed_token_cancels_its_detached_operation(luc, queue, monkeypatch):
+    monkeypatch.setattr(gate, "RECHECK_S", 0.1)
+    name = luc.http(luc.token("leaked", Role.GOVERN), "/v1/undrain", {"node": "h2"}).body["operation"]
+    assert luc.root.call(requests.ShowOperation(name)).state == "running"
+    luc.root.call(requests.RemoveToken("leaked"))
+    with pytest.raises(OperationFailed, match="its token or user was removed"):
+        luc.root.call(requests.WaitOperation(name))

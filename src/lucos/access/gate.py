@@ -25,6 +25,7 @@ from lucos.agent.api_server import Api
 from lucos.agent.catalog import TABLE
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Caller, Context, Permission
+from lucos.agent.operations.journal import Run
 from lucos.agent.operations.table import check_permission
 from lucos.api.auth.signing import Signer, seed_of
 from lucos.api.protocol import OUTAGE_S
@@ -127,6 +128,21 @@ class Gate(Api):
     def received(self, request: Request[object]) -> None:
         if not request.endless:
             self._logins[asyncio.current_task()].admitted_s = time.time()
+
+    def started(self, run: Run, caller: Caller) -> None:
+        watching = asyncio.create_task(self._cancel_when_removed(run, caller))
+        run.work.add_done_callback(lambda _: watching.cancel())
+
+    async def _cancel_when_removed(self, run: Run, caller: Caller) -> None:
+        """A queued operation must not start after its token or user was removed. A logout cancels nothing."""
+        is_session = caller.token.startswith(session_name(""))
+        while not run.cancellation.why:
+            await asyncio.sleep(RECHECK_S)
+            with suppress(Unreachable):
+                access = (await self.known.fresh(RECHECK_S / 2)).access
+                tokens = {token.name for token in access.tokens.values()}
+                if not (caller.name in access.users if is_session else caller.token in tokens):
+                    run.cancel("its token or user was removed")
 
     @asynccontextmanager
     async def watched(self, context: Context, request: Request[object]) -> AsyncIterator[Context]:

@@ -105,6 +105,9 @@ class Api:
     def received(self, request: Request[object]) -> None:
         """Hook for subclasses, called before a request is handled or forwarded."""
 
+    def started(self, run: Run, caller: Caller) -> None:
+        """Hook for subclasses, called for an operation that may outlive its connection."""
+
     async def request_line(self, reader: asyncio.StreamReader) -> bytes:
         return await asyncio.wait_for(reader.readline(), self.request_s)
 
@@ -169,7 +172,7 @@ class Api:
                         _heartbeats(writer) if envelope.heartbeat else nullcontext(),
                         self._carrying() if TABLE[type(request)].recorded else nullcontext(),
                     ):
-                        result = await _result(context, request, envelope, reader, tell_id)
+                        result = await _result(context, request, envelope, reader, tell_id, self.started)
         except LucError as error:
             await line({"ok": False, "error": Failure.of(error)})
         except ConnectionError:
@@ -235,6 +238,7 @@ async def _result(
     envelope: Envelope,
     reader: asyncio.StreamReader,
     tell_id: Callable[[str], None],
+    started: Callable[[Run, Caller], None],
 ) -> T:
     entry, key = TABLE[type(request)], envelope.key
     if entry.reads or not (entry.recorded or key):
@@ -244,6 +248,7 @@ async def _result(
         tell_id(run)
         return await _while_connected(repeated(context, request, run), reader)
     tell_id(run.row.id)
+    started(run, context.caller)
     try:
         result: T = await _while_connected(run.result(), reader)
     except ConnectionError:
