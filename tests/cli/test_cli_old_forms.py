@@ -13,7 +13,7 @@ from lucos.api import requests
 from lucos.api.web import Role
 from lucos.common.errors import Refused
 from support.command_lines import resolve_command
-from support.releases import COMMITS
+from support.machines.releases import COMMITS
 
 
 @pytest.mark.parametrize("release", sorted(COMMITS.keys() - {"0.1.0", "0.2.0"}))

@@ -15,7 +15,7 @@ import pytest
 from documents import ROOT
 
 from lucos import __version__
-from support.releases import CHANGELOG, COMMITS
+from support.machines.releases import CHANGELOG, COMMITS
 
 SOURCE = ROOT / "src/lucos"
 ESSENTIAL = "apt-cache apt-get cat dpkg dpkg-deb dpkg-query env nsenter setpriv setsid sh unshare"

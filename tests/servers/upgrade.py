@@ -21,7 +21,7 @@ from machines import Bed
 from lucos.lab.campaign.ledger import Blocks, lacking
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers
-from support.releases import COMMITS
+from support.machines.releases import COMMITS
 from support.stock_debian import ROOT, layer, newest_package, run, with_package
 
 VE = """

@@ -6,7 +6,8 @@ import io
 import os
 import sys
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -149,6 +150,19 @@ luc solve, check and explain have other codes: their --help lists them.
 """
 
 
+@contextmanager
+def _showing_delays() -> Iterator[None]:
+    """Any request may wait in a queue, also that of a command without a progress display."""
+    from lucos.api.client import Client
+    from lucos.cli.output.render import delay_printer
+
+    Client.default_on_event = delay_printer()
+    try:
+        yield
+    finally:
+        Client.default_on_event = None
+
+
 def _declared(*group: str) -> dict[str, Callable[[], Any]]:
     """A factory for each command that a request declares in this group, or at the top level."""
     from lucos.cli.declared_commands import declared, make_command
@@ -194,7 +208,7 @@ class LazyGroup(HelpfulGroup):
             command.commands.update({name: make() for name, make in _declared(cmd_name).items()})
         add_old_options(command, cmd_name)
         add_option_warnings(command, cmd_name)
-        add_site_choice(command, cmd_name)
+        add_site_choice(command, cmd_name, _showing_delays)
         add_owner_choice(command, cmd_name)
         return command
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from lucos.common.errors import InputError, LucError, UnknownObject
@@ -58,18 +58,18 @@ def site_note(result: str) -> str:
     return f"note: for these commands, type luc --site {Client.default_site} in place of luc"
 
 
-def add_site_choice(command: Any, path: str) -> None:
-    """Make a command and its subcommands ask the chosen site, or refuse a site."""
+def add_site_choice(command: Any, path: str, asking: Callable[[], AbstractContextManager[None]]) -> None:
+    """Make a command and its subcommands ask the chosen site within `asking`, or refuse a site."""
     if subcommands := getattr(command, "commands", None):
         for name, subcommand in subcommands.items():
-            add_site_choice(subcommand, f"{path} {name}")
+            add_site_choice(subcommand, f"{path} {name}", asking)
         return
     invoke = command.invoke
     asks_agent = path.startswith(_WITHOUT_SOCKET) or any(each.name == "socket" for each in command.params)
 
     def invoke_with_hint(context: Any, site: str | None) -> Any:
         try:
-            with _showing_delays() if asks_agent else nullcontext():
+            with asking() if asks_agent else nullcontext():
                 return invoke(context)
         except UnknownObject as error:
             if site or "socket" in context.params:  # image commands may use a private store
@@ -104,19 +104,6 @@ def add_site_choice(command: Any, path: str) -> None:
             Client.default_site = ""
 
     command.invoke = invoke_at_site
-
-
-@contextmanager
-def _showing_delays() -> Iterator[None]:
-    """Any request may wait in a queue, also that of a command without a progress display."""
-    from lucos.api.client import Client
-    from lucos.cli.output.render import delay_printer
-
-    Client.default_on_event = delay_printer()
-    try:
-        yield
-    finally:
-        Client.default_on_event = None
 
 
 def _qualifiable(path: str, arguments: list[str], values: dict[str, Any]) -> list[str]:

@@ -175,8 +175,7 @@ def test_neither_name_starts_a_vm_during_the_rename():
     story.luc.registry.on_write.pop()
     for name in "ab":
         assert story.type("run", requests.Run(file=VeFile(simple(name)))).error == "Ctrl-C"
-        waited = f"waiting: luc rename is changing {name}"
-        assert any(event.text.startswith(waited) for event in story.luc.simulation.events)
+        assert any(event.is_wait and event.subject == name for event in story.luc.simulation.events)
         assert not story.type("start", requests.Start(name)).ok
     assert not story.fleet.running()
     story.store.away.clear()

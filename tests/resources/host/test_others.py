@@ -7,7 +7,7 @@ from host_stories import Story
 
 from lucos.actors.ports import Sampled, VmSample
 from lucos.model import Boot, Node, Resources, VmSpec, VmState
-from lucos.resources.host.unmanaged_load import Others
+from lucos.resources.load.unmanaged import Others
 
 
 def database(cpu_pct: float, memory_mib: int, name: str = "Data base") -> VmSample:

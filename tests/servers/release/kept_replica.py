@@ -12,7 +12,7 @@ from upgrade_and_restore import DIGEST, STILL, scribble, wait_for_replicas
 
 from backups import guest, home, sh
 from servers import Servers
-from support.releases import UPGRADE_FROM
+from support.machines.releases import UPGRADE_FROM
 from support.stock_debian import newest_package, with_package
 
 BIRTH = "stat -c '%n %w' /var/lib/luc/replicas/*/disk"

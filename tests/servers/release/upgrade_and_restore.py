@@ -15,7 +15,7 @@ from upgrade_command import versions
 from backups import LONG_S, NAS, SHOP, guest, home, read, sh, wait_for_backups, wait_for_data, write
 from lucos.lab.processes import wait_until
 from servers import Servers
-from support.releases import UPGRADE_FROM
+from support.machines.releases import UPGRADE_FROM
 from support.stock_debian import newest_package, run, with_package
 
 SAFE = VE.format(name="safe", ve='durability = "replicated"', more='[reliability]\nrestart = "on-failure"')

@@ -24,9 +24,9 @@ from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.preparation.overload import forbids_overload
 from lucos.placement.verification.instants import applies_to_vm, broken
 from lucos.resources.host.drives import Drive
-from lucos.resources.host.unmanaged_load import Others
 from lucos.resources.load.anchors import is_tethered
 from lucos.resources.load.demand import IDLE_CPU_PCT, DemandTracker, expected_cpu_pct
+from lucos.resources.load.unmanaged import Others
 
 
 class Reservation(msgspec.Struct, frozen=True):
