@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.actors import Actor, Message, World
+from lucos.actors import Actor, Message, UnderWay, World
 from lucos.actors.ports import (
     HYPERVISOR,
     DomainChanged,
@@ -33,7 +33,7 @@ class Client(Actor):
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, DomainChanged):
             self._changes.append(message)
-        else:
+        elif not isinstance(message, UnderWay):
             self._answers.append(message)
 
 

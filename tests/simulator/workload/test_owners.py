@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.actors import Message
-from lucos.actors.links import Arrange, Arranged
+from lucos.actors.links import Arrange
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.simulator.run import ClusterRun, run_one
 from lucos.simulator.scenario import Scenario
@@ -58,9 +59,12 @@ def test_vms_that_stay_frozen_break_the_invariant_of_owners(owned: Scenario) -> 
 def test_hosts_that_do_not_learn_where_vms_are_break_the_invariant_of_networks(
     owned: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    receive = SimulatedLinks.receive
+
     def forget(self: SimulatedLinks, message: Message, sender: str) -> None:
         if isinstance(message, Arrange):
-            self.world.send(sender, Arranged(message.call_id))
+            bare = tuple(replace(segment, neighbours=()) for segment in message.segments)
+            receive(self, replace(message, segments=bare), sender)
 
     monkeypatch.setattr(SimulatedLinks, "receive", forget)
     run = ClusterRun(owned, 1)

@@ -45,7 +45,11 @@ from lucos.volumes.transfers import check
 async def rename(ctx: TrackerContext, request: RenameVe) -> tuple[Outcome, ...]:
     names = request.names
     if request.dry_run:
-        await _checked(ctx, request)
+        try:
+            await _checked(ctx, request)
+        except Refused:
+            await ctx.check_unlocked(names.old_ve)  # the VE may be between two states
+            raise
         return ()
     async with ctx.lock(names.old_ve):
         ve, intent = await _checked(ctx, request)
