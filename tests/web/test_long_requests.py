@@ -110,7 +110,8 @@ def test_expiry_ends_only_endless_requests(luc, queue, monkeypatch, tmp_path, ki
             pass
     if removed:
         luc.root.call(requests.RemoveUser(user))
-        with pytest.raises(Unreachable, match=r"was revoked"):
+        # The gate closes the connection and cancels the operation, in either order.
+        with pytest.raises((Unreachable, OperationFailed), match=r"was revoked|user was removed"):
             answer.result()
     else:
         queue.released.set()

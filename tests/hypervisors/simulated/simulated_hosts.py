@@ -33,7 +33,7 @@ class Client(Actor):
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, DomainChanged):
             self._changes.append(message)
-        elif not isinstance(message, UnderWay):
+        elif not isinstance(message, UnderWay) or message.progress:
             self._answers.append(message)
 
 
