@@ -13,6 +13,8 @@ from site_cases import far_upgrade, sites, split, upgrade
 from store_cases import downloads, uploads
 from waves import OUTAGE_S
 
+from lucos.agent.catalog import TABLE
+
 WAVES = (
     debian,
     uploads,
@@ -31,6 +33,29 @@ CASES = [
 ]
 DATA_MIB_PER_S = 0.2
 """More than a link of 1.5 Mbit/s carries. Faster links have several cases, or larger ones."""
+
+# These can move data too, mostly by the transfer of a case, but have no case of their own.
+UNTESTED = """
+    ApplyPart ApplyRules AttachDisk BrowseBackup CollectImages Deploy Disk Download Edit HostPowerOff Launch
+    PassPackage PruneBackups Reboot Recover RecoverSite Rename RestoreLuc RevertDisk Submit TagVersion Undo
+    Upload RevertImage Store"""
+NO_TRANSFER = """
+    AbortSplit AddDevices AddGroup AddLan AddPool AddReceiver AddSchedule AddSource AddTarget AddUser Adopt
+    AllowNetwork Cancel CancelOperation Cdrom CheckBmc Connect Console CreateDisk CreateToken DeleteDisk
+    DeleteImage DenyNetwork DetachPart DisableOidc DisableWeb Discard DismissLostChanges DivideQuotas Doctor
+    DropSite EnableOidc EnableWeb ExamineHost Exec FollowSite Forget Give HoldStandby HostPowerOn
+    InstallPackage Invite Kill Leave Load Login Pause Prioritize PromoteSite Purge RecordPart Release
+    ReleaseOrphans Remove RemoveBmc RemoveDevices RemoveGroup RemoveLan RemovePool RemoveQuota
+    RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser
+    RenewKeys ResetSiteAdmin ResizeDisk RevokeInSite Screen SetBmc SetGroup SetPassword
+    SetPowerSaving SetQuota SetRole SetSubnetPool ShowTargetKey SiteJoin SiteLogin SiteLogout TagDisk
+    TagImage TagVe TryReceiver Undrain UndrainPool Workload"""
+
+
+def test_each_operation_that_changes_something_has_a_case_or_is_listed():
+    tested = {request.__name__ for wave in WAVES for request in wave.requests}
+    changing = {request.__name__ for request, entry in TABLE.items() if not entry.reads}
+    assert not changing - tested - {*UNTESTED.split(), *NO_TRANSFER.split()}
 
 
 @pytest.fixture(scope="module")

@@ -94,7 +94,7 @@ class Wave:
             for generator in (scene, *cases.values()):
                 stack.callback(generator.close)
             next(scene)
-            with ThreadPoolExecutor(self.hosts - 1) as threads:
+            with ThreadPoolExecutor(3) as threads:
                 [*threads.map(prepare, names)]
             _run_slowly(luc, commands, results, next(scene), lasts_s)
             for name in names:
