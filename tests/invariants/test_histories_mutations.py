@@ -1,4 +1,4 @@
-"""Mutation tests: each bug that once destroyed data, put back into the code, violates an invariant.
+"""Mutation tests: a history finds each bug that once destroyed data or failed a migration.
 
 Faults in code that the simulation replaces are left to the histories on the real store.
 """
@@ -7,9 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import pytest
 
+from lucos.api import requests
+from lucos.api.requests import REQUESTS
 from lucos.cluster.join import leave
 from lucos.disks.store import upkeep
 from lucos.environments import durability
@@ -25,11 +28,18 @@ from lucos.simulator.invariants.cluster import InvariantViolated
 from lucos.storage.library import Library
 from lucos.volumes import reports, reverts, transfers
 from lucos.volumes.acquisition import Acquisition
-from support import volume_history
+from support.history import draws, simulated
+from support.history.draws import KINDS, RESTART
+from support.history.runner import STEPS
+from support.history.scale import Scale
+from support.history.simulated import simulate
 from support.images import store_history
 from support.mutation import Change, mutate
+from support.storage.volume_story import VM, Story
 
 SEEDS_MAX = 500
+SHORT_COPIES, LONG_COPIES = Scale(1000, 96, 1, 1000), Scale(1000, 96, 10, 10_000)
+PLAIN, RESTARTS = [("", "")], [("", RESTART)]
 
 
 class Fault(NamedTuple):
@@ -38,65 +48,136 @@ class Fault(NamedTuple):
     said: str
     seed: int
     changes: tuple[Change, ...]
-    lived: Callable[[int], object] = volume_history.lived
+    lived: Callable[[int], object] = simulate
+    broken: str = "invariant"
 
 
 def in_store(said: str, seed: int, *change: Any) -> Fault:
     return Fault(said, seed, (change,), store_history.lived)
 
 
-class _Forgetful(volume_history.History):
-    """A history with frequent registry rollbacks, which leave disks that no record names."""
+def only(
+    operations: str, kinds=KINDS, *, faults: bool = True, scale: Scale = SHORT_COPIES, **shares: float
+) -> Callable[[int], object]:
+    """Histories of few operations and kinds of VEs, which find a bug in few seeds. Commas fix their order."""
+    words = f"run,{operations}".split(",") if "," in operations else [f"run {operations}"] * STEPS
+    steps = [[REQUESTS[op] for op in step.split()] for step in words]
 
-    def _choices(self) -> dict[Callable[[], None], float]:
-        return super()._choices() | {self.recover_registry: 6}
+    def lived(seed: int) -> object:
+        with patch.object(draws, "KINDS", kinds), patch.dict(simulated.FAULT_SHARES, shares):
+            return simulate(2 * seed + faults, steps, scale)
+
+    return lived
 
 
-def _forgetful(seed: int) -> None:
-    history = _Forgetful(seed)
-    history.live()
-    history.end()
+# These bugs need coincidences that few random histories have.
 
+
+def _start_during_a_cut(_seed: int) -> None:
+    story = Story()
+    story.fault(story.home, "cut", 300.0)
+    story.pass_time(15.0)
+    for request in (requests.Kill(VM), requests.Start(VM, from_store=True)):
+        story.type(request.op, request, [VM], story.others[0])
+
+
+def _run_again_after_a_rollback(_seed: int) -> None:
+    story = Story()
+    story.do(requests.Stop(VM))
+    story.take_out(story.home)
+    story.recover_registry(kept_writes=0)
+    story.type("run", requests.Run(story.ve), [VM])
+    story.join()
+    story.pass_time(60.0)
+
+
+def _rollback_into_a_restore(lost_writes: int) -> None:
+    story = Story("", RESTART)
+    story.pass_time(10.0)
+    story.do(requests.Checkpoint("a"))
+    story.do(requests.Restore("a"), VM)
+    story.write()
+    story.recover_registry(story.registry_writes - lost_writes)
+    story.type("restore", requests.Restore("a"), [VM])
+    story.pass_time(90.0)
+
+
+def _failover_after_a_rollback(lost_writes: int) -> None:
+    story = Story("", RESTART)
+    story.do(requests.Suspend("a"))
+    story.pass_time(10.0)
+    story.do(requests.Resume("a"))
+    story.write()
+    story.pass_time(10.0)
+    story.recover_registry(story.registry_writes - lost_writes)
+    story.fault(story.home, "off", 60.0)
+    story.pass_time(30.0)
+
+
+_EXPIRES = (
+    Preparations.connect,
+    "self._connected.add(spec.id)",
+    "self._connected.add(spec.id); "
+    "self._calls.ask('nobody', UnderWay, 60.0, lambda _: self._world.send(NETWORKS, Unprepare(spec.id)))",
+)
 
 FAULTS = {
+    "a prepared network expires after 60 s": Fault(
+        "lacks the network",
+        2,
+        (_EXPIRES,),
+        only("migrate", PLAIN, faults=False, scale=LONG_COPIES),
+        "the list",
+    ),
+    "a prepared LAN port expires after 60 s": Fault("lacks the port", 84, (_EXPIRES,), broken="the list"),
     "a VM restarts without its disk": Fault(
         "lacks the writes",
-        12,
+        0,
         (
             (durability.may_roll_back, "vm.leased and (asked or", "vm.leased and (True or"),
             (Acquisition._without_hosts, "if replicated and", "if False and"),
         ),
+        only("ps", RESTARTS, replica=0.3),
     ),
     "a VM restarts from a replica that is behind": Fault(
         "lacks the writes",
-        12,
+        0,
         (
             (durability.out_of_reach, " and volume.replica and volume.replica not in absent:", ":"),
             (Acquisition._without_hosts, 'for how in ("", BEHIND):', "for how in (BEHIND,):"),
         ),
+        only("ps", RESTARTS, replica=0.3),
     ),
     "the image of a stopped VM is read while its disk rests": Fault(
-        "lacks what is on", 6, ((transfers.store_images, "if not (names :=", "if True or not (names :="),)
+        "lacks what is on",
+        1,
+        ((transfers.store_images, "if not (names :=", "if True or not (names :="),),
+        only("stop, store", PLAIN, faults=False),
     ),
     "a host that returns deletes its disk": Fault(
         "is nowhere",
-        3,
+        0,
         ((reports.duty, "volume.state is VolumeState.DELETED:", "volume.why in (Why.LOST, Why.REPLACED):"),),
+        only("start", [("", f'{RESTART}\nrestart_from = "image"')]),
     ),
     "drain and leave do not wait for disks": Fault(
-        "is nowhere", 72, ((transfers._on_their_way, "return waits, stuck", "return False, {}"),)
+        "is nowhere",
+        1,
+        ((transfers._on_their_way, "return waits, stuck", "return False, {}"),),
+        only("stop, drain, depart", PLAIN, faults=False),
     ),
     "a VM on a silent host counts as stopped": Fault(
         "invariant 10",
-        51,
+        0,
         (
             (terminate.may_run, "if doubt}", "if False}"),
             (Acquisition._way_from_others, "if volume.state is VolumeState.OPEN and not", "if False and not"),
         ),
+        _start_during_a_cut,
     ),
     "--keep-disks does not wait for the upload": Fault(
         "image",
-        26,
+        0,
         (
             (
                 remove.gather_disks,
@@ -105,10 +186,11 @@ FAULTS = {
             ),
             (Store._publish, "self._check_closed(source)", "pass"),
         ),
+        only("delete", PLAIN, faults=False),
     ),
     "a stale disk becomes the current one, and the live one is deleted": Fault(
         "is nowhere",
-        3,
+        0,
         (
             (
                 reports.reported,
@@ -121,33 +203,49 @@ FAULTS = {
                 "        elif known is None:",
             ),
         ),
+        only("start", [('durability = "host"', RESTART)]),
     ),
     "a restore drops VMs that were stopped": Fault(
-        "has dropped", 137, ((checkpoint.make_checkpoint, " or vm in off)", ")"),)
+        "has dropped",
+        4,
+        ((checkpoint._make, " or vm in off)", ")"),),
+        only("stop, checkpoint, restore", PLAIN, faults=False),
     ),
     "checkpoints know a volume only by its name": Fault(
-        "invariant 9", 65, ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),)
+        "invariant 9",
+        2,
+        ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),),
+        only("checkpoint, delete, restore", PLAIN, faults=False),
     ),
     "disks that no record names are deleted as stale": Fault(
         "is nowhere",
-        49,
+        0,
         ((reports._unknown, "add(VolumeState.STRANDED,", "add(VolumeState.DELETED,"),),
-        _forgetful,
+        _run_again_after_a_rollback,
     ),
     "a repeated restore in place discards what was written in between": Fault(
-        "is nowhere", 32, ((reverts.revert_in_place, " and not volume.begun", ""),), _forgetful
+        "is nowhere",
+        4,
+        ((reverts.revert_in_place, " and not volume.begun", ""),),
+        _rollback_into_a_restore,
     ),
     "a host trusts its volumes' records after a recovery of the registry": Fault(
         "lacks the writes",
-        127,
+        3,
         ((Preparations.recheck_volumes, "if self.has_volumes:", "if False:"),),
-        _forgetful,
+        _failover_after_a_rollback,
     ),
     "what is set aside ages at each look": Fault(
-        "is nowhere", 7, ((Expiry._is_due, "now_s >= self._seen[key][1] + STEP_S", "True"),)
+        "is nowhere",
+        2,
+        ((Expiry._is_due, "now_s >= self._seen[key][1] + STEP_S", "True"),),
+        only("delete", PLAIN, faults=False),
     ),
     "a disk expires that a checkpoint needs": Fault(
-        "not whole", 73, ((Expiry._tend, "volume.id in needed or ", ""),)
+        "not whole",
+        5,
+        ((Expiry._tend, "volume.id in needed or ", ""),),
+        only("checkpoint, delete, ps, ps, ps, ps, restore", PLAIN, faults=False),
     ),
     "saves drop what a data disk held before a restore": in_store(
         "is lost: image data+disk has no version",
@@ -189,7 +287,7 @@ def finds(seed: int, fault: Fault) -> bool:
     except InvariantViolated as broken:
         finding = str(broken).partition("\n")[0]
         print(f"seed {seed}: {finding[:200]}")
-        return finding.startswith("invariant") and fault.said in finding
+        return finding.startswith(fault.broken) and fault.said in finding
     return False
 
 

@@ -110,13 +110,15 @@ class State:
         self.may_move(self.vms)
 
     def roll_back(self, ve: str, earlier: State | None) -> None:
-        """The VE gets the VMs and settings that it had in an `earlier` state, if that is known."""
+        """The VE gets the VMs and settings that it had in an `earlier` state, if known. Notes stay."""
+        now = dict(self.vms)
         self.remove(ve)
         self.tags[ve] = ANY
         self.unknown |= {"disks"} if earlier else {"disks", ve}
         for vm in earlier.members(ve) if earlier else ():
             had = earlier.vms[vm]
-            self.vms[vm] = had._replace(host=ANY, state=had.state if had.state in (RUNNING, STOPPED) else ANY)
+            state = had.state if had.state in (RUNNING, STOPPED) else ANY
+            self.vms[vm] = had._replace(host=ANY, state=state, notes=now.get(vm, had).notes)
 
     def differences(self, actual: State) -> list[str]:
         found = []

@@ -13,6 +13,7 @@ class Refusal(Enum):
         "The object does not exist.",
         r"there is no ",
         r"is gone",
+        r"it runs on no host$",
         r"is not in the trash",
         r"no [\w ]+ is called",
         r"has no checkpoint",
@@ -29,12 +30,18 @@ class Refusal(Enum):
         r"a VM that is \w+ cannot",
         r"has no VMs that run",
         r"is not stopped",
+        r"is not on h\d",
         r"on no host that answers",
         r"nobody has the disk",
         r"is (stopped|suspended|paused|sleeping|ready)",
     )
     CAPACITY = ("No eligible host has the capacity.", r"no host (can|has room)")
-    CHANGE = ("The setting cannot change in this way.", r"never shrink", r"and the file says")
+    CHANGE = (
+        "The setting cannot change in this way.",
+        r"never shrink",
+        r"its network cannot change",
+        r"and the file says",
+    )
     LOSS = ("The command would lose data that you did not give up.", r"has a fresh disk")
     STALE = (
         "Another command has changed the VE since the plan, or since the command to undo.",
@@ -42,7 +49,11 @@ class Refusal(Enum):
         r"since the plan was made",
         r"was changed or started again since",
     )
-    CANCELLED = ("A user has cancelled the operation.", r"has ended early: .*cancel")
+    CANCELLED = (
+        "A user has cancelled the operation, or has stopped the VM during it.",
+        r"has ended early: .*cancel",
+        r"aborted: asked to",
+    )
 
     def __init__(self, sentence: str, *patterns: str) -> None:
         self.sentence, self._pattern = sentence, re.compile("|".join(patterns))
@@ -52,10 +63,12 @@ class Refusal(Enum):
 
 
 KNOWN_FAULTS = {
-    "Some commands do not wait.": r"busy|migrating|in progress|has a part of|being stopped|during its",
-    "A drain does not say that a VM is paused or suspended.": r"^drain: (Ctrl-C|.*has not moved yet)",
+    "A copy of a disk fails if another command stops its VM or detaches the disk during its upload.": (
+        r"ended on \w+ during its checkpoint|the upload was aborted"
+    ),
+    "Commands on a data disk do not wait for its snapshot, revert or deletion.": r"is busy with luc disk",
 }
-"""Failures that the product should not have, with the patterns of their messages. Histories count them."""
+"""Failures of overlapping commands that are defects, with their messages. Histories count them."""
 
 
 def known_fault(error: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import permutations
 from random import Random
 from typing import Any, NoReturn, Protocol
@@ -19,6 +19,7 @@ from support.history.refusals import Refusal, known_fault
 from support.history.scale import Scale
 
 STEPS = 12
+ANY_STEPS = (DRAWS,) * STEPS
 OVERLAP_SHARE, CARELESS_SHARE = 0.25, 0.08
 
 
@@ -58,9 +59,7 @@ def _apply(model: State, command: Command, answer: Answer) -> None:
 
 
 class History:
-    """With `weights`, only these operations are drawn."""
-
-    def __init__(self, seed: int, backend: Backend, weights: Mapping[Operation, float] | None = None) -> None:
+    def __init__(self, seed: int, backend: Backend) -> None:
         self._backend = backend
         self._draw = Draw(Random(f"{seed}/draws"), backend.scale, backend.ask)
         # Each history stresses a few operations, so that rare pairs meet.
@@ -69,24 +68,24 @@ class History:
             for operation, (_, weight) in DRAWS.items()
             if operation.__name__ not in backend.unsupported
         }
-        self._weights = dict(weights or self._weights)
         self._rebalancing: set[str] = set()
 
-    def run(self, steps: int = STEPS) -> None:
+    def run(self, steps: Sequence[Collection[Operation]] = ANY_STEPS) -> None:
+        """Each step draws among its operations."""
         self._draw.state = self._backend.observe()[0]
-        for _ in range(steps):
+        for operations in steps:
             if not self._backend.between_steps():
                 return
             self._compare([])
-            self._step()
+            self._step(operations)
 
-    def _step(self) -> None:
+    def _step(self, operations: Collection[Operation]) -> None:
         draw, backend = self._draw, self._backend
         draw.careless, draw.running = draw.chance(CARELESS_SHARE), None
-        commands, before = [self._command()], draw.state
+        commands, before = [self._command(operations)], draw.state
         if draw.chance(OVERLAP_SHARE) and not commands[0].host:
             draw.running = commands[0]
-            commands.append(self._command())
+            commands.append(self._command(operations))
             backend.counts["overlaps"] += 1
         delay_s = draw.random.random() * draw.pick((0.01, 1.0, backend.scale.transfer_s))
         answers = [*zip(commands, backend.perform(commands, delay_s), strict=True)]
@@ -102,10 +101,10 @@ class History:
                 if left := [name for name, vm in draw.state.vms.items() if vm[:2] == (RUNNING, host)]:
                     backend.fail("the model", f"the drain has left {left} on {host}")
 
-    def _command(self) -> Command:
-        draw, weights = self._draw, dict(self._weights)
+    def _command(self, operations: Collection[Operation]) -> Command:
+        draw, weights = self._draw, {it: self._weights[it] for it in operations if it in self._weights}
         draw.number += 1
-        if not draw.state.vms:
+        if requests.Run in weights and not draw.state.vms:
             weights[requests.Run] *= 50
         while weights:
             (operation,) = draw.random.choices([*weights], [*weights.values()])
@@ -117,7 +116,7 @@ class History:
 
     def _check_refusal(self, command: Command, error: str) -> None:
         allowed = Refusal if self._draw.careless or self._draw.running else command.refusals
-        if known := known_fault(f"{command.request.op}: {error}"):
+        if self._draw.running and (known := known_fault(error)):
             self._backend.counts[f"known fault: {known}"] += 1
             self._draw.state.unknown = {*COMPARED}
         elif not any(refusal.explains(error) for refusal in allowed):

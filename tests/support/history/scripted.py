@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import cache, partial
 from typing import Any
 
+from lucos.agent.operations.journal import OPERATION_RECORDS
 from lucos.api import requests
 from lucos.common.errors import LucError
 from lucos.environments.records import checkpoints
@@ -64,6 +65,8 @@ class Script(Hosts):
         self.luc.registry.on_write.append(self._written)
 
     def _written(self, key: str) -> None:
+        if OPERATION_RECORDS.owns(key):
+            return
         self._journal.append((key, self._values.pop(key, None)))
         if record := self.luc.registry.records.get(key):
             self._values[key] = record.value
@@ -161,7 +164,11 @@ class Script(Hosts):
         self.luc.repair_host(host)
         self.counts["join done"] += 1
 
-    def recover_registry(self) -> None:
+    @property
+    def registry_writes(self) -> int:
+        return len(self._journal)
+
+    def recover_registry(self, kept_writes: int | None = None) -> None:
         """The registry is away until all leases are over, and comes back without its last writes."""
         self._mend_all()
         self.pass_time(3.0)
@@ -169,10 +176,8 @@ class Script(Hosts):
             if not self.simulation.nodes[host].up:
                 self._start_agent(host)
                 self.pass_time(3.0)
-        values, mark = (
-            dict(self._values),
-            max(len(self._journal) - self.random.randint(1, 6), self._renamed_at),
-        )
+        values, mark = dict(self._values), len(self._journal) - self.random.randint(1, 6)
+        mark = max(mark if kept_writes is None else kept_writes, self._renamed_at)
         for key, before in reversed(self._journal[mark:]):
             values = {k: v for k, v in (values | {key: before}).items() if v is not None}
         self.note(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
@@ -35,11 +35,13 @@ from support.history.data_checks import DataChecks
 from support.history.draws import TARGET, Answer, Command, Operation
 from support.history.exclusions import NOT_SIMULATED
 from support.history.model import NOTE, RUNNING, STOPPED, Checkpoint, Disk, State, Vm
-from support.history.runner import History
+from support.history.runner import ANY_STEPS, History
 from support.history.scale import Scale, draw_scale
 from support.history.scripted import PATIENCE_S, Script
 from support.images.simulated_backups import at_once
 
+FAULT_SHARES = {"cut": 0.01, "replica": 0.04, "rollback": 0.01, "full": 0.005}
+"""The shares of steps with these faults of `_inject`, besides the random faults of hosts."""
 HOUR_S = 1.0
 """How long an hour lasts for the trash, in an `AgingBackend`."""
 # Mostly less than the default, whose 336 hours cost as much as several histories.
@@ -50,8 +52,6 @@ class SimulatedBackend(Script):
     """Two to four hosts. Odd seeds inject faults."""
 
     unsupported = NOT_SIMULATED
-    rollback_share = 0.01
-    """The share of the steps with faults in which the registry loses its last writes."""
 
     def __init__(self, seed: int, folder: Path, scale: Scale, volumes: VolumeSettings | None = None) -> None:
         random, mibps = Random(f"{seed}/cluster"), scale.link_mibps
@@ -107,13 +107,16 @@ class SimulatedBackend(Script):
         if chance() < self._fault_share / 2:
             self.fault()
             self.pass_time(self.random.choice((0.0, 3.0, 15.0)))
-        if chance() < 0.04 and any(disk.replica for _, disk in self.laws.in_use()):
+        if chance() < FAULT_SHARES["cut"]:  # long enough for several commands
+            self.fault(kind="cut", lasts_s=120.0)
+            self.pass_time(15.0)
+        if chance() < FAULT_SHARES["replica"] and any(disk.replica for _, disk in self.laws.in_use()):
             self.lose_replica_then_host()
         if chance() < 0.08 and self.out:
             self.join()
-        if chance() < 0.005:
+        if chance() < FAULT_SHARES["full"]:
             self._fill_drive()
-        if chance() < self.rollback_share:
+        if chance() < FAULT_SHARES["rollback"]:
             self.recover_registry()
 
     def _fill_drive(self) -> None:
@@ -239,6 +242,8 @@ class SimulatedBackend(Script):
         return state, events
 
     def _vm(self, ve: VirtualEnvironment, spec: VmSpec) -> Vm:
+        if spec.id in ve.off and not self.healthy:  # as users see it, even if it runs on a silent host
+            return Vm.of(ve, spec, STOPPED, "")
         for domain in (it for it in self.fleet.lives(spec.id) if not (it.incoming or it.cold)):
             state = RUNNING if domain.busy in ("migrate", "held") else str(domain.state)
             if self.healthy and {*volumes_of([domain.spec])} != {*volumes_of([spec])}:
@@ -297,7 +302,7 @@ class AgingBackend(SimulatedBackend):
 
 
 def simulate(
-    seed: int, weights: Mapping[Operation, float] | None = None, scale: Scale | None = None
+    seed: int, steps: Sequence[Collection[Operation]] = ANY_STEPS, scale: Scale | None = None
 ) -> SimulatedBackend:
     """Run the history of a seed. Raises `InvariantViolated`."""
     scale = scale or draw_scale(seed)
@@ -310,7 +315,7 @@ def simulate(
         stack.enter_context(patch.multiple(service, in_thread=at_once, ask_service=backend.backups.ask))
         stack.callback(backend.close)
         backend.pass_time(2.0)
-        History(seed, backend, weights).run()
+        History(seed, backend).run(steps)
         backend.counts["histories without a fault" if backend.healthy else "histories with faults"] += 1
         backend.end()
     return backend

@@ -23,7 +23,7 @@ from lucos.simulator.invariants.cluster import InvariantViolated
 from support.history.draws import COPY, LAN, TAG, TARGET, VES, Answer, Command
 from support.history.exclusions import NOT_ON_SERVERS
 from support.history.model import NOTE, PAUSED, RUNNING, STOPPED, SUSPENDED, Checkpoint, Disk, State, Vm
-from support.history.runner import STEPS, History
+from support.history.runner import History
 from support.history.scale import MEMORY_MIN_MIB, Scale
 
 if TYPE_CHECKING:
@@ -192,9 +192,9 @@ class ServersBackend:
         for request in (*map(requests.Delete, state.ves), *map(requests.DeleteDisk, state.disks)):
             self.ask(request)
         self.ask(requests.Discard(""))
-        for number in range(2 * STEPS + 1):
-            with suppress(UnknownObject):
-                self.ask(requests.DeleteImage(f"template-{number}"))
+        for image in self.ask(requests.Images()).images:
+            if image.name.startswith("template-"):
+                self.ask(requests.DeleteImage(image.name))
         with suppress(UnknownObject):
             self.ask(requests.RemoveSchedule(TAG))
 
