@@ -85,9 +85,9 @@ def migrate_a_server_and_drain_its_host(luc, size_mib):
     assert {line.strip() for confirmed in clients for _, line in confirmed} <= stored
 
 
-@wave(hosts=4)
+@wave(hosts=2)
 def migrations(luc):
-    luc.create("h2", "h3", "h4")
+    luc.create("h2")
     yield
     yield luc.throttle(2)
 
@@ -105,11 +105,6 @@ def migrate_memory(luc, size_mib):
     yield from moved(luc, "cache", "h2 h1", size_mib, Command("h1", "migrate cache.db h1"), file=MEMORY)
 
 
-@migrations.case(requests.Drain, requests.Evacuate)
-def host_drain(luc, size_mib):
-    yield from moved(luc, "tenant", "h4 h1", size_mib, Command("h2", "host drain h4"))
-
-
 @migrations.case(requests.Apply)
 def apply_a_rule(luc, size_mib):
     data = luc.run_filled("ruled", "h1", size_mib)
@@ -118,7 +113,40 @@ def apply_a_rule(luc, size_mib):
     luc.check_vm("ruled", data)
 
 
-@migrations.case(requests.RestartHost, requests.RebootHost)
+@migrations.case(requests.Start, requests.Run)
+def start_on_another_host(luc, size_mib):
+    def pending():
+        row = luc.disk("cold")
+        return "h1" in row.hosts and row.safety
+
+    data = luc.run_filled("cold", "h1", size_mib)
+    luc.describe("cold", "h2")
+    yield Command("h1", "stop cold && luc run cold.luc", pending)
+    assert luc.host_of("cold") == "h2"
+    luc.check_vm("cold", data)
+
+
+@wave(hosts=2)
+def drain(luc):
+    """A plan holds its hosts, so beside another plan a drain would only wait."""
+    luc.create("h2")
+    yield
+    yield luc.throttle(1.5)
+
+
+@drain.case(requests.Drain, requests.Evacuate)
+def host_drain(luc, size_mib):
+    yield from moved(luc, "tenant", "h1 h2", size_mib, Command("h2", "host drain h1"))
+
+
+@wave(hosts=3)
+def reboot(luc):
+    luc.create("h2", "h3")
+    yield
+    yield luc.throttle(1.5)
+
+
+@reboot.case(requests.RestartHost, requests.RebootHost)
 def host_reboot(luc, size_mib):
     machine = luc.machines["h3"]
     with restarting(machine):
@@ -145,19 +173,6 @@ def restarting(machine):
     finally:
         over.set()
         thread.join()
-
-
-@migrations.case(requests.Start, requests.Run)
-def start_on_another_host(luc, size_mib):
-    def pending():
-        row = luc.disk("cold")
-        return "h1" in row.hosts and row.safety
-
-    data = luc.run_filled("cold", "h1", size_mib)
-    luc.describe("cold", "h2")
-    yield Command("h1", "stop cold && luc run cold.luc", pending)
-    assert luc.host_of("cold") == "h2"
-    luc.check_vm("cold", data)
 
 
 class SlowDrives:

@@ -1,13 +1,14 @@
 """Every long operation lasts over ten minutes on stock servers, rides out an outage of 30 s, and succeeds.
 
 `waves.py` explains the steps. `-k` selects waves or cases, `--lasts 90` rehearses, and `-s` shows progress.
-`-n 3 --dist loadgroup` runs three waves at once. Two waves need `minio` and `mc`.
+A wave needs two idle cores, and two waves need `minio` and `mc`. `-n 2 --dist loadgroup` runs two at once.
 """
 
+import re
 from math import ceil
 
 import pytest
-from host_cases import debian, migrations, retirement
+from host_cases import debian, drain, migrations, reboot, retirement
 from loaded_servers import booted
 from site_cases import far_upgrade, sites, split, upgrade
 from store_cases import downloads, uploads
@@ -20,6 +21,8 @@ WAVES = (
     uploads,
     downloads,
     migrations,
+    drain,
+    reboot,
     sites,
     retirement,
     split,
@@ -86,11 +89,8 @@ def results_of(bed, lasts_s, request):
 @pytest.mark.parametrize(("wave", "name"), CASES)
 def test_it_outlasts_an_outage_and_shows_progress(wave, name, results_of, lasts_s, record_property):
     result = results_of(wave)[name]
-    progress = [line for line, at_s in result.shown.items() if lasts_s / 3 + OUTAGE_S < at_s < lasts_s]
-    record_property(
-        "figure", f"{name}: {result.lasted_s:.0f} s; {progress[-1] if progress else 'no progress'}"
-    )
+    record_property("figure", f"{name}: {result.lasted_s:.0f} s; {''.join(result.progress[-1:])}")
     if result.error:
         pytest.fail(result.error, pytrace=False)
-    assert result.lasted_s > lasts_s - 1, "it ended early, and so proves nothing"
-    assert progress, f"it showed nothing new after the outage: {result.shown}"
+    assert result.lasted_s > lasts_s, "it ended early, and so proves nothing"
+    assert re.search(r"%|MiB", "".join(result.progress)), f"no progress after the outage: {result.shown}"

@@ -133,8 +133,9 @@ def replica_sync(luc, size_mib):
         return not re.fullmatch(r"replicated to \w+", state) and state
 
     data = luc.run_filled("safe", "h1", size_mib)
-    file = luc.describe("safe", ve='durability = "replicated"')
-    yield Command("h1", f"apply --yes {file}", pending)
+    replicated = 'durability = "replicated"'
+    yield Command("h1", f"apply --yes {luc.describe('safe', 'h1', ve=replicated)}", pending)
+    luc.luc("h1", "apply --yes", luc.describe("safe", ve=replicated))
     luc.luc("h1", "migrate safe.db", luc.safety("safe").split()[-1])  # the replica becomes the disk
     luc.check_vm("safe", data)
 

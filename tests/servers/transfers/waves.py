@@ -1,7 +1,7 @@
 """Runs many long operations at once on one set of servers: a wave.
 
 1. Each case prepares its data, and yields its command.
-2. The links become slow, and all commands start, each on a terminal of its own.
+2. The links become slow, and the commands start one by one, each on a terminal of its own.
 3. The slow links drop all packets for 30 s.
 4. When all commands have lasted long enough, the links become fast.
 5. Each case continues, and verifies its data.
@@ -25,6 +25,7 @@ from lucos.lab.processes import PATIENCE_S
 
 OUTAGE_S = 30.0
 POLL_S = 10.0
+START_S = 6.0  # commands that all start at once starve the agents of CPU
 HANG_S = 4 * PATIENCE_S
 _DECORATION = re.compile(r"\x1b\[[\d;?]*[a-zA-Z]|[\u2500-\u28ff]|[-\d]+:[-\d]+:[-\d]+")
 """Colours, spinners, bars and clocks, which change without progress."""
@@ -40,10 +41,11 @@ class Command(NamedTuple):
 
 @dataclass
 class Result:
-    """`shown` has each line that the user saw, with the seconds until its first appearance."""
+    """`shown` has each line that the user saw, and `progress` the new ones between outage and step 4."""
 
     name: str
-    shown: dict[str, float] = field(default_factory=dict)
+    shown: list[str] = field(default_factory=list)
+    progress: list[str] = field(default_factory=list)
     lasted_s: float = 0.0
     error: str = ""
 
@@ -112,9 +114,11 @@ def say(text):
 
 def _run_slowly(luc, commands, results, links, lasts_s):
     threads = ThreadPoolExecutor(len(results))
-    running = [threads.submit(_follow, luc, commands[name], results[name], lasts_s) for name in commands]
-    threads.shutdown(wait=False)  # after Ctrl-C, the commands end with their servers
+    running = []
     try:
+        for name, command in commands.items():
+            running.append(threads.submit(_follow, luc, command, results[name], lasts_s))
+            wait(running[-1:], START_S)
         wait(running, lasts_s / 3)
         with ExitStack() as outages:
             for link in links:
@@ -122,8 +126,12 @@ def _run_slowly(luc, commands, results, links, lasts_s):
             say("the outage starts")
             wait(running, OUTAGE_S)
         say("the outage has ended")
+        seen = {name: len(result.shown) for name, result in results.items()}
         wait(running, lasts_s * 2 / 3 - OUTAGE_S)
+        for name, result in results.items():
+            result.progress = result.shown[seen[name] :]
     finally:
+        threads.shutdown(wait=False)  # after Ctrl-C, the commands end with their servers
         for link in links:
             link.throttle(None)
     say("the links are fast again")
@@ -138,14 +146,14 @@ def _follow(luc, command, result, lasts_s):
     def show(line):
         nonlocal said_s
         if (line := " ".join(_DECORATION.sub("", line).split())) and line not in result.shown:
-            result.shown[line] = now_s = time.monotonic() - began_s
-            if now_s >= said_s + POLL_S:
+            result.shown.append(line)
+            if (now_s := time.monotonic() - began_s) >= said_s + POLL_S:
                 said_s = now_s
                 say(f"{result.name}: {line}")
 
     with result.catching():
         code = _type(luc.machines[command.host], command.words, show, deadline_s)
-        assert code == 0, f"luc {command.words} exited with {code}: {[*result.shown][-4:]}"
+        assert code == 0, f"luc {command.words} exited with {code}: {result.shown[-4:]}"
         while progress := command.pending():
             show(progress)
             assert time.monotonic() < deadline_s, f"it hangs at: {progress}"
