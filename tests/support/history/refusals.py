@@ -26,10 +26,12 @@ class Refusal(Enum):
         r"there is an? .* already",
     )
     STATE = (
-        "The VM or disk is in the wrong state, such as stopped or suspended.",
+        "The object is in the wrong state, such as a stopped VM or a drained host.",
         r"a VM that is \w+ cannot",
         r"has no VMs that run",
         r"is not stopped",
+        r"has ended already",
+        r"h\d is draining",
         r"is not on h\d",
         r"on no host that answers",
         r"nobody has the disk",
