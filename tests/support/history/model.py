@@ -104,7 +104,7 @@ class State:
         self.tags.setdefault(ve.name, ())
         for spec in ve.vms:
             had = before.get(spec.id)
-            self.vms[spec.id] = Vm.of(ve, spec, ANY if had and had.state in (PAUSED, SUSPENDED) else RUNNING)
+            self.vms[spec.id] = Vm.of(ve, spec, had.state if had and had.state != STOPPED else RUNNING)
             for disk in spec.disks:
                 self.set_disk(disk.name, vm=spec.id, size_gib=disk.size_gib)
         self.may_move(self.vms)
