@@ -22,7 +22,7 @@ from lucos.environments.records.locks import PATIENCE_S, QUEUE_S, Lock, Locks, l
 from lucos.environments.records.ves import VES, decode, read_namesakes
 from lucos.environments.sleepers import ASK_S, POWER_SAVER, AskSleepers
 from lucos.environments.surveyor import Surveyor
-from lucos.environments.waiting.queue import RequestQueue, Ticket
+from lucos.environments.waiting.queue import Occupied, RequestQueue, Ticket
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.near import site_in
@@ -151,11 +151,15 @@ class TrackerContext:
 
     async def in_turn(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat `attempt` while it raises `Occupied`, if this request may wait."""
-        return await (self._queue.run(self.ticket, attempt, self._check_owner) if self.ticket else attempt())
+        return await (self._queue.run(self.ticket, attempt, self._recheck) if self.ticket else attempt())
 
-    async def _check_owner(self, subject: str) -> None:
-        """A VE or its name may pass to another owner during a wait."""
-        if self.confined and (ve := await VES.get(self.calls, ve_of(subject))) and ve.owner != self.owner:
+    async def _recheck(self, subject: str) -> None:
+        """During a long wait the registry may fail, and a VE or its name may pass to another owner."""
+        try:
+            ve = await VES.get(self.calls, ve_of(subject))
+        except RegistryFailed:
+            raise Occupied(subject, "the registry does not answer") from None
+        if self.confined and ve and ve.owner != self.owner:
             raise UnknownObject(f"{ve.name} is not a VE of {self.owner}", hint="luc ve ls lists your VEs")
 
     async def poll(

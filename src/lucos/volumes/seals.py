@@ -27,6 +27,7 @@ from lucos.resources.messages import KEEPER
 from lucos.resources.ownership import HOSTS
 from lucos.volumes.lineage import Lineage, Seal, Volume, said
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
+from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_named
 
 _POLLS = Backoff(0.05, 1.0, factor=1.5)
@@ -110,7 +111,11 @@ async def _store(
 ) -> dict[str, str]:
     name, pause_s, searched = lineage.name, 0.0, None
     failed: set[str] = set()
-    while left := tuple(filter((await local_seals(calls, [lineage])).__contains__, wanted)):
+    watch = UploadWatch(calls, tell)
+    while True:
+        local = await watch.read(partial(local_seals, calls, [lineage]))
+        if not (left := tuple(seal for seal in wanted if seal in local)):
+            return {}
         if searched == lineage and not await promote_replica(calls, lineage, silent | failed):
             return {seal: _unavailable(lineage, seal, silent) for seal in left}
         await calls.pause(pause_s)
@@ -118,8 +123,8 @@ async def _store(
         question = partial(CheckVolumes, names=(name,), seals=left)
         asked = {host: (address(host, KEEPER), question) for host in sorted(_hosts(lineage) - silent)}
         answers: Mapping[str, VolumesChecked | None] = await calls.replies(asked, ANSWER_S)
-        silent.update(host for host, answer in answers.items() if answer is None)
-        searched = lineage
+        silent |= watch.silent(answers)
+        searched = lineage if all(answer or host in silent for host, answer in answers.items()) else None
         for host, answer in ((host, answer) for host, answer in answers.items() if answer):
             if why := answer.error or next(filter(None, map(answer.failed.get, left)), ""):
                 text = f"{host} cannot upload a checkpoint of {said(name)}: {why}"
@@ -129,8 +134,7 @@ async def _store(
             for disk in (disk for disk in answer.disks if {*disk.seals} & {*left}):
                 tell(disk.progress or "storing a checkpoint")
                 searched = None
-        lineage = await change(calls, name, lambda unchanged: unchanged)
-    return {}
+        lineage = await watch.read(partial(change, calls, name, lambda unchanged: unchanged))
 
 
 def _has_lost_its_pool(lineage: Lineage, host: str, disks: Iterable[LocalDisk]) -> bool:

@@ -17,6 +17,7 @@ from lucos.model.vm.volume import may_be_volume, seal_of
 from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Lineage, Volume, said
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
+from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import read_lineages, read_named
 from lucos.volumes.seals import store_seals
 
@@ -97,8 +98,11 @@ async def wait_stored(
     obstacles: dict[str, Obstacle] = {}
     silent, pause_s = set(gone), 0.0
     answers: dict[str, VolumesChecked | None] = {}
+    watch = UploadWatch(
+        calls, lambda text: tell(min(names), text), patient=patience_s == inf and not or_closed
+    )
     while True:
-        lineages = await read_named(calls, {*names} - obstacles.keys())
+        lineages = await watch.read(partial(read_named, calls, {*names} - obstacles.keys()))
         waiting: list[Lineage] = []
         for name, lineage in lineages.items():
             wanted = (v for v in lineage.volumes if (v.id in aside if aside else not v.why))
@@ -120,7 +124,7 @@ async def wait_stored(
         pause_s = Backoff(PAUSE_FIRST_S, PAUSE_MAX_S, factor=1.5).after(pause_s)
         wanted_now = aside or [each.name for each in waiting if answers or not or_closed]
         answers = await check(calls, waiting, silent, wanted_now)
-        silent |= {host for host, answer in answers.items() if answer is None}
+        silent |= watch.silent(answers)
 
 
 async def store_images(

@@ -18,7 +18,7 @@ from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
 from lucos.actors.keeping import LocalDisk, Verb
-from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.locks import UPLOADS_MAX
 from lucos.disks.guest.vm_images import AS_LEFT
@@ -319,7 +319,10 @@ def test_a_copy_that_fails_says_why(hosts: Pair, monkeypatch: pytest.MonkeyPatch
             patch.setattr(LocalCopy, "fill", Mock(side_effect=OSError(errno.ENOSPC, "")))
         h2.disks.incoming.take("a")
         wait_until(lambda: cause in h2.listed()["a"].progress, 30.0, "the cause")
-        with pytest.raises(OperationFailed, match=f"its last move has not ended: .*{cause}"):
+        kind = (
+            Unreachable if cause == "does not answer" else OperationFailed
+        )  # a migration waits for the first
+        with pytest.raises(kind, match=f"its last move has not ended: .*{cause}"):
             h2.disks.incoming.elsewhere_bytes(["a"])
     wait_until(lambda: not h2.listed()["a"].progress, 30.0, "the copy of the disk")
 

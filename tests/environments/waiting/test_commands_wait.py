@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 from ve_stories import Story
 
 from lucos.actors import address
@@ -142,6 +143,17 @@ def test_a_migration_for_power_saving_yields(story):
     assert "a command goes first" in story.wait(migration).outcomes[0].error
 
 
+def test_a_waiting_command_outlasts_an_outage_of_the_registry(story):
+    migrate(story)
+    checkpoint = ask(story, COMMANDS["checkpoint"], at="h5")
+    story.pass_time(30.0)
+    story.luc.registry.cut_off.add("h5")
+    story.pass_time(30.0)
+    story.luc.registry.cut_off.clear()
+    assert succeeded(story.wait(checkpoint))
+    assert "waiting: the registry does not answer" in waits(story)
+
+
 def test_a_cancelled_command_never_runs(story):
     migration, stop = migrate(story), ask(story, COMMANDS["stop"])
     story.client.tell("h1", ENVIRONMENTS, lambda _: Withdraw(stop))
@@ -171,3 +183,19 @@ def test_a_migration_ends_when_its_destination_stays_silent(story):
     story.luc.simulation.nodes["h3"].crash()
     assert "h3 has not answered for 45 s" in story.wait(migration).outcomes[0].error
     assert story.where("shop.db") == "h2"
+
+
+@pytest.mark.parametrize("command", [COMMANDS["checkpoint"], partial(COMMANDS["stop"], store=True)])
+@pytest.mark.parametrize("cut", ["h1", "h2"])
+def test_an_upload_outlasts_a_cut_of_its_host_or_of_the_commands_host(command, cut):
+    story = Story()
+    story.started("shop", "db", rules=(Constraint("fence", ("shop.db",), ("h2",)),))
+    story.luc.fleet.disks._settings = replace(story.luc.fleet.settings, upload_mibps=1.0)
+    story.disk("shop.db").written += 100
+    call = ask(story, command)
+    story.pass_time(20.0)
+    story.luc.cut([cut])
+    story.pass_time(30.0)
+    story.luc.heal()
+    assert succeeded(story.wait(call))
+    assert waits(story)

@@ -17,6 +17,7 @@ from lucos.common.errors import InputError
 from lucos.compat.disk_operations import current_request
 from lucos.compat.older_hosts import check_upgraded
 from lucos.environments.messages import ManageDisk, TagDisk
+from lucos.environments.records.disk_claims import DISKS
 from lucos.model import DataDisk, Outcome
 from lucos.model.tags import checked_tags
 from lucos.model.vm.volume import seal_of
@@ -94,4 +95,7 @@ async def disk(context: Context, request: requests.Disk) -> Outcome:
 
 async def _manage(context: Context, verb: str, disk: DataDisk, vm: str = "", **more: Any) -> Outcome:
     question = partial(ManageDisk, verb=verb, disk=disk, vm=vm, **more)
-    return (await managed(context, question, {vm, disk.name}))[0]
+    # Progress and waits are reported under the name of the disk's VM.
+    record = await DISKS.get(context.agent, disk.name) if verb in ("snapshot", "detach", "resize") else None
+    vm = record.vm if record else vm
+    return (await managed(context, question, {disk.name, vm}))[0]

@@ -60,7 +60,9 @@ async def with_progress(context: Context, work: Awaitable[Any], about: set[str])
             if getter.done():
                 event = getter.result()
                 ve, dot, name = event.subject.partition(".")
-                if event.subject in about or (dot and about & {f"{ve}.*", f"*.{name}"}):
+                # A command on one VM may wait for its VE's lock, or for another VM of the VE.
+                waits = event.is_wait and any(each.partition(".")[0] == ve for each in about)
+                if waits or event.subject in about or (dot and about & {f"{ve}.*", f"*.{name}"}):
                     reported_s = now_s
                     await context.emit(event)
             if now_s >= reported_s + QUIET_S:

@@ -55,6 +55,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
+from lucos.volumes.outages import OUTAGE_S, RETRY_S
 from lucos.volumes.records import change_image, finish_tasks, given_away, read_named
 from lucos.volumes.transfers import check, wait_stored
 
@@ -271,11 +272,24 @@ async def _keep(
     except (OperationFailed, Occupied):
         for vm in ve.vms:
             ctx.world.send(address(where[vm.id], HOST), LetGo(vm.id, hold))
+        await _repeat_after_outage(ctx, ve.name, ctx.gone & {where[vm.id] for vm in ve.vms})
         raise
     times_s = [answer.time_s for answer in stood.values()]
     data = {image.partition("@")[0]: image for answer in kept.values() for image in answer.images}
     disks = {vm: f"{vm}@{answer.version}" for vm, answer in kept.items()} | data
     return times_s, disks, {vm.id: kept[vm.id].note for vm in ve.vms}
+
+
+async def _repeat_after_outage(ctx: TrackerContext, name: str, hosts: set[str]) -> None:
+    """Start a command again if these hosts return. Their uploads continue, so little is sent twice."""
+    if not (hosts and ctx.ticket):
+        return
+    why, until_s = f"{min(hosts)} does not answer", ctx.world.now_s() + OUTAGE_S
+    ctx.world.emit(EventKind.VM_PROGRESS, name, f"waiting: {why}")
+    while ctx.world.now_s() < until_s and not ctx.ticket.withdrawn:
+        await ctx.ticket.pause(ctx.calls, RETRY_S)
+        if hosts.isdisjoint(ctx.gone) and not (await ctx.poll(name)).silent:
+            raise Occupied(name, f"{min(hosts)} is back, and the checkpoint starts again")
 
 
 async def with_renewals(ctx: TrackerContext, where: Mapping[str, str], hold: int, work: Awaitable[T]) -> T:
