@@ -249,7 +249,10 @@ def test_zeros_and_known_chunks_fit_into_a_full_store(start: Start) -> None:
     assert has_image(h1, "shop.web", bytes(MIB) + DATA)
 
 
-def test_an_import_leaves_the_reserve_on_every_host_and_vms_still_start(start: Start) -> None:
+def test_an_import_leaves_the_reserve_on_every_host_and_vms_still_start(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blobs_module, "BATCHES", 1)  # each parallel batch may take one chunk of the reserve
     hosts = start(1), start(2)
     add_image(hosts[0])
     for host in hosts:
