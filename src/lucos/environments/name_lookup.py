@@ -170,6 +170,8 @@ def host_of(survey: Surveyed, vm: str) -> str:
     """Raises `OperationFailed` when no host has reported the VM."""
     if node := locations(survey).get(vm):
         return node
+    if (ve := find_ve(survey, ve_of(vm))) and vm in ve.off:
+        raise OperationFailed(f"{vm} is stopped", hint=f"luc start {vm}")
     hint = "luc ps shows whether it runs, luc host ls its host"
     raise OperationFailed(f"{vm} runs on no host that answers", hint=hint)
 

@@ -191,3 +191,14 @@ def test_the_hint_for_a_lost_vm_without_restart_starts_it() -> None:
     story.remove_host(home, at=other)
     assert not start(story, DB, at=other, lost=True).error
     assert story.where(DB) != home
+
+
+def test_starting_one_vm_leaves_another_paused(story: Story) -> None:
+    story.started("pair", "x", "y")
+    story.manage("shutdown", "pair.x")
+    assert story.move("pair.x", "h2").error == "pair.x is stopped"
+    story.manage("pause", "pair.y")
+    story.client.ask("h1", ENVIRONMENTS, lambda call: SwitchVe(call, "pair", "start", ("pair.x",)))
+    story.pass_time(30.0)
+    assert story.where("pair.x")
+    assert "vm.unpause" not in story.kinds("pair.y")

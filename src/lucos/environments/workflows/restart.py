@@ -94,6 +94,8 @@ class Restarter:
     async def plan(self, lost: Sequence[str]) -> Plan:
         """Place all VMs, free their ownership records, and return the plan that starts them."""
         paused = _vms_in_state(self._here, VmState.PAUSED)
+        if self._request.event == "start" and not self._ve.sleep:  # a start concerns only its own VMs
+            paused = {vm: node for vm, node in paused.items() if vm in self._request.restart}
         if not (lost or self._suspended):
             return resume_plan(paused)
         await self._choose_images(lost)
