@@ -83,10 +83,12 @@ def test_every_test_file_belongs_to_a_suite():
 
 
 def test_make_has_an_alias_for_each_suite_with_the_targets_of_the_table():
-    rules = subprocess.run(["make", "-pn", "help"], cwd=ROOT, capture_output=True, text=True).stdout
     aliases = {it: it for it in ("campaign", "campaign-servers", "explore", "fuzz", "histories-servers")}
     for target, name in (aliases | {f"test-{it}": it for it in SUITES}).items():
-        assert re.findall(rf"^{target}: ?(.*)", rules, re.MULTILINE) == [SUITES[name].get("builds", "")]
+        steps = subprocess.run(["make", "-n", target], cwd=ROOT, capture_output=True, text=True, check=True)
+        builds = SUITES[name].get("builds", "").split()
+        found = [step in steps.stdout for step in ("setup-python.sh", "image build mini", "build-deb.sh")]
+        assert found == [bool(builds), "image" in builds, "deb" in builds], target
 
 
 def test_the_manual_and_ci_name_only_suites_that_exist():
