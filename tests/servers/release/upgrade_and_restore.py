@@ -15,7 +15,7 @@ from upgrade_command import versions
 from backups import LONG_S, NAS, SHOP, guest, home, read, sh, wait_for_backups, wait_for_data, write
 from lucos.lab.processes import wait_until
 from servers import Servers
-from support.machines.releases import COMMITS, UPGRADE_FROM
+from support.machines.releases import UPGRADE_FROM
 from support.stock_debian import newest_package, run, with_package
 
 SAFE = VE.format(name="safe", ve='durability = "replicated"', more='[reliability]\nrestart = "on-failure"')
@@ -120,7 +120,7 @@ def test_backups_are_incremental_and_bypass_the_image_store(luc):
     *_, large, small = json.loads(luc.machines["h3"].sh("luc backup ls shop -o json"))
     assert small["sent_bytes"] < large["sent_bytes"] / 4
     full_reads = sh(luc, "h1", "journalctl -u luc-disks").count("the backup reads all of shop.db")
-    assert full_reads == (1 if COMMITS["0.3.0"] == UPGRADE_FROM else 0), "only 0.3.0 tracks no changes"
+    assert full_reads == (1 if UPGRADE_FROM == "0.3.0" else 0), "only 0.3.0 tracks no changes"
     (disk,) = (it for it in json.loads(sh(luc, "h1", "luc disk ls -o json")) if it["name"] == "shop.db")
     assert disk["unsaved_mib"] >= 3.9
 
