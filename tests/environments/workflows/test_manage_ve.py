@@ -40,13 +40,11 @@ def test_a_ve_that_is_removed_is_forgotten_and_its_name_free(story: Story, verb:
     story.started("shop", "web")
 
 
-def test_a_paused_ve_can_be_killed_but_its_vms_not_shut_down(story: Story) -> None:
+def test_paused_vms_resume_in_order_to_shut_down(story: Story) -> None:
     story.started("shop", "web", "db")
     story.manage("pause", "shop")
-    answer = story.manage("shutdown", "shop")
-    assert [o.error for o in answer.outcomes] == ["a VM that is paused cannot shutdown"] * 2
-    assert story.records["ve/shop"].state is VeState.PAUSED
-    assert all(o.ok for o in story.manage("kill", "shop").outcomes)
+    assert [o.state for o in story.manage("shutdown", "shop").outcomes] == [VmState.READY] * 2
+    assert story.kinds("shop.db")[-2:] == ["vm.unpause", "vm.shutdown"]
     assert story.is_stopped()
 
 

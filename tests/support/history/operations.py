@@ -145,6 +145,7 @@ def clone(draw: Draw) -> Command:
         for vm in (vms := state.members(target)):
             copy = f"{name}.{name if len(vms) == 1 else vm[-1]}"
             state.vms[copy] = state.vms[vm]._replace(host=ANY, ports=frozenset())
+            state.set(copy, PAUSED, SUSPENDED, state=RUNNING)
         state.tags[name] = ANY
         state.unknown.add("disks")
 
@@ -208,7 +209,7 @@ def start(draw: Draw) -> Command:
     target, from_store = draw.target(STOPPED), draw.chance(0.25)
     return Command(
         requests.Start(target, from_store),
-        lambda state: state.set(target, STOPPED, state=RUNNING, host=ANY),
+        lambda state: state.set(target, STOPPED, PAUSED, state=RUNNING, host=ANY),
         draw.state.volumes(target) if from_store else (),
         PLACES,
     )
@@ -297,6 +298,7 @@ def restore(draw: Draw) -> Command:
     made = draw.earlier(requests.Checkpoint, requests.Rename)
     before = next((it.before for it in made if it.request.note == note), None)
     back, refusals = sorted({*volumes, *draw.state.members(ve)}), (*PLACES, Refusal.TAKEN)
+    refusals += (Refusal.UNKNOWN,) if draw.earlier(requests.Discard) else ()
     return Command(requests.Restore(ve, number), lambda state: state.roll_back(ve, before), back, refusals)
 
 
@@ -350,7 +352,9 @@ def create_disk(draw: Draw) -> Command:
 def attach_disk(draw: Draw) -> Command:
     name, vm, from_store = draw.disk(lambda it: not it.vm), draw.vm(RUNNING, STOPPED), draw.chance(0.2)
     back = [name + OF_DISK] if from_store else []
-    return Command(requests.AttachDisk(name, vm, from_store), lambda state: state.set_disk(name, vm=vm), back)
+    has_copy = any(each.startswith(f"{name}-") for each in draw.state.volumes(vm))
+    request, refusals = requests.AttachDisk(name, vm, from_store), [Refusal.TAKEN] if has_copy else []
+    return Command(request, lambda state: state.set_disk(name, vm=vm), back, refusals)
 
 
 @draws(requests.DetachDisk, 3)

@@ -16,18 +16,20 @@ class Refusal(Enum):
         r"it runs on no host$",
         r"is not in the trash",
         r"no [\w ]+ is called",
-        r"has no checkpoint",
+        r"has no (checkpoint|data disk|luc rm)",
+        r"is not whole any more: .* was deleted",
     )
     TAKEN = (
         "The name, port, data disk or host is in use.",
         r"exists already",
         r"\.\w has the disk",
         r"still runs \d",
+        r"knows its disk \S+ as",
         r"there is an? .* already",
     )
     STATE = (
         "The object is in the wrong state, such as a stopped VM or a drained host.",
-        r"a VM that is \w+ cannot",
+        r"a V[ME] that is \w+ cannot",
         r"has no VMs that run",
         r"is not stopped",
         r"has ended already",
@@ -37,10 +39,10 @@ class Refusal(Enum):
         r"nobody has the disk",
         r"is (stopped|suspended|paused|sleeping|ready)",
     )
-    CAPACITY = ("No eligible host has the capacity.", r"no host (can|has room)")
+    CAPACITY = ("No eligible host has the capacity.", r"no host (can|has room)", r"no node is left")
     CHANGE = (
         "The setting cannot change in this way.",
-        r"never shrink",
+        r"never shrink|only grow",
         r"its network cannot change",
         r"and the file says",
     )
@@ -65,8 +67,8 @@ class Refusal(Enum):
 
 
 KNOWN_FAULTS = {
-    "A copy of a disk fails if another command stops its VM or detaches the disk during its upload.": (
-        r"ended on \w+ during its checkpoint|the upload was aborted"
+    "A copy of a disk fails if another command stops or deletes its VM during its upload.": (
+        r"ended on \w+ during its checkpoint|the upload was aborted|disks was removed meanwhile"
     ),
     "Commands on a data disk do not wait for its snapshot, revert or deletion.": r"is busy with luc disk",
 }

@@ -152,7 +152,18 @@ async def _switch(ctx: TrackerContext, request: SwitchVe, *, again: bool) -> tup
         outcomes, done = await execute_plan(ctx, ve, plan, images, whole=whole, lost=behind, booted=booted)
     if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in ve.on):
         return await _keep(ctx, ve.name, outcomes)
+    failed = {outcome.node for outcome in outcomes if not outcome.ok} - _draining(survey)
+    if (
+        request.event in ("start", "resume")
+        and failed
+        and failed & _draining(await ctx.poll(ve.name, failed))
+    ):
+        return await ctx.in_turn(partial(_switch, ctx, request, again=True))
     return (*outcomes, *endings)
+
+
+def _draining(survey: Surveyed) -> set[str]:
+    return {name for name, host in survey.snapshots.items() if host.node.draining}
 
 
 def _reached(ve: VirtualEnvironment, here: Mapping[str, Instance], request: SwitchVe) -> tuple[Outcome, ...]:

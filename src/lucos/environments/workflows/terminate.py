@@ -18,7 +18,17 @@ from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, hidden, instances_of, locations
 from lucos.environments.records.ves import Gone, amend
-from lucos.model import AnyAction, Kill, Outcome, Shutdown, VeState, VirtualEnvironment, VmSpec, VmState
+from lucos.model import (
+    AnyAction,
+    Kill,
+    Outcome,
+    Shutdown,
+    Unpause,
+    VeState,
+    VirtualEnvironment,
+    VmSpec,
+    VmState,
+)
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import every_s
@@ -146,6 +156,10 @@ async def end_vms(
     """Stop VMs of the VE `name` with the action `make`. If None, running VMs shut down; others are killed."""
     ve, where, here = find_ve(survey, name), locations(survey), instances_of(survey, name)
     runs = {vm for vm, instance in here.items() if instance.state is VmState.RUNNING}
+    if make is Shutdown:  # a paused guest would not see the power button
+        views = (view for host in survey.snapshots.values() for view in host.vms if not view.trouble)
+        paused = (view.instance.spec.id for view in views if view.instance.state is VmState.PAUSED)
+        await ctx.act({vm: Unpause(vm, where[vm]) for vm in paused if vm in vms}, where, cause)
     actions = {vm: (make or (Shutdown if vm in runs else Kill))(vm, where[vm]) for vm in vms if vm in where}
     answers = await ctx.act(actions, where, cause, shutdown_s=shutdown_s)
     doubts = await may_run(ctx, survey, ve, vms) if ve else {}

@@ -147,6 +147,8 @@ class Checkpoints:
             try:
                 self._store.require(host)
                 for disk in disks.values():
+                    if disk.vm != vm:  # as `Mirror.close` does, so that versions keep their order
+                        raise OperationFailed("the upload was aborted")
                     self._disks.check(disk)
             except LucError as error:
                 done(0, (), error)

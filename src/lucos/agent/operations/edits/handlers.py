@@ -86,7 +86,11 @@ async def edit(context: Context, request: requests.Edit) -> Edited:
         if names_target and (why := await ves.missing_backup_target(context, draft.ve)):
             raise UnknownObject(why, hint="luc backup target ls lists the targets")
         ve = draft.ve if only_unprotects else await ves.checked(context, draft.ve, warn=warn, is_edit=True)
-        proposal = await ves.plan_checked(context, ve, keep_stopped=True)
+        try:
+            proposal = await ves.plan_checked(context, ve, keep_stopped=True)
+        except Refused:  # perhaps only because the draft is outdated
+            await _unchanged(context, request.target, subject.revision)
+            raise
         await _unchanged(context, request.target, subject.revision)
         if context.caller.confined_to:
             growth.check_plan(proposal.plan, ve.name)

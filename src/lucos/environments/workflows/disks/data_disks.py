@@ -146,6 +146,7 @@ async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
         if ve and spec:
             check_unprotected(ve, [vm], f"lose its disk {name}")
             check_still(survey, ve.name, [vm])
+            check_no_checkpoint(survey, ve.name, [vm])  # closing the disk would abort its upload
             disks = tuple(disk for disk in spec.disks if disk.name != name)
             node, answer = await _set_disks(ctx, survey, ve, spec, disks)
             if answer and not answer.ok:
