@@ -12,7 +12,6 @@ import os
 import signal
 import socket
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
@@ -30,7 +29,6 @@ from lucos.common.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.common.plain import amount
 from lucos.images.formats.writer import blocks_of
 from lucos.model import Event
-from lucos.model.events import EventKind
 from lucos.model.image_source import ImageSource
 from lucos.model.ready import ready
 from lucos.storage.copies.jobs import Job, run_job
@@ -44,7 +42,6 @@ if TYPE_CHECKING:
 STOP_S = 10.0
 """Grace period between SIGTERM and SIGKILL. A kill harms the store no more than a power cut."""
 CLIENT_SILENCE_S = 86_400.0
-PROGRESS_S = 1.0
 _COPY_JOB, _DOWNLOAD = "copy job", "download"
 _FILE_SESSION = "backup files"
 
@@ -176,15 +173,11 @@ def _carry(operations: ImageOperations, request: Request[Any], descriptor: int) 
         return None
 
 
-def _download(operations: ImageOperations, host: str, source: ImageSource) -> requests.FetchedImage:
-    due_s = 0.0
+def _download(operations: ImageOperations, source: ImageSource) -> requests.FetchedImage:
+    tell = operations.reporter(source.image)
 
     def progress(step: str, done_bytes: int, total_bytes: int) -> None:
-        nonlocal due_s
-        if (now_s := time.monotonic()) >= due_s:
-            due_s = now_s + PROGRESS_S
-            text = f"{step} {source.name}: {amount(done_bytes)} of {amount(total_bytes)}"
-            operations.emit(Event(time.time(), host, EventKind.VM_PROGRESS, source.image, text))
+        tell(f"{step} {source.name}: {amount(done_bytes)} of {amount(total_bytes)}")
 
     return fetch_source(operations.images, source, progress)
 
@@ -194,7 +187,7 @@ def _work(operations: ImageOperations, task: Task) -> object:
         _report(Report(progress_bytes=(done_bytes, total_bytes)))
 
     if task.op == _DOWNLOAD:
-        return _download(operations, task.config.agent.node, msgspec.json.decode(task.args, type=ImageSource))
+        return _download(operations, msgspec.json.decode(task.args, type=ImageSource))
     if task.op == _COPY_JOB:
         return run_job(operations.images, msgspec.json.decode(task.args, type=Job), task.connection, progress)
     request = msgspec.json.decode(task.args, type=requests.REQUESTS[task.op])

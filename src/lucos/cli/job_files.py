@@ -7,18 +7,20 @@ import os
 import sys
 import tarfile
 import tempfile
+import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from lucos.api import requests
-from lucos.api.client import Client
+from lucos.api.client import Client, OnEvent
 from lucos.cli.guest_files import unpack
 from lucos.cli.output.render import byte_bar, say
 from lucos.cli.ve_files import as_typed, user_of_sudo
 from lucos.common.errors import InputError, OperationFailed
-from lucos.common.plain import one_line, plain
-from lucos.model import VjobRow
+from lucos.common.plain import amount, one_line, plain
+from lucos.model import Event, VjobRow
+from lucos.model.events import EventKind
 from lucos.model.ve.vjob import GUEST_FILES, INPUT_BYTES_MAX, PIECE_BYTES
 
 LIVE_BYTES = 64 * 1024
@@ -81,10 +83,16 @@ def _pieces(client: Client, stored: str) -> Iterator[bytes]:
         yield piece
 
 
-def download(client: Client, stored: str, folder: Path) -> None:
+def download(client: Client, stored: str, folder: Path, tell: OnEvent) -> None:
     """Unpack the results of one VM."""
     with tempfile.TemporaryFile() as packed:
-        packed.writelines(_pieces(client, stored))
+        for piece in _pieces(client, stored):
+            packed.write(piece)
+            tell(
+                Event(
+                    time.time(), "", EventKind.VM_PROGRESS, str(folder), f"received {amount(packed.tell())}"
+                )
+            )
         packed.seek(0)
         try:
             with tarfile.open(fileobj=packed, mode="r:") as archive, as_typed():

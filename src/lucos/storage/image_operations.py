@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing
-from functools import lru_cache, singledispatchmethod
+from functools import singledispatchmethod
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -21,6 +21,7 @@ from lucos.api.diskstream import IncomingDisk
 from lucos.backups.store.known_targets import KnownTargets
 from lucos.backups.store.recovery import Recovery
 from lucos.common.errors import InputError, LucError, Refused, UnknownObject
+from lucos.common.plain import amount
 from lucos.disks.guest.generations import Generations
 from lucos.disks.guest.vm_images import numbered
 from lucos.images.blobs import Version
@@ -32,7 +33,7 @@ from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.blobs.pins import orphans
 from lucos.images.formats.qemu import Progress
 from lucos.images.salvage import DiskExport
-from lucos.images.stores.outages import patiently
+from lucos.images.stores.outages import patient_progress
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
@@ -43,6 +44,7 @@ from lucos.storage.settings import TARGETS
 RANGES_MAX, DAMAGES_MAX = 50_000, 10_000
 """Limits on the items in one answer, which passes through the agent."""
 STORE_SILENCE_S = 915.0
+PROGRESS_S = 1.0
 
 T = TypeVar("T")
 
@@ -93,6 +95,18 @@ class ImageOperations:
             self.images.catalogue.resolve(reference)
         except UnknownObject:
             Client().call(requests.Store(reference), on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
+
+    def reporter(self, subject: str) -> Callable[[str], None]:
+        """Emits a progress text, at most one in `PROGRESS_S`."""
+        due_s = 0.0
+
+        def tell(text: str) -> None:
+            nonlocal due_s
+            if (now_s := time.monotonic()) >= due_s:
+                due_s = now_s + PROGRESS_S
+                self.emit(Event(time.time(), self.images.blobs.node, EventKind.VM_PROGRESS, subject, text))
+
+        return tell
 
     def _warn(self, name: str, text: str) -> None:
         self.emit(Event(time.time(), self.images.blobs.node, EventKind.WARNING, name, f"{name} {text}"))
@@ -310,20 +324,9 @@ class ImageOperations:
 
     @_answer.register
     def _verify(self, request: requests.VerifyImages) -> answers.ImageVerification:
-        @lru_cache(maxsize=1)  # only changes
-        def tell(waiting: str) -> None:
-            self.emit(
-                Event(
-                    time.time(),
-                    self.images.blobs.node,
-                    EventKind.VM_PROGRESS,
-                    "images",
-                    f"verifying{waiting}",
-                )
-            )
-
-        with patiently(tell):
-            found = verify(self.images.blobs)
+        tell = self.reporter("images")
+        with patient_progress(lambda step, done, _: tell(f"{step}: {amount(done)}"), "verifying") as report:
+            found = verify(self.images.blobs, lambda done_bytes: report("verifying", done_bytes, 0))
         for store in found.away:
             self._warn(store, "did not answer, so its copies are not verified")
         if request.repair and found.damages:

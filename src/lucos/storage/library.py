@@ -13,9 +13,11 @@ from __future__ import annotations
 import fcntl
 import os
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from threading import Event, Thread
 from typing import Protocol
 
 import msgspec
@@ -44,6 +46,7 @@ SENDING = "sending"
 PULL, STANDBY = "pull", "standby"
 """Name prefixes of the hidden images that receive data from other sites."""
 PULL_KEPT_S = 86_400.0
+WATCH_S = 1.0
 _FETCHED_AT_ONCE_BYTES = 16 * 1024 * 1024
 
 
@@ -72,6 +75,7 @@ class Serving(msgspec.Struct, frozen=True):
     uri: str
     pid: int
     modified_bytes: int
+    progress: tuple[str, int, int] | None = None
 
 
 @control.request("status")
@@ -286,11 +290,17 @@ class Library:
     def answering(self, disk: str, mirror: Mirror, uri: str) -> Iterator[None]:
         """Let other processes of this machine commit and prefetch a disk that this one serves."""
 
+        fetching: deque[tuple[str, int, int] | None] = deque([None], maxlen=1)
+
         def status() -> Serving:
-            return Serving(uri, os.getpid(), mirror.modified_bytes)
+            storing = (upload := mirror.upload) and (f"storing{mirror.waiting}", *upload)
+            return Serving(uri, os.getpid(), mirror.modified_bytes, storing or fetching[0])
 
         def prefetch() -> None:
-            _fetch(mirror, lambda *_: None)
+            try:
+                _fetch(mirror, lambda *report: fetching.append(report))
+            finally:
+                fetching.append(None)
 
         operations = [
             control.operation(_Status)(status),
@@ -300,7 +310,23 @@ class Library:
         with control.answering(self._disks_dir / disk, operations):
             yield
 
-    def commit(self, name: str, note: str = "") -> Version:
+    @contextmanager
+    def _watching(self, disk: str, progress: Progress) -> Iterator[None]:
+        """Pass on the progress of the process that serves a disk."""
+
+        def watch() -> None:
+            while not over.wait(WATCH_S):
+                if (serving := self.serving(disk)) and serving.progress:
+                    progress(*serving.progress)
+
+        over, watcher = Event(), Thread(target=watch, name="progress", daemon=True)
+        watcher.start()
+        try:
+            yield
+        finally:
+            over.set()
+
+    def commit(self, name: str, note: str = "", progress: Progress = lambda *_: None) -> Version:
         """Publish what was modified on an image's disk, served or not, as the image's next version."""
         image = self.catalogue.get(name)
         folder = self._disks_dir / image.name
@@ -310,15 +336,19 @@ class Library:
                 f"{name} was never served, so nothing of it was modified",
                 hint=f"luc image serve {name} --nbd unix:PATH",
             )
-        with suppress(Unreachable):
-            return control.ask(folder, _Commit(note))
-        with closing(Mirror.open(folder, self.blobs)) as mirror:
-            return mirror.commit(note)
+        with self._watching(image.name, progress):
+            with suppress(Unreachable):
+                return control.ask(folder, _Commit(note))
+            with (
+                closing(Mirror.open(folder, self.blobs)) as mirror,
+                self.answering(image.name, mirror, "luc image commit"),
+            ):
+                return mirror.commit(note)
 
     def prefetch(self, reference: str, progress: Progress) -> None:
         """Fetch all of an image to its disk on this machine, so that its guest waits for nothing."""
         name = _disk_name(self.catalogue.resolve(reference), fixed="@" in reference)
-        with suppress(Unreachable):
+        with suppress(Unreachable), self._watching(name, progress):
             control.ask(self._disks_dir / name, _Prefetch())
             return
         with self.disk(reference) as (_, mirror):

@@ -15,6 +15,19 @@ OUTAGE_S, RETRY_S = 60.0, 5.0
 T = TypeVar("T")
 
 
+async def despite_outage(
+    calls: Calls, step: Callable[[], Awaitable[T]], tell: Callable[[str], None] = lambda _: None
+) -> T:
+    """Repeat an idempotent request to the registry, whose failure would waste a long upload."""
+    for _ in range(round(OUTAGE_S / RETRY_S)):
+        try:
+            return await step()
+        except Unreachable as error:
+            tell(f"waiting: {error.message}")
+        await calls.pause(RETRY_S)
+    return await step()
+
+
 class UploadWatch:
     """A failure is final until a host has reported progress, and always if the caller cannot be `patient`."""
 
@@ -23,13 +36,7 @@ class UploadWatch:
         self._tries = Counter[str]()  # how many more polls each uploading host may miss
 
     async def read(self, records: Callable[[], Awaitable[T]]) -> T:
-        for _ in range(round(OUTAGE_S / RETRY_S) if self._tries else 0):
-            try:
-                return await records()
-            except Unreachable as error:
-                self._tell(f"waiting: {error.message}")
-            await self._calls.pause(RETRY_S)
-        return await records()
+        return await (despite_outage(self._calls, records, self._tell) if self._tries else records())
 
     def silent(self, answers: Mapping[str, VolumesChecked | None]) -> set[str]:
         """The hosts to give up after this poll."""

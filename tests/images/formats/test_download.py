@@ -33,7 +33,7 @@ class Web:
         self.files = {"/disk.img": DATA}
         self.release = "Thu, 01 Jan 2026 00:00:00 GMT"
         self.breaks: list[int] = []
-        self.resumes = True
+        self.resumes, self.silences = True, 0
         self.asked: list[str] = []
         """The ranges."""
         self.moved = "/disk.img"
@@ -53,6 +53,9 @@ class Web:
     def answer(self, request: BaseHTTPRequestHandler) -> None:
         wanted = request.headers.get("Range", "")
         self.asked.append(wanted)
+        if len(self.asked) <= self.silences:
+            request.rfile.read()  # until the client gives up
+            return
         if request.path == "/moved/disk.img":
             request.send_response(302)
             request.send_header("Location", self.moved)
@@ -138,6 +141,12 @@ def test_the_next_try_goes_on_too_unless_there_is_a_new_release(
     assert left(tmp_path) == MIB
     download.forget_fetched(tmp_path / "downloads")
     assert left(tmp_path) == 0
+
+
+def test_a_download_that_starts_during_an_outage_waits(web, fetch, monkeypatch) -> None:
+    monkeypatch.setattr(download, "STALLED_S", 0.5)
+    web.silences = 2
+    assert fetch() == DATA
 
 
 def test_servers_that_send_no_parts_begin_again(web: Web, fetch: Callable[..., bytes]) -> None:

@@ -8,10 +8,11 @@ import re
 from math import ceil
 
 import pytest
+from file_cases import files
 from host_cases import debian, drain, migrations, reboot, retirement
 from loaded_servers import booted
 from site_cases import far_upgrade, sites, split, upgrade
-from store_cases import downloads, uploads
+from store_cases import downloads, recoveries, uploads
 from waves import OUTAGE_S
 
 from lucos.agent.catalog import TABLE
@@ -20,6 +21,8 @@ WAVES = (
     debian,
     uploads,
     downloads,
+    recoveries,
+    files,
     migrations,
     drain,
     reboot,

@@ -19,6 +19,12 @@ HTTPS_PORT = 7443
 _BACKING_UP = Lock()
 
 
+def log_in(luc, machine):
+    token = re.search(r"luc_\S+", luc.luc("h1", "web enable"))[0]
+    login = f"echo {token} | luc login https://{luc.machines['h1'].address}:{HTTPS_PORT}; echo done"
+    wait("the login", lambda: luc.sh(machine, login))
+
+
 @contextmanager
 def office(luc):
     """Yields the ports that carry data."""
@@ -29,9 +35,7 @@ def office(luc):
         luc.s3.mc("anonymous", "set", "download", "test/public")
         credentials = " ".join(f"{name}={value}" for name, value in OWNER.items())
         luc.sh("h1", f"{credentials} luc backup target add far '{luc.s3.address}' --scrub-days 0")
-        token = re.search(r"luc_\S+", luc.luc("h1", "web enable"))[0]
-        login = f"echo {token} | luc login https://{luc.machines['h1'].address}:{HTTPS_PORT}; echo done"
-        wait("the login", lambda: luc.sh(OFFICE, login))
+        log_in(luc, OFFICE)
         yield TRANSFER_PORT, HTTPS_PORT, int(luc.s3.address.rpartition(":")[2])
 
 
@@ -186,6 +190,49 @@ def backup_create(luc, size_mib):
     yield Command("h1", "backup create saved")
     luc.luc("h1", "backup export saved.db saved.raw")
     luc.check_file("h1", "saved.raw", data)
+
+
+@wave(hosts=2)
+def recoveries(luc):
+    """These commands first upload a disk that only its host has."""
+    luc.create("h2")
+    yield
+    yield luc.throttle(2)
+
+
+@recoveries.case(requests.Undo)
+def trash_restore_ve(luc, size_mib):
+    data = luc.run_filled("deleted", "h1", size_mib)
+    luc.luc("h1", "rm deleted --yes")
+    yield Command("h2", "trash restore ve deleted")
+    luc.check_vm("deleted", data)
+
+
+@recoveries.case(requests.Recover)
+def trash_restore_disk(luc, size_mib):
+    data = luc.run_filled("gone", "h2", size_mib)
+    luc.luc("h1", "rm gone --yes")
+    (disk,) = (it for it in luc.client("h1").call(requests.Disks(set_aside=True)) if it.name == "gone.db")
+    yield Command("h1", f"trash restore disk {disk.id} --as found")
+    luc.check_image("found+disk", data)
+
+
+@recoveries.case(requests.Launch, requests.Store)
+def launch_from_a_stopped_disk(luc, size_mib):
+    data = luc.run_filled("parent", "h1", size_mib)
+    luc.luc("h1", "stop parent")
+    yield Command("h2", "launch parent.db child")
+    luc.luc("h1", "checkpoint create child")
+    luc.check_image("child.child", data)
+
+
+@recoveries.case(requests.ApplyRules)
+def rules_apply(luc, size_mib):
+    data = luc.run_filled("banned", "h2 h1", size_mib)
+    (luc.home() / "site.plasma").write_text("ban($banned, {@h2});\n")
+    yield Command("h1", "rules apply site.plasma --yes")
+    assert luc.host_of("banned") == "h1"
+    luc.check_vm("banned", data)
 
 
 @wave(hosts=4)

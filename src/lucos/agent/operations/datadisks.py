@@ -98,4 +98,4 @@ async def _manage(context: Context, verb: str, disk: DataDisk, vm: str = "", **m
     # Progress and waits are reported under the name of the disk's VM.
     record = await DISKS.get(context.agent, disk.name) if verb in ("snapshot", "detach", "resize") else None
     vm = record.vm if record else vm
-    return (await managed(context, question, {disk.name, vm}))[0]
+    return (await managed(context, question, {disk.name, disk.kept, vm}))[0]

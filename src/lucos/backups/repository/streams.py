@@ -101,7 +101,7 @@ class StreamWriter:
                     continue
                 if hashes := changed[leaf] if leaf in changed else self._content.hashes(leaf):
                     progress(leaf * leaf_bytes)
-                    self._write_leaf(leaf, hashes)
+                    self._write_leaf(leaf, hashes, progress)
         pieces = self._pieces.finish()
         return replace(self._chunks.finish(), pieces=pieces if pieces.data_bytes else None)
 
@@ -123,13 +123,16 @@ class StreamWriter:
                 tree.add_page(number, page[0], page[1].count, page[1].last)
         return bool(pages)
 
-    def _write_leaf(self, leaf: int, hashes: Mapping[int, bytes | None]) -> None:
+    def _write_leaf(
+        self, leaf: int, hashes: Mapping[int, bytes | None], progress: Callable[[int], None]
+    ) -> None:
         first, before = leaf * FANOUT, self._parent.chunks(leaf) if self._parent else {}
         chunks = {at: chunk for at, chunk in before.items() if self._is_unchanged(first + at, 1)}
         chunks |= self._existing({at: it for at, it in hashes.items() if it and at not in chunks}, before)
         unknown = [at for at in hashes if at not in chunks]
         count = max(1, BATCH_BYTES // self._content.chunk_bytes)
         for batch in (unknown[at : at + count] for at in range(0, len(unknown), count)):
+            progress((first + batch[0]) * self._content.chunk_bytes)
             found = self._writer.readers.map(self._read, [first + at for at in batch])
             read = {at: each for at, each in zip(batch, found, strict=True) if each}
             chunks |= self._existing({at: each.hash for at, each in read.items()}, before)

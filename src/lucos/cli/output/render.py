@@ -256,9 +256,10 @@ def byte_bar(of: str) -> Iterator[Callable[[str, int, int], None]]:
         tasks: dict[str, Any] = {}
 
         def tell(what: str, done: int, total: int) -> None:
-            if what not in tasks:
-                tasks[what] = bar.add_task(f"{what} {escape(one_line(of))}", total=total)
-            bar.update(tasks[what], completed=done, total=total)
+            step, text = what.partition(" (")[0], escape(one_line(f"{what} {of}"))  # a retry keeps its bar
+            if step not in tasks:
+                tasks[step] = bar.add_task(text, total=total)
+            bar.update(tasks[step], description=text, completed=done, total=total)
 
         yield tell
 

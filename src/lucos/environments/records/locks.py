@@ -19,6 +19,7 @@ from lucos.environments.waiting.queue import Occupied
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry.encoding import failure
 from lucos.registry.lease import HeldLeases, Lease
+from lucos.volumes.outages import despite_outage
 
 # At most a host's lease, so that a dead host's locks do not delay the restart of its VMs.
 LOCK_S = 10.0
@@ -174,7 +175,7 @@ class Lock:
         finally:
             copying = False
         if not self._held:
-            await self._locks.take(self._ve)
+            await despite_outage(self._calls, partial(self._locks.take, self._ve))
             self._held = True
         return result
 

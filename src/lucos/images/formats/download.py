@@ -122,7 +122,7 @@ def fetched(url: str, folder: Path, progress: Progress) -> Iterator[Path]:
     `forget_fetched`.
     """
     name = name_in(url)
-    answer = _ask(url)
+    answer = _ask_first(url, progress)
     with closing(answer):
         source = _Source.of(answer)
         place = folder / sha256(f"{url} {source}".encode()).hexdigest()[:16]
@@ -192,6 +192,19 @@ def _fetch(url: str, source: _Source, answer: HTTPResponse, file: IO[bytes], pro
                 raise Unreachable(
                     f"{url}: {error}", hint=f"{size_of(came)} are kept; the same command goes on from there"
                 ) from None
+
+
+def _ask_first(url: str, progress: Progress) -> HTTPResponse:
+    """Retry only after silence. Other failures suggest a wrong URL."""
+    attempts = iter(outage_attempts())
+    while True:
+        try:
+            return _ask(url)
+        except Unreachable as error:
+            cause = getattr(error.__context__, "reason", error.__context__)
+            if not isinstance(cause, TimeoutError) or next(attempts, None) is None:
+                raise
+            progress(f"fetching (retrying: {error})", 0, 0)
 
 
 def _ask_again(url: str, source: _Source, had: int) -> HTTPResponse:

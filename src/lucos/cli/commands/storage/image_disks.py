@@ -15,7 +15,7 @@ import typer
 from lucos.cli.image_client import ImageClient
 from lucos.cli.options import examples
 from lucos.cli.output.columns import size
-from lucos.cli.output.render import byte_bar, say, working
+from lucos.cli.output.render import byte_bar, say
 from lucos.common.errors import InputError
 
 if TYPE_CHECKING:
@@ -109,9 +109,10 @@ def commit(
 
     The image may be in use by a running guest. The version is crash-consistent.
     """
-    with library(name) as images, working(f"committing {name}"):
+    with library(name) as images:
         before = images.catalogue.resolve(name).version
-        version = images.commit(name, note)
+        with byte_bar(name) as progress:
+            version = images.commit(name, note, progress)
         if version.number == before.number:
             print(f"nothing was modified since {name}@{version.number}")
             return

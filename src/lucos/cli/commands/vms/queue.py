@@ -304,16 +304,13 @@ def results(
     if not force and folder.is_dir() and any(folder.iterdir()):
         raise Refused(f"{folder} is not empty", hint="choose another with -o, or overwrite with --force")
     copied = set()
-    with working(f"copying the results of {name}"):
+    with working(f"copying the results of {name}") as tell:
         for row in rows:
             place = folder / file_name(row.name) if row.array.lower() == name.lower() else folder
             for vm, ended in row.exits.items() if row.ended else ():
                 if ended.results:
-                    download(
-                        client,
-                        ended.results,
-                        place / file_name(vm.partition(".")[2]) if row.vms > 1 else place,
-                    )
+                    own = place / file_name(vm.partition(".")[2]) if row.vms > 1 else place
+                    download(client, ended.results, own, tell)
                     copied.add(row.number)
     if copied:
         print(f"copied the results of {counted(len(copied), 'job')} to {folder}", flush=True)

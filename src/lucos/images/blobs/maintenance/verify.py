@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -52,8 +53,8 @@ class Verified(msgspec.Struct, frozen=True):
     away: tuple[str, ...]
 
 
-def verify(blobs: Blobs) -> Verified:
-    """Read every chunk and record that images refer to, each of its copies.
+def verify(blobs: Blobs, progress: Callable[[int], None] = lambda _: None) -> Verified:
+    """Read every chunk and record that images refer to, each of its copies. `progress` gets the bytes.
 
     It keeps no list of the chunks that are whole: stores list theirs, and a Bloom filter tells which to read.
     """
@@ -76,7 +77,7 @@ def verify(blobs: Blobs) -> Verified:
     records = reach.records | {version_key(blob, each) for blob, found in numbers.items() for each in found}
     check = _Check(blobs)
     check.away = {it.store.name for it, found in lists.items() if isinstance(found, StoreAway)}
-    check.read(records, used)
+    check.read(records, used, progress)
     check.judge_records(records)
     leaves = Traversal(blobs, skip_broken=True).walk(compare=True)
     keys = (ChunkRef.unpack(entry).key for entries in leaves for entry in entries)
@@ -103,13 +104,14 @@ class _Check:
         """Provider -> the records that it has."""
         self._lock = Lock()
 
-    def read(self, records: set[str], used: ChunkFilter) -> None:
+    def read(self, records: set[str], used: ChunkFilter, progress: Callable[[int], None]) -> None:
         def read_all(provider: Provider, keys: list[str]) -> None:
             reads: deque[Started[None]] = deque()
             for key in keys:
                 reads.append(Started(self._blobs.threads, partial(self._read, provider, key)))
                 if len(reads) > READS:
                     reads.popleft().result()
+                    progress(self.size_bytes)
             for each in reads:
                 each.result()
 
