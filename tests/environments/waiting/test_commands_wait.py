@@ -199,3 +199,20 @@ def test_an_upload_outlasts_a_cut_of_its_host_or_of_the_commands_host(command, c
     story.luc.heal()
     assert succeeded(story.wait(call))
     assert waits(story)
+
+
+@pytest.mark.parametrize("cut", ["h1", "h2", "h3"], ids=["coordinator", "source", "destination"])
+def test_a_long_migration_continues_after_a_cut_of_minutes(monkeypatch, cut):
+    story, announce = Story(), Disks.announce
+    story.started("shop", "db")
+    assert succeeded(story.move("shop.db", "h2"))
+    monkeypatch.setattr(Disks, "announce", lambda *arguments: announce(*arguments) + 2 * COPY_S)
+    migration = migrate(story)
+    story.pass_time(COPY_S)
+    story.luc.cut([cut])
+    story.pass_time(150.0)
+    story.luc.heal()
+    story.until(lambda: migration in story.client.answers, 4 * COPY_S)
+    assert succeeded(story.wait(migration))
+    assert story.where("shop.db") == "h3"
+    story.check()

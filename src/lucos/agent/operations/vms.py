@@ -207,22 +207,24 @@ async def _reboot(context: Context, request: requests.Reboot, target: str) -> li
     where, vms = locations(survey), resolve_target(survey, target, request.tags)
     on = [vm for vm in vms if vm in where] or vms
     ve = ve_of(on[0]) if on else target
-    pending, here = pending_in(survey, ve), instances_of(survey, ve)
-    # A cold start would delete a fresh disk.
-    cold = [vm for vm in on if vm in pending and not (request.hard or here[vm].spec.fresh)]
-    outcomes = await placed(context, partial(RebootVms, ve=ve, vms=(*cold,)), {*cold}) if cold else []
-    if request.hard and (
-        record := find_ve(survey, ve)
-    ):  # end the wait of such a reboot, which then boots them
-        cold = [vm for vm in doing(survey, ve, "shutdown") if vm in on and vm in (record.rebooting or ())]
+    record, pending, here = find_ve(survey, ve), pending_in(survey, ve), instances_of(survey, ve)
+    if record and {*on} <= {*record.off} - where.keys():
+        return [Outcome(vm, False, error=f"it is stopped; luc start {vm} boots it") for vm in on]
+    if request.hard:
+        # A reboot that waits for these guests' shutdown boots them once their power is cut.
+        rebooting = (record and record.rebooting) or ()
+        cold = [vm for vm in doing(survey, ve, "shutdown") if vm in on and vm in rebooting]
         outcomes = await ask_hosts(context, cold, where, CutPower, SILENCE_S) if cold else []
+    else:
+        # Pending changes need a cold start, but that would delete a fresh disk.
+        cold = [vm for vm in on if vm in pending and not here[vm].spec.fresh]
+        outcomes = await placed(context, partial(RebootVms, ve=ve, vms=(*cold,)), {*cold}) if cold else []
     order = partial(Reboot, hard=request.hard, by=context.caller.name)
-    for each in await ask_hosts(context, sorted({*on} - {*cold}) if cold else on, where, order, SILENCE_S):
-        how = "luc reboot" if request.hard else "luc stop, which deletes its fresh disk"
-        note = "; ".join(
-            filter(None, (each.note, f"changes stay pending until {how}" * (each.vm in pending)))
-        )
-        outcomes.append(msgspec.structs.replace(each, state=VmState.RUNNING if each.ok else "", note=note))
+    until = "luc reboot" if request.hard else "luc stop, which deletes its fresh disk"
+    for each in await ask_hosts(context, [vm for vm in on if vm not in cold], where, order, SILENCE_S):
+        notes = each.note, f"changes stay pending until {until}" if each.vm in pending else ""
+        state = VmState.RUNNING if each.ok else ""
+        outcomes.append(msgspec.structs.replace(each, state=state, note="; ".join(filter(None, notes))))
     return outcomes
 
 

@@ -46,6 +46,7 @@ from lucos.environments.records.checkpoints import (
 )
 from lucos.environments.vefile.pending import as_booted
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
+from lucos.environments.waiting.outages import hosts_return
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing, keeps_seals
 from lucos.environments.workflows.terminate import unstored
@@ -55,7 +56,6 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
-from lucos.volumes.outages import OUTAGE_S, RETRY_S
 from lucos.volumes.records import change_image, finish_tasks, given_away, read_named
 from lucos.volumes.transfers import check, wait_stored
 
@@ -265,6 +265,7 @@ async def _keep(
         await ask(partial(Hold, hold=hold, for_s=READY_S), READY_S)
         return await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), READY_S)
 
+    began_s = ctx.world.now_s()
     try:
         stood = await with_renewals(ctx, {vm.id: where[vm.id] for vm in ve.vms}, hold, stand_still())
         # All VMs are paused now. A host whose hold has expired refuses to save the disk.
@@ -272,24 +273,13 @@ async def _keep(
     except (OperationFailed, Occupied):
         for vm in ve.vms:
             ctx.world.send(address(where[vm.id], HOST), LetGo(vm.id, hold))
-        await _repeat_after_outage(ctx, ve.name, ctx.gone & {where[vm.id] for vm in ve.vms})
+        if await hosts_return(ctx, ve.name, (where[vm.id] for vm in ve.vms), began_s):
+            raise Occupied(ve.name, "its hosts are back, and the checkpoint starts again") from None
         raise
     times_s = [answer.time_s for answer in stood.values()]
     data = {image.partition("@")[0]: image for answer in kept.values() for image in answer.images}
     disks = {vm: f"{vm}@{answer.version}" for vm, answer in kept.items()} | data
     return times_s, disks, {vm.id: kept[vm.id].note for vm in ve.vms}
-
-
-async def _repeat_after_outage(ctx: TrackerContext, name: str, hosts: set[str]) -> None:
-    """Start a command again if these hosts return. Their uploads continue, so little is sent twice."""
-    if not (hosts and ctx.ticket):
-        return
-    why, until_s = f"{min(hosts)} does not answer", ctx.world.now_s() + OUTAGE_S
-    ctx.world.emit(EventKind.VM_PROGRESS, name, f"waiting: {why}")
-    while ctx.world.now_s() < until_s and not ctx.ticket.withdrawn:
-        await ctx.ticket.pause(ctx.calls, RETRY_S)
-        if hosts.isdisjoint(ctx.gone) and not (await ctx.poll(name)).silent:
-            raise Occupied(name, f"{min(hosts)} is back, and the checkpoint starts again")
 
 
 async def with_renewals(ctx: TrackerContext, where: Mapping[str, str], hold: int, work: Awaitable[T]) -> T:

@@ -34,6 +34,7 @@ from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
 from lucos.environments.records.ves import VES, Gone, amend
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still
+from lucos.environments.waiting.outages import hosts_return
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import upload_seals
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms
@@ -69,6 +70,7 @@ from lucos.volumes.transfers import store_images
 
 # Time for a returning host to drop VMs that other hosts have taken over.
 DROPPING_S, RETRY_S = 15.0, 0.5
+LONG_MIGRATION_S = 90.0
 _VERBS: dict[str, Make | None] = {
     "pause": Pause,
     "unpause": Unpause,
@@ -336,6 +338,16 @@ def _check_unmoved(survey: Surveyed, vm: str, source: str) -> None:
         raise Occupied(vm, f"{vm} has just migrated to {node}")
 
 
+async def _after_failure(
+    ctx: TrackerContext, request: MoveVm, action: Migrate, outcome: Outcome, began_s: float
+) -> tuple[Outcome]:
+    """Resume a long migration when its hosts return from an outage."""
+    is_long = ctx.world.now_s() >= began_s + LONG_MIGRATION_S
+    if is_long and await hosts_return(ctx, action.vm, (action.source, action.destination), began_s):
+        return await ctx.in_turn(partial(move, ctx, replace(request, node=action.destination)))
+    return (replace(outcome, node=action.source),)
+
+
 async def _move_anywhere(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]:
     """Migrate a VM to any host, preferring the least disk copying. Each host checks capacity and rules."""
     survey = await ctx.survey(ve_of(request.vm), room=True)
@@ -359,11 +371,13 @@ async def _move_anywhere(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]
         except Refused as lack:
             refusals[lack.message] = None
             continue
-        action = {vm: Migrate(vm, here, node)}
+        action, began_s = {vm: Migrate(vm, here, node)}, ctx.world.now_s()
         answer = (await ctx.act(action, {vm: here}, "asked to migrate", force=request.force))[vm]
         if answer is None or answer.ok or answer.kind != ErrorKind.REFUSED:
             outcome = outcome_of(vm, node, answer, VmState.RUNNING)
-            return (outcome if outcome.ok else replace(outcome, node=here),)
+            return (
+                (outcome,) if outcome.ok else await _after_failure(ctx, request, action[vm], outcome, began_s)
+            )
         refusals[answer.error] = None
     _check_unmoved(await ctx.poll(ve_of(vm)), vm, here)
     why = "; ".join([*refusals][:3]) or "no other host answers"
@@ -390,7 +404,7 @@ async def move(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]:
     check_awake(survey, vm, [node])
     await _check_idle(ctx, survey, vm)
     action = {vm: Migrate(vm, where[vm], node)}
-    until_s = ctx.world.now_s() + DROPPING_S
+    began_s = ctx.world.now_s()
     while True:
         answers = await ctx.act(action, where, "asked to migrate", force=request.force, overbook=True)
         outcome = outcome_of(vm, node, answers[vm], VmState.RUNNING)
@@ -399,7 +413,7 @@ async def move(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]:
         survey = await ctx.poll(ve_of(vm), (node,))
         if (answer := answers[vm]) and answer.kind == ErrorKind.REFUSED:
             _check_unmoved(survey, vm, where[vm])
-        if vm not in survey.dropped.get(node, ()) or ctx.world.now_s() > until_s:
-            return (replace(outcome, node=where[vm]),)
+        if vm not in survey.dropped.get(node, ()) or ctx.world.now_s() > began_s + DROPPING_S:
+            return await _after_failure(ctx, request, action[vm], outcome, began_s)
         # The destination still has a stale copy from before it was lost, and will drop it soon.
         await ctx.calls.pause(RETRY_S)
