@@ -12,6 +12,7 @@ from lucos.backups.repository.notes import add_note, damaged_slots, read_notes
 from lucos.backups.repository.packs import ALL_SLOTS, Slots, add_slots, has_slot, list_packs, pack_key
 from lucos.backups.repository.pages import BATCHES, Entry, Pages, entries_of
 from lucos.backups.repository.target import Damaged
+from lucos.backups.repository.writer import PACK_BYTES
 from lucos.common.errors import LucError
 from lucos.images.blobs.chunks import digest
 from lucos.images.blobs.tree import FANOUT
@@ -20,7 +21,7 @@ from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.outages import TransferThreads
 
 BATCH_PACKS = 64
-"""Packs between two reports of progress."""
+"""Packs that are queued at once."""
 SCRUB_PACKS_MIN = 64
 """About 1 GiB, so a small target is read completely each time."""
 SCRUB_MAX_S = 4 * 3600.0
@@ -190,9 +191,12 @@ class _Check:
         """Read the backups' packs and `others`. Returns the bytes read."""
         packs, size_bytes = [*dict.fromkeys((*self._used, *others))], 0
         with TransferThreads(BATCHES, thread_name_prefix="backup-verify") as threads:
+            self._progress("verifying", 0, len(packs) * PACK_BYTES)
             for at in range(0, len(packs), BATCH_PACKS):
-                self._progress("verifying", size_bytes, size_bytes * len(packs) // at if at else 0)
-                size_bytes += sum(threads.map(self._read, packs[at : at + BATCH_PACKS]))
+                batch = packs[at : at + BATCH_PACKS]
+                for count, pack_bytes in enumerate(threads.map(self._read, batch), at + 1):
+                    size_bytes += pack_bytes
+                    self._progress("verifying", size_bytes, size_bytes * len(packs) // count)
         return size_bytes
 
     def cause(self, backup: Backup) -> str:

@@ -183,6 +183,7 @@ def blocks_of(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryv
         progress(f"reading{waiting}", done_bytes, disk.size_bytes)
 
     while True:
+        report()
         with patiently(report):  # not across a yield
             if (found := next(ranges, None)) is None:
                 return
@@ -190,7 +191,6 @@ def blocks_of(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryv
             disk.read_into(offset, block := buffer[: end - offset])
         yield offset, block
         done_bytes = offset + len(block)
-        report()
 
 
 def _sync(path: Path) -> None:
