@@ -37,7 +37,7 @@ from lucos.images.boot_detection import CD, examine
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores.base import StoreFull
 from lucos.images.stores.files import FileStore
-from lucos.images.stores.outages import patient_progress, retried
+from lucos.images.stores.outages import paced, patient_progress, retried
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
 
@@ -468,8 +468,7 @@ def _disk_name(found: Reference, *, fixed: bool) -> str:
 
 
 def _fetch(mirror: Mirror, progress: Progress) -> None:
-    for offset in range(0, mirror.size_bytes, _FETCHED_AT_ONCE_BYTES):
-        size_bytes = min(_FETCHED_AT_ONCE_BYTES, mirror.size_bytes - offset)
+    for offset, size_bytes in paced([(0, mirror.size_bytes)], _FETCHED_AT_ONCE_BYTES):
         try:
             with patient_progress(progress, "fetching") as report:
                 report("fetching", offset, mirror.size_bytes)

@@ -131,3 +131,11 @@ def test_import_and_export_ride_out_an_outage(
     assert (tmp_path / "out.raw").read_bytes() == data
     for repair in repairs:
         repair.join()  # raises unless it has started
+
+
+def test_pieces_grow_on_a_fast_link_and_shrink_on_a_slow_one(monkeypatch):
+    pieces = []
+    for offset, size_bytes in outages.paced([(0, 14 << 20)], 4 << 20):
+        pieces.append((offset >> 20, size_bytes >> 20))
+        monkeypatch.setattr(outages, "PIECE_S", 3600.0 if len(pieces) < 4 else -1.0)
+    assert pieces == [(0, 1), (1, 2), (3, 4), (7, 4), (11, 1), (12, 1), (13, 1)]

@@ -41,10 +41,11 @@ class Command(NamedTuple):
 
 @dataclass
 class Result:
-    """`shown` has each line that the user saw, and `progress` the new ones between outage and step 4."""
+    """`shown` has each line that the user saw: `early` until the outage's end, `progress` until step 4."""
 
     name: str
     shown: list[str] = field(default_factory=list)
+    early: list[str] = field(default_factory=list)
     progress: list[str] = field(default_factory=list)
     lasted_s: float = 0.0
     error: str = ""
@@ -126,10 +127,11 @@ def _run_slowly(luc, commands, results, links, lasts_s):
             say("the outage starts")
             wait(running, OUTAGE_S)
         say("the outage has ended")
-        seen = {name: len(result.shown) for name, result in results.items()}
+        for result in results.values():
+            result.early = [*result.shown]
         wait(running, lasts_s * 2 / 3 - OUTAGE_S)
-        for name, result in results.items():
-            result.progress = result.shown[seen[name] :]
+        for result in results.values():
+            result.progress = result.shown[len(result.early) :]
     finally:
         threads.shutdown(wait=False)  # after Ctrl-C, the commands end with their servers
         for link in links:

@@ -17,7 +17,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.formats.qemu import Progress
 from lucos.images.peers import Peers
-from lucos.images.stores.outages import retried
+from lucos.images.stores.outages import paced, retried
 
 # How long a memory image stays cached after the last clone, for later clones and other hosts.
 KEPT_S = 120.0
@@ -65,9 +65,9 @@ class Memories:
         memory, settings = self._blobs.open(blob), MirrorSettings(learn=False)
         mirror = Mirror.create(folder, self._blobs, memory, settings, peers=self._peers, own=False)
         self._mirrors.enter_context(closing(mirror))
-        for offset in range(0, memory.size_bytes, _PIECE_BYTES):
+        for offset, size_bytes in paced([(0, memory.size_bytes)], _PIECE_BYTES):
             progress("", offset, memory.size_bytes)
-            retried(mirror.ready)(offset, min(_PIECE_BYTES, memory.size_bytes - offset))
+            retried(mirror.ready)(offset, size_bytes)
         return folder / DISK
 
 

@@ -15,7 +15,7 @@ from typing import IO, Protocol
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused
 from lucos.images.formats.qemu import FORMATS, Progress, check_format, convert
 from lucos.images.plain_file import write_all
-from lucos.images.stores.outages import patiently
+from lucos.images.stores.outages import paced, patiently
 
 _SUFFIXES = {**{f".{name}": name for name in FORMATS}, ".img": "raw"}
 _BLOCK_BYTES = 8 * 1024 * 1024
@@ -173,11 +173,7 @@ def blocks_of(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryv
     """Yield (offset, data) for all data extents. Each block reuses the previous block's buffer."""
     buffer = memoryview(bytearray(_BLOCK_BYTES))
     done_bytes = 0
-    ranges = (
-        (offset, start + size_bytes)
-        for start, size_bytes in disk.extents()
-        for offset in range(start, start + size_bytes, _BLOCK_BYTES)
-    )
+    ranges = paced(disk.extents(), _BLOCK_BYTES)
 
     def report(waiting: str = "") -> None:
         progress(f"reading{waiting}", done_bytes, disk.size_bytes)
@@ -187,8 +183,8 @@ def blocks_of(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryv
         with patiently(report):  # not across a yield
             if (found := next(ranges, None)) is None:
                 return
-            offset, end = found
-            disk.read_into(offset, block := buffer[: end - offset])
+            offset, size_bytes = found
+            disk.read_into(offset, block := buffer[:size_bytes])
         yield offset, block
         done_bytes = offset + len(block)
 

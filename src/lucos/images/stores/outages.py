@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
@@ -25,6 +25,7 @@ OUTAGE_S = 240.0
 """How long a step is retried. Less than the hypervisor's `STANDSTILL_S`, so the error names the cause."""
 PAUSES = Backoff(0.5, 8.0)
 TELL_S = 0.1
+PIECE_S, PIECE_MIN_BYTES = 4.0, 1 << 20
 
 Tell = Callable[[str], None]
 """Gets a suffix for the progress text, every `TELL_S` of a pause, and "" after it. Raises to cancel."""
@@ -72,6 +73,22 @@ def patient_progress(progress: _Progress, step: str) -> Iterator[_Progress]:
 
     with patiently(lambda waiting: progress(last[0] + waiting, *last[1:])):
         yield report
+
+
+def paced(extents: Iterable[tuple[int, int]], max_bytes: int) -> Iterator[tuple[int, int]]:
+    """Cut (offset, size) ranges into pieces that take the caller about `PIECE_S` each.
+
+    So a transfer on a slow link reports progress before it counts as stalled, and opens few connections.
+    """
+    piece_bytes = min(PIECE_MIN_BYTES, max_bytes)
+    for offset, size_bytes in extents:
+        at, end = offset, offset + size_bytes
+        while at < end:
+            began_s = time.monotonic()
+            yield at, min(piece_bytes, end - at)
+            at += piece_bytes
+            is_fast = time.monotonic() < began_s + PIECE_S
+            piece_bytes = min(2 * piece_bytes if is_fast else PIECE_MIN_BYTES, max_bytes)
 
 
 class TransferThreads(ThreadPoolExecutor):
