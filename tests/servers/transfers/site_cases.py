@@ -61,7 +61,7 @@ def standby_copy(luc, size_mib):
     """The last case of its wave, as it destroys paris."""
 
     def pending():
-        state = re.search(r"(?m)^standby.*", luc.luc("h1", "info spare"))[0]
+        state = re.search(r"(?m)^ *standby.*", luc.luc("h1", "info spare"))[0]
         return " old" not in state and state
 
     data = luc.run_filled("spare", "", size_mib)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -23,6 +24,7 @@ from lucos.common.jsonlines import Failure, LineReader
 from lucos.common.plain import amount, listed, one_line
 
 CHECKED_AT_ONCE = 16
+PROGRESS_S = 30.0
 
 
 class RemoteRollout(Rollout):
@@ -62,11 +64,15 @@ class RemoteRollout(Rollout):
             return
         self.say(f"sending {amount(len(rest))} to {node}")
         _, line, pending = self.client.stream(requests.StagePackage(node, held.size_bytes))
+        due_s = time.monotonic() + PROGRESS_S
         with line:
             with suppress(OSError):  # the answer says why
                 for start in range(0, len(rest), PIECE_BYTES):
                     line.settimeout(OUTAGE_S)
                     line.sendall(rest[start : start + PIECE_BYTES])
+                    if time.monotonic() >= due_s:
+                        due_s = time.monotonic() + PROGRESS_S
+                        self.say(f"sent {amount(start)} of {amount(len(rest))}")
                 line.shutdown(socket.SHUT_WR)
                 line.settimeout(None)  # buffers can hold minutes of a slow link
             try:

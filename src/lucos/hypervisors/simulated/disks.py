@@ -521,7 +521,15 @@ class Disks:
             then(error)
 
         needs_store = order.upload and (store.awaits(seal) or not store.answers(host))
-        self.upload([disk] if disk and seal in disk.seals and needs_store else [], tell, uploaded)
+        sends = disk and seal in disk.seals and needs_store and not self._is_duplicate(disk, seal)
+        self.upload([disk] if disk and sends else [], tell, uploaded)
+
+    def _is_duplicate(self, disk: HostDisk, seal: str) -> bool:
+        """Whether the store has all chunks of a seal, because an earlier seal had the same data."""
+        if not (self._store.answers(disk.host) and (image := self._store.images.get(disk.volume))):
+            return False
+        stored, data = image.latest.data, disk.seals[seal].data
+        return (stored.writes, stored.written) == (data.writes, data.written)
 
     def _publish(self, disk: HostDisk, seal: str) -> None:
         store, version = self._store, disk.seals[seal]
