@@ -106,7 +106,8 @@ def edit(draw: Draw) -> Command:
         else:
             state.set(name, **msgspec.to_builtins(edits))
 
-    return Command(requests.Edit(name, edits), effect)
+    shares_subnet = edits.ports and draw.earlier(requests.RestoreBackup)
+    return Command(requests.Edit(name, edits), effect, refusals=[Refusal.TAKEN] if shares_subnet else [])
 
 
 @draws(requests.TagVe, 1)

@@ -20,10 +20,11 @@ class Refusal(Enum):
         r"is not whole any more: .* was deleted",
     )
     TAKEN = (
-        "The name, port, data disk or host is in use.",
+        "The name, port, subnet, data disk or host is in use.",
         r"exists already",
         r"\.\w has the disk",
         r"still runs \d",
+        r"the range \S+ overlaps",
         r"knows its disk \S+ as",
         r"there is an? .* already",
     )

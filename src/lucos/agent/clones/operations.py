@@ -31,7 +31,7 @@ from lucos.backups.environments.restore import CheckNewVe, CreateVe
 from lucos.backups.operations.run import volume_versions
 from lucos.cluster.sites.spans.routing import check_one_site
 from lucos.common.clock import rng, unix_s
-from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, Stale, UnknownObject
 from lucos.common.plain import listed
 from lucos.compat.host_records import refuse_older_hosts
 from lucos.environments.name_lookup import find_ve, resolve_target, ve_of
@@ -45,6 +45,12 @@ from lucos.model.vm.template import template_of
 
 
 async def _clone_within_quota(scope: Scope, request: requests.Clone) -> Any:
+    with suppress(Stale):
+        return await _admit(scope, request)
+    return await _admit(scope, request)
+
+
+async def _admit(scope: Scope, request: requests.Clone) -> Any:
     draft = await _draft(scope.context, request)
 
     def without_origins(vm: VmSpec) -> VmSpec:
@@ -70,6 +76,8 @@ async def _clone_within_quota(scope: Scope, request: requests.Clone) -> Any:
     owners=rule("name start", _clone_within_quota, target=Scope.target, address=None, gateway=None),
 )
 async def clone(context: Context, request: requests.Clone) -> requests.Cloned:
+    with suppress(Stale):  # a command that came first has changed the original
+        return await _create(context, await _draft(context, request))
     return await _create(context, await _draft(context, request))
 
 
@@ -150,9 +158,11 @@ async def _snapshot(context: Context, ve: VirtualEnvironment) -> AsyncIterator[d
         if outcome.note.startswith("not frozen"):
             await context.warn(outcome.vm, f"the copy of {outcome.vm} is crash-consistent: {outcome.note}")
     found = [it for it in await documents_of(context.agent, CHECKPOINTS, f"{ve.name}/") if it.note == note]
-    if not found or kept_volumes(found[0].ve) != kept_volumes(ve):
+    if not found:
         raise _changed(ve)
     try:
+        if kept_volumes(found[0].ve) != kept_volumes(ve):
+            raise _changed(ve)
         yield await volume_versions(context, found[0], "copy")
     finally:
         # The store keeps a disk's latest version, so only the VE's next checkpoint can delete this one.
@@ -163,5 +173,5 @@ async def _snapshot(context: Context, ve: VirtualEnvironment) -> AsyncIterator[d
             )
 
 
-def _changed(ve: VirtualEnvironment) -> Refused:
-    return Refused(f"{ve.name} has changed meanwhile; no copy was made", hint="repeat the command")
+def _changed(ve: VirtualEnvironment) -> Stale:
+    return Stale(f"{ve.name} has changed meanwhile; no copy was made", hint="repeat the command")

@@ -90,6 +90,7 @@ class HostDisk(msgspec.Struct, eq=False):
     attach_s: float = 0.0
     seals: dict[str, Version] = {}
     temporary_seals: frozenset[str] = frozenset()
+    sent: Disk | None = None  # the last uploaded seal, whose chunks the store deduplicates
 
     @property
     def unsaved_mib(self) -> int:
@@ -510,6 +511,7 @@ class Disks:
 
         def uploaded(error: LucError | None) -> None:
             if not error and disk and (version := disk.seals.get(seal)):
+                disk.sent = data or disk.sent
                 if order.upload and store.awaits(seal):
                     store.add(seal_image(seal), version.data, version.instant)
                     self._publish(disk, seal)
@@ -521,15 +523,9 @@ class Disks:
             then(error)
 
         needs_store = order.upload and (store.awaits(seal) or not store.answers(host))
-        sends = disk and seal in disk.seals and needs_store and not self._is_duplicate(disk, seal)
-        self.upload([disk] if disk and sends else [], tell, uploaded)
-
-    def _is_duplicate(self, disk: HostDisk, seal: str) -> bool:
-        """Whether the store has all chunks of a seal, because an earlier seal had the same data."""
-        if not (self._store.answers(disk.host) and (image := self._store.images.get(disk.volume))):
-            return False
-        stored, data = image.latest.data, disk.seals[seal].data
-        return (stored.writes, stored.written) == (data.writes, data.written)
+        data = disk.seals[seal].data if disk and seal in disk.seals and needs_store else None
+        is_duplicate = disk and data and disk.sent and data.same(disk.sent) and store.answers(host)
+        self.upload([disk] if disk and data and not is_duplicate else [], tell, uploaded)
 
     def _publish(self, disk: HostDisk, seal: str) -> None:
         store, version = self._store, disk.seals[seal]

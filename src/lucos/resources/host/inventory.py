@@ -421,11 +421,11 @@ class Inventory:
     def no_room(self, spec: VmSpec, demand: Resources, now_s: float, *, overbook: bool = False) -> str:
         """Why the VM cannot be admitted, counting all reservations; "" if it can. See `Execute.overbook`."""
         node = self.node
-        if node.draining:
+        # A VM that is suspended here may be able to resume nowhere else. It migrates once it runs.
+        if node.draining and spec.id not in self._samples:
             return f"{node.name} is draining"
         if not node.online:
             return f"{node.name} is in standby"
-        # A VM that is suspended here can resume nowhere else. It migrates once it runs.
         if spec.id not in self._samples and (refusal := node.refusal(spec.ve)):
             return refusal
         if spec.adopted and node.platform.driver:  # it has no machine type that would say so
