@@ -17,7 +17,7 @@ def files(luc):
     for host in ("h1", "h2"):
         luc.sh(host, """printf '[scheduler]\\nstrategy = "queue"\\n' >>/etc/luc/agent.toml""")
         luc.sh(host, "systemctl restart luc-agent")
-    wait("the queue", lambda: luc.sh("h1", "luc job ls; echo done"))
+    wait("both agents", lambda: luc.sh("h2", "luc job ls; luc host ls").count("alive") == 2)
     log_in(luc, USER)
     luc.run("desk", memory_mib=256)
     yield
