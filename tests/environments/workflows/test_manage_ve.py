@@ -48,6 +48,15 @@ def test_paused_vms_resume_in_order_to_shut_down(story: Story) -> None:
     assert story.is_stopped()
 
 
+def test_a_paused_ve_runs_again_when_one_of_its_vms_does(story: Story) -> None:
+    story.started("shop", "web", "db")
+    story.manage("pause", "shop")
+    story.manage("unpause", "shop.web")
+    assert story.records["ve/shop"].state is VeState.RUNNING
+    story.pass_time(60.0)
+    assert story.kinds("shop.db")[-1] == "vm.pause"
+
+
 def test_one_vm_is_paused_without_the_others(story: Story) -> None:
     story.started("shop", "web", "db")
     (outcome,) = story.manage("pause", "shop.web").outcomes

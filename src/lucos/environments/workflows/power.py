@@ -191,7 +191,9 @@ async def _hold(
         ctx.world.emit(EventKind(f"ve.{record.state}"), record.name, f"after {verb}")
         return record
 
-    if ve and whole and all(outcome.ok or outcome.state == LOST for outcome in outcomes):
+    is_complete = whole and all(outcome.ok or outcome.state == LOST for outcome in outcomes)
+    one_runs = any(outcome.state == VmState.RUNNING for outcome in outcomes)
+    if ve and (is_complete or (one_runs and not whole and ve.state is VeState.PAUSED)):
         with suppress(Gone):
             await amend(ctx.calls, ve.name, after, f"{ve.name}: done on its hosts, but ", AGAIN)
     return outcomes
