@@ -7,8 +7,7 @@ import re
 import shlex
 from functools import partial
 
-import pytest
-from whole_server import PATIENCE_S, EmulatorFailed, Server
+from whole_server import PATIENCE_S, Server
 
 from lucos.lab.processes import wait_until
 from support.echo import is_echoed
@@ -67,16 +66,7 @@ def guest(server: Server, vm: str, line: str) -> str:
 def booted(server: Server, vm: str) -> None:
     """Wait for the guest's agent. Asking libvirt is cheap, where each luc takes a second of the server."""
     connected = f"virsh dumpxml {vm} 2>/dev/null | grep -q \"guest_agent.0' state='connected\""
-    for _ in range(5):
-        try:
-            server.sh(f"until {connected}; do sleep 1; done")
-        except EmulatorFailed:
-            print(f"{server.name}: QEMU has failed. For the server that is a power cut", flush=True)
-            server.cut()
-            server.boot()
-        else:
-            return
-    pytest.fail(f"QEMU has failed at five boots of {vm}")
+    server.sh(f"until {connected}; do sleep 1; done")
 
 
 def echoes(server: Server, port: int) -> None:

@@ -37,10 +37,6 @@ Gateway={network}.254
 """
 
 
-class EmulatorFailed(Exception):
-    """QEMU has ended by its own assertion, which a nested guest meets now and then in UEFI firmware."""
-
-
 class Server:
     def __init__(self, rack: Rack, number: int) -> None:
         self.rack, self.number, self.name = rack, number, f"h{number}"
@@ -64,6 +60,7 @@ class Server:
         options = {
             "machine": "q35",
             "accel": "tcg,tb-size=1024",
+            "plugin": folder / "cr8_lock.so",
             "cpu": "EPYC,+svm,+npt,+cmp-legacy",
             "m": "4096",
             "uuid": f"00000000-0000-4000-8000-{self.number:012}",
@@ -117,10 +114,7 @@ class Server:
 
     def _check_emulator(self) -> None:
         assert self._qemu
-        ended, log = self._qemu.poll() is not None, self._files.with_suffix(".log").read_text()
-        if ended and "tcg_handle_interrupt: assertion failed: (bql_locked())" in log:
-            raise EmulatorFailed(log)
-        assert not ended, log
+        assert self._qemu.poll() is None, self._files.with_suffix(".log").read_text()
 
     def forward(self, near: Path, far: Path) -> None:
         """Have a socket of this machine lead to one of the server, until its power is cut."""
@@ -135,7 +129,7 @@ class Server:
 
 
 def _hang_up(qemu: subprocess.Popen[bytes], login: subprocess.Popen[bytes]) -> None:
-    """QEMU's emulation of nested guests fails now and then, and ssh would wait for ever."""
+    """If QEMU ends, ssh would wait for ever."""
     qemu.wait()
     login.kill()
 
@@ -155,6 +149,14 @@ class Rack:
 
     def build(self, files: Iterable[Path], *, lean: bool = False, more: tuple[str, ...] = ()) -> None:
         """Debian 13 with ours and `more` packages, and `files` in root's home. A `lean` one runs no VMs."""
+        run(
+            "cc",
+            "-shared",
+            "-fPIC",
+            "-o",
+            self.folder / "cr8_lock.so",
+            Path(__file__).with_name("cr8_lock.c"),
+        )
         run("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", self.folder / "key")
         with mounted(with_package(newest_package(), 13, PACKAGES + more), self.folder / "own") as root:
             home = root / "root"
