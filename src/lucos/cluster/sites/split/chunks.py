@@ -20,7 +20,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.chunks import ChunkRef, check_packed, digest
 from lucos.images.blobs.maintenance.garbage_collection import BLOB_KINDS
 from lucos.images.blobs.maintenance.reachability import Traversal
-from lucos.images.blobs.providers import TRASH, BlobSettings
+from lucos.images.blobs.providers import TRASH, BlobSettings, Pace
 from lucos.images.stores.base import ChunkStore, StoreAway, StoreFailed
 from lucos.images.stores.registry import IMAGE_RECORDS, RegistryStore
 
@@ -61,6 +61,7 @@ class ChunkCopy:
         self._open: tuple[Blobs, Traversal] | None = None
         self._keys: Iterator[str] | None = None
         self._batch: list[str] = []
+        self._pace = Pace(BATCH)
         self.checked = self.copied_bytes = 0
 
     @property
@@ -95,11 +96,13 @@ class ChunkCopy:
         until_s = time.monotonic() + STEP_S
         try:
             while time.monotonic() < until_s:
-                self._batch = self._batch or sorted({*islice(self._keys, BATCH)})
+                self._batch = self._batch or sorted({*islice(self._keys, self._pace.chunks)})
                 if not self._batch:
                     self._keys = None
                     return True
+                began_s = time.monotonic()
                 self._copy(self._open[0], self._batch)
+                self._pace.note(len(self._batch), time.monotonic() - began_s)
                 self._batch = []
         except BaseException as error:
             # The traversal counts the batch as visited. After an outage, the next call repeats the batch.
