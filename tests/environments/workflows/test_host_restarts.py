@@ -204,6 +204,8 @@ def test_after_a_power_cut_vms_boot_again_from_their_own_disks(story: Story) -> 
     story.luc.repair_host(home)
     assert until_runs(story, "shop.web") < 10.0
     assert story.where("shop.web") == home
+    story.pass_time(1.0)
+    assert "shop.web" in story.luc.host(home)._inventory.demands._booting, "its load would cause migrations"
     story.check()
 
 

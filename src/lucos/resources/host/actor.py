@@ -729,6 +729,8 @@ class Host(Actor):
                 self._inventory.turned(vm, state, self.world.now_s())
             elif answer.ok and isinstance(action, Suspend | Resume):
                 asleep = isinstance(action, Suspend)
+                if order.returns and (sample := self._inventory.get(vm)):  # after a power cut, it boots
+                    self._inventory.demands.booted(sample.spec, self.world.now_s())
                 self._inventory.turned(
                     vm, VmState.SLEEPING if asleep else VmState.RUNNING, self.world.now_s()
                 )
