@@ -77,6 +77,7 @@ class Client:
         self.site = site or self.default_site
         self.path = os.fspath(path) or find_socket()
         self._latest: _Connection | None = None
+        self._patience_s = 0.0
 
     @property
     def operation_id(self) -> str:
@@ -124,7 +125,8 @@ class Client:
         if args or result is not None:
             raise TypeError(f"call() got an unexpected argument {next(iter(args), 'result')!r}")
         try:
-            with closing(_Connection(self.path, answer_timeout_s, self.site)) as connection:
+            opened = _connect(self.path, self._patience_s if self._latest else 0.0)
+            with closing(_Connection(self.path, answer_timeout_s, self.site, opened)) as connection:
                 self._latest = connection
                 with self.checking_login():
                     return connection.ask(request, on_event or Client.default_on_event, key)
@@ -132,6 +134,15 @@ class Client:
             if (older := request.for_older_agent()) is None:
                 raise
         return self.call(older, key=key, on_event=on_event, answer_timeout_s=answer_timeout_s)
+
+    @contextmanager
+    def transferring(self) -> Iterator[None]:
+        """For a transfer of many calls: after the first, each waits for an unreachable remote cluster."""
+        self._patience_s = OUTAGE_S
+        try:
+            yield
+        finally:
+            self._patience_s = 0.0
 
     @contextmanager
     def checking_login(self) -> Iterator[None]:
@@ -298,15 +309,15 @@ class _Connection:
             ) from None
 
 
-def _connect(path: str) -> socket.socket:
+def _connect(path: str, patience_s: float = 0.0) -> socket.socket:
     if path.startswith(SCHEME):
         from lucos.api.remote import open_remote, url_of
 
         if (login := read_login()) is None or login.url != url_of(path):
             raise Unreachable(f"you are not logged in to {path}", hint=f"luc login {path}")
-        if abs(time.time() - login.listed_s) > SPARES_AGE_S:
+        if not patience_s and abs(time.time() - login.listed_s) > SPARES_AGE_S:
             login = _with_spares(login)
-        return open_remote(login)
+        return open_remote(login, patience_s)
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.connect(path)

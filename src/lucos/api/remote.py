@@ -23,8 +23,10 @@ from lucos.api.auth.sessions import Form, PasswordLogin, Session
 from lucos.api.login import SCHEME, SavedLogin, update_login
 from lucos.api.protocol import OUTAGE_S
 from lucos.api.web import END, TOKEN_PREFIX, WEB_PORT, authority_mark
+from lucos.common.backoff import Backoff
 from lucos.common.errors import ErrorKind, InputError, LucError, Unreachable
 from lucos.common.jsonlines import Failure
+from lucos.common.retries import Attempts
 from lucos.model.host_port import at_port
 
 OPEN_S = 20.0
@@ -162,9 +164,16 @@ def _explained(login: SavedLogin) -> Iterator[None]:
         raise _silent(login.url, error) from None
 
 
-def open_remote(login: SavedLogin) -> socket.socket:
+def open_remote(login: SavedLogin, patience_s: float = 0.0) -> socket.socket:
     """A connection that works like one to the agent's socket. Raises `LucError`."""
-    return _at_any_host(login, _open_socket)
+    for _ in Attempts(Backoff(1.0, 10.0), patience_s):
+        try:
+            return _at_any_host(login, _open_socket)
+        except Unreachable as error:
+            if isinstance(failure := error, Untrusted) or not patience_s:
+                raise
+            logging.getLogger("lucos.login").warning("%s; retrying", error.message)
+    raise failure
 
 
 def _open_socket(login: SavedLogin, timeout_s: float) -> socket.socket:

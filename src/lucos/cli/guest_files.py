@@ -113,7 +113,8 @@ class _Guests:
         """Run `line` in the folder of each VM that has not failed. Returns the output by VM."""
         vms = [vm for vm in vms or self.vms if vm not in self.failed]
         line = self.lines.enter.format(folder=self.folder) + line
-        return self._ask(line, vms, data, self.failed, piece) if vms else {}
+        with self._client.transferring():
+            return self._ask(line, vms, data, self.failed, piece) if vms else {}
 
     def pass_piece(
         self, data: bytes = b"", at: int = 0, count_bytes: int = 0, vms: list[str] | None = None

@@ -46,7 +46,7 @@ def upload(client: Client, file: Path, inputs: Sequence[str]) -> str:
             raise InputError(why, file=str(file), hint="put large data into the image")
         return member
 
-    with tempfile.TemporaryFile() as packed, byte_bar(str(file)) as progress:
+    with tempfile.TemporaryFile() as packed, byte_bar(str(file)) as progress, client.transferring():
         try:
             with (
                 tarfile.open(
@@ -85,7 +85,7 @@ def _pieces(client: Client, stored: str) -> Iterator[bytes]:
 
 def download(client: Client, stored: str, folder: Path, tell: OnEvent) -> None:
     """Unpack the results of one VM."""
-    with tempfile.TemporaryFile() as packed:
+    with tempfile.TemporaryFile() as packed, client.transferring():
         for piece in _pieces(client, stored):
             packed.write(piece)
             tell(

@@ -119,14 +119,14 @@ class LoadedServers(Servers):
         )
         return Blocks(file, copies, self.in_guest(name, " && ".join(steps), on).split()[0])
 
-    def check_vm(self, name, blocks, on="h1"):
+    def check_vm(self, name, blocks, on="h1", vm="db"):
         """The guest answers, and a new checkpoint has the blocks."""
         self.wait_up(name, on)
         if blocks.file == MEMORY:
             place = f"bs={BLOCK_BYTES} skip={FIRST_BLOCK} seek={FIRST_BLOCK}"
             self.in_guest(name, f"dd if={MEMORY} of={BOOT_DISK} {place} oflag=direct conv=fsync", on)
-        self.luc(on, f"checkpoint create {name}.db")
-        self.check_image(f"{name}.db", blocks, on)
+        self.luc(on, f"checkpoint create {name}.{vm}")
+        self.check_image(f"{name}.{vm}", blocks, on)
 
     def check(self, name, data, on="h1"):
         """The guest reads the data back."""

@@ -86,7 +86,7 @@ def stop_to_the_store(luc, size_mib):
 def clone(luc, size_mib):
     data = luc.run_filled("original", "h1", size_mib)
     yield Command("h3", "clone original twin")
-    luc.check_vm("twin", data)
+    luc.check_vm("twin", data, vm="twin")
 
 
 @uploads.case(requests.CreateTemplate)
@@ -222,8 +222,7 @@ def launch_from_a_stopped_disk(luc, size_mib):
     data = luc.run_filled("parent", "h1", size_mib)
     luc.luc("h1", "stop parent")
     yield Command("h2", "launch parent.db child")
-    luc.luc("h1", "checkpoint create child")
-    luc.check_image("child.child", data)
+    luc.check_vm("child", data, vm="child")
 
 
 @recoveries.case(requests.ApplyRules)
