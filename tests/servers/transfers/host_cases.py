@@ -113,6 +113,15 @@ def apply_a_rule(luc, size_mib):
     luc.check_vm("ruled", data)
 
 
+@migrations.case(requests.ApplyRules)
+def rules_apply(luc, size_mib):
+    data = luc.run_filled("banned", "h2 h1", size_mib)
+    (luc.home() / "site.plasma").write_text("ban($banned, {@h2});\n")
+    yield Command("h1", "rules apply site.plasma --yes")
+    assert luc.host_of("banned") == "h1"
+    luc.check_vm("banned", data)
+
+
 @migrations.case(requests.Start, requests.Run)
 def start_on_another_host(luc, size_mib):
     def pending():

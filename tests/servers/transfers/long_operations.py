@@ -12,7 +12,7 @@ from file_cases import files
 from host_cases import debian, drain, migrations, reboot, retirement
 from loaded_servers import booted
 from site_cases import far_upgrade, sites, split, upgrade
-from store_cases import downloads, recoveries, uploads
+from store_cases import downloads, uploads
 from waves import OUTAGE_S
 
 from lucos.agent.catalog import TABLE
@@ -21,7 +21,6 @@ WAVES = (
     debian,
     uploads,
     downloads,
-    recoveries,
     files,
     migrations,
     drain,
@@ -44,14 +43,13 @@ BY_PACKS = {"backup_create", "backup_verify", "backup_export"}
 
 # These can move data too, mostly by the transfer of a case, but have no case of their own.
 UNTESTED = """
-    ApplyPart ApplyRules AttachDisk BrowseBackup CollectImages Deploy Disk Download Edit HostPowerOff Launch
-    PassPackage PruneBackups Reboot Recover RecoverSite Rename RestoreLuc RevertDisk Submit TagVersion Undo
-    Upload RevertImage Store"""
+    ApplyPart AttachDisk BrowseBackup CollectImages Deploy Disk Edit HostPowerOff PassPackage PruneBackups
+    Reboot RecoverSite Rename RestoreLuc RevertDisk RevertImage TagVersion"""
 NO_TRANSFER = """
     AbortSplit AddDevices AddGroup AddLan AddPool AddReceiver AddSchedule AddSource AddTarget AddUser Adopt
     AllowNetwork Cancel CancelOperation Cdrom CheckBmc Connect Console CreateDisk CreateToken DeleteDisk
     DeleteImage DenyNetwork DetachPart DisableOidc DisableWeb Discard DismissLostChanges DivideQuotas Doctor
-    DropSite EnableOidc EnableWeb ExamineHost Exec FollowSite Forget Give HoldStandby HostPowerOn
+    DropSite EnableOidc EnableWeb ExamineHost FollowSite Forget Give HoldStandby HostPowerOn
     InstallPackage Invite Kill Leave Load Login Pause Prioritize PromoteSite Purge RecordPart Release
     ReleaseOrphans Remove RemoveBmc RemoveDevices RemoveGroup RemoveLan RemovePool RemoveQuota
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser

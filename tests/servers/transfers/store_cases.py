@@ -192,23 +192,15 @@ def backup_create(luc, size_mib):
     luc.check_file("h1", "saved.raw", data)
 
 
-@wave(hosts=2)
-def recoveries(luc):
-    """These commands first upload a disk that only its host has."""
-    luc.create("h2")
-    yield
-    yield luc.throttle(2)
-
-
-@recoveries.case(requests.Undo)
+@uploads.case(requests.Undo)
 def trash_restore_ve(luc, size_mib):
     data = luc.run_filled("deleted", "h1", size_mib)
     luc.luc("h1", "rm deleted --yes")
-    yield Command("h2", "trash restore ve deleted")
+    yield Command("h2", "trash restore ve deleted --yes")
     luc.check_vm("deleted", data)
 
 
-@recoveries.case(requests.Recover)
+@uploads.case(requests.Recover)
 def trash_restore_disk(luc, size_mib):
     data = luc.run_filled("gone", "h2", size_mib)
     luc.luc("h1", "rm gone --yes")
@@ -217,21 +209,12 @@ def trash_restore_disk(luc, size_mib):
     luc.check_image("found+disk", data)
 
 
-@recoveries.case(requests.Launch, requests.Store)
+@uploads.case(requests.Launch, requests.Store)
 def launch_from_a_stopped_disk(luc, size_mib):
-    data = luc.run_filled("parent", "h1", size_mib)
+    data = luc.run_filled("parent", "h3", size_mib)
     luc.luc("h1", "stop parent")
     yield Command("h2", "launch parent.db child")
     luc.check_vm("child", data, vm="child")
-
-
-@recoveries.case(requests.ApplyRules)
-def rules_apply(luc, size_mib):
-    data = luc.run_filled("banned", "h2 h1", size_mib)
-    (luc.home() / "site.plasma").write_text("ban($banned, {@h2});\n")
-    yield Command("h1", "rules apply site.plasma --yes")
-    assert luc.host_of("banned") == "h1"
-    luc.check_vm("banned", data)
 
 
 @wave(hosts=4)

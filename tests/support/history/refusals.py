@@ -12,7 +12,7 @@ class Refusal(Enum):
     UNKNOWN = (
         "The object does not exist.",
         r"there is no ",
-        r"is gone",
+        r"is gone|belongs to no VE",
         r"it runs on no host$",
         r"is not in the trash",
         r"no [\w ]+ is called",
