@@ -224,7 +224,7 @@ def retirement(luc):
 
 @retirement.case(requests.Depart)
 def cluster_leave(luc, size_mib):
-    data = imported(luc, "kept", size_mib)
+    data = imported(luc, "kept", 2 * size_mib)
     yield Command("h2", "cluster leave --yes")
     luc.luc("h3", "image verify")
     luc.check_image("kept", data, "h3")
