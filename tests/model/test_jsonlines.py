@@ -6,7 +6,8 @@ import socket
 
 import pytest
 
-from lucos.common.jsonlines import LineReader, LineTooLong, encode_line
+from lucos.common.errors import Stale
+from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 
 
 def test_lines_come_whole_and_raw_bytes_after_them_are_kept() -> None:
@@ -29,3 +30,9 @@ def test_a_line_has_a_bound() -> None:
         assert lines.read() == b"123"
         with pytest.raises(LineTooLong):
             lines.read()
+
+
+def test_a_stale_revision_keeps_its_class_so_that_a_client_can_plan_again() -> None:
+    failure = Failure.of(Stale("shop has changed"))
+    assert failure.kind == "Refused", "as earlier clients expect"
+    assert isinstance(failure.error(), Stale)

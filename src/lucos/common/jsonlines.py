@@ -30,7 +30,9 @@ class Failure(msgspec.Struct, frozen=True):
         return cls(error.kind, error.message, error.hint, error.cause or msgspec.UNSET)
 
     def error(self) -> LucError:
-        return from_wire(self.kind, self.message, self.hint)
+        return from_wire(
+            ErrorKind.STALE if self.cause == ErrorKind.STALE else self.kind, self.message, self.hint
+        )
 
 
 def defect(error: BaseException, log: str = "the agent's log") -> LucError:

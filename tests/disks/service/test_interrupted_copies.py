@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from math import inf
@@ -230,3 +231,18 @@ def test_resumed_copies_are_exact_amid_other_faults(
 ) -> None:
     with closing(AbortedMigrations(Random(seed), tmp_path, monkeypatch)) as history:
         history.run()
+
+
+def test_a_flush_waits_for_a_batch_that_is_still_arriving(story, monkeypatch) -> None:
+    read_batch, delays_s = secondaries.Secondaries._read_batch, [2.0]
+
+    def slowly(self, connection, size_bytes):
+        if size_bytes and delays_s:
+            time.sleep(delays_s.pop())  # the link's delay
+        return read_batch(self, connection, size_bytes)
+
+    monkeypatch.setattr(secondaries.Secondaries, "_read_batch", slowly)
+    monkeypatch.setattr(secondaries, "STALLED_S", 0.75)
+    story.cable.limit_bytes = inf
+    story.copy_until("in sync")
+    assert story.cable.carried_bytes < SIZE + chunk_copy.BATCH_BYTES, "a batch was sent twice"

@@ -126,7 +126,7 @@ def test_a_second_move_waits_for_the_disk_of_the_first() -> None:
 
 def test_a_second_move_is_given_up_when_that_disk_stalls() -> None:
     (why, offers), _ = in_virtual_time(move_again(100.0, []))
-    assert (why.endswith("aborted before it began; it is still here"), offers) == (True, 0)
+    assert (why.endswith("aborted before its memory was sent; it is still here"), offers) == (True, 0)
 
 
 async def move_large(trouble: Callable[[float], float], told: list[str]) -> tuple[str, MagicMock]:
@@ -229,7 +229,7 @@ def test_an_abort_does_not_wait_for_a_dead_destination(early: bool, monkeypatch:
         if not early:
             await asyncio.to_thread(asked.wait, PATIENCE_S)
         await migrations.cancel(VM.id)
-        with pytest.raises(OperationFailed, match="aborted before it began"):
+        with pytest.raises(OperationFailed, match="aborted before its memory was sent"):
             await move
         assert not (asked if early else kept).is_set()
         answered.set()

@@ -170,7 +170,7 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
             )
     except KeyboardInterrupt:
         if goes_on:
-            say(f"interrupted while {what}; the hosts continue, and luc events --follow shows what they do")
+            say(f"interrupted while {what}; the hosts continue what has begun; see luc events --follow")
         raise
 
 

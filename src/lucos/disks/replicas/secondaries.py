@@ -101,12 +101,14 @@ class Session:
         self._changed = Condition()
         self._applied = self._users = 0
         self._ended = ""
+        self.arriving: set[int] = set()  # batch numbers
         self._first_copy = not (mirror.local.folder / COUNTED).exists()
 
     def apply(self, number: int, after: int, changes: memoryview) -> None:
         with self._changed:
             while not self._ended and self._applied != number - 1:
-                if not self._changed.wait(2 * STALLED_S):  # each batch that is applied wakes it
+                # Each batch that is applied wakes it. The connection of one that arrives limits its silence.
+                if not self._changed.wait(2 * STALLED_S) and self._applied + 1 not in self.arriving:
                     self.fail("a batch never came")
             self._check()
             try:
@@ -118,6 +120,7 @@ class Session:
                 self.fail(_cause(error))
                 self._check()
             self._applied = number
+            self.arriving.discard(number)
             self._changed.notify_all()
         if after >= After.FLUSH:
             with self.using():
@@ -559,6 +562,8 @@ class Secondaries:
 
     def _write(self, connection: Connection, frame: Frame) -> None:
         """Apply a batch. The frame's `offset` is the batch number, and its `size_bytes` an `After` value."""
+        with suppress(StoreFailed):
+            self._session(frame.key).arriving.add(frame.offset)
         try:
             changes = self._read_batch(connection, frame.payload_bytes)
         except OSError:

@@ -18,7 +18,8 @@ async def hosts_return(ctx: TrackerContext, subject: str, hosts: Iterable[str], 
         return False
     now_s = ctx.world.now_s()
     until_s = now_s + min(max(now_s - began_s, OUTAGE_S), OUTAGE_MAX_S)
-    ctx.world.emit(EventKind.VM_PROGRESS, subject, f"waiting: {min(away)} does not answer")
+    text = f"waiting: {min(away)} does not answer; this resumes if it returns within {until_s - now_s:.0f} s"
+    ctx.world.emit(EventKind.VM_PROGRESS, subject, text)
     while ctx.world.now_s() < until_s and not ctx.ticket.withdrawn:
         await ctx.ticket.pause(ctx.calls, RETRY_S)
         if away.isdisjoint(ctx.gone):

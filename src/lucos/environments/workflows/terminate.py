@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lucos.actors import address
 from lucos.actors.conversation import together
-from lucos.common.errors import LucError, Refused
+from lucos.common.errors import ErrorKind, LucError, Refused
 from lucos.common.plain import listed
 from lucos.environments.context import LOST, TrackerContext, outcome_of
 from lucos.environments.durability import volumes_of
@@ -156,12 +156,20 @@ async def end_vms(
     """Stop VMs of the VE `name` with the action `make`. If None, running VMs shut down; others are killed."""
     ve, where, here = find_ve(survey, name), locations(survey), instances_of(survey, name)
     runs = {vm for vm, instance in here.items() if instance.state is VmState.RUNNING}
-    if make is Shutdown:  # a paused guest would not see the power button
-        views = (view for host in survey.snapshots.values() for view in host.vms if not view.trouble)
-        paused = (view.instance.spec.id for view in views if view.instance.state is VmState.PAUSED)
-        await ctx.act({vm: Unpause(vm, where[vm]) for vm in paused if vm in vms}, where, cause)
     actions = {vm: (make or (Shutdown if vm in runs else Kill))(vm, where[vm]) for vm in vms if vm in where}
+
+    async def unpause(paused: Collection[str]) -> list[str]:
+        """A paused guest would not see the power button."""
+        views = (view for host in survey.snapshots.values() for view in host.vms if not view.disk_failed)
+        able = [vm for view in views if (vm := view.instance.spec.id) in paused] if make is Shutdown else []
+        done = await ctx.act({vm: Unpause(vm, where[vm]) for vm in able}, where, cause) if able else {}
+        return [vm for vm, answer in done.items() if answer and answer.ok]
+
+    await unpause({vm for vm, it in here.items() if vm in actions and it.state is VmState.PAUSED})
     answers = await ctx.act(actions, where, cause, shutdown_s=shutdown_s)
+    # Right after a migration, a host may not report a pause yet.
+    if late := await unpause({vm for vm in runs if (it := answers.get(vm)) and it.kind == ErrorKind.REFUSED}):
+        answers |= await ctx.act({vm: actions[vm] for vm in late}, where, cause, shutdown_s=shutdown_s)
     doubts = await may_run(ctx, survey, ve, vms) if ve else {}
 
     def outcome(vm: str) -> Outcome:

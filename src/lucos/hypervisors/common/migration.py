@@ -27,7 +27,7 @@ _ABORT_TRIES = 30  # a second apart
 _STATISTICS_S = 2.0  # wait for the driver to report the downtime after the end
 _ABORTED_SILENCE_S = 5.0  # libvirt waits for the destination to confirm an abort
 _CLEANUP_S = 2.0  # wait for the disk service after an abort, as it may be waiting for a dead host
-_NOT_BEGUN = "aborted before it began; it is still here"
+_NOT_BEGUN = "aborted before its memory was sent; it is still here"
 
 T = TypeVar("T")
 

@@ -330,7 +330,7 @@ def act(request: Request[T], doing: str, watch: bool, socket: str) -> T:
         if isinstance(request, requests.Drain):
             say(f"luc host undrain {request.node} stops the drain")
         elif name := client.operation_id:
-            say(f"luc operation wait {name} shows how it ends, and luc operation cancel {name} cancels it")
+            say(f"luc operation wait {name} shows how it ends; if it has begun, luc operation cancel {name}")
         raise
 
 
