@@ -132,7 +132,8 @@ class StreamWriter:
         unknown = [at for at in hashes if at not in chunks]
         count = max(1, BATCH_BYTES // self._content.chunk_bytes)
         for batch in (unknown[at : at + count] for at in range(0, len(unknown), count)):
-            progress((first + batch[0]) * self._content.chunk_bytes)
+            if batch[0] != unknown[0]:
+                progress((first + batch[0]) * self._content.chunk_bytes)
             found = self._writer.readers.map(self._read, [first + at for at in batch])
             read = {at: each for at, each in zip(batch, found, strict=True) if each}
             chunks |= self._existing({at: each.hash for at, each in read.items()}, before)
