@@ -44,7 +44,7 @@ ABORT_RETRY_S = 0.5
 
 async def with_progress(context: Context, work: Awaitable[Any], about: set[str]) -> Any:
     """Await `work`, forwarding events whose subject is in `about`. `shop.*` and `*.web1` match VMs."""
-    volumes = {each.partition("@")[0] for each in about if "@" in each}  # of seals
+    subjects = about | {each.partition("@")[0] for each in about}  # a seal reports under its volume's name
     log = context.agent.events
     queue = log.follow()
     log.ask_peers(context.agent.present())
@@ -63,12 +63,7 @@ async def with_progress(context: Context, work: Awaitable[Any], about: set[str])
                 ve, dot, name = event.subject.partition(".")
                 # A command on one VM may wait for its VE's lock, or for another VM of the VE.
                 waits = event.is_wait and any(each.partition(".")[0] == ve for each in about)
-                if (
-                    waits
-                    or event.subject in about
-                    or event.subject in volumes
-                    or (dot and about & {f"{ve}.*", f"*.{name}"})
-                ):
+                if waits or event.subject in subjects or (dot and about & {f"{ve}.*", f"*.{name}"}):
                     reported_s = now_s
                     await context.emit(event)
             if now_s >= reported_s + QUIET_S:
