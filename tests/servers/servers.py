@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+import tomlkit
 from machines import Bed, Machine
 
 from lucos.api import requests
@@ -126,11 +127,25 @@ class Servers:
                 )
             return False
 
+        self.wait(calm, "calm", asked, timeout_s)
+
+    def wait(
+        self, condition: Callable[[], bool], what: str, asked: str = "h1", timeout_s: float = PATIENCE_S
+    ) -> None:
+        """A timeout shows the state of the cluster."""
         try:
-            wait_until(calm, timeout_s, "calm", poll_s=0.2)
-        except LucError:
-            said = self.machines[asked].sh("luc node ls; luc ps; luc events | tail -n 40")
-            raise AssertionError(f"not calm after {timeout_s:g} s:\n{said}") from None
+            wait_until(condition, timeout_s, what, poll_s=0.5)
+        except LucError as error:
+            state = self.machines[asked].sh("luc node ls; luc ps; luc events | tail -n 40")
+            raise AssertionError(f"{error}\n{state}") from None
+
+    def offer_cpus(self, name: str, cpus: float) -> None:
+        """Set a host's CPU capacity, and restart its agent."""
+        file = self.machines[name].root / "etc/luc/agent.toml"
+        config = tomlkit.parse(file.read_text())
+        config.setdefault("host", {})["cpus"] = cpus
+        file.write_text(tomlkit.dumps(config))
+        self.machines[name].sh("systemctl restart luc-agent")
 
     def counts(self, vm: str) -> bool:
         """Whether the guest has counted within the last seconds."""

@@ -61,7 +61,9 @@ def test_five_commands_lead_from_three_servers_to_a_running_ve(servers: Servers)
     assert set(servers.where("h3").values()) == {"h1", "h2", "h3"}
     servers.wait_calm()
     # Containers share this machine's clock, and some machines have no KVM.
-    wait_until(lambda: servers.troubles("h2") <= {"kvm", "clock"}, PATIENCE_S, "a doctor that finds nothing")
+    wait_until(
+        lambda: servers.troubles("h2") <= {"kvm", "clock"}, PATIENCE_S, "a doctor that finds nothing", 1.0
+    )
     for check in ("nftables", "devices", "start"):
         assert re.search(rf"^h2 +{check} +ok", servers.luc("h2", "doctor"), re.MULTILINE)
 
@@ -166,29 +168,24 @@ def test_an_overloaded_server_hands_vms_to_its_neighbours(servers: Servers) -> N
     busy = max(nodes, key=nodes.count)
     there = [vm for vm, node in servers.where().items() if node == busy]
 
-    def takes(vm: str, workload: str) -> bool:
-        return servers.machines["h1"].sh(f"luc load {vm} {workload} >/dev/null 2>&1; echo $?") == "0\n"
-
     def load(workload: str) -> None:
-        """A VM takes none while it moves, which on a busy machine it may do at any time."""
         for vm in there:
-            wait_until(partial(takes, vm, workload), PATIENCE_S, f"{workload} in {vm}", poll_s=0.5)
-
-    # The machines share their cores, and all offer them.
-    servers.machines[busy].sh(
-        "cp -p /etc/luc/agent.toml /root; printf '[host]\\ncpus = 0.5\\n' >>/etc/luc/agent.toml; "
-        "systemctl restart luc-agent"
-    )
-    servers.wait_calm()
-    load("tick+cpu:40")
+            servers.luc("h1", "load", vm, workload)
 
     def one_left() -> bool:
         return any(node != busy for vm, node in servers.where().items() if vm in there)
 
-    wait_until(one_left, PATIENCE_S, f"a VM leaving {busy}")
-    load("tick")
+    # The machines share their cores. A guest that waits for one wants all of it, also on a neighbour.
+    for name in sorted(servers.machines, key=lambda name: name == busy):
+        servers.offer_cpus(name, 0.5 if name == busy else 2 * len(VMS))
     servers.wait_calm()
-    servers.machines[busy].sh("mv agent.toml /etc/luc; systemctl restart luc-agent")
+    load("tick+cpu:40")
+    try:
+        servers.wait(one_left, f"a VM leaving {busy}")
+    finally:
+        load("tick")
+    servers.wait_calm()
+    servers.offer_cpus(busy, 2 * len(VMS))
     servers.wait_calm()
     assert "partition.solved" in servers.luc(busy, "events")
     assert servers.boots() == boots
@@ -237,4 +234,4 @@ def test_the_first_server_loses_power_and_its_vms_run_elsewhere(servers: Servers
     servers.wait_calm("h2")
     assert not servers.observer.ran_twice
     servers.luc("h1", "stop", "shop")
-    wait_until(lambda: not servers.ps(), PATIENCE_S, "shop ended")
+    servers.wait(lambda: not servers.ps(), "shop ended")
