@@ -15,7 +15,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -28,6 +28,7 @@ from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.common.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.common.plain import amount
 from lucos.images.formats.writer import blocks_of
+from lucos.images.stores.outages import patiently
 from lucos.model import Event
 from lucos.model.image_source import ImageSource
 from lucos.model.ready import ready
@@ -153,8 +154,16 @@ def operations_of(config: AgentConfig, user: str) -> ImageOperations:
     return ImageOperations(open_images(config), user, partial(member_names, config))
 
 
-def _carry(operations: ImageOperations, request: Request[Any], descriptor: int) -> object:
+def _carry(
+    operations: ImageOperations, request: requests.ImportImage | requests.ExportImage, descriptor: int
+) -> object:
     """Stream an import or export over the client's socket. The agent sends any error as the last line."""
+    tell = operations.reporter(request.subject)
+
+    def waits(cause: str) -> None:
+        if cause and request.events:
+            tell(f"waiting for the image store{cause}")
+
     with socket.socket(fileno=descriptor) as connection:
         # With a time-out the descriptor stays non-blocking, as the agent needs it.
         connection.settimeout(CLIENT_SILENCE_S)
@@ -163,13 +172,14 @@ def _carry(operations: ImageOperations, request: Request[Any], descriptor: int) 
         if isinstance(request, requests.ExportImage):
             version, disk = operations.export_disk(request)
             stream.send_line({"ok": True, "result": version})
-            stream.send_disk(blocks_of(disk, lambda *_: None), disk.unreadable)
+            with patiently(waits):
+                stream.send_disk(blocks_of(disk, lambda *_: None), disk.unreadable)
             return version
-        assert isinstance(request, requests.ImportImage)
         operations.check_import(request)
         stream.send_line({"ok": True, "result": None})
         disks = [StreamedSource(IncomingDisk(stream, size_bytes)) for size_bytes in request.sizes_bytes]
-        stream.send_line({"ok": True, "result": operations.import_disks(request, disks)})
+        with patiently(waits):
+            stream.send_line({"ok": True, "result": operations.import_disks(request, disks)})
         return None
 
 
@@ -191,7 +201,7 @@ def _work(operations: ImageOperations, task: Task) -> object:
     if task.op == _COPY_JOB:
         return run_job(operations.images, msgspec.json.decode(task.args, type=Job), task.connection, progress)
     request = msgspec.json.decode(task.args, type=requests.REQUESTS[task.op])
-    if request.carries_bytes:
+    if isinstance(request, requests.ImportImage | requests.ExportImage):
         return _carry(operations, request, task.connection)
     return operations.answer(request)
 

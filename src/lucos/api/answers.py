@@ -547,6 +547,7 @@ class ImageVersion(msgspec.Struct, frozen=True):
     `data_bytes`: after an import, its size without the holes.
     `has_disk`: whether the asked host has served the image, and so may have writes that are in no version.
     `modified_bytes`: how much of these an export or a clone of `NAME` lacks.
+    `time_s`: when the version was made.
     """
 
     name: str
@@ -556,6 +557,7 @@ class ImageVersion(msgspec.Struct, frozen=True):
     data_bytes: int = 0
     has_disk: bool = False
     modified_bytes: int = 0
+    time_s: float = 0.0
 
 
 class ImageOffer(msgspec.Struct, frozen=True):

@@ -9,22 +9,34 @@ each disk, and then gets a second answer, a `list[ImageVersion]`. If the agent f
 is `{"ok": false, "error": ...}`.
 
 With `salvage`, a line `{"unreadable": [OFFSET, SIZE]}` for each damaged range comes before the end.
+
+With `events`, the agent says what the transfer waits for, in lines `{"item": EVENT}` outside of pieces.
 """
 
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from threading import Lock
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.api.answers import ImageVersion
 from lucos.api.client import Client, OnEvent
-from lucos.api.errors import ConnectionLost
-from lucos.api.requests import ExportImage, ImportImage
-from lucos.common.errors import InputError
+from lucos.api.errors import ConnectionLost, UnknownArgument
+from lucos.api.protocol import OUTAGE_S
+from lucos.api.requests import ExportImage, ImportImage, Request
+from lucos.common.backoff import Backoff
+from lucos.common.errors import InputError, OperationFailed, Unreachable
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
+from lucos.common.retries import Attempts
+from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.model.ready import ready
 
 Pieces = Iterable[tuple[int, bytes | memoryview]]
@@ -38,6 +50,7 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True):
     offset: int = 0
     size_bytes: int = 0
     unreadable: tuple[int, int] | None = None
+    item: Event | None = None
     ok: bool | None = None
     result: list[ImageVersion] = []
     error: Failure = Failure()
@@ -46,10 +59,22 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True):
 class DiskStream:
     """One end of a connection that carries disks. Calls block, and raise `Unreachable` when it has ended."""
 
-    def __init__(self, connection: socket.socket, pending: bytes = b"") -> None:
+    def __init__(
+        self, connection: socket.socket, pending: bytes = b"", on_event: OnEvent | None = None
+    ) -> None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         self._connection = connection
         self._lines = LineReader(connection, pending=pending)
+        self._on_event = on_event
+        self._sending = Lock()
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def hang_up(self) -> None:
+        """Wake a thread that waits for a line."""
+        with suppress(OSError):
+            self._connection.shutdown(socket.SHUT_RDWR)
 
     def send_line(self, value: object) -> None:
         self._send(encode_line(value))
@@ -57,14 +82,18 @@ class DiskStream:
     def send_disk(self, pieces: Pieces, unreadable: Iterable[tuple[int, int]] = ()) -> None:
         """`unreadable` is read after the last piece."""
         for offset, data in pieces:
-            self.send_line({"offset": offset, "size_bytes": len(data)})
-            self._send(data)
+            self._send(encode_line({"offset": offset, "size_bytes": len(data)}), data)
         for each in unreadable:
             self.send_line({"unreadable": each})
         self.send_line({"ok": True})
 
     def receive_line(self) -> _Line:
         """Read one header line. If the line reports an error, raise that error."""
+        while (line := self._any_line()).item and self._on_event:
+            self._on_event(line.item)
+        return line
+
+    def _any_line(self) -> _Line:
         try:
             line = msgspec.json.decode(self._lines.read(), type=_Line)
         except (EOFError, OSError):
@@ -83,19 +112,30 @@ class DiskStream:
         buffer[:done] = pending[:done]
         del pending[:done]
         while done < len(buffer):
-            done += self._receive(buffer[done:])
+            if not (got := self._receive(buffer[done:])):
+                raise _last_error(buffer[:done]) or _Ended
+            done += got
 
-    def _send(self, data: bytes | memoryview) -> None:
+    def _send(self, *parts: bytes | memoryview) -> None:
         try:
-            self._connection.sendall(data)
+            with self._sending:
+                for part in parts:
+                    self._connection.sendall(part)
         except OSError:
             raise _Ended from None
 
     def _receive(self, buffer: memoryview) -> int:
         with suppress(OSError):
-            if got := self._connection.recv_into(buffer):
-                return got
-        raise _Ended
+            return self._connection.recv_into(buffer)
+        return 0
+
+
+def _last_error(received: memoryview) -> Exception | None:
+    """The error with which a sender has broken off a piece."""
+    _, start, rest = bytes(received).rpartition(b'{"ok":false')
+    with suppress(msgspec.MsgspecError, UnicodeError):
+        return msgspec.json.decode(start + rest, type=_Line).error.error() if start else None
+    return None
 
 
 class _Ended(ConnectionLost):
@@ -134,27 +174,105 @@ class IncomingDisk:
         self._at += len(buffer)
 
 
+class _ResumingDisk(IncomingDisk):
+    """An export that continues on a new connection when it loses its own."""
+
+    def __init__(self, client: Client, request: ExportImage, on_event: OnEvent | None) -> None:
+        self.version: ImageVersion
+        self.version, stream = _open(client, request, on_event)
+        super().__init__(stream, self.version.size_bytes, salvage=request.salvage)
+        self._client, self._on_event, self._done = client, on_event, request.offset
+        self._piece = memoryview(b"")
+
+    def close(self) -> None:
+        self._stream.close()
+
+    def extents(self) -> Iterator[tuple[int, int]]:
+        resumed_at = None
+        while True:
+            try:
+                for offset, piece in self._confirmed_pieces():
+                    self._done, self._piece = offset, piece
+                    yield offset, len(piece)
+                    assert not self._piece, "an extent was not read"
+                return
+            except Unreachable as lost:
+                # Damaged ranges are named only at the end, and agents of 0.4.0 do not identify a version.
+                if self._salvage or not self.version.time_s or resumed_at == self._done:
+                    raise
+                resumed_at = self._at = self._done
+                self._reconnect(lost)
+
+    def read_into(self, offset: int, buffer: memoryview) -> None:
+        assert offset == self._done, "a stream is read sequentially"
+        buffer[:], self._piece = self._piece[: len(buffer)], self._piece[len(buffer) :]
+        self._done += len(buffer)
+
+    def _confirmed_pieces(self) -> Iterator[tuple[int, memoryview]]:
+        """Only the next line proves that a piece does not end with the text of an error."""
+        received, buffer = None, memoryview(bytearray())
+        for offset, size_bytes in super().extents():
+            if received:
+                yield received
+            if size_bytes > len(buffer):
+                buffer = memoryview(bytearray(size_bytes))
+            received = offset, buffer[:size_bytes]
+            super().read_into(*received)
+        if received:
+            yield received
+
+    def _reconnect(self, lost: Unreachable) -> None:
+        self.close()
+        request = ExportImage(f"{self.version.name}@{self.version.version}", offset=self._done)
+        for _ in Attempts(Backoff(1.0, 10.0), OUTAGE_S):
+            if self._on_event:
+                text = f"waiting to resume: {lost.message}"
+                self._on_event(Event(time.time(), "", EventKind.VM_PROGRESS, self.version.name, text))
+            try:
+                version, self._stream = _open(self._client, request, self._on_event)
+            except Unreachable as error:
+                lost = error
+                continue
+            if version.time_s != self.version.time_s:
+                why = f"{request.reference} was replaced during its export"
+                raise OperationFailed(why, hint="repeat the command")
+            return
+        raise lost
+
+
+def _open(
+    client: Client, request: ImportImage | ExportImage, on_event: OnEvent | None
+) -> tuple[Any, DiskStream]:
+    def ask(request: Request[Any]) -> tuple[Any, DiskStream]:
+        answer, connection, pending = client.stream(request, on_event=on_event, answer_timeout_s=None)
+        return answer, DiskStream(connection, pending, on_event)
+
+    if on_event:
+        with suppress(UnknownArgument):  # an agent of 0.4.0
+            return ask(replace(request, events=True))
+    return ask(replace(request, events=False))
+
+
 def import_image(
     client: Client, request: ImportImage, disks: Iterable[Pieces], on_event: OnEvent | None = None
 ) -> list[ImageVersion]:
     """Send the agent a disk for each size of `request`. Returns the versions that it has made of them."""
-    _, connection, pending = client.stream(request, on_event=on_event, answer_timeout_s=None)
-    with client.checking_login(), connection:
-        stream = DiskStream(connection, pending)
-        with suppress(_Ended):  # the agent's last line says why
-            for pieces in disks:
-                stream.send_disk(pieces)
-        return stream.receive_line().result
+    _, stream = _open(client, request, on_event)
+    with client.checking_login(), closing(stream), ThreadPoolExecutor(1) as thread:
+        answer = thread.submit(stream.receive_line)
+        try:
+            with suppress(_Ended):  # the agent's last line says why
+                for pieces in disks:
+                    stream.send_disk(pieces)
+            return answer.result().result
+        finally:
+            stream.hang_up()
 
 
 @contextmanager
 def export_image(
     client: Client, request: ExportImage, on_event: OnEvent | None = None
 ) -> Iterator[tuple[ImageVersion, IncomingDisk]]:
-    """A version of an image, and its data."""
-    version, connection, pending = client.stream(request, on_event=on_event, answer_timeout_s=None)
-    with client.checking_login(), connection:
-        yield (
-            version,
-            IncomingDisk(DiskStream(connection, pending), version.size_bytes, salvage=request.salvage),
-        )
+    """A version of an image, and its data. The transfer resumes if it loses its connection."""
+    with closing(_ResumingDisk(client, request, on_event)) as disk, client.checking_login():
+        yield disk.version, disk

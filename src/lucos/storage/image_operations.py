@@ -378,6 +378,7 @@ class ImageOperations:
             data_bytes,
             has_disk,
             modified_bytes,
+            version.time_s,
         )
 
     def _served_at(self, image: Named) -> str | None:

@@ -96,7 +96,7 @@ async def diff_images(context: Context, request: requests.DiffImages) -> answers
     requests.ImportImage,
     needs=Permission.OPERATE,
     owners=rule(
-        "sizes_bytes codec note ready memory_min_mib",
+        "sizes_bytes codec note ready memory_min_mib events",
         growth.import_image,
         image=Scope.new_image,
         tags=Scope.image_tags,
@@ -109,7 +109,9 @@ async def import_image(context: Context, request: requests.ImportImage) -> None:
 
 
 @operation(
-    requests.ExportImage, needs=Permission.OPERATE, owners=rule("salvage offset", reference=Scope.image)
+    requests.ExportImage,
+    needs=Permission.OPERATE,
+    owners=rule("salvage offset events", reference=Scope.image),
 )
 async def export_image(context: Context, request: requests.ExportImage) -> answers.ImageVersion:
     return await _in_worker(context, request)

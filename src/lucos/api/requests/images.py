@@ -89,6 +89,7 @@ class ImportImage(Request[None], frozen=True):
     tags: Tags = ()
     ready: Annotated[str, msgspec.Meta(max_length=256)] = ""
     memory_min_mib: Annotated[int, msgspec.Meta(ge=0)] = 0
+    events: bool = False
 
 
 class ExportImage(Request[answers.ImageVersion], frozen=True):
@@ -102,6 +103,7 @@ class ExportImage(Request[answers.ImageVersion], frozen=True):
     reference: str
     salvage: bool = False
     offset: Annotated[int, msgspec.Meta(ge=0)] = 0
+    events: bool = False
 
 
 class OfferImage(Request[answers.ImageOffer], frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -17,9 +17,11 @@ from lucos.agent.config import Images, dump_config
 from lucos.api import Client, requests
 from lucos.api.diskstream import export_image, import_image
 from lucos.cli import image_client
-from lucos.common.errors import InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.disks.guest.generations import Generations
 from lucos.images.formats import export_disk
+from lucos.images.stores import FileStore
+from lucos.images.stores.chunk_server import ChunkServer, store_handlers
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.storage import image_operations as operations
 from lucos.storage.library import Library
@@ -103,6 +105,64 @@ def test_a_program_sends_pieces_and_only_whole_disks_are_kept(client: Client, tm
         export_image(client, requests.ExportImage("wbe")),
     ):
         pass
+
+
+def test_an_export_resumes_unless_its_version_is_another_by_then(client: Client, tmp_path: Path) -> None:
+    def store(data: bytes) -> None:
+        import_image(Client(client.path), requests.ImportImage("web", (len(data),)), [[(0, data)]])
+
+    def export(while_cut: Callable[[], object]) -> list[str]:
+        def progress(_step: str, done_bytes: int, _total_bytes: int) -> None:
+            if done_bytes == MIB:
+                client.hang_up()
+                while_cut()
+
+        events = []
+        with export_image(client, requests.ExportImage("web"), events.append) as (_, disk):
+            export_disk(disk, tmp_path / "web.raw", force=True, progress=progress)
+        return [event.text for event in events]
+
+    def replace() -> None:
+        Client(client.path).call(requests.DeleteImage("web"))
+        store(data[::-1])
+
+    store(data := os.urandom(32 * MIB))
+    assert export(lambda: None) == ["waiting to resume: the connection ended before the disk was through"]
+    with pytest.raises(OperationFailed, match="web@1 was replaced during its export"):
+        export(replace)
+    assert (tmp_path / "web.raw").read_bytes() == data
+
+
+def test_transfers_say_why_they_wait_for_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    data, waits = os.urandom(48 * MIB), []
+
+    def serve(port: int) -> int:
+        return server.enter_context(closing(ChunkServer("127.0.0.1", port, store_handlers(files), None))).port
+
+    def pieces() -> Iterator[tuple[int, bytes]]:
+        yield 0, data[: 16 * MIB]
+        server.close()
+        yield 16 * MIB, data[16 * MIB :]
+
+    def on_event(event: Any) -> None:
+        if event.is_wait:
+            waits.append(event.text)
+            with suppress(LucError, OSError):  # it runs already
+                serve(port)
+
+    with (
+        closing(FileStore(tmp_path / "store")) as files,
+        ExitStack() as server,
+        agent_of(tmp_path, monkeypatch, f"luc://127.0.0.1:{(port := serve(0))}") as client,
+    ):
+        import_image(client, requests.ImportImage("web", (len(data),)), [pieces()], on_event)
+        assert f":{port}" in waits[0]
+        waits.clear()
+        with export_image(client, requests.ExportImage("web"), on_event) as (_, disk):
+            server.close()
+            export_disk(disk, tmp_path / "web.raw", progress=lambda *_: None)
+        assert f":{port}" in waits[0]
+    assert (tmp_path / "web.raw").read_bytes() == data
 
 
 def test_luc_does_the_work_beside_an_agent_of_an_earlier_release(
