@@ -216,3 +216,9 @@ def test_a_long_migration_continues_after_a_cut_of_minutes(monkeypatch, cut):
     assert succeeded(story.wait(migration))
     assert story.where("shop.db") == "h3"
     story.check()
+
+
+def test_a_resume_after_a_stop_names_the_command_that_boots(story):
+    assert succeeded(story.manage("shutdown", "shop"))
+    notes = [outcome.note for outcome in story.manage("unpause", "shop").outcomes]
+    assert notes == [f"it is stopped; luc start shop.{vm} boots it" for vm in ("db", "web")]

@@ -16,7 +16,7 @@ from lucos.actors.ports import RunCommand
 from lucos.agent.queries.trackers import reachable_survey, reachable_vms, unseen_vms
 from lucos.api.answers import GuestRan
 from lucos.common.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
-from lucos.environments.name_lookup import known_vms, locations, resolve_target
+from lucos.environments.name_lookup import host_of, known_vms, locations, resolve_target
 from lucos.model.names import matches
 from lucos.model.vm.guest_commands import FilePiece, Shell
 from lucos.resources.host.orders import COMMAND_MARGIN_S
@@ -67,9 +67,9 @@ async def run_in_guests(agent: AgentContext, request: Exec) -> list[GuestRan]:
 
     async def one(vm: str) -> GuestRan:
         nonlocal room_bytes
-        node = where.get(vm, "")
         async with places:
             try:
+                node = where.get(vm) or host_of(survey, vm)
                 ran = await run_in_guest(
                     agent,
                     vm,

@@ -175,11 +175,11 @@ async def _hold(
     """Pause or unpause VMs."""
     verb, where, off = request.verb, locations(survey), ve.off if ve else ()
     whole = ve is not None and request.target == ve.name
-    vms = [vm for vm in vms if not (whole and vm in off)]
+    vms = [vm for vm in vms if not (whole and vm in off)] or vms
     make, state = (Pause, VmState.PAUSED) if verb == "pause" else (Unpause, VmState.RUNNING)
     answers = await ctx.act({vm: make(vm, where[vm]) for vm in vms if vm in where}, where, f"asked to {verb}")
     outcomes = tuple(
-        Outcome(vm, True, VmState.READY)
+        Outcome(vm, True, VmState.READY, note=f"it is stopped; luc start {vm} boots it")
         if vm not in where and vm in off
         else outcome_of(vm, where.get(vm, ""), answers.get(vm), state, hidden(survey, vm))
         for vm in vms
