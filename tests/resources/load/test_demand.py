@@ -105,6 +105,15 @@ def test_a_vm_that_never_calms_down_is_not_booting_for_ever() -> None:
     assert guest.wanted_pct == pytest.approx(100.0, abs=0.2)
 
 
+@pytest.mark.parametrize(("gets_pct", "boot_s"), [(50.0, 180), (10.0, 300)])
+def test_a_starved_guest_gets_longer_to_boot(gets_pct: float, boot_s: int) -> None:
+    guest = booting("cpu:10")
+    guest.live(boot_s - 5, gets_pct=gets_pct, waits_pct=100.0 - gets_pct)
+    assert guest.wanted_pct == 10.0
+    guest.live(10, gets_pct=gets_pct, waits_pct=100.0 - gets_pct)
+    assert guest.wanted_pct == pytest.approx(100.0, abs=0.2)
+
+
 def test_a_vm_whose_boot_command_outlasts_the_warm_up_still_warms_up() -> None:
     tracker = DemandTracker(warmup_s=20.0)
     tracker.booted(VmSpec("ve.vm", "ve", "mini", workload="cpu:10"), 60.0)
@@ -143,7 +152,7 @@ def test_waiting_for_a_neighbours_boot_is_no_demand() -> None:
     tracker, old, new = DemandTracker(), VmSpec("ve.old", "ve", "mini"), VmSpec("ve.new", "ve", "mini")
     tracker.booted(new, 0.0)
     wanted = []
-    for second in range(int(BOOT_S_MAX) + 10):
+    for second in range(2 * int(BOOT_S_MAX)):
         both = (VmSample(spec, VmState.RUNNING, 0.5 * second, 0.4 * second) for spec in (old, new))
         tracker.update(tuple(both), second)
         wanted.append(tracker.of("ve.old", second)[0])

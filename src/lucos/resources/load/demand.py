@@ -16,8 +16,9 @@ from lucos.model.vm.workload import parse_workload
 
 IDLE_CPU_PCT = 2.0
 # A VM above this demand after its warm-up counts as still booting, for at most BOOT_S_MAX.
+# Time in which it waits for a core does not count, up to STARVED_BOOT_S_MAX in all.
 BOOTED_CPU_PCT = 60.0
-BOOT_S_MAX = 90.0
+BOOT_S_MAX, STARVED_BOOT_S_MAX = 90.0, 300.0
 # An overload begins above a host's capacity and ends below the share OVERLOAD_END. Repairs aim lower, at
 # RELIEF, so that the next small rise does not start another overload.
 OVERLOAD_END = 0.97
@@ -43,6 +44,21 @@ class Demand(msgspec.Struct, frozen=True):
     born_s: float
 
 
+class _Boot(msgspec.Struct):
+    began_s: float
+    seen_s: float
+    ran_s: float = 0.0
+
+    def advance(self, demand: Demand | None, time_s: float) -> None:
+        served = min(demand.used_pct / demand.cpu_pct, 1.0) if demand and demand.cpu_pct else 1.0
+        self.ran_s += served * (time_s - self.seen_s)
+        self.seen_s = time_s
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.ran_s >= BOOT_S_MAX or self.seen_s >= self.began_s + STARVED_BOOT_S_MAX
+
+
 class GuestLoads(Reminder, frozen=True):
     """To the host actor: by lower-case name, the share of its CPUs that each guest says it wants."""
 
@@ -64,7 +80,7 @@ class DemandTracker:
         self._demands: dict[str, Demand] = {}
         self._assumed: dict[str, tuple[float, float]] = {}
         self._told_pct: dict[str, float] = {}
-        self._booting: dict[str, float] = {}
+        self._booting: dict[str, _Boot] = {}
         self._busy: dict[str, float] = {}
         self._busy_until_s = 0.0
 
@@ -79,7 +95,7 @@ class DemandTracker:
 
     def booted(self, spec: VmSpec, now_s: float) -> None:
         self.assume(spec.id, expected_cpu_pct(spec.workload), now_s + self._warmup_s)
-        self._booting[spec.id] = now_s + BOOT_S_MAX
+        self._booting[spec.id] = _Boot(now_s, now_s)
 
     def loaded(self, vm: str, workload: str) -> None:
         """A new workload ends the warm-up. A guest that is to stay idle may still be booting."""
@@ -118,9 +134,10 @@ class DemandTracker:
         booting = ((self._demands[vm], self._assumed[vm][0]) for vm in self._booting if vm in self._demands)
         boots_pct = sum(max(demand.used_pct - assumed_pct, 0.0) for demand, assumed_pct in booting)
         self._demands = {s.spec.id: self._next(s, time_s, boots_pct) for s in samples if not s.incoming}
-        for vm, latest_s in list(self._booting.items()):
+        for vm, boot in list(self._booting.items()):
             demand = self._demands.get(vm)
-            if time_s >= latest_s:
+            boot.advance(demand, time_s)
+            if boot.is_overdue:
                 del self._booting[vm]
             elif demand and demand.time_s > demand.born_s and time_s >= self._assumed[vm][1] - 1.0:
                 # A boot takes longer on a busy host, so extend the warm-up while the demand stays high.
