@@ -208,7 +208,7 @@ class ServersBackend:
             state.networked |= {ve.name} if settings.has_network else set()
             for it in settings.vms:
                 row, ports = rows[it.vm], frozenset(port.port for port in it.ports)
-                place = (STOPPED, "") if row.state in (STOPPED, "killed") else (row.state, row.node)
+                place = (STOPPED, "") if row.state == "stopped" else (row.state, row.node)
                 state.vms[it.vm] = Vm(
                     *place, it.cpu, it.memory_mib, it.disk_gib, it.notes, len(it.nics), ports
                 )
