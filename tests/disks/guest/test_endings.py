@@ -20,6 +20,7 @@ from test_guests import hosts as hosts
 from lucos.actors.keeping import LocalDisk, Verb
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.disks.guest.attachment import Attach
+from lucos.disks.guest.generations import Generations
 from lucos.disks.guest.locks import UPLOADS_MAX
 from lucos.disks.guest.vm_images import AS_LEFT
 from lucos.disks.mirrors import Mirror, lazy_disk
@@ -240,6 +241,29 @@ def test_a_disk_that_is_revived_after_its_image_was_trashed_leaves_that_alone(
     ended(h1, THIRD, 3, again=True, former=FIRST)
     h1.store(THIRD, VM)
     assert (first_byte(blobs, VM), first_byte(blobs, ASIDE)) == (3, 2)
+
+
+@pytest.mark.parametrize("superseded", [False, True])
+def test_a_disk_migrates_after_its_image_was_renamed_twice(
+    hosts: Pair, blobs: Blobs, superseded: bool
+) -> None:
+    h1, h2 = hosts
+    ended(h1, FIRST, 2)
+    h1.store(FIRST, VM)
+    h1.change(Verb.MOVE, "shop.sql", VM, SECOND, FIRST)
+    h1.change(Verb.MOVE, VM, "shop.sql", THIRD, FIRST)
+    h1.disks.attach(Attach(FOURTH, "base", VM, again=True, former=FIRST))
+    h1.write(FOURTH, 3)
+    h1.disks.outgoing.send(FOURTH, h2.address)
+    if superseded:
+        Generations(blobs).fence(VM, Token("0" * 12, 5).name(0))
+        with pytest.raises(Refused, match="began again elsewhere"):
+            h2.disks.incoming.take(FOURTH)
+        return
+    h2.disks.incoming.take(FOURTH)
+    h2.disks.end(FOURTH)
+    h2.store(FOURTH, VM)
+    assert first_byte(blobs, VM) == 3
 
 
 def test_nothing_is_kept_of_a_fresh_disk_even_if_the_store_is_unreachable_at_its_end(

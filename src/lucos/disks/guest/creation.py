@@ -111,7 +111,8 @@ class DiskCreator:
         epoch, base, own = frozen.epoch + 1, frozen.base, frozen.own
         if own:
             try:
-                base = self._blobs.fence(frozen.handover.blob, epoch)
+                base = self._fence(folder, frozen)
+                epoch = base.epoch
             except StoreAway:
                 own = False  # there it takes no more writes, and here it will get another blob
                 if base is None:
@@ -120,6 +121,20 @@ class DiskCreator:
         if frozen.begun:
             folder.update(unclaimed=frozen.begun)
         return base, epoch, own
+
+    def _fence(self, folder: DiskFolder, frozen: Frozen) -> Version:
+        """Each rename of the image raises its epoch, which the disk learns only at its next commit."""
+        blob, volume = frozen.handover.blob, folder.record.volume
+        try:
+            return self._blobs.fence(blob, frozen.epoch + 1)
+        except Refused:
+            with self._blobs.records.surely():
+                latest = self._blobs.latest(blob)
+            if not (volume and frozen.base and latest.root == frozen.base.root):
+                raise
+        # Order matters: a generation that starts after the check publishes after `latest`.
+        self._generations.check(volume, folder.name)
+        return self._blobs.fence(blob, latest.epoch + 1)
 
     def take_over(
         self, folder: DiskFolder, frozen: Frozen, source: Source, settings: MirrorSettings
