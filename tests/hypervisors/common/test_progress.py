@@ -129,7 +129,9 @@ def test_a_second_move_is_given_up_when_that_disk_stalls() -> None:
     assert (why.endswith("aborted before its memory was sent; it is still here"), offers) == (True, 0)
 
 
-async def move_large(trouble: Callable[[float], float], told: list[str]) -> tuple[str, MagicMock]:
+async def move_large(
+    trouble: Callable[[float], float], told: list[str], silences: int = 0
+) -> tuple[str, MagicMock]:
     """A VM whose disks are done after 30 and 60 minutes of copying; `trouble` says how long that was."""
     loop, disks = asyncio.get_running_loop(), MagicMock()
     spec, needs_s = replace(VM, disks=(DataDisk("data", life="data"),)), {VM.id: 1800, "data": 3600}
@@ -137,7 +139,7 @@ async def move_large(trouble: Callable[[float], float], told: list[str]) -> tupl
     disks.precopy.side_effect = lambda name, *_: (
         max(needs_s[name] - int(trouble(loop.time())), 0) << 28 or None
     )
-    disks.leave.side_effect = Refused("the destination is full")
+    disks.leave.side_effect = [*[Unreachable("h3 is silent")] * silences, Refused("the destination is full")]
 
     async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
         return what(SimpleNamespace(progress=lambda _: None, abort=str, uuid=str, spec_of=lambda _: spec))
@@ -167,6 +169,14 @@ def test_all_disks_are_copied_in_turn_before_the_memory() -> None:
     assert asked[:2] == [(VM.id, "there", 100 << 20)] * 2
     assert asked[-2:] == [(VM.id, "there", 100 << 20), ("data", "there", 100 << 20)]
     assert disks.keep.call_count == 1
+
+
+@pytest.mark.parametrize(("silences", "cause"), [(20, "the destination is full"), (10_000, "h3 is silent")])
+def test_an_outage_right_after_the_copy_is_waited_for_but_not_for_ever(silences: int, cause: str) -> None:
+    told: list[str] = []
+    (why, disks), _ = in_virtual_time(move_large(lambda now_s: now_s, told, silences))
+    assert (why.endswith(cause), disks.keep.call_count) == (True, 1), why
+    assert "waiting: h3 is silent (preparing its destination)" in told
 
 
 def broken(now_s: float) -> float:

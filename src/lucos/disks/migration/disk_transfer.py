@@ -11,7 +11,7 @@ from typing import Annotated, Protocol
 
 import msgspec
 
-from lucos.common.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.disks.guest.folders import Label
 from lucos.disks.mirrors.handover import LISTED_MAX, Handover
 from lucos.disks.pools.shared import Location
@@ -136,8 +136,13 @@ class RemoteDisk:
         """The seals that came with the disk. A source that has others keeps its copy."""
 
     def expect(self, expected: Expected) -> None:
-        """Announce the disk to the destination host."""
-        self._ask(Op.DISK_EXPECT, payload=msgspec.json.encode(expected))
+        """Announce the disk to the destination host. Raises `Unreachable` during an outage."""
+        try:
+            self._ask(Op.DISK_EXPECT, payload=msgspec.json.encode(expected))
+        except StoreFailed as error:
+            if isinstance(error.__cause__, TimeoutError):
+                raise Unreachable(error.message) from error
+            raise
 
     def cancel(self, meeting: str) -> None:
         """Cancel the migration attempt identified by `meeting`."""

@@ -18,7 +18,7 @@ from lucos.disks.migration.tunnel import OUTAGE_S, Way
 from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.hypervisors.timeouts import MigrationProgress, Pace, Step
+from lucos.hypervisors.timeouts import STANDSTILL_S, MigrationProgress, Pace, Step
 from lucos.model import VmSpec
 
 _MOVES_MAX = 64
@@ -95,8 +95,17 @@ class Migrations:
         async def prepare() -> Way:
             if earlier:
                 await asyncio.wait({earlier})
-            await self._copy_disks(vm, disk, spec, address, cap_mibps, aborted)
-            return await self._ask(partial(self._disks.leave, disk, address, spec))
+            until_s = 0.0
+            while True:
+                await self._copy_disks(vm, disk, spec, address, cap_mibps, aborted)
+                try:
+                    return await self._ask(partial(self._disks.leave, disk, address, spec))
+                except Unreachable as error:
+                    until_s = until_s or _now_s() + STANDSTILL_S
+                    if vm not in self.waiting or _now_s() > until_s:
+                        raise
+                    self.waiting[vm] = Step("preparing its destination", obstacle=error.message)
+                await asyncio.wait({aborted}, timeout=_SYNC_POLL_S)
 
         async def clean_up() -> None:
             await asyncio.gather(preparing, return_exceptions=True)
