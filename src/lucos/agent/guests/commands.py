@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from base64 import b64encode
 from collections import defaultdict
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
@@ -21,6 +22,7 @@ from lucos.model.names import matches
 from lucos.model.vm.guest_commands import FilePiece, Shell
 from lucos.resources.host.orders import COMMAND_MARGIN_S
 from lucos.resources.messages import HOST, Executed
+from lucos.resources.vm_orders import Delivery
 
 if TYPE_CHECKING:
     from lucos.actors.ports import Ran
@@ -36,8 +38,10 @@ PER_HOST, PER_HOST_WITH_DATA = 24, 4
 PRINTED_BYTES_MAX = 48 * 1024 * 1024
 CUT = "more was printed than can be shown"
 
+Progress = Callable[[str, str], Awaitable[None]]
 
-async def run_in_guests(agent: AgentContext, request: Exec) -> list[GuestRan]:
+
+async def run_in_guests(agent: AgentContext, request: Exec, progress: Progress) -> list[GuestRan]:
     """Run a shell line in each VM of `target`, which may contain `*` and `?`."""
     survey, target = await reachable_survey(agent), request.target
     where = locations(survey)
@@ -80,6 +84,7 @@ async def run_in_guests(agent: AgentContext, request: Exec) -> list[GuestRan]:
                     hosts[node],
                     shell=request.shell,
                     piece=request.piece,
+                    progress=progress,
                 )
             except LucError as error:
                 return GuestRan(vm, error=error.in_full)
@@ -104,22 +109,32 @@ async def run_in_guest(
     *,
     shell: Shell = "sh",
     piece: FilePiece | None = None,
+    progress: Progress | None = None,
 ) -> Ran:
     """Run a command with `data` as stdin until it exits. Each request holds the semaphore `turn`."""
     now_s, until_s, pid, asked = asyncio.get_running_loop().time, 0.0, 0, False
+    delivery = Delivery(now_s(), node)
     while True:
-        if not node:
+        if not delivery.node:
             raise OperationFailed(f"{vm} runs on no host that answers", hint="luc ps shows where it is")
         async with turn or nullcontext():
-            until_s = until_s or now_s() + timeout_s
+            sent_s = now_s()
+            until_s = until_s or sent_s + timeout_s
             part_s = PART_S if pid and not (turn and turn.locked()) else SHORT_PART_S
             for_s = min(part_s, max(until_s - now_s(), 0.0))
             question = partial(
                 RunCommand, vm=vm, line=line, pid=pid, for_s=for_s, data=data, shell=shell, piece=piece
             )
-            answer = await agent.runtime.ask(address(node, HOST), question, for_s + 2 * COMMAND_MARGIN_S)
+            answer = await agent.runtime.ask(
+                address(delivery.node, HOST), question, for_s + 2 * COMMAND_MARGIN_S
+            )
         assert isinstance(answer, Executed)
-        if answer.ran is None:
+        if delivery.repeats(answer):
+            if progress and answer.busy and (text := delivery.report(now_s(), answer.error)):
+                await progress(vm, text)
+            await asyncio.sleep(delivery.pause_s(now_s()))
+            until_s += now_s() - sent_s  # the guest did not run
+        elif answer.ran is None:
             error = from_wire(answer.kind, answer.error)
             moved = isinstance(error, UnknownObject) and not asked
             if not (pid or moved) or isinstance(error, ResultLost) or now_s() > until_s:
@@ -127,7 +142,7 @@ async def run_in_guest(
             asked = True
             # The VM may be migrating. The command continues on its new host.
             await asyncio.sleep(MOVING_S)
-            node = locations(await reachable_survey(agent)).get(vm, node)
+            delivery.node = locations(await reachable_survey(agent)).get(vm, delivery.node)
         elif answer.ran.code is not None:
             return answer.ran
         elif now_s() > until_s:

@@ -58,7 +58,7 @@ async def execute(context: Context, request: requests.Exec) -> list[GuestRan]:
             raise UnknownObject("no VM of the selected VEs runs", hint="luc ps -a lists stopped VMs, too")
     if not request.vms and "." not in request.target:
         await warn_of_other_parts(context, request.target)
-    return await run_in_guests(context.agent, request)
+    return await run_in_guests(context.agent, request, context.progress)
 
 
 @operation(

@@ -155,7 +155,7 @@ class Adapter(ABC, Generic[M]):
         self._pauses = DiskPauses(config.node, config.disks_dir)
         self._power = PowerControl(self._call, self._ask, self.disks, self._trouble)
         self._monitor = ProgressMonitor(self._call, self.disks, self._power, self._migrations)
-        self._commands = Commands(self._agents, self._lacks_agent)
+        self._commands = Commands(self._agents, self._lacks_agent, self._work_on)
         self._spec_changes = SpecChanges(self._call, self._ask, self.disks)
         self._storage = Storage(self._call, self.disks, deliver)
         self._verdict = kvm_probe.Verdict("undecided", "not connected")
@@ -223,6 +223,13 @@ class Adapter(ABC, Generic[M]):
 
     def _in_checkpoint(self, vm: str) -> bool:
         return vm in self._checkpointing or bool(self._checkpoints.holder(vm))
+
+    def _work_on(self, vm: str) -> str:
+        if self._in_checkpoint(vm):
+            return "checkpoint"
+        if self._is_crossing(vm) or vm in self._migrations.inherited:
+            return "migrate"
+        return self._busy.get(vm, "")
 
     def _no_crossing(self, vm: str) -> Refused:
         return Refused(f"{vm}: the hypervisor of {self._config.node} cannot migrate live between sites")

@@ -145,6 +145,8 @@ class SimulatedHypervisor(Actor):
                 )
             case Reboot(call_id=call_id, vm=vm):
                 self._attempt(call_id, sender, lambda: self._fleet.reboot(self.world.node, vm))
+            case RunCommand(call_id=call_id, vm=vm) if self._fleet.is_held(self.world.node, vm):
+                self._answer(call_id, sender, Busy(f"{vm} is paused: checkpoint is under way"))
             case RunCommand(call_id=call_id, vm=vm) if self._fleet.answers(self.world.node, vm):
                 self.world.send(sender, Performed(call_id, True, ran=Ran(1, 0)))  # nothing is run
             case RunCommand(call_id=call_id, vm=vm):

@@ -358,6 +358,10 @@ class SimulatedFleet:
             return False
         return domain.state is VmState.RUNNING or domain.busy == HELD
 
+    def is_held(self, host: str, vm: str) -> bool:
+        domain = self._hosts[host].domains.get(vm)
+        return domain is not None and domain.busy == HELD
+
     def guard(self, host: str, until_s: float, vms: Sequence[str]) -> None:
         """Simulate the watchdog; see `ports.Guard`. Self-fencing also works while the agent is down."""
         self._guests.guard(self._hosts[host], until_s, vms)

@@ -16,11 +16,13 @@ import pytest
 
 from lucos.actors.ports import Ran, RunCommand
 from lucos.common.errors import (
+    Busy,
     EnvironmentMissing,
     InputError,
     LucError,
     OperationFailed,
     Refused,
+    ResultLost,
     UnknownObject,
 )
 from lucos.hypervisors.common.guest import powershell
@@ -38,6 +40,7 @@ class Agent:
 
     def __init__(self) -> None:
         self.enabled: tuple[str, ...] = ALL
+        self.work = ""
         self.asked: list[tuple[str, dict[str, Any]]] = []
         self.answers: dict[str, Any] = {
             "exec": {"pid": 7},
@@ -72,7 +75,8 @@ class Agent:
             return ask(Mock())
 
         with closing(GuestAgents(Mock(), call)) as agents:
-            return asyncio.run(Commands(agents, lambda _vm: False).run(RunCommand(1, "ve.a", line, **more)))
+            commands = Commands(agents, lambda _vm: False, lambda _vm: self.work)
+            return asyncio.run(commands.run(RunCommand(1, "ve.a", line, **more)))
 
 
 @pytest.fixture
@@ -119,6 +123,24 @@ def test_a_freeze_is_not_taken_for_that(agent: Agent) -> None:
     agent.enabled = FROZEN
     with pytest.raises(Refused, match="frozen for a checkpoint"):
         agent.run()
+
+
+@pytest.mark.parametrize("refusal", [Refused("domain is not running"), "it has been disabled"])
+def test_a_guest_that_a_checkpoint_paused_is_busy(agent: Agent, refusal) -> None:
+    agent.answers["exec"] = refusal
+    with pytest.raises(LucError) as raised:
+        agent.run()
+    assert not isinstance(raised.value, Busy), "no work is under way, so a wait would never end"
+    agent.work = "checkpoint"
+    with pytest.raises(Busy, match="checkpoint is under way"):
+        agent.run()
+
+
+def test_no_piece_of_a_file_is_appended_twice(agent: Agent) -> None:
+    answers = iter([Refused("domain is not running"), UnknownObject("no VM ve.a on this host")])
+    agent.work, agent.answers["file-write"] = "migrate", lambda _: next(answers)
+    with pytest.raises(ResultLost):
+        agent.run(data=b"text", piece=FilePiece("C:/a"))
 
 
 def test_a_denial_points_to_selinux(agent: Agent) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 
 from lucos.actors.ports import Ran, RunCommand
 from lucos.common.errors import (
+    Busy,
     EnvironmentMissing,
     InputError,
     LucError,
@@ -53,8 +54,12 @@ class _Windows(EnvironmentMissing):
 
 
 class Commands:
-    def __init__(self, agents: Guests, lacks_agent: Callable[[str], bool]) -> None:
-        self._agents, self._lacks_agent = agents, lacks_agent
+    """`work_on` names the work under way that may pause or freeze a VM, such as a checkpoint."""
+
+    def __init__(
+        self, agents: Guests, lacks_agent: Callable[[str], bool], work_on: Callable[[str], str]
+    ) -> None:
+        self._agents, self._lacks_agent, self._work_on = agents, lacks_agent, work_on
         self._running = 0
 
     async def run(self, request: RunCommand) -> Ran:
@@ -139,14 +144,25 @@ class Commands:
         return path
 
     async def _transfer(self, vm: str, piece: FilePiece, data: bytes) -> bytes:
-        # The agent for Windows knows no mode "ab", and translates no line ends.
-        async with self._open(vm, piece.path, "r" if piece.count_bytes else "a") as file:
-            if not piece.count_bytes:
-                await self._write(vm, file, data)
-                return b""
+        if not piece.count_bytes:
+            await self._append(vm, piece.path, data)
+            return b""
+        async with self._open(vm, piece.path, "r") as file:
             await self._ask(vm, "guest-file-seek", {**file, "offset": piece.offset_bytes, "whence": 0})
             read = await self._ask(vm, "guest-file-read", {**file, "count": piece.count_bytes})
             return b64decode(read["buf-b64"])[: piece.count_bytes]
+
+    async def _append(self, vm: str, path: str, data: bytes) -> None:
+        file = None
+        try:
+            # The agent for Windows knows no mode "ab", and translates no line ends.
+            async with self._open(vm, path, "a") as file:
+                await self._write(vm, file, data)
+        except UnknownObject:
+            if file is None:
+                raise
+            # Repeating the request on the VM's new host would append some of the data twice.
+            raise ResultLost(f"{vm} left its host while {path} was written", hint="copy it again") from None
 
     @asynccontextmanager
     async def _open(self, vm: str, path: str, mode: str) -> AsyncIterator[dict[str, int]]:
@@ -184,6 +200,20 @@ class Commands:
         raise EnvironmentMissing(f"{vm}: its guest's agent has switched off {off}", hint=_ALLOW)
 
     async def _ask(self, vm: str, command: str, arguments: dict[str, Any]) -> Any:
+        """Raises `Busy` if other work has paused the guest. A request for an open file waits instead."""
+        while True:
+            work = self._work_on(vm)
+            try:
+                return await self._ask_once(vm, command, arguments)
+            except (Refused, Rejected) as error:
+                paused = not isinstance(error, Rejected) or "disabled" in error.said
+                if not (paused and (work := work or self._work_on(vm))):
+                    raise
+                if "handle" not in arguments:
+                    raise Busy(f"{vm} is paused: {work} is under way") from None
+            await asyncio.sleep(_LAST_S)
+
+    async def _ask_once(self, vm: str, command: str, arguments: dict[str, Any]) -> Any:
         try:
             return await self._agents.ask(vm, command, arguments)
         except Rejected as error:
