@@ -27,7 +27,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from lucos.agent.config import (
+from lucos.api import Client, requests
+from lucos.cluster.disk_service import open_images
+from lucos.cluster.join.setup import SetupOptions, write_files
+from lucos.common.errors import Unreachable
+from lucos.control.config import (
     MEMBERSHIP_PORT,
     AgentConfig,
     Host,
@@ -37,10 +41,6 @@ from lucos.agent.config import (
     dump_config,
     load_config,
 )
-from lucos.agent.disks import open_images
-from lucos.api import Client, requests
-from lucos.cluster.join.setup import SetupOptions, write_files
-from lucos.common.errors import Unreachable
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.command import plain_qemu
 from lucos.images.blobs.chunks import CHUNK_BYTES

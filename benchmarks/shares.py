@@ -19,7 +19,7 @@ from typing import Any
 from benchmarks.fleet import luc
 from msgspec.structs import replace
 
-from lucos.agent.config import NetworkConfig, dump_config, load_config
+from lucos.control.config import NetworkConfig, dump_config, load_config
 from lucos.hypervisors.common.writeback import POLL_S
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.lab import cgroups, host, lab_down

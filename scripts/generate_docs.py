@@ -20,7 +20,6 @@ import msgspec
 import typer
 from typer.main import get_command
 
-from lucos.agent import config
 from lucos.agent.catalog import TABLE
 from lucos.api import alerts, answers, backups, diskstream, metrics, protocol, releases, web
 from lucos.api.requests import REQUESTS, JobFile, VeFile
@@ -28,6 +27,7 @@ from lucos.cli.main import app, sections
 from lucos.common import errors
 from lucos.compat.command_line import RENAMED, RESHAPED
 from lucos.compat.moved_modules import MOVED
+from lucos.control import config
 from lucos.disks.state.record import DISK_LIFE
 from lucos.hypervisors.adapters import Driver
 from lucos.hypervisors.command import protocol as program

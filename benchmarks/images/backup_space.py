@@ -21,13 +21,13 @@ from benchmarks.images.durability import ADDRESS, Host, three_hosts
 from benchmarks.images.store import MIB
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.backups.repository import Backup, Repository, Target, new_key
-from lucos.backups.repository.streams import PIECE_BYTES
 from lucos.disks.service import control
 from lucos.images.peer import Peer
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import seal_image, sealed
 from lucos.storage import protocol
+from lucos.storage.repository import Backup, Repository, Target, new_key
+from lucos.storage.repository.streams import PIECE_BYTES
 
 DISK, VOLUME = "disk", "shop.db"
 PAGE_BYTES, SCATTERED_MIB = 8192, 10

@@ -25,14 +25,14 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 
-from lucos.backups.repository import Repository, Target, new_key
-from lucos.backups.repository.streams import PIECE_BYTES
 from lucos.disks.service import control
 from lucos.images.blobs import CHUNK_BYTES
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.lab.processes import wait_until
 from lucos.storage import protocol
 from lucos.storage.daemon import ServiceSettings
+from lucos.storage.repository import Repository, Target, new_key
+from lucos.storage.repository.streams import PIECE_BYTES
 
 T = TypeVar("T")
 

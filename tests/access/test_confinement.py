@@ -13,11 +13,11 @@ from lucos.access.owners.rules import Rule
 from lucos.access.owners.scope import Scope
 from lucos.access.quotas import fields
 from lucos.agent.catalog import TABLE
-from lucos.agent.operations.context import Permission
-from lucos.agent.operations.table import operation
 from lucos.api import requests as r
 from lucos.api.web import Role
 from lucos.common.errors import AlreadyExists, Forbidden, InputError, Refused, UnknownObject
+from lucos.control.context import Permission
+from lucos.control.table import operation
 from lucos.model import Kill, Plan, PlannedAction, VirtualEnvironment, Vjob, VmSpec
 from support.web.owners import OwnedLuc, add_image, ve_file
 

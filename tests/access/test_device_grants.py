@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from lucos.access.owners.device_grants import grant_devices
-from lucos.access.service import DeviceGranter
+from lucos.agent.web.service import DeviceGranter
 from lucos.api import requests as r
 from lucos.common.errors import Refused
 from lucos.model.events import EventKind

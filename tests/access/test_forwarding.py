@@ -14,11 +14,11 @@ from http.client import HTTPSConnection
 
 import pytest
 
-from lucos.access import audit, gate
+from lucos.access import audit
 from lucos.access.forwarding import origin, protocol
 from lucos.access.owners.meter import sample
 from lucos.agent.catalog import TABLE
-from lucos.agent.guests.streams import OPENED
+from lucos.agent.web import gate
 from lucos.api import requests
 from lucos.api.protocol import op_at
 from lucos.api.web import Role
@@ -29,6 +29,7 @@ from lucos.cli.options import Format
 from lucos.cli.output.render import show
 from lucos.cli.site_choice import with_site
 from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.control.streams import OPENED
 from lucos.lab.processes import PATIENCE_S
 from support.cells.served import served_cells
 from support.web.owners import add_image
@@ -46,8 +47,8 @@ def cluster(tmp_path_factory):
 def luc(cluster, monkeypatch, capfd):
     """Runs a command as root in paris, who is logged in."""
     monkeypatch.setenv("LUC_SOCKET", cluster.paris.path)
-    monkeypatch.setattr("lucos.access.operations.other_sites.ANSWER_S", PATIENCE_S)
-    monkeypatch.setattr("lucos.cluster.sites.exchange.FRESH_AGE_S", 0.0)
+    monkeypatch.setattr("lucos.agent.operations.access.other_sites.ANSWER_S", PATIENCE_S)
+    monkeypatch.setattr("lucos.sites.exchange.FRESH_AGE_S", 0.0)
     cluster.paris.call(requests.SiteLogin(cluster.token))
 
     def run(line, code=0, stdin=""):
@@ -118,7 +119,7 @@ def test_the_text_of_users_gets_no_site(monkeypatch, capfd):
 
 
 def test_listings_start_no_loss_analysis(luc, monkeypatch):
-    monkeypatch.delattr("lucos.cluster.sites.exchange.site_rows")
+    monkeypatch.delattr("lucos.sites.exchange.site_rows")
     assert [row["age_s"] for row in luc("ps --format json") if row["ve"] == "lyon/shop"] == [0]
 
 

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 
 from lucos.agent.catalog import answer
-from lucos.agent.guests.streams import OPENED
-from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests as r
 from lucos.common.errors import AlreadyExists, Refused
+from lucos.control.context import Caller, Context, Permission
+from lucos.control.streams import OPENED
 from support.web.owners import OwnedLuc, ve_file
 
 

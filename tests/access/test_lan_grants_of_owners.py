@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.access.quotas.accounts import Account, Quota
 from lucos.access.quotas.fields import Reach, check_earlier, check_ve
 from lucos.api import requests as r
 from lucos.common.errors import Forbidden, InputError
+from lucos.environments.accounts import Account, Quota
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model.ve.edits import Edits, NicEdit
 from lucos.resources.messages import HOST, LansChanged

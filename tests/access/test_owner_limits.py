@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from lucos.access.owners.stock import sizes_of
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.agent.catalog import answer
-from lucos.agent.operations import images
-from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests as r
 from lucos.api.web import Role
 from lucos.common.errors import Refused
+from lucos.control import image_worker
+from lucos.control.context import Caller, Context, Permission
 from lucos.hypervisors.simulated import disks
 from lucos.hypervisors.simulated.store import Store
 from lucos.model import Migrate
@@ -102,7 +102,7 @@ def test_owners_share_the_image_workers_and_leave_some(
         await asyncio.sleep(5)
         await asyncio.gather(*calls, *(luc.call("root", r.ImageInfo("mini")) for _ in range(3)))
 
-    monkeypatch.setattr(images, "run_worker", worker)
+    monkeypatch.setattr(image_worker, "run_worker", worker)
     luc.run(story())
     assert (most["all"], most["owners"], max(most[owner] for owner in owners)) == (8, 6, 2)
 

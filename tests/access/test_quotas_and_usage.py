@@ -10,9 +10,9 @@ import pytest
 
 from lucos.access.owners import meter
 from lucos.access.quotas import hours
-from lucos.access.service import UsageMeter
-from lucos.agent.disks import open_images
+from lucos.agent.web.service import UsageMeter
 from lucos.api import requests as r
+from lucos.cluster.disk_service import open_images
 from lucos.common.errors import AlreadyExists, LucError, Refused, Unreachable
 from lucos.model import VmSpec
 from lucos.model.ve.edits import Edits

@@ -9,7 +9,7 @@ import pytest
 from lucos.actors.ports import RegistryGet
 from lucos.actors.private import close_to_others
 from lucos.actors.real.sqlite_registry import SqliteRecords
-from lucos.agent.disks import member_names
+from lucos.cluster.disk_service import member_names
 from lucos.common.errors import Unreachable
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lucos.agent.capacity import capacity
-from lucos.agent.config import Host
+from lucos.control.config import Host
 from lucos.model import Resources
 
 MACHINE = Resources(800.0, 16384.0)

@@ -7,7 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from lucos.agent.config import (
+from lucos.common.errors import InputError
+from lucos.control.config import (
     AgentConfig,
     Host,
     HypervisorConfig,
@@ -16,7 +17,6 @@ from lucos.agent.config import (
     dump_config,
     load_config,
 )
-from lucos.common.errors import InputError
 from lucos.resources.load.prediction import PredictionSettings
 from lucos.resources.load.violations import MonitorSettings
 from lucos.resources.repair_problem import RepairPolicy

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from lucos.actors.ports import Record
-from lucos.agent.controllers.controller import Controller
-from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.common.clock import now_s
 from lucos.common.errors import Unreachable
+from lucos.control.controller import Controller
+from lucos.control.supervisor import ControllerSupervisor
 from lucos.registry.encoding import value_of
 from support.virtual_time import in_virtual_time
 

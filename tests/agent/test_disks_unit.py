@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from lucos.agent.config import AgentConfig, Identity, Images, Security, dump_config
-from lucos.agent.disks import disks_dir
+from lucos.cluster.disk_service import disks_dir
 from lucos.cluster.pki import create_authority, issue_certificate
+from lucos.control.config import AgentConfig, Identity, Images, Security, dump_config
 from lucos.disks.service import control
 from lucos.storage import protocol
 

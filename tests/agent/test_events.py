@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from lucos.actors import Message
-from lucos.agent import event_log
-from lucos.agent.event_log import EventLog, Events, EventsPushed, FollowEvents, QueryEvents
-from lucos.agent.queries.event_history import past_events
+from lucos.control import event_log
+from lucos.control.event_log import EventLog, Events, EventsPushed, FollowEvents, QueryEvents
+from lucos.control.queries.event_history import past_events
 from lucos.model import Event
 
 

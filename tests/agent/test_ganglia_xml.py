@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 
 from lucos.actors.ports import VmSample
-from lucos.agent.config import Ganglia
 from lucos.common.errors import Unreachable
+from lucos.control.config import Ganglia
 from lucos.model import VmSpec, VmState
 from lucos.monitoring import ganglia
 from lucos.resources.load.demand import DemandTracker, GuestLoads

@@ -15,9 +15,9 @@ import pytest
 
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.sqlite_registry import SqliteRecords
-from lucos.agent.config import AgentConfig, load_config
-from lucos.agent.file_permissions import keep_private
+from lucos.cluster.file_permissions import keep_private
 from lucos.cluster.join.setup import SetupOptions, found, write_files
+from lucos.control.config import AgentConfig, load_config
 from lucos.hypervisors.common.ledger import Ledger
 from lucos.images.stores.files import FileStore
 from lucos.model import CloudInit, VmSpec

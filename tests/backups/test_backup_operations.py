@@ -8,21 +8,20 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
+from lucos.access.orders import managed
 from lucos.access.owners import stock
 from lucos.actors.keeping import ListDisks
 from lucos.actors.ports import HYPERVISOR
 from lucos.agent.catalog import answer
-from lucos.agent.operations.context import Caller, Context, Permission
-from lucos.agent.operations.trackers import managed
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.api.web import Role
-from lucos.backups.control import cluster_backup, health, registry, runner, service
+from lucos.backups.control import cluster_backup, health, runner, service
 from lucos.backups.operations import restore, run, settings, snapshots, upkeep
-from lucos.backups.repository import Repository, Target, new_key, sessions
-from lucos.backups.store.restores import Following
 from lucos.cli.main import main
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.control import backup_targets as registry
+from lucos.control.context import Caller, Context, Permission
 from lucos.environments.records.checkpoints import FOR_BACKUP
 from lucos.environments.workflows.checkpoint import SnapshotVms
 from lucos.model.events import EventKind
@@ -31,6 +30,8 @@ from lucos.model.vefile import VeFile
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.storage import protocol
+from lucos.storage.backups.restores import Following
+from lucos.storage.repository import Repository, Target, new_key, sessions
 from support.images.backups import flip
 from support.images.simulated_backups import ROOM_BYTES, at_once, disk_service, nobody
 

@@ -7,12 +7,12 @@ import pytest
 
 from lucos.api.backups import OF_CLUSTER, TargetAccess
 from lucos.backups.control import cluster_backup
-from lucos.backups.repository import Repository, new_key
 from lucos.backups.rows import target_of
 from lucos.cluster import pki
 from lucos.cluster.authorities import read_authorities
 from lucos.cluster.join import setup
 from lucos.common.errors import Refused
+from lucos.storage.repository import Repository, new_key
 
 
 @pytest.fixture

@@ -10,15 +10,15 @@ import pytest
 from msgspec.structs import replace
 from test_backup_operations import FILE, at_once, disk_service
 
-from lucos.agent.config import Security
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import service
 from lucos.cluster import pki
-from lucos.cluster.join.roster import named
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.record import read_renewal
 from lucos.common.clock import unix_s
+from lucos.control.config import Security
+from lucos.control.roster import named
 from lucos.model.ve.backup import Schedule
 from lucos.monitoring.alerts.messages import COURIER, AlertsSent
 from lucos.simulator import SimulatedCluster

@@ -11,12 +11,12 @@ from random import Random
 import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.backups.repository import Repository, Target, new_key
-from lucos.backups.store import sealed_disks
-from lucos.backups.store.images import sealed_source
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.images.stores import StoreFailed
 from lucos.model.vm.volume import seal_image
+from lucos.storage.backups import sealed_disks
+from lucos.storage.backups.images import sealed_source
+from lucos.storage.repository import Repository, Target, new_key
 from support.images.disk_hosts import ACTIONS, CHUNK, ROOT, VmHistory
 from support.images.mirrors import read
 

@@ -8,18 +8,19 @@ from typing import Any
 import msgspec
 import pytest
 
-from lucos.agent.config import AgentConfig, RegistryConfig, load_config
-from lucos.agent.disks import GUESTS
+from lucos.agent import init_and_join
 from lucos.api.errors import Ending, write_ending
 from lucos.cluster import etcd
+from lucos.cluster.disk_service import GUESTS
 from lucos.cluster.etcd import KnownRegistry, known, use
-from lucos.cluster.join import config_files, host_detection, init_and_join, leave, setup, systemd
+from lucos.cluster.join import config_files, host_detection, leave, setup, systemd
 from lucos.cluster.join.former_cluster import check_successor
 from lucos.cluster.join.revocation import Removed
 from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.join.token import Token
 from lucos.cluster.pki import create_authority
 from lucos.common.errors import EnvironmentMissing, InputError, Refused, Unreachable
+from lucos.control.config import AgentConfig, RegistryConfig, load_config
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 
 

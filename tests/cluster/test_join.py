@@ -20,10 +20,8 @@ from cryptography import x509
 from lucos.actors import Message
 from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real import SqliteRegistry
-from lucos.agent.config import AgentConfig, Relay, load_config
-from lucos.agent.controllers.supervisor import ControllerSupervisor
-from lucos.agent.disks import GUESTS
 from lucos.cluster import pki
+from lucos.cluster.disk_service import GUESTS
 from lucos.cluster.etcd import KnownRegistry, known, use
 from lucos.cluster.join import client, setup
 from lucos.cluster.join import server as server_module
@@ -31,7 +29,6 @@ from lucos.cluster.join.client import Place, read_place
 from lucos.cluster.join.former_cluster import former_luc, note_former
 from lucos.cluster.join.removal_notice import Question, make_notice
 from lucos.cluster.join.revocation import Exclusion, Removed
-from lucos.cluster.join.roster import Named, Removal, Roster
 from lucos.cluster.join.server import JoinServer
 from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.join.token import LENGTH, Token, fingerprint, read_token
@@ -39,6 +36,9 @@ from lucos.cluster.pki import create_authority, read_keyring, sign_request
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.record import is_settled
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, Unreachable
+from lucos.control.config import AgentConfig, Relay, load_config
+from lucos.control.roster import Named, Removal, Roster
+from lucos.control.supervisor import ControllerSupervisor
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.environments.name_lookup import left_behind
 from lucos.images.stores import FileStore

@@ -8,12 +8,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from lucos.agent.config import AgentConfig, Identity
-from lucos.agent.disks import IMAGES
 from lucos.api.errors import write_ending
 from lucos.cluster import etcd
+from lucos.cluster.disk_service import IMAGES
 from lucos.cluster.join import host_detection, leave, setup, systemd
 from lucos.cluster.join.revocation import Removed
+from lucos.control.config import AgentConfig, Identity
 from lucos.disks.pools.table import PoolChange, PoolTable
 from lucos.disks.store.upkeep import release
 from lucos.storage.settings import FETCHED

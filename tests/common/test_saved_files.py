@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from lucos.agent.config import load_config
 from lucos.common.errors import InputError
 from lucos.common.texts import TEXT_BYTES_MAX, read_text
+from lucos.control.config import load_config
 from lucos.environments.vefile.reader import load_ve
 from lucos.placement.interchange import load
 from lucos.plasma import read_source

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from ve_stories import Story, environment
 
 from lucos.actors import Message, node_of
-from lucos.agent.queries.listings import node_rows, vm_rows
+from lucos.control.queries.listings import node_rows, vm_rows
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, PlanVe, Survey, SurveyPart
 from lucos.model import Constraint, Network, Publish, Restart, VmState
 from lucos.overlay import MEMBERSHIP, Membership, MembershipSettings, successor_order

@@ -9,8 +9,8 @@ import pytest
 from ve_stories import Story, environment
 
 from lucos.actors import address
-from lucos.agent.queries.listings import node_rows
 from lucos.cli.output.columns import NODE_COLUMNS
+from lucos.control.queries.listings import node_rows
 from lucos.model import Constraint, Restart
 from lucos.monitoring.doctor.checks.conditions import judge_conditions
 from lucos.resources.host.symptoms import PROBE_S, Flush, Memory, Probed, Space, Unwritable, judge_drives

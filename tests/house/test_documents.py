@@ -10,7 +10,7 @@ from types import ModuleType
 import documents
 import pytest
 
-from lucos.agent.config import dump_config, load_config
+from lucos.control.config import dump_config, load_config
 from lucos.environments.vefile.reader import load_ve
 from lucos.simulator.inputs.scenario_files import load_runs
 from support.command_lines import resolve_command

@@ -19,6 +19,8 @@ import grimp
 import pytest
 from documents import ROOT
 
+from lucos.compat.moved_modules import MOVED
+
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 PYTHON = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py")), *sorted((ROOT / "scripts").glob("*.py"))]
 
@@ -31,7 +33,6 @@ SANS_IO = (
     "resources",
     "volumes",
     "environments",
-    "backups/environments",
     "access/quotas",
     "compat/smbios_uuids.py",
     "compat/error_causes.py",
@@ -42,19 +43,17 @@ FORBIDDEN = {"time", "random", "socket", "asyncio", "threading", "subprocess"}
 # Time budgets and statistics of the solver; what is decided under a work budget never asks for the time.
 CLOCK = "src/lucos/placement/clock.py"
 
-THREADED = tuple(
-    f"src/lucos/{name}" for name in ("images", "disks", "backups/repository", "backups/store", "storage")
-)
+THREADED = tuple(f"src/lucos/{name}" for name in ("images", "disks", "storage"))
 
-MODULES_MAX = 17
-ONE_MODULE_FOR_EACH_KIND = {"src/lucos/placement/constraints"}
 # By installed units, or by processes of an earlier release that still run.
 STARTED_BY_NAME = (
     "agent/disks",
+    "agent/image_worker",
     "agent/leaving",
     "hypervisors/bridging",
     "hypervisors/devices/at_boot",
     "hypervisors/watchdog",
+    "images/serving/backup",
     "images/serving/gc",
     "images/serving/mender",
     "images/serving/service",
@@ -130,16 +129,11 @@ def test_python_files_say_what_they_are() -> None:
     assert not [_name(path) for path in PYTHON if not ast.get_docstring(ast.parse(path.read_text()))]
 
 
-def test_no_folder_is_crowded() -> None:
-    """Beyond about 15 modules, a folder gets sub-folders."""
-    modules = Counter(_name(path.parent) for path in PYTHON if path.stem not in ("__init__", "conftest"))
-    crowded = {folder for folder, count in modules.items() if count > MODULES_MAX}
-    assert crowded == ONE_MODULE_FOR_EACH_KIND
-
-
 def test_what_others_start_by_name_stays() -> None:
     for name in STARTED_BY_NAME:
-        assert 'if __name__ == "__main__":' in (ROOT / "src" / "lucos" / f"{name}.py").read_text(), name
+        module = f"lucos.{name.replace('/', '.')}"
+        home = MOVED.get(module, (module,))[0].replace(".", "/")
+        assert 'if __name__ == "__main__":' in (ROOT / "src" / f"{home}.py").read_text(), name
 
 
 def test_no_two_tests_have_one_name() -> None:

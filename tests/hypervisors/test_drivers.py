@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.config import load_config
 from lucos.cluster.join.host_detection import check_programs
 from lucos.cluster.join.setup import SetupOptions, write_files
 from lucos.common.errors import EnvironmentMissing, InputError, Refused
+from lucos.control.config import load_config
 from lucos.hypervisors.adapters import find_driver, open_hypervisor
 from lucos.hypervisors.common.ledger import Ledger
 from lucos.model import Platform, VmSpec, shared

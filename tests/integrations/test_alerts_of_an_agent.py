@@ -10,10 +10,10 @@ from programs import PATIENCE_S, run, running
 
 from lucos.actors.ports import RegistryDelete, RegistryPut
 from lucos.actors.real.sqlite_registry import SqliteRecords
-from lucos.agent.config import Ganglia, HypervisorConfig, RegistryConfig, dump_config, load_config
 from lucos.api import Client, requests
 from lucos.cluster.join.setup import SetupOptions, write_files
 from lucos.common.errors import Unreachable
+from lucos.control.config import Ganglia, HypervisorConfig, RegistryConfig, dump_config, load_config
 from lucos.lab.processes import wait_until
 from support.monitoring.receivers import mail_server, webhook
 

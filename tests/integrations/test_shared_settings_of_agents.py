@@ -15,15 +15,15 @@ from msgspec.structs import replace
 from programs import PATIENCE_S, run
 from test_alerts_of_an_agent import NO_HYPERVISOR
 
-from lucos.agent.config import HypervisorConfig, RegistryConfig, dump_config, load_config
 from lucos.api import Client, requests
 from lucos.api.web import WEB_PORT
 from lucos.cli.commands.hosts.logins import set_password
 from lucos.cli.main import main
 from lucos.cluster import etcd
 from lucos.cluster.join.setup import SetupOptions, write_files
-from lucos.cluster.upgrade.lead import leading
 from lucos.common.errors import Unreachable
+from lucos.control.config import HypervisorConfig, RegistryConfig, dump_config, load_config
+from lucos.control.maintenance import leading
 from lucos.lab.processes import wait_until
 
 OLD, NEW = "seven green bottles", "eight green bottles"

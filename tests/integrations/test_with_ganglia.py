@@ -10,8 +10,8 @@ from programs import PATIENCE_S, free_port, run, running
 
 from lucos.actors import address
 from lucos.actors.ports import VmSample
-from lucos.agent.config import Ganglia
 from lucos.common.errors import Unreachable
+from lucos.control.config import Ganglia
 from lucos.hypervisors.simulated import host
 from lucos.lab.processes import wait_until
 from lucos.model import Resources

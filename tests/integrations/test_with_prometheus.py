@@ -15,9 +15,9 @@ from lucos.actors import address
 from lucos.actors.ports import Record
 from lucos.api import requests
 from lucos.api.backups import TargetAccess
-from lucos.backups.environments.records import State, TargetRecord
-from lucos.cluster.join.roster import NAMES, Named
-from lucos.cluster.power.records import POWER, HostPower
+from lucos.control.power_states import POWER, HostPower
+from lucos.control.roster import NAMES, Named
+from lucos.environments.backups.records import State, TargetRecord
 from lucos.lab.processes import wait_until
 from lucos.model import Node, Resources
 from lucos.model.power.energy import PowerDraw, WattsSource

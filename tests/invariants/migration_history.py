@@ -10,14 +10,14 @@ from msgspec.structs import replace
 from site_history import SETTLE_S, SITES, SiteHistory
 
 from lucos.api import requests
-from lucos.cluster.sites.service import REQUEST_S
-from lucos.cluster.sites.spans.parts import ask_tracker
+from lucos.control.federation.service import REQUEST_S
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.workflows.parts import RecordSpan
 from lucos.model import VmState
+from lucos.sites.spans.parts import ask_tracker
 
 SHOP = """
 [ve]

@@ -14,8 +14,8 @@ from math import inf
 from random import Random
 
 from lucos.api import requests
-from lucos.cluster.sites.summary import last_known
 from lucos.common.errors import LucError
+from lucos.control.federation.summary import last_known
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Resources

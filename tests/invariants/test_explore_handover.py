@@ -8,8 +8,8 @@ from itertools import combinations
 
 import pytest
 
-from lucos.cluster.sites.handover import protocol
 from lucos.simulator.explore.handover import Faults, HandoverExplorer
+from lucos.sites.handover import protocol
 from lucos.volumes.lineage import Lineage
 
 SINGLES = [(kind,) for kind in Faults._fields if kind != "crashes"]

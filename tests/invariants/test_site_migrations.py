@@ -13,19 +13,14 @@ from msgspec.structs import replace
 from site_history import SITES
 
 from lucos.access.owners.admission import HOLDS
-from lucos.access.quotas.accounts import ACCOUNTS, Account, Quota
 from lucos.actors.crossing import Machine
-from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.vms import migrate
 from lucos.api import requests
-from lucos.backups.environments.records import SCHEDULES, TARGETS, TagSchedule, TargetAccess, TargetRecord
-from lucos.cluster.join.roster import REMOVED, Removal
-from lucos.cluster.sites.handover.automatic import round_trip_s
-from lucos.cluster.sites.handover.messages import OFFER, Accepted, ArrivalBroken, Offer
-from lucos.cluster.sites.health import examine_sites
-from lucos.cluster.sites.spans import coordinator
-from lucos.cluster.sites.spans.parts import ask_tracker
 from lucos.common.errors import LucError
+from lucos.control.context import Caller, Context
+from lucos.control.roster import REMOVED, Removal
+from lucos.environments.accounts import ACCOUNTS, Account, Quota
+from lucos.environments.backups.records import SCHEDULES, TARGETS, TagSchedule, TargetAccess, TargetRecord
 from lucos.environments.messages import CheckpointVe, RestoreVe, SwitchVe
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
@@ -41,6 +36,11 @@ from lucos.networks.traffic import NEAR, REPORT_S, Flow, TrafficReport
 from lucos.resources.messages import HANDOVER
 from lucos.simulator.federation import Federation
 from lucos.simulator.invariants.cluster import InvariantViolated
+from lucos.sites.handover.automatic import round_trip_s
+from lucos.sites.handover.messages import OFFER, Accepted, ArrivalBroken, Offer
+from lucos.sites.health import examine_sites
+from lucos.sites.spans import coordinator
+from lucos.sites.spans.parts import ask_tracker
 from lucos.volumes.records import VOLUMES, key_of
 
 pytestmark = pytest.mark.slow

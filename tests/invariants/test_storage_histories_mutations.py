@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.backups.repository import notes
-from lucos.backups.repository.target import Objects
 from lucos.disks.replication.copy_counter import CopyCounter
 from lucos.images import drive
 from lucos.images.blobs import integrity
 from lucos.images.blobs.maintenance import evacuation, scrub
 from lucos.images.salvage import DiskExport
+from lucos.storage.repository import notes
+from lucos.storage.repository.target import Objects
 
 SEEDS = 500
 # Words of the finding, a seed that found the fault and at which the search starts, and the fault.

@@ -27,7 +27,6 @@ from whole_server import NETWORK, PATIENCE_S, Rack, Server
 
 from hostnet.namespaces import within
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
-from lucos.backups.store.sealed_disks import SealedContent
 from lucos.common.errors import LucError
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.pools.table import PoolChange
@@ -37,6 +36,7 @@ from lucos.lab.processes import wait_until
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.volume import seal_image
 from lucos.storage import protocol
+from lucos.storage.backups.sealed_disks import SealedContent
 from lucos.storage.daemon import ServiceSettings
 from support.images.nbd_client import Client
 

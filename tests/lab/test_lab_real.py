@@ -50,7 +50,7 @@ AGENT = """
 import signal, socket, sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from lucos.agent.config import load_config
+from lucos.control.config import load_config
 from lucos.cluster.pki import read_keyring
 
 config = load_config(Path(sys.argv[sys.argv.index("--config") + 1]))

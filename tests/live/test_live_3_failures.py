@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from live_luc import LiveLuc, figure
 
-from lucos.agent.config import dump_config, load_config
+from lucos.control.config import dump_config, load_config
 from lucos.lab import kill_agent, lab_kill, lab_revive, start_agent, stop_agent
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.config import dump_config, load_config
 from lucos.api.answers import Status
 from lucos.cluster.join.setup import SetupOptions, _config
 from lucos.cluster.key_exchange import own_endpoint
 from lucos.common.errors import EnvironmentMissing
+from lucos.control.config import dump_config, load_config
 from lucos.monitoring.doctor.checks.encryption import judge_encryption
 from lucos.networks.encryption import (
     ENCRYPT_TAG,

@@ -9,10 +9,10 @@ from threading import Event
 
 import pytest
 
-from lucos.backups.repository import Target, new_key
 from lucos.common.errors import LucError
 from lucos.images.blobs import Blobs
 from lucos.lab.processes import PATIENCE_S
+from lucos.storage.repository import Target, new_key
 from support.images.backups import BRANCH, Site
 from support.images.memory_store import MemoryStore
 from support.storage.nfs import Share

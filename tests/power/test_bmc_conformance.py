@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.cluster.power.bmc import drivers, ipmi, redfish_transport, switches
-from lucos.cluster.power.bmc.records import SECOND_TRY_S, Bmc, LoginRejected
 from lucos.common.errors import Refused, UnknownObject, Unreachable
+from lucos.power.bmc import drivers, ipmi, redfish_transport, switches
+from lucos.power.bmc.records import SECOND_TRY_S, Bmc, LoginRejected
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.bmcs.emulators import PASSWORD, USER, Emulator
 from support.simulated_agent import SimulatedAgent
@@ -147,7 +147,8 @@ def test_a_changed_password_is_tried_twice_at_most(emulator, agent, call, monkey
 
 _WAKE = """
 import socket, sys, msgspec
-from lucos.cluster.power.bmc import records, wake_on_lan
+from lucos.power.bmc import records
+from lucos.power.bmc import wake_on_lan
 nic = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
 nic.bind(("eno1", 0x800))
 bmc = wake_on_lan.identify(records.Bmc("h2", "wol://eno1"), "")

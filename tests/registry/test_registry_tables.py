@@ -10,8 +10,8 @@ import pytest
 
 import lucos
 from lucos.actors.simulated.registry import SimulatedRegistryStore
+from lucos.agent.tables import BACKED_UP, TABLES
 from lucos.cli.commands.hosts.exposed_secrets import print_exposed_secrets
-from lucos.cluster.tables import BACKED_UP, TABLES
 from lucos.common.errors import Refused, Unreachable
 from lucos.registry.client import NO_WRITE, compare_and_swap, overwrite, put
 from lucos.registry.encoding import write

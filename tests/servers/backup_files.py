@@ -9,8 +9,8 @@ from contextlib import closing
 import pytest
 from machines import Bed
 
-from lucos.backups.repository import Target, new_key
 from lucos.images.blobs import Blobs
+from lucos.storage.repository import Target, new_key
 from servers import Servers
 from support.images.backups import Site, flip, noise
 from support.images.memory_store import MemoryStore

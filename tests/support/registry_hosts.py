@@ -18,15 +18,15 @@ from lucos.actors.real import RealRuntime
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import RECORD
-from lucos.agent.config import AgentConfig, Identity, RegistryConfig, Security
-from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.cluster import etcd
 from lucos.cluster.etcd.connection import open_registry
 from lucos.cluster.etcd.member import client_url, keeps, service, tls
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
-from lucos.cluster.join.roster import Roster
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import LucError
+from lucos.control.config import AgentConfig, Identity, RegistryConfig, Security
+from lucos.control.roster import Roster
+from lucos.control.supervisor import ControllerSupervisor
 from lucos.overlay import Member, Status
 from support.etcd_members import address
 

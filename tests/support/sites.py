@@ -17,10 +17,10 @@ from hostnet.namespaces import ip, machine
 from lucos.actors import Message
 from lucos.actors.links import Arrange, Arranged, Neighbour, Segment
 from lucos.actors.real import GrpcTransport, Secrets
-from lucos.agent.config import AgentConfig, Identity, NetworkConfig
-from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.cluster import pki
 from lucos.cluster.key_exchange import KeyExchange
+from lucos.control.config import AgentConfig, Identity, NetworkConfig
+from lucos.control.supervisor import ControllerSupervisor
 from lucos.hostnet.links import LinuxLinks
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import mac_of

@@ -17,14 +17,14 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from lucos.access.messages import WEB
-from lucos.access.service import WebService, offers
 from lucos.actors import Message, address
-from lucos.agent.config import Security
-from lucos.agent.event_log import EVENTS, EventLog
+from lucos.agent.web.service import WebService, offers
 from lucos.api import Client, passwords, requests
 from lucos.api.web import Role, ServerTask
 from lucos.cluster import pki
 from lucos.common.errors import Unreachable
+from lucos.control.config import Security
+from lucos.control.event_log import EVENTS, EventLog
 from lucos.lab.processes import PATIENCE_S
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.web.app import make_app

@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.agent.catalog import TABLE
-from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.common.errors import Refused
+from lucos.control.context import Context
 from lucos.web import limits
 from support.web_luc import WebLuc
 

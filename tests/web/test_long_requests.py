@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from lucos.access import gate, logins
 from lucos.agent import api_server
 from lucos.agent.catalog import TABLE
+from lucos.agent.web import gate, logins
 from lucos.api import Client, client, requests
 from lucos.api.login import SavedLogin, save_login
 from lucos.api.remote import open_remote

@@ -12,9 +12,9 @@ import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
 
-from lucos.access import logins
+from lucos.agent.web import logins
 from lucos.api import requests
-from lucos.cluster.join.roster import Named
+from lucos.control.roster import Named
 from lucos.lab.processes import PATIENCE_S
 from lucos.web import static_files
 from support.web_luc import WebLuc

@@ -22,11 +22,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from lucos.access import service
-from lucos.access.operations import settings
 from lucos.agent.catalog import TABLE
-from lucos.agent.guests.streams import OPENED
-from lucos.agent.operations.context import Context
+from lucos.agent.operations.access import settings
+from lucos.agent.web import service
 from lucos.api import Client, client, requests
 from lucos.api.answers import KeyState
 from lucos.api.login import SavedLogin, read_login, save_login
@@ -37,6 +35,8 @@ from lucos.cluster import pki
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.status import key_state
 from lucos.common.errors import Unreachable
+from lucos.control.context import Context
+from lucos.control.streams import OPENED
 from lucos.lab.processes import PATIENCE_S, wait_until
 from support.web_luc import LOOPBACK, WebLuc
 
@@ -351,5 +351,5 @@ def test_an_image_goes_up_and_comes_down(
 def test_the_agent_imports_no_server() -> None:
     code = "import sys, lucos.agent.daemon; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert "lucos.access.service" in modules.split()
+    assert "lucos.agent.web.service" in modules.split()
     assert not {"lucos.web", "starlette", "uvicorn", "websockets", "h11", "anyio"} & {*modules.split()}

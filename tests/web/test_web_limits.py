@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from lucos.access import gate
+from lucos.agent.web import gate
 from lucos.api.login import SavedLogin
 from lucos.api.protocol import REQUEST_BYTES_MAX
 from lucos.api.remote import open_remote

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from lucos.access import gate, sessions
+from lucos.access import sessions
 from lucos.access.cache import Cache
 from lucos.access.records import Access, SessionRecord, User
+from lucos.agent.web import gate
 from lucos.api import passwords, requests
 from lucos.api.web import Role, TokenRow
 from lucos.common.errors import Busy, InputError

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from lucos.access.operations import events
 from lucos.actors import address
 from lucos.agent.catalog import TABLE
-from lucos.agent.event_log import EVENTS
-from lucos.agent.operations.context import Context
+from lucos.agent.operations.access import events
 from lucos.api import requests
+from lucos.control.context import Context
+from lucos.control.event_log import EVENTS
 from lucos.lab.processes import PATIENCE_S
 from lucos.model import Event
 from support.web_luc import WebLuc

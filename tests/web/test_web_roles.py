@@ -12,11 +12,12 @@ import msgspec
 import pytest
 from msgspec import inspect
 
-from lucos.access import audit, gate
+from lucos.access import audit
 from lucos.access.owners.rules import Rule
 from lucos.access.records import ACCESS
-from lucos.access.service import offers
 from lucos.agent.catalog import TABLE
+from lucos.agent.web import gate
+from lucos.agent.web.service import offers
 from lucos.api import passwords, requests
 from lucos.api.login import SavedLogin
 from lucos.api.remote import open_remote

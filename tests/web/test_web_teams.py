@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec import UNSET
 
-from lucos.access import gate
+from lucos.agent.web import gate
 from lucos.api import requests as r
 from lucos.api.auth import totp
 from lucos.api.login import SavedLogin

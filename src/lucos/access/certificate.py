@@ -9,13 +9,13 @@ from pathlib import Path
 
 from cryptography import x509
 
-from lucos.agent.context import AgentContext
 from lucos.cluster import pki
 from lucos.cluster.renewal.exchange import request_web_certificate
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.common.atomic_files import write_durably
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
+from lucos.control.agent import AgentContext
 
 RENEW_BEFORE_S = 30 * 86_400.0
 FALL_BACK_BEFORE_S = 86_400.0

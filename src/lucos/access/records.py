@@ -16,19 +16,19 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from lucos.access.messages import WEB, AccessChanged
 from lucos.actors import address
-from lucos.agent.context import AgentContext
 from lucos.api.auth.sessions import OidcClient
 from lucos.api.auth.signing import Delegation, public_key_of, seed_of
 from lucos.api.web import GROUP, TOKEN_PREFIX, Role, TokenRow, WebSettings, authority_mark
 from lucos.cluster.authorities import read_authorities
 from lucos.common.errors import EnvironmentMissing, Refused
+from lucos.control.agent import AgentContext
+from lucos.control.web_settings import SETTINGS
 from lucos.registry.client import records
 from lucos.registry.encoding import value_of
 from lucos.registry.secrets import Secret
 from lucos.registry.table import Scope, Table
 
 PREFIX = "web/"
-SETTINGS = Table(f"{PREFIX}settings", WebSettings)
 USERS_MAX = 1000
 TOKENS_MAX = 1000
 GROUPS_BYTES_MAX = 128 * 1024

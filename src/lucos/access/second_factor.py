@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from lucos.access.records import ACCESS, TOTP_USES, Access, TotpUse, TotpUses, digest
 from lucos.access.signatures import verify
-from lucos.agent.components import AgentComponents
 from lucos.api.auth import totp
 from lucos.api.auth.signing import Proof, Signer
 from lucos.common.errors import Busy, CodeRequired, LucError, Unauthenticated
 from lucos.common.plain import lasted
+from lucos.control.components import AgentComponents
 
 SERVICE = PURPOSE = "totp.used"
 FREE_GUESSES, PAUSE_FIRST_S, PAUSE_MAX_S = 5, 30.0, 3600.0

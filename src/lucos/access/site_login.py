@@ -12,13 +12,13 @@ import msgspec
 from lucos.access.records import Access, amend_access, new_secret
 from lucos.access.sessions import VALID_S
 from lucos.access.signatures import token_signer
-from lucos.agent.context import AgentContext
-from lucos.agent.operations.context import Context
 from lucos.api.auth.signing import SEED_BYTES, Signer
 from lucos.api.requests.web import VALID_MAX_S
 from lucos.api.web import Role, TokenRow
 from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import EnvironmentMissing, Forbidden
+from lucos.control.agent import AgentContext
+from lucos.control.context import Context
 
 FIRST_TOKEN = "sites-admin"
 _NEEDED = "other sites and shared settings need a user's signature"

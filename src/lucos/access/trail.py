@@ -13,11 +13,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from lucos.access import audit
-from lucos.agent.context import AgentContext
-from lucos.agent.operations.context import Caller, Context, Receipt
 from lucos.api.requests import Request
 from lucos.api.web import AuditRow
 from lucos.common.errors import LucError, Unreachable
+from lucos.control.agent import AgentContext
+from lucos.control.context import Caller, Context, Receipt
 
 SUBJECT_MAX = 200
 

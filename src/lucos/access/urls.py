@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from lucos.agent.context import AgentContext
 from lucos.api.web import DOMAIN_PATTERN, WebHost, WebSettings
+from lucos.control.agent import AgentContext
 from lucos.model.host_port import at_port, is_address
 
 SPARES_MAX = 64

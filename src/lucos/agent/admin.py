@@ -37,15 +37,15 @@ class HostOptions(TypedDict):
 
 def run_agent(config: Path) -> None:
     """Run the agent until SIGTERM or ctrl-C."""
-    from lucos.agent.config import load_config
     from lucos.agent.main import run
+    from lucos.control.config import load_config
 
     run(load_config(config))
 
 
 def agent_socket(config: Path) -> str:
     """The socket that a configuration names; "" if it cannot be read."""
-    from lucos.agent.config import load_config
+    from lucos.control.config import load_config
 
     try:
         return load_config(config).agent.socket
@@ -55,12 +55,12 @@ def agent_socket(config: Path) -> str:
 
 def images_socket(config: Path) -> str:
     """Like `agent_socket`, but also "" if the agent may lack this process's access to the image store."""
-    from lucos.agent.config import load_config
+    from lucos.control.config import load_config
 
     if socket := agent_socket(config):
         settings = load_config(config)
         if not all(url.startswith("luc:") for url in settings.images.stores):  # avoids slow imports
-            from lucos.agent.disks import needs_own_credentials, temporary_store
+            from lucos.cluster.disk_service import needs_own_credentials, temporary_store
 
             if temporary_store(settings) or needs_own_credentials(settings):
                 return ""
@@ -68,15 +68,15 @@ def images_socket(config: Path) -> str:
 
 
 def state_dir(config: Path) -> Path:
-    from lucos.agent.config import load_config
+    from lucos.control.config import load_config
 
     return Path(load_config(config).agent.state_dir)
 
 
 def open_images(config: Path, user: str) -> ImageOperations:
     """Open the cluster's image store in this process. The caller closes it."""
-    from lucos.agent.config import load_config
     from lucos.agent.image_worker import operations_of
+    from lucos.control.config import load_config
 
     return operations_of(load_config(config), user)
 
@@ -96,7 +96,8 @@ def write_files(directory: Path, options: HostOptions, seeds: Sequence[str], say
 
 def init(directory: Path, options: HostOptions, say: Echo) -> str:
     """Create a cluster with this host, and start its services. Returns the agent's socket."""
-    from lucos.cluster.join import init_and_join, setup
+    from lucos.agent import init_and_join
+    from lucos.cluster.join import setup
 
     return init_and_join.begin(directory, setup.SetupOptions(**options), say).agent.socket
 
@@ -120,7 +121,8 @@ def join(
     nat: bool = False,
     witness: bool = False,
 ) -> None:
-    from lucos.cluster.join import init_and_join, setup
+    from lucos.agent import init_and_join
+    from lucos.cluster.join import setup
 
     init_and_join.join(
         directory, setup.SetupOptions(**options, nat=nat, witness=witness), address, token, say
@@ -129,8 +131,8 @@ def join(
 
 def await_peers(config: Path, say: Echo) -> None:
     """Wait until the cluster has taken a new host in, so that checks report only real faults."""
-    from lucos.agent.config import load_config
-    from lucos.cluster.join import init_and_join
+    from lucos.agent import init_and_join
+    from lucos.control.config import load_config
 
     if agent_socket(config):
         init_and_join.await_peers(load_config(config), say)
@@ -138,7 +140,8 @@ def await_peers(config: Path, say: Echo) -> None:
 
 def init_site(directory: Path, options: HostOptions, address: str, token: str, say: Echo) -> str:
     """Start the first host of an autonomous site. Returns its agent's socket."""
-    from lucos.cluster.join import init_and_join, setup
+    from lucos.agent import init_and_join
+    from lucos.cluster.join import setup
 
     return init_and_join.begin_site(
         directory, setup.SetupOptions(**options), address, token, say
@@ -147,7 +150,7 @@ def init_site(directory: Path, options: HostOptions, address: str, token: str, s
 
 def share(directory: Path, say: Echo) -> None:
     """Let other hosts use the registry and the images of a host that was set up by hand."""
-    from lucos.cluster.join import init_and_join
+    from lucos.agent import init_and_join
 
     init_and_join.share(directory, say)
 
@@ -163,7 +166,7 @@ def readdress(
 ) -> None:
     import signal
 
-    from lucos.cluster.hosts import readdress as steps
+    from lucos.agent import readdress as steps
     from lucos.cluster.join.host_detection import check_root
 
     check_root("luc host readdress")
@@ -172,7 +175,7 @@ def readdress(
 
 
 def cancel_readdress(config: Path) -> str:
-    from lucos.cluster.hosts import readdress as steps
+    from lucos.agent import readdress as steps
     from lucos.cluster.join.host_detection import check_root
 
     check_root("luc host readdress")
@@ -183,19 +186,19 @@ def stored_secrets() -> tuple[Secret, ...]:
     """The credentials in the registry's tables. The tables need Linux, so other clients assume all kinds."""
     if sys.platform != "linux":
         return tuple(Secret)
-    from lucos.cluster.tables import SECRETS
+    from lucos.agent.tables import SECRETS
 
     return SECRETS
 
 
 def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retired: bool = False) -> None:
     """Make this host the registry's only voter. `confirm` is called before any change, and may raise."""
-    from lucos.agent.config import load_config
     from lucos.cluster import etcd
     from lucos.cluster.join import systemd
     from lucos.cluster.join.host_detection import check_root
-    from lucos.cluster.sites.split.participant import Participant
-    from lucos.cluster.sites.split.services import Services
+    from lucos.control.config import load_config
+    from lucos.sites.split.participant import Participant
+    from lucos.sites.split.services import Services
 
     check_root("luc cluster recover")
     settings = load_config(config)

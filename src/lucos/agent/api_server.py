@@ -15,22 +15,22 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from lucos.access.dispatch import check_permission, for_owner
 from lucos.access.forwarding.origin import ClientStream, forward, is_other_site
 from lucos.agent.catalog import TABLE, answer
-from lucos.agent.components import AgentComponents
-from lucos.agent.guests.streams import SocketStream
-from lucos.agent.operations.arguments.letter_case import respelled
-from lucos.agent.operations.context import Caller, Context
-from lucos.agent.operations.journal import Run
 from lucos.agent.operations.records import repeated
-from lucos.agent.operations.table import check_permission, for_owner
 from lucos.agent.storage.requested_images import with_images
 from lucos.api.protocol import HEARTBEAT_S, REQUEST_BYTES_MAX, Envelope, op_at, open_envelope
 from lucos.api.requests import Request
-from lucos.cluster.sites.spans.routing import site_of_vm
 from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
 from lucos.common.jsonlines import Failure, defect, encode_line
+from lucos.control.arguments.letter_case import respelled
+from lucos.control.components import AgentComponents
+from lucos.control.context import Caller, Context
+from lucos.control.journal import Run
+from lucos.control.streams import SocketStream
 from lucos.model import Event
+from lucos.sites.spans.routing import site_of_vm
 
 CONNECTIONS_MAX = 64
 # A separate limit for connections to VMs, since a browser opens many, and for operations, which may queue.

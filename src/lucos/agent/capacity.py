@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from lucos.agent.config import Host
+from lucos.control.config import Host
 from lucos.model import Resources
 
 

@@ -17,7 +17,6 @@ import msgspec
 
 import lucos
 from lucos.access.messages import WEB
-from lucos.access.service import WebService
 from lucos.actors import Message, World
 from lucos.actors.jobs import JOBS
 from lucos.actors.policy import POLICY
@@ -31,14 +30,20 @@ from lucos.actors.real import (
 )
 from lucos.actors.real.policy import PolicyPort
 from lucos.actors.real.tunnel import Tunnel
+from lucos.agent import direct_calls
 from lucos.agent.api_server import Api
 from lucos.agent.capacity import capacity, machine
-from lucos.agent.config import AgentConfig
 from lucos.agent.controllers.catalog import cluster_controllers
-from lucos.agent.controllers.controller import Controller
 from lucos.agent.controllers.member_sync import MemberSync
-from lucos.agent.controllers.supervisor import ControllerSupervisor
-from lucos.agent.disks import (
+from lucos.agent.guests.batch_jobs import STEP_S, Jobs
+from lucos.agent.guests.console import open_line
+from lucos.agent.guests.port_forward import CALL, answer_call
+from lucos.agent.guests.uplinks import UplinkSync
+from lucos.agent.storage.standby_images import StandbyImages
+from lucos.agent.web.service import WebService
+from lucos.backups.control.messages import BACKUPS
+from lucos.backups.control.runner import BackupRunner
+from lucos.cluster.disk_service import (
     LEAVES_TAG,
     STORAGE_TAG,
     DiskService,
@@ -46,50 +51,34 @@ from lucos.agent.disks import (
     open_images,
     storage_address,
 )
-from lucos.agent.event_log import COPIED, EVENTS, EventLog
-from lucos.agent.file_permissions import keep_private
-from lucos.agent.guests.batch_jobs import STEP_S, Jobs
-from lucos.agent.guests.commands import run_in_guest
-from lucos.agent.guests.console import open_line
-from lucos.agent.guests.port_forward import CALL, answer_call
-from lucos.agent.guests.streams import pump
-from lucos.agent.guests.uplinks import UplinkSync
-from lucos.agent.operations.journal import JOURNAL, Journal
-from lucos.agent.queries.description import AGENT, AskDrives, Describe, Description, Drives
-from lucos.agent.queries.trackers import LOOKUP_S, member_of
-from lucos.agent.storage.standby_images import StandbyImages
-from lucos.backups.control.messages import BACKUPS
-from lucos.backups.control.runner import BackupRunner
-from lucos.cluster.devices.monitor import DeviceMonitor
 from lucos.cluster.etcd.connection import open_registry
 from lucos.cluster.etcd.releases import ETCD_TAG, installed_release
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
-from lucos.cluster.hosts import calls
-from lucos.cluster.hosts.address_change import AddressWatcher, await_addresses
+from lucos.cluster.file_permissions import keep_private
 from lucos.cluster.join.protocol import JOINING_OFFSET
 from lucos.cluster.join.revocation import Exclusion
-from lucos.cluster.join.roster import Roster
 from lucos.cluster.join.server import JoinServer
 from lucos.cluster.key_exchange import KeyExchange
-from lucos.cluster.lans.sync import LanSync
 from lucos.cluster.pki import read_keyring
-from lucos.cluster.pools.monitor import PoolMonitor
-from lucos.cluster.power.bmc.switches import BmcSwitches, read_watts
-from lucos.cluster.power.machine import LinuxMachine
-from lucos.cluster.power.service import PowerService
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
-from lucos.cluster.sites.admission import Admissions
-from lucos.cluster.sites.copies.boot_gate import BootGate
-from lucos.cluster.sites.crossing import link_crossings
-from lucos.cluster.sites.networks.controller import SiteNetworks
-from lucos.cluster.sites.service import Sites
-from lucos.cluster.sites.split.controller import Splitter
-from lucos.cluster.sites.split.services import seeds_of
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, UnknownObject, Unreachable
+from lucos.control.config import AgentConfig
+from lucos.control.controller import Controller
+from lucos.control.event_log import COPIED, EVENTS, EventLog
+from lucos.control.federation.service import Sites
+from lucos.control.guest_commands import run_in_guest
+from lucos.control.journal import JOURNAL, Journal
+from lucos.control.queries.data_at_risk import AskRisk, risk_of
+from lucos.control.queries.description import AGENT, AskDrives, Describe, Description, Drives
+from lucos.control.queries.examination import DOCTOR
+from lucos.control.queries.trackers import LOOKUP_S, member_of
+from lucos.control.roster import Roster
+from lucos.control.streams import pump
+from lucos.control.supervisor import ControllerSupervisor
 from lucos.environments.cluster_rules.sync import RulesWatcher
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
@@ -99,15 +88,18 @@ from lucos.environments.tracker import Environments
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
 from lucos.hostnet.links import LinuxLinks
 from lucos.hostnet.qos import Queues
+from lucos.hosts import calls
+from lucos.hosts.address_change import AddressWatcher, await_addresses
+from lucos.hosts.devices import DeviceMonitor
+from lucos.hosts.lans.sync import LanSync
+from lucos.hosts.pools import PoolMonitor
 from lucos.hypervisors.adapters import check_platform, open_hypervisor
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port, is_address
 from lucos.monitoring.alerts.courier import Courier
 from lucos.monitoring.alerts.messages import COURIER
-from lucos.monitoring.data_at_risk import AskRisk, risk_of
 from lucos.monitoring.doctor.connectivity import Doctor
-from lucos.monitoring.doctor.messages import DOCTOR
 from lucos.monitoring.doctor.probes import HealthProbes
 from lucos.monitoring.energy.meter import EnergyMeter
 from lucos.monitoring.energy.rapl import Rapl
@@ -122,6 +114,9 @@ from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
 from lucos.overlay.members import WITNESS_TAG
 from lucos.overlay.messages import SetTags
+from lucos.power.bmc.switches import BmcSwitches, read_watts
+from lucos.power.machine import LinuxMachine
+from lucos.power.service import PowerService
 from lucos.registry.client import TIMEOUT_S
 from lucos.resources.host.actor import Host
 from lucos.resources.host.boots import at_once_for
@@ -129,6 +124,12 @@ from lucos.resources.host.settings import HostSettings
 from lucos.resources.host.symptoms import Probed, Space
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.schedulers.strategies import make_scheduler
+from lucos.sites.admission import Admissions
+from lucos.sites.copies.boot_gate import BootGate
+from lucos.sites.crossing import link_crossings
+from lucos.sites.networks.controller import SiteNetworks
+from lucos.sites.split.controller import Splitter
+from lucos.sites.split.services import seeds_of
 from lucos.storage.jobfiles import JobFiles
 from lucos.volumes.manager import VOLUMES_FORMAT, VOLUMES_TAG, VolumeManager
 
@@ -560,7 +561,7 @@ class Agent:
 
     async def _exchange(self, node: str, question: bytes) -> bytes:
         if question.startswith(calls.PREFIX):
-            return await calls.answer(self, node, question)
+            return await direct_calls.answer(self, node, question)
         return await self._encryption.answer(node, question)
 
     async def _tunnel(self, kind: str, argument: str, tunnel: Tunnel) -> None:

@@ -7,43 +7,21 @@ has stopped, `frozen CONFIG` ends the VMs that could not be asked; they boot aga
 from __future__ import annotations
 
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
-from lucos.agent.config import AgentConfig, load_config
-from lucos.agent.disks import hypervisor_settings
 from lucos.api import requests
 from lucos.api.client import Client
+from lucos.cluster.disk_service import hypervisor_settings
 from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError
-from lucos.common.plain import one_line
+from lucos.control.config import AgentConfig, load_config
+from lucos.control.event_log import progress_printer
 from lucos.hypervisors.watchdog import RecordsWatchdog, Watchdog
-from lucos.model import Event
-from lucos.model.events import PROGRESS_KINDS
-
-# Minimum interval between progress lines for one VM.
-PROGRESS_S = 10.0
 
 
 def shuts_down() -> bool:
     """Whether the whole system is shutting down, rather than one unit."""
     return run_program("systemctl", "is-system-running", check=False).stdout.strip() == "stopping"
-
-
-def progress_printer(say: Callable[[str], None]) -> Callable[[Event], None]:
-    """Return a callback that prints events, and rate-limits progress events per subject."""
-    due_s: dict[str, float] = {}
-
-    def tell(event: Event) -> None:
-        if event.kind in PROGRESS_KINDS:
-            if time.monotonic() < due_s.get(event.subject, 0.0):
-                return
-            due_s[event.subject] = time.monotonic() + PROGRESS_S
-        about = "" if event.text.startswith(f"{event.subject} ") else f"{event.subject}: "
-        say(one_line(f"{about}{event.text}"))
-
-    return tell
 
 
 def evacuate(config: AgentConfig) -> None:

@@ -15,9 +15,9 @@ from logging.handlers import RotatingFileHandler
 import msgspec
 
 from lucos.actors.process import set_up_process
-from lucos.agent.config import AgentConfig
 from lucos.api.errors import clear_ending, write_ending
 from lucos.common.errors import LucError, OperationFailed
+from lucos.control.config import AgentConfig
 
 # The agent's supervisor kills it 15 s after asking it to stop.
 STOPPING_S = 12.0
@@ -52,8 +52,8 @@ def _set_up_logs(path: str) -> None:
 
 async def _serve(config: AgentConfig) -> None:
     from lucos.agent.daemon import Agent
-    from lucos.cluster.sites.split.participant import Participant
-    from lucos.cluster.sites.split.services import Services
+    from lucos.sites.split.participant import Participant
+    from lucos.sites.split.services import Services
 
     if (participant := Participant(Services(config))).held:
         participant.await_outcome()

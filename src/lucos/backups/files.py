@@ -16,8 +16,6 @@ from typing import IO, Any, NamedTuple, cast
 
 import msgspec
 
-from lucos.backups.repository.manifests import Stream
-from lucos.backups.repository.pages import Pages, sound
 from lucos.common.errors import (
     AlreadyExists,
     EnvironmentMissing,
@@ -29,6 +27,8 @@ from lucos.common.errors import (
 from lucos.disks.nbd.server import Export, NbdServer
 from lucos.images.disk import Disk, Extent
 from lucos.images.formats import qemu
+from lucos.storage.repository.manifests import Stream
+from lucos.storage.repository.pages import Pages, sound
 
 CHUNKS_CACHED = 64
 BLOCK_BYTES = 1 << 20

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from lucos.api.backups import BackupRow, BackupsPruned, BackupVerification, TargetAccess
-from lucos.backups.environments.retention import in_order
-from lucos.backups.repository import Backup, Pruned, Repository, Target, Verified
+from lucos.environments.backups.retention import in_order
+from lucos.storage.repository import Backup, Pruned, Repository, Target, Verified
 
 LUC, NOTE, NUMBER, BOARDS, HOST = "luc", "note", "number", "boards", "host"
 OWNER, ACCOUNT, CHARGE = "owner", "account", "charge"

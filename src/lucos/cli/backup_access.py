@@ -48,7 +48,7 @@ def full_address(address: str) -> str:
 
 
 def key_from(key_file: Path | None) -> str:
-    from lucos.backups.repository import check_key
+    from lucos.storage.repository import check_key
 
     if key_file:
         return check_key(read_text(key_file))

@@ -14,11 +14,11 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from lucos.actors.real import GrpcTransport, Secrets
-from lucos.agent.config import AgentConfig
-from lucos.agent.controllers.controller import Controller
 from lucos.common.atomic_files import write_durably
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError, Refused
+from lucos.control.config import AgentConfig
+from lucos.control.controller import Controller
 from lucos.hostnet.firewall.table_watch import TableWatch
 from lucos.hostnet.links import link_mtu
 from lucos.hostnet.wireguard import TABLE, WireGuard, device_index, handshakes, hold_address, inside_address

@@ -6,10 +6,10 @@ from contextlib import suppress
 
 from msgspec.structs import asdict
 
-from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.api.answers import DiskRow
 from lucos.common.errors import InputError, LucError
+from lucos.control.context import Context
 from lucos.model import Outcome
 from lucos.volumes.safety import UNTRACKED
 

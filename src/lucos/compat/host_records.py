@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 import msgspec
 
-from lucos.cluster.join.roster import Named
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
+from lucos.control.roster import Named
 
 
 def hosts_up_to_0_3(hosts: Mapping[str, Named]) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Keeps the module paths and names of releases up to 0.3.0 importable, with a `DeprecationWarning`."""
+"""Keeps the module paths and names of earlier releases importable, with a `DeprecationWarning`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 # Maps each released module path to the modules that now define its names.
@@ -18,12 +18,20 @@ MOVED: dict[str, tuple[str, ...]] = {
     "lucos.agent.protocol": ("lucos.api.answers", "lucos.api.protocol"),
     "lucos.agent.registry": ("lucos.cluster.etcd",),
     "lucos.agent.requests": ("lucos.api.requests", "lucos.api.protocol"),
+    "lucos.backups.repository": ("lucos.storage.repository",),
     "lucos.errors": ("lucos.common.errors",),
     "lucos.hypervisors.flows": ("lucos.hypervisors.simulated.bandwidth",),
     "lucos.hypervisors.precopy_rounds": ("lucos.hypervisors.simulated.precopy",),
-    "lucos.images.backups": ("lucos.backups.repository",),
+    "lucos.images.backups": ("lucos.storage.repository",),
     "lucos.images.mirrors": ("lucos.disks.mirrors",),
+    "lucos.images.serving.backup": ("lucos.storage.programs.backup",),
+    "lucos.images.serving.chunkserver": ("lucos.images.stores.chunk_server",),
+    "lucos.images.serving.fuse": ("lucos.disks.fuse.filesystem",),
+    "lucos.images.serving.gc": ("lucos.storage.programs.gc",),
+    "lucos.images.serving.ioctls": ("lucos.disks.fuse.ioctls",),
+    "lucos.images.serving.mender": ("lucos.storage.programs.mender",),
     "lucos.images.serving.nbd": ("lucos.disks.nbd.server",),
+    "lucos.images.serving.service": ("lucos.storage.programs.service", "lucos.storage.daemon"),
     "lucos.placement.checker": ("lucos.placement.verification.checker",),
     "lucos.placement.exact": ("lucos.placement.solver.exact",),
     "lucos.placement.judging.checker": ("lucos.placement.verification.checker",),
@@ -48,10 +56,15 @@ class MovedModules:
         is_folder = path is not None and any(old.startswith(f"{name}.") for old in MOVED)
         if name not in MOVED and (not is_folder or PathFinder.find_spec(name, path)):
             return None
-        return ModuleSpec(name, self, is_package=is_folder)  # type: ignore[arg-type]
+        return ModuleSpec(name, self, origin=name, is_package=is_folder)  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
         return None
+
+    def get_code(self, name: str) -> CodeType:
+        """For `python -m`: processes of an earlier release start programs by their released names."""
+        program = f"import runpy; runpy.run_module({MOVED[name][0]!r}, run_name='__main__', alter_sys=True)"
+        return compile(program, name, "exec")
 
     def exec_module(self, module: ModuleType) -> None:
         if not (homes := MOVED.get(module.__name__)):

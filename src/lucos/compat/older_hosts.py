@@ -11,12 +11,12 @@ from pathlib import Path
 from msgspec import UNSET
 
 from lucos.actors.ports import Record
-from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller
-from lucos.agent.operations.context import Context
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.compat.gc_hold import hold
+from lucos.control.agent import AgentContext
+from lucos.control.context import Context
+from lucos.control.controller import Controller
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import UDP, port_name
 from lucos.registry.table import Table

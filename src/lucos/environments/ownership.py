@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from lucos.backups.environments.schedules import with_schedule_of
 from lucos.common.errors import UnknownObject
 from lucos.common.plain import listed
+from lucos.environments.backups.schedules import with_schedule_of
 from lucos.environments.context import TrackerContext
 from lucos.environments.messages import ChangeOwner, TagDisk, TagVe
 from lucos.environments.name_lookup import resolve_ve, unknown

@@ -13,7 +13,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
-from lucos.backups.environments.restore import (
+from lucos.common.errors import LucError, Stale
+from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
+from lucos.environments.backups.restore import (
     CheckNewVe,
     CreateVe,
     DiscardVe,
@@ -21,8 +23,6 @@ from lucos.backups.environments.restore import (
     create_ve,
     discard_ve,
 )
-from lucos.common.errors import LucError, Stale
-from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
 from lucos.environments.cluster_rules.change import apply_rules, plan_rules
 from lucos.environments.cluster_rules.followers import catch_up, follow
 from lucos.environments.cluster_rules.messages import (

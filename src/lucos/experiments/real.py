@@ -18,11 +18,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from lucos.agent.config import dump_config, load_config
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.control.config import dump_config, load_config
 from lucos.experiments.file import Run
 from lucos.experiments.testbeds import Repair, T, Testbed, check_described, check_hosts
 from lucos.lab import lab, network

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 from lucos.actors import Message, UnderWay
 from lucos.actors.ports import DomainChanged, Subscribe
-from lucos.agent.config import dump_config, load_config
-from lucos.agent.disks import hypervisor_settings
+from lucos.cluster.disk_service import hypervisor_settings
 from lucos.common.errors import LucError, OperationFailed, UnknownObject
+from lucos.control.config import dump_config, load_config
 from lucos.hypervisors.adapters import check_platform, open_hypervisor
 from lucos.hypervisors.conformance import SCENARIOS, Client, Scenario
 from lucos.lab import host as hosts

@@ -11,7 +11,12 @@ import uuid
 from contextlib import closing, suppress
 from pathlib import Path
 
-from lucos.agent.config import (
+from lucos.cluster.disk_service import hypervisor_settings, service_command
+from lucos.cluster.pki import issue_certificate
+from lucos.common.atomic_files import replacing
+from lucos.common.child_processes import run_program
+from lucos.common.errors import LucError, OperationFailed
+from lucos.control.config import (
     MEMBERSHIP_PORT,
     AgentConfig,
     HypervisorConfig,
@@ -22,12 +27,7 @@ from lucos.agent.config import (
     dump_config,
     load_config,
 )
-from lucos.agent.config import Host as Capacity
-from lucos.agent.disks import hypervisor_settings, service_command
-from lucos.cluster.pki import issue_certificate
-from lucos.common.atomic_files import replacing
-from lucos.common.child_processes import run_program
-from lucos.common.errors import LucError, OperationFailed
+from lucos.control.config import Host as Capacity
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.service import control

@@ -13,11 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from lucos.agent.guests.streams import SocketStream, pump
 from lucos.api import Client, requests
 from lucos.api.overview import login_link
 from lucos.api.web import Role, require_web_ui
 from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.control.streams import SocketStream, pump
 from lucos.lab.network import holder_pid
 from lucos.lab.record import Host, read_record
 from lucos.lab.requirements import require_root

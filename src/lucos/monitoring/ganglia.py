@@ -10,12 +10,12 @@ from contextlib import suppress
 from math import isfinite
 from xml.parsers import expat
 
-from lucos.agent.config import Ganglia
-from lucos.agent.controllers.controller import Controller
 from lucos.api.answers import Finding
 from lucos.api.findings import ok, warning
 from lucos.common.errors import Unreachable
 from lucos.common.plain import counted, listed
+from lucos.control.config import Ganglia
+from lucos.control.controller import Controller
 from lucos.model.host_port import at_port
 from lucos.resources.load.demand import GuestLoads
 

@@ -6,15 +6,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import lucos
-from lucos.agent.queries.listings import present_row
 from lucos.backups.control.health import Overview
-from lucos.backups.environments.records import UPKEEP
-from lucos.cluster.power.records import HostPower
 from lucos.common.plain import one_line
+from lucos.control.power_states import HostPower
+from lucos.control.queries.data_at_risk import ClusterRedundancy
+from lucos.control.queries.listings import present_row
+from lucos.environments.backups.records import UPKEEP
 from lucos.model import VeState, VirtualEnvironment
 from lucos.model.conditions import ConditionKind
 from lucos.model.vm.redundancy import PARTS
-from lucos.monitoring.data_at_risk import ClusterRedundancy
 from lucos.monitoring.energy.accounts import EnergyAccount
 from lucos.resources.host.snapshots import LastSample
 from lucos.resources.repair_problem import holding

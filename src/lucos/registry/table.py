@@ -1,4 +1,4 @@
-"""Typed tables of records. `lucos.cluster.tables` lists them all."""
+"""Typed tables of records. `lucos.agent.tables` lists them all."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ T = TypeVar("T")
 class Scope(StrEnum):
     """Whether a table belongs to one autonomous site, or all sites derive it from the shared settings.
 
-    Change a `CLUSTER` table through `lucos.cluster.sites.shared.changes`, or the change will be overwritten.
+    Change a `CLUSTER` table through `lucos.sites.shared.changes`, or the change will be overwritten.
     """
 
     SITE = "site"

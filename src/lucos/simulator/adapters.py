@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from lucos.agent.controllers.controller import Controller
 from lucos.api.answers import KeyState
+from lucos.control.controller import Controller
 from lucos.networks.encryption import KEY_BYTES, Endpoint, Keys
 
 

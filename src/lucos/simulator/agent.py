@@ -17,28 +17,28 @@ from lucos.actors.ports import REGISTRY
 from lucos.actors.real import Secrets
 from lucos.actors.simulated import Simulation
 from lucos.agent import catalog
-from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig, Security
 from lucos.agent.controllers.catalog import cluster_controllers
-from lucos.agent.controllers.supervisor import ControllerSupervisor
-from lucos.agent.event_log import EVENTS_KEPT, EventLog
-from lucos.agent.operations.context import Caller, Context
-from lucos.agent.operations.journal import Journal
 from lucos.api.requests import Request
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.join.revocation import Exclusion
-from lucos.cluster.join.roster import Roster
-from lucos.cluster.power.service import PowerService
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
-from lucos.cluster.sites.service import Sites
 from lucos.common.clock import VirtualLoop, now_s, unix_s
 from lucos.common.errors import LucError, Unreachable
+from lucos.control.config import AgentConfig, Host, Identity, RegistryConfig, Security
+from lucos.control.context import Caller, Context
+from lucos.control.event_log import EVENTS_KEPT, EventLog
+from lucos.control.federation.service import Sites
+from lucos.control.journal import Journal
+from lucos.control.roster import Roster
+from lucos.control.supervisor import ControllerSupervisor
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.monitoring.overview.service import OverviewService
 from lucos.overlay import Member
+from lucos.power.service import PowerService
 from lucos.registry.client import TIMEOUT_S
 from lucos.simulator.adapters import NoKeys, SimulatedActorStore, SimulatedDiskService
 from lucos.simulator.cells import MEMBERSHIP_PORT

@@ -13,11 +13,9 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from lucos.agent.config import Security
 from lucos.cluster import pki
-from lucos.cluster.sites import admission
-from lucos.cluster.sites.networks.controller import SiteNetworks
 from lucos.common.errors import OperationFailed
+from lucos.control.config import Security
 from lucos.model.events import EventKind
 from lucos.networks.encryption import Endpoint
 from lucos.overlay import Member
@@ -25,6 +23,8 @@ from lucos.simulator.adapters import SimulatedTunnels
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.site_link import SimulatedLink
+from lucos.sites import admission
+from lucos.sites.networks.controller import SiteNetworks
 
 RESTART_S = 1.0
 """The controllers of an agent stop and start at most this long after its actors."""

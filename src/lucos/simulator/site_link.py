@@ -7,10 +7,10 @@ from collections.abc import Callable
 from functools import partial
 
 from lucos.actors.simulated import SimulatedNode
-from lucos.agent.guests.streams import ByteStream
-from lucos.cluster.sites.directory import Cell, endpoint
-from lucos.cluster.sites.link import Handler, unreachable
-from lucos.cluster.sites.tls_link import CONNECT_S, NEXT_ADDRESS_S, SILENT_MAX_S
+from lucos.control.federation.directory import Cell, endpoint
+from lucos.control.federation.link import Handler, unreachable
+from lucos.control.streams import ByteStream
+from lucos.sites.tls_link import CONNECT_S, NEXT_ADDRESS_S, SILENT_MAX_S
 
 HANDSHAKE_ROUND_TRIPS = 3
 """TCP, the exchange of directory entries, and TLS 1.3."""

@@ -18,9 +18,6 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from lucos.backups.repository import Pruned, Target
-from lucos.backups.store.known_targets import KnownTargets
-from lucos.backups.store.restores import Following, restores_in, room_bytes, save
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.common.jsonlines import Failure, encode_line
 from lucos.disks.service.control import Operation, Request, request
@@ -28,6 +25,9 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance import scrub
 from lucos.model.ready import ready
 from lucos.storage import protocol
+from lucos.storage.backups.known_targets import KnownTargets
+from lucos.storage.backups.restores import Following, restores_in, room_bytes, save
+from lucos.storage.repository import Pruned, Target
 
 FOLLOWERS = 4
 """Restored disks whose data is copied at once."""

@@ -15,7 +15,6 @@ import msgspec
 
 from lucos.actors.keeping import FetchReport
 from lucos.actors.process import set_up_process, termination_event
-from lucos.backups.store.restores import with_restores
 from lucos.disks.guest.cds import Cds
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
@@ -50,6 +49,7 @@ from lucos.images.stores.files import FileStore
 from lucos.images.stores.packs import begin_packs
 from lucos.storage import protocol
 from lucos.storage.backup_jobs import BackupJobs
+from lucos.storage.backups.restores import with_restores
 from lucos.storage.disk_stack import DiskStack
 from lucos.storage.settings import ServiceSettings as ServiceSettings
 from lucos.storage.workers.fork_server import ForkServer

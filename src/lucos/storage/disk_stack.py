@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TypeVar, cast
 
-from lucos.backups.store.sealed_disks import seal_reader
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.locks import DiskLocks
@@ -16,6 +15,7 @@ from lucos.disks.pools.mover import PoolMover
 from lucos.disks.replication.durability import Durability
 from lucos.disks.service.control import Request, operation, request_operation
 from lucos.storage import protocol
+from lucos.storage.backups.sealed_disks import seal_reader
 
 T = TypeVar("T")
 

@@ -18,8 +18,6 @@ from lucos.api import answers, requests
 from lucos.api.answers import ImageVersion
 from lucos.api.client import Client, OnEvent
 from lucos.api.diskstream import IncomingDisk
-from lucos.backups.store.known_targets import KnownTargets
-from lucos.backups.store.recovery import Recovery
 from lucos.common.errors import InputError, LucError, Refused, UnknownObject
 from lucos.common.plain import amount
 from lucos.disks.guest.generations import Generations
@@ -38,6 +36,8 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
 from lucos.model.vm.volume import may_be_volume, seal_of
+from lucos.storage.backups.known_targets import KnownTargets
+from lucos.storage.backups.recovery import Recovery
 from lucos.storage.library import Library, Source
 from lucos.storage.settings import TARGETS
 

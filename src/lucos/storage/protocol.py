@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from lucos.actors.keeping import FetchReport, ImageTask, LocalDisk, StoredImage
-from lucos.backups.repository import Backup, Pruned, Target, Verified
-from lucos.backups.store.restores import Following
 from lucos.disks.guest.attachment import Attach as Attach
 from lucos.disks.guest.folders import Label
 from lucos.disks.migration.crossing import Backlog
@@ -22,6 +20,8 @@ from lucos.disks.service.control import Request, request
 from lucos.images.peers import Peer
 from lucos.model.vm.pools import PoolRow
 from lucos.model.vm.redundancy import StoreCopies
+from lucos.storage.backups.restores import Following
+from lucos.storage.repository import Backup, Pruned, Target, Verified
 
 # --- The life of a disk ---------------------------------------------------------------------------------
 

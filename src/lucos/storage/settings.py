@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from lucos.backups.store.known_targets import KnownTargets
-from lucos.backups.store.restores import with_restores
 from lucos.disks.store.storage_hosts import StorageHosts
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.standby import Standby
@@ -23,6 +21,8 @@ from lucos.images.stores.registry import RegistryStore
 from lucos.images.stores.remote import RemoteStore
 from lucos.images.stores.wire import Certificates, Dialler, Timeouts
 from lucos.model.host_port import at_port
+from lucos.storage.backups.known_targets import KnownTargets
+from lucos.storage.backups.restores import with_restores
 from lucos.storage.registry_bar import BAR, BarredConnection
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         return Dialler(host, int(port), self.certificates, Timeouts())
 
     def command(self, part: str = "service") -> list[str]:
-        """The command line of the service, or of another program in `lucos.images.serving`."""
+        """The command line of the service, or of one of `programs`, by the name that all releases know."""
         settings = msgspec.json.encode(self, enc_hook=str).decode()
         return [sys.executable, "-m", f"lucos.images.serving.{part}", settings]
 

@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 from lucos.actors.real.etcd.client import EtcdClient
-from lucos.agent.config import AgentConfig, Identity, RegistryConfig
 from lucos.cluster.etcd import state_file
+from lucos.control.config import AgentConfig, Identity, RegistryConfig
 from lucos.lab.processes import wait_until
 from lucos.overlay.members import Member, Status
 

@@ -5,8 +5,8 @@ from functools import partial
 from lucos.actors import address
 from lucos.actors.ports import Hold
 from lucos.agent.catalog import answer
-from lucos.agent.operations.context import Caller, Context
 from lucos.api import requests
+from lucos.control.context import Caller, Context
 from lucos.model.vefile import VeFile
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedCluster

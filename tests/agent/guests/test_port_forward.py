@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from lucos.agent.guests.port_forward import SILENCE_S
-from lucos.agent.guests.streams import SocketStream, pump
+from lucos.control.streams import SocketStream, pump
 
 
 async def _pair() -> tuple[SocketStream, socket.socket]:

@@ -7,11 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.agent.catalog import answer
-from lucos.agent.config import RegistryConfig
-from lucos.agent.operations.context import Caller, Context
-from lucos.agent.operations.trackers import locate
 from lucos.api import requests
 from lucos.common.errors import Unreachable
+from lucos.control.config import RegistryConfig
+from lucos.control.context import Caller, Context
+from lucos.control.orders import locate
 from lucos.model.vefile import VeFile
 from lucos.registry.client import TIMEOUT_S
 from lucos.simulator import SimulatedCluster
@@ -53,7 +53,7 @@ def site(monkeypatch):
         return work(*args)
 
     monkeypatch.setattr(asyncio, "to_thread", inline)
-    monkeypatch.setattr("lucos.agent.queries.trackers.HEALTH_S", 0.02)
+    monkeypatch.setattr("lucos.control.queries.trackers.HEALTH_S", 0.02)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         site = Site(f"http://127.0.0.1:{silent.getsockname()[1]}")
         # Without a quorum, etcd answers nothing until the timeout.

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from lucos.agent.catalog import TABLE, answer
-from lucos.agent.operations.context import Caller, Context
-from lucos.agent.operations.journal import Run
 from lucos.api import requests
 from lucos.api.answers import OperationRow
+from lucos.control.context import Caller, Context
+from lucos.control.journal import Run
 from lucos.model import Event
 from lucos.model.vefile import VeFile
 from lucos.resources.schedulers.strategies import SchedulerSettings

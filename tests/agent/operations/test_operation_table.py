@@ -13,12 +13,12 @@ from typer.main import get_command
 
 import lucos
 from lucos.agent.catalog import TABLE, answer
-from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
 from lucos.api.requests import REQUESTS
 from lucos.cli.main import app
 from lucos.common.errors import Refused
 from lucos.compat.command_line import current_words
+from lucos.control.context import Caller, Context, Permission
 
 SOURCES = Path(lucos.__file__).parent
 PAGE = Path(__file__).parents[3] / "docs/reference/api.md"

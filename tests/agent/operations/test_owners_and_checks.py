@@ -12,10 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.agent import catalog
-from lucos.agent.operations.arguments import selection, ve_files
-from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
 from lucos.common.errors import InputError, Refused
+from lucos.control.arguments import selection, ve_files
+from lucos.control.context import Caller, Context, Permission
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, TagVe
 from lucos.environments.validation import checked_ve
 from lucos.environments.vefile.options import ReadOptions

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from lucos.agent import catalog
-from lucos.agent.operations.context import Caller, Context, Permission
-from lucos.agent.operations.journal import Journal
 from lucos.api import requests
 from lucos.api.answers import OperationRow, OperationState
 from lucos.common.errors import ErrorKind, Forbidden, InputError
 from lucos.common.jsonlines import Failure
+from lucos.control.context import Caller, Context, Permission
+from lucos.control.journal import Journal
 from lucos.model import Event
 from lucos.model.vefile import VeFile
 from lucos.resources.schedulers.strategies import SchedulerSettings

@@ -1,7 +1,7 @@
 """The metrics of a simulated cluster. tests/integrations gives them to Prometheus."""
 
 from lucos.api import requests
-from lucos.cluster.join.roster import Named
+from lucos.control.roster import Named
 from lucos.model.vefile import VeFile
 from lucos.monitoring.metrics import Series, exposition
 from lucos.overlay.ring import Ring

@@ -11,11 +11,11 @@ import pytest
 
 from lucos.actors import Message
 from lucos.actors.ports import REGISTRY, RegistryReply
-from lucos.agent.config import AgentConfig, Identity, RegistryConfig
-from lucos.agent.event_log import Events
-from lucos.agent.queries.event_history import past_events
-from lucos.agent.queries.trackers import all_hosts, explained, member_of
 from lucos.common.errors import LucError, Unreachable
+from lucos.control.config import AgentConfig, Identity, RegistryConfig
+from lucos.control.event_log import Events
+from lucos.control.queries.event_history import past_events
+from lucos.control.queries.trackers import all_hosts, explained, member_of
 from lucos.model import Event
 from lucos.overlay import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup

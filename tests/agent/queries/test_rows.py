@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from lucos.agent.queries.listings import node_rows, ve_rows, vm_rows, ways_to
 from lucos.cli.output.columns import NODE_COLUMNS
+from lucos.control.queries.listings import node_rows, ve_rows, vm_rows, ways_to
 from lucos.environments.messages import Surveyed
 from lucos.model import (
     CloudInit,

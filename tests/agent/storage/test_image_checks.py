@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from lucos.agent.storage.image_checks import warn_of_firmware, with_memory
 from lucos.cli.output.render import working
+from lucos.control.image_checks import warn_of_firmware, with_memory
 from lucos.environments.vefile.reader import parse_ve
 from lucos.images.boot_detection import BOTH
 from lucos.model import Event, Hardware, VmSpec

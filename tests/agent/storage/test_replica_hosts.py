@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.queries.trackers import lineages_of, survey_of
-from lucos.agent.storage.replica_handover import check_primaries
 from lucos.api import requests
 from lucos.common.errors import Refused
+from lucos.control.queries.trackers import lineages_of, survey_of
 from lucos.environments.vefile.reader import parse_ve
+from lucos.hosts.replica_handover import check_primaries
 from lucos.model import VirtualEnvironment
 from lucos.monitoring.doctor.checks.volumes import examine_volumes
 from lucos.resources.messages import KEEPER, VolumesChanged

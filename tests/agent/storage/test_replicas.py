@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.agent.disks import LEAVES_TAG, peers_of
+from lucos.cluster.disk_service import LEAVES_TAG, peers_of
 from lucos.common.errors import InputError
 from lucos.disks.replicas.choice import PEERS_MAX, SITE_PEERS
 from lucos.disks.service import control

@@ -18,8 +18,6 @@ from pathlib import Path
 
 import pytest
 
-from lucos.backups.repository import Damaged, Repository, Target, new_key
-from lucos.backups.store.images import restore_disk
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount
 from lucos.disks.service import control
@@ -29,7 +27,9 @@ from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.stores import FileStore
 from lucos.lab.processes import wait_until
 from lucos.storage import protocol
+from lucos.storage.backups.images import restore_disk
 from lucos.storage.daemon import ServiceSettings
+from lucos.storage.repository import Damaged, Repository, Target, new_key
 from support.images.backups import noise
 from support.images.minio import HOSTS, OWNER, Minio, free_port, running_minio
 

@@ -12,16 +12,16 @@ from pathlib import Path
 import pytest
 
 from lucos.backups.files import chunks_of
-from lucos.backups.repository import Backup
-from lucos.backups.repository.contents import StoredContent
-from lucos.backups.repository.pages import Pages
-from lucos.backups.store.follower import Follower
-from lucos.backups.store.images import is_same, restore_disk
-from lucos.backups.store.known_targets import KnownTargets
-from lucos.backups.store.recovery import Recovery
-from lucos.backups.store.restores import restores_in, with_restores
 from lucos.images.blobs import Blobs, Snapshot
 from lucos.images.blobs.chunks import digest
+from lucos.storage.backups.follower import Follower
+from lucos.storage.backups.images import is_same, restore_disk
+from lucos.storage.backups.known_targets import KnownTargets
+from lucos.storage.backups.recovery import Recovery
+from lucos.storage.backups.restores import restores_in, with_restores
+from lucos.storage.repository import Backup
+from lucos.storage.repository.contents import StoredContent
+from lucos.storage.repository.pages import Pages
 from support.images.backups import BRANCH, CHUNK, PIECE, Site, content, flip, noise
 from support.images.memory_store import MemoryStore
 

@@ -12,15 +12,15 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from lucos.backups.repository import Backup, Damaged, Repository, Target, check_key, new_key, writer
-from lucos.backups.repository.repository import Source
-from lucos.backups.repository.target import SPARE_BYTES
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.images import mounts
 from lucos.images.blobs.intents import Intent
 from lucos.images.drive import reserve_bytes
 from lucos.images.stores import StoreAway, StoreFailed
 from lucos.images.stores.packs import is_local
+from lucos.storage.repository import Backup, Damaged, Repository, Target, check_key, new_key, writer
+from lucos.storage.repository.repository import Source
+from lucos.storage.repository.target import SPARE_BYTES
 from support.images.backups import BRANCH, CHUNK, Site, bad_sector, flip, noise
 
 SPREAD = [*range(40), *range(300, 310), 2 * BRANCH + 5]

@@ -11,12 +11,6 @@ from threading import Event, Thread
 
 import pytest
 
-from lucos.backups.repository import Damaged, Target, new_key
-from lucos.backups.repository.packs import Packs
-from lucos.backups.store.follower import Follower
-from lucos.backups.store.images import is_same, restore_disk, sources
-from lucos.backups.store.known_targets import KnownTargets
-from lucos.backups.store.restores import Restore, restores_in, with_restores
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.disks.guest.nvram import Nvram
 from lucos.disks.mirrors import Mirror
@@ -28,7 +22,13 @@ from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.stores import FileStore, StoreAway, StoreFailed
 from lucos.lab.processes import wait_until
 from lucos.storage import protocol
+from lucos.storage.backups.follower import Follower
+from lucos.storage.backups.images import is_same, restore_disk, sources
+from lucos.storage.backups.known_targets import KnownTargets
+from lucos.storage.backups.restores import Restore, restores_in, with_restores
 from lucos.storage.daemon import ServiceSettings, serve
+from lucos.storage.repository import Damaged, Target, new_key
+from lucos.storage.repository.packs import Packs
 from support.images.backups import BRANCH, CHUNK, Site, content, flip, noise
 from support.images.memory_store import MemoryStore
 

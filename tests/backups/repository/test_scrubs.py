@@ -9,20 +9,20 @@ from pathlib import Path
 import pytest
 
 from lucos.api import requests
-from lucos.backups.repository import Damaged, Repository, Target, new_key, verify, writer
-from lucos.backups.repository.repository import Source, quiet
 from lucos.common.errors import Refused
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance import scrub
 from lucos.images.blobs.maintenance.garbage_collection import collect
-from lucos.images.serving.backup import perform
 from lucos.images.stores import StoreAway
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage import backup_jobs as backups
 from lucos.storage import protocol
 from lucos.storage.image_operations import ImageOperations
 from lucos.storage.library import Library
+from lucos.storage.programs.backup import perform
+from lucos.storage.repository import Damaged, Repository, Target, new_key, verify, writer
+from lucos.storage.repository.repository import Source, quiet
 from lucos.storage.settings import ServiceSettings
 from support.images.backups import CHUNK, Site, bad_sector, content, flip, locate, noise, packed_store
 

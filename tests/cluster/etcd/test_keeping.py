@@ -16,7 +16,6 @@ from lucos.actors.ports import RegistryDelete, RegistryPut
 from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import EtcdRecords
-from lucos.agent.config import RegistryConfig
 from lucos.cluster import etcd
 from lucos.cluster.etcd.health import voters_answering
 from lucos.cluster.etcd.identity import Identity
@@ -25,6 +24,7 @@ from lucos.cluster.etcd.member import records as records_of
 from lucos.cluster.etcd.messages import KeepRegistry
 from lucos.cluster.pki import issue_certificate
 from lucos.common.errors import Refused
+from lucos.control.config import RegistryConfig
 from lucos.monitoring.doctor.redundancy import RedundancyProbe
 from support.etcd_members import address
 from support.registry_hosts import Host, Hosts, until

@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
-from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.cluster import etcd, pki
 from lucos.cluster.etcd.member import client_url, revoke, tls
-from lucos.cluster.join.roster import named
 from lucos.cluster.renewal import renewer
 from lucos.cluster.renewal.exchange import Exchange
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.common.errors import Refused, Unreachable
+from lucos.control.roster import named
+from lucos.control.supervisor import ControllerSupervisor
 from lucos.overlay.members import WITNESS_TAG
 from support.registry_hosts import Hosts, until
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lucos.api import requests
-from lucos.cluster.join.roster import JOINING_S, NAMES, Named, Progress, forgotten
 from lucos.common.clock import unix_s
+from lucos.control.roster import JOINING_S, NAMES, Named, Progress, forgotten
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 

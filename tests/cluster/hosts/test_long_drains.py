@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from lucos.agent.catalog import answer
-from lucos.agent.operations.context import Caller, Context, drop_event
 from lucos.api import requests
-from lucos.cluster.hosts.drain import IDLE_S
 from lucos.common.clock import now_s
 from lucos.common.errors import Refused
+from lucos.control.context import Caller, Context, drop_event
+from lucos.hosts.drain import IDLE_S
 from support.cells.power_cluster import PowerCluster
 
 

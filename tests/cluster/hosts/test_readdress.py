@@ -14,14 +14,15 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from lucos.actors.real.etcd.cluster import EtcdCluster
-from lucos.agent.config import AgentConfig, Identity, dump_config, load_config
+from lucos.agent import readdress
 from lucos.cluster import pki
 from lucos.cluster.etcd import member
-from lucos.cluster.hosts import calls, readdress
-from lucos.cluster.hosts.address_change import AddressWatcher, check_addresses
-from lucos.cluster.join.roster import named
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.control.config import AgentConfig, Identity, dump_config, load_config
+from lucos.control.roster import named
+from lucos.hosts import calls
+from lucos.hosts.address_change import AddressWatcher, check_addresses
 from support import registry_hosts
 from support.etcd_members import address
 from support.registry_hosts import Hosts, until

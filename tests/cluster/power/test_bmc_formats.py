@@ -5,9 +5,9 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from lucos.cluster.power.bmc import ipmi, redfish, redfish_transport
-from lucos.cluster.power.bmc.records import Bmc, checked_address, same_machine
 from lucos.common.errors import InputError, Refused, Unreachable
+from lucos.power.bmc import ipmi, redfish, redfish_transport
+from lucos.power.bmc.records import Bmc, checked_address, same_machine
 
 UUID = "00112233-4455-6677-8899-aabbccddeeff"
 BMC = Bmc("h6", "redfish://bmc", "luc", "calvin", uuid=UUID)

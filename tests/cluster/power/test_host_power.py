@@ -8,22 +8,22 @@ from contextlib import closing
 import pytest
 
 from lucos.actors.ports import Record, RegistryPut, RegistryReply
-from lucos.agent.operations.context import drop_event
 from lucos.api import requests
 from lucos.api.answers import Status
-from lucos.cluster.power import watch
-from lucos.cluster.power.machine import LinuxMachine
-from lucos.cluster.power.records import POWER, SAVER
-from lucos.cluster.power.saving.controller import PowerSaver
-from lucos.cluster.power.workflow import begin_off, begin_on, require_awake
 from lucos.cluster.upgrade import package
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.control.context import drop_event
+from lucos.control.power_states import POWER, SAVER
 from lucos.disks.store.storage_hosts import StorageHosts
 from lucos.images.blobs.intents import Intents
 from lucos.images.stores.registry import RegistryStore
 from lucos.model.vefile import VeFile
 from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.doctor.checks.power import examine_power
+from lucos.power import watch
+from lucos.power.machine import LinuxMachine
+from lucos.power.saving.controller import PowerSaver
+from lucos.power.workflow import begin_off, begin_on, require_awake
 from support.cells.power_cluster import PowerCluster
 
 
@@ -168,7 +168,7 @@ async def test_a_command_that_needs_all_hosts_wakes_those_of_the_saver(power):
 
 
 def test_hosts_that_a_command_needs_are_switched_on_in_groups(monkeypatch):
-    monkeypatch.setattr("lucos.cluster.power.workflow.WAKES_MAX", 1)
+    monkeypatch.setattr("lucos.power.workflow.WAKES_MAX", 1)
 
     async def story(power):
         await power.prove_all()
@@ -257,8 +257,8 @@ def test_a_real_host_finds_image_hosts_and_writers_and_never_stops_a_lab(monkeyp
 
 @pytest.mark.parametrize(("hosts", "needed"), [(2, True), (3, False)])
 def test_a_floating_ip_keeps_a_spare_host(monkeypatch, hosts, needed):
-    monkeypatch.setattr("lucos.cluster.power.machine.is_packaged", lambda: True)
-    monkeypatch.setattr("lucos.cluster.power.machine.shares_images", lambda _: True)
+    monkeypatch.setattr("lucos.power.machine.is_packaged", lambda: True)
+    monkeypatch.setattr("lucos.power.machine.shares_images", lambda _: True)
     text = '[ve]\nname = "web"\nimage = "mini"\n[[vm]]\nname = "a"\n'
 
     async def story(power):

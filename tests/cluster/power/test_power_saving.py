@@ -8,15 +8,15 @@ import sys
 
 import pytest
 
-from lucos.agent.queries.trackers import survey_of
 from lucos.api import requests
-from lucos.cluster.lans.records import LANS, Lan
-from lucos.cluster.power.saving.controller import PowerSaver
 from lucos.common.errors import Refused
+from lucos.control.queries.trackers import survey_of
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
+from lucos.hosts.lans.records import LANS, Lan
 from lucos.model import Constraint, Reliability, Restart, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.rules.script import ClusterRules, HostFacts
 from lucos.model.vefile import VeFile
+from lucos.power.saving.controller import PowerSaver
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue.vjob import SubmitVjob
 from lucos.resources.schedulers.strategies import SchedulerSettings

@@ -2,11 +2,11 @@
 
 import asyncio
 
-from lucos.access.operations import events
 from lucos.actors import address
-from lucos.agent.event_log import EVENTS, Events
+from lucos.agent.operations.access import events
 from lucos.api import requests
 from lucos.common.clock import unix_s
+from lucos.control.event_log import EVENTS, Events
 from lucos.model import Event
 from lucos.model.events import EventKind
 from support.cells.power_cluster import PowerCluster

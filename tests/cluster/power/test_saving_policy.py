@@ -5,11 +5,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from lucos.api.power.saving import SavingSettings
-from lucos.cluster.power.records import HostPower
-from lucos.cluster.power.saving.peaks import Peaks
-from lucos.cluster.power.saving.policy import Policy
+from lucos.control.power_states import HostPower
 from lucos.environments.messages import Surveyed
 from lucos.model import Constraint, Instance, Node, Resources, Vjob, VmSpec, VmState
+from lucos.power.saving.peaks import Peaks
+from lucos.power.saving.policy import Policy
 from lucos.resources.messages import Snapshot, VmView
 from lucos.resources.schedulers.queue.vjob import VjobRecord
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from lucos.agent.config import AgentConfig
 from lucos.cluster import pki
 from lucos.cluster.authorities import EARLIER_MAX
 from lucos.cluster.join import config_files, setup
 from lucos.cluster.join.token import make_token
 from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.control.config import AgentConfig
 from lucos.storage.jobfiles import luc_mark
 
 

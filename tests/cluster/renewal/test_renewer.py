@@ -17,17 +17,18 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from lucos.actors.ports import REGISTRY
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
-from lucos.agent.controllers.supervisor import ControllerSupervisor
-from lucos.agent.disks import certificates
 from lucos.api.web import authority_mark
 from lucos.cluster import pki
+from lucos.cluster.disk_service import certificates
 from lucos.cluster.etcd.member import client_url, tls
-from lucos.cluster.join.roster import Roster, named
-from lucos.cluster.renewal import renewer, status
+from lucos.cluster.renewal import renewer
+from lucos.cluster.renewal import status as status
 from lucos.cluster.renewal.exchange import request_web_ca, request_web_certificate
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.errors import Unreachable
+from lucos.control.roster import Roster, named
+from lucos.control.supervisor import ControllerSupervisor
 from lucos.lab.processes import PATIENCE_S
 from support.registry_hosts import Host, Hosts, until
 

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from lucos.api import requests
-from lucos.cluster.sites.health import examine_sites
+from lucos.sites.health import examine_sites
 from support.cells import cells, in_loop
 
 

@@ -8,17 +8,17 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.access.owners.admission import admitted
-from lucos.access.quotas.accounts import Account, Limits, Quota
 from lucos.access.quotas.amounts import Amount
 from lucos.access.quotas.shares import divided
 from lucos.agent.catalog import answer
-from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests as r
 from lucos.api.web import Role
 from lucos.cli.main import main
-from lucos.cluster.sites.admission import Proposal, admit
-from lucos.cluster.sites.shared.health import examine_shared_settings
 from lucos.common.errors import Refused, UnknownObject, Unreachable
+from lucos.control.context import Caller, Context, Permission
+from lucos.environments.accounts import Account, Limits, Quota
+from lucos.sites.admission import Proposal, admit
+from lucos.sites.shared.health import examine_shared_settings
 from support.cells import cells, in_loop
 from support.web.owners import add_image
 

@@ -10,20 +10,20 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.access.owners.ledger import change_names
-from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.access.records import ACCESS, User, amend_access
 from lucos.api import Client
 from lucos.api import requests as r
 from lucos.api.web import Role
 from lucos.backups.control.cluster_backup import Saved, collect
-from lucos.cluster.sites.shared import replication
-from lucos.cluster.sites.shared.health import examine_shared_settings
 from lucos.common.errors import InputError, Refused, Unreachable
+from lucos.environments.accounts import ACCOUNTS
 from lucos.model import Plan
 from lucos.model.rules.script import ClusterRules, RulesChange
 from lucos.model.vefile import VeFile
 from lucos.registry.client import put
 from lucos.simulator import SimulatedCluster
+from lucos.sites.shared import replication
+from lucos.sites.shared.health import examine_shared_settings
 from support.cells import cells, in_loop
 
 

@@ -10,22 +10,22 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors.ports import REGISTRY
-from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.api import requests
 from lucos.api.answers import NodeRow
 from lucos.cluster import pki
-from lucos.cluster.join.roster import Roster, named
 from lucos.cluster.renewal import renewer
 from lucos.cluster.renewal.key_files import KeyFiles
-from lucos.cluster.sites import admission, summary
-from lucos.cluster.sites.directory import ENTRIES, Cell, endorse, newest, record_name, sign
-from lucos.cluster.sites.exchange import learn
-from lucos.cluster.sites.own_entry import change_directory
-from lucos.cluster.sites.service import Sites
-from lucos.cluster.sites.survival import site_rows
 from lucos.common.errors import Refused, Unreachable
+from lucos.control.federation import summary
+from lucos.control.federation.directory import ENTRIES, Cell, endorse, newest, record_name, sign
+from lucos.control.federation.service import Sites, change_directory
+from lucos.control.roster import Roster, named
+from lucos.control.supervisor import ControllerSupervisor
 from lucos.model.vefile import VeFile
 from lucos.model.vm.exposure import Exposure
+from lucos.sites import admission
+from lucos.sites.exchange import learn
+from lucos.sites.survival import site_rows
 from support.cells import cells, in_loop
 from support.registry_hosts import Hosts, until
 

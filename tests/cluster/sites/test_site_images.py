@@ -28,7 +28,7 @@ def luc(cluster, monkeypatch, capfd):
     monkeypatch.setenv("LUC_SOCKET", cluster.paris.path)
     monkeypatch.delenv("LUC_STATE", raising=False)
     monkeypatch.setattr("lucos.cli.image_client.find_login", lambda: cluster.paris.path)
-    monkeypatch.setattr("lucos.cluster.sites.copies.site_images.LIST_S", 120)
+    monkeypatch.setattr("lucos.sites.copies.site_images.LIST_S", 120)
     cluster.paris.call(requests.SiteLogin(cluster.token))
 
     def run(line, code=0):

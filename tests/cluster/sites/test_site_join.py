@@ -7,22 +7,23 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from lucos.agent import init_and_join
 from lucos.api import requests
 from lucos.cli.main import main
 from lucos.cluster import pki
-from lucos.cluster.join import client, host_detection, init_and_join, setup
-from lucos.cluster.join.roster import Named
+from lucos.cluster.join import client, host_detection, setup
 from lucos.cluster.join.token import read_token
-from lucos.cluster.sites import admission, exchange
-from lucos.cluster.sites.health import examine_sites
-from lucos.cluster.sites.summary import SUMMARIES, last_known
 from lucos.common.errors import AlreadyExists, InputError, Refused, Unreachable
+from lucos.control.federation.summary import SUMMARIES, last_known
+from lucos.control.roster import Named
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.records.ves import VES
 from lucos.model.vefile import VeFile
 from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.alerts.messages import AskAlerts
 from lucos.networks import allotments
+from lucos.sites import admission, exchange
+from lucos.sites.health import examine_sites
 from support.cells import cells, in_loop
 
 SHOP = VeFile('[ve]\nname = "shop"\nimage = "mini"\n[network]\nuplink = true\n[[vm]]\nname = "db"\n')

@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.api.requests import EnableWeb
-from lucos.cluster.sites.link import MESSAGE_BYTES_MAX
-from lucos.cluster.sites.summary import last_known
 from lucos.common.errors import Forbidden, InputError, Refused, Unreachable
+from lucos.control.federation.link import MESSAGE_BYTES_MAX
+from lucos.control.federation.summary import last_known
 from support.cells import cells, in_loop
 
 

@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from hostnet.namespaces import ip, run_apart
-from lucos.cluster.sites import tls_link
-from lucos.cluster.sites.link import tolerate_outage
-from lucos.cluster.sites.service import Sites
 from lucos.common.errors import Unreachable
+from lucos.control.federation.link import tolerate_outage
+from lucos.control.federation.service import Sites
+from lucos.sites import tls_link
 from support.cells import cells, in_loop
 
 pytestmark = pytest.mark.slow

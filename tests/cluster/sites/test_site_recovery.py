@@ -9,16 +9,16 @@ from msgspec.structs import replace
 
 from lucos.access.records import ACCESS
 from lucos.api import requests
-from lucos.backups.environments.restore import CreateVe
 from lucos.cli.main import main
-from lucos.cluster.sites.copies import boot_gate, controller, holder, recovery, transfer
-from lucos.cluster.sites.copies.records import PROTECTED, RECOVERIES, STANDBYS
-from lucos.cluster.sites.health import examine_sites
 from lucos.common.errors import OperationFailed
 from lucos.environments import tracker
+from lucos.environments.backups.restore import CreateVe
 from lucos.environments.tracker import Environments
 from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.alerts.messages import AskAlerts
+from lucos.sites.copies import boot_gate, controller, holder, recovery, transfer
+from lucos.sites.copies.records import PROTECTED, RECOVERIES, STANDBYS
+from lucos.sites.health import examine_sites
 from lucos.storage.copies.protocol import Copy
 from support.cells.served import served_cells
 
@@ -110,7 +110,7 @@ class Story:
 @pytest.fixture
 def story(tmp_path_factory, capfd, monkeypatch):
     monkeypatch.setattr(controller.SiteCopies, "_is_due", lambda *_: True)
-    monkeypatch.setattr("lucos.cluster.sites.exchange.FRESH_AGE_S", 0.0)
+    monkeypatch.setattr("lucos.sites.exchange.FRESH_AGE_S", 0.0)
     with served_cells(folder := tmp_path_factory.mktemp("dr")) as cells:
         cells.lyon.call(requests.SiteLogin(cells.token))
         story = Story(cells, folder, capfd)

@@ -13,28 +13,20 @@ from msgspec.structs import replace
 from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.simulated.registry import SimulatedRegistryStore
 from lucos.agent import admin
-from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, Security
+from lucos.agent.tables import TABLES
 from lucos.cluster import pki
 from lucos.cluster.etcd import member
 from lucos.cluster.etcd.identity import IDENTITY, new_identity
 from lucos.cluster.etcd.member import client_url
 from lucos.cluster.etcd.state_file import KnownRegistry, known, remember
 from lucos.cluster.join import host_detection, systemd
-from lucos.cluster.join.roster import NAMES, Named
 from lucos.cluster.renewal.key_files import KeyFiles
-from lucos.cluster.sites.directory import DIRECTORY, Directory
-from lucos.cluster.sites.split import chunks, keys, participant, switch
-from lucos.cluster.sites.split.controller import Splitter
-from lucos.cluster.sites.split.fates import FATES
-from lucos.cluster.sites.split.participant import Participant
-from lucos.cluster.sites.split.plan import Plan
-from lucos.cluster.sites.split.record import REPORTS, SPLIT, Phase, Place, Split
-from lucos.cluster.sites.split.records import Blocking, image_records, result, values_in
-from lucos.cluster.sites.split.services import Services, seeds_of
-from lucos.cluster.tables import TABLES
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import Busy, Refused, Unreachable
 from lucos.common.retries import Attempts
+from lucos.control.config import AgentConfig, Identity, Images, RegistryConfig, Security
+from lucos.control.federation.directory import DIRECTORY, Directory
+from lucos.control.roster import NAMES, Named
 from lucos.disks.store.storage_hosts import StorageHost
 from lucos.environments.publishing.floating_ips import ADDRESSES
 from lucos.environments.publishing.ports import PUBLISHED, Entrance, Published
@@ -50,6 +42,14 @@ from lucos.model.vm.data_disk import DataDisk
 from lucos.networks.settings import HOST_NETWORKS, HostNetworks
 from lucos.registry.client import put
 from lucos.resources.ownership import HOSTS, VMS, Claim
+from lucos.sites.split import chunks, keys, participant, switch
+from lucos.sites.split.controller import Splitter
+from lucos.sites.split.fates import FATES
+from lucos.sites.split.participant import Participant
+from lucos.sites.split.plan import Plan
+from lucos.sites.split.record import REPORTS, SPLIT, Phase, Place, Split
+from lucos.sites.split.records import Blocking, image_records, result, values_in
+from lucos.sites.split.services import Services, seeds_of
 from lucos.storage.registry_bar import BarredConnection
 from lucos.volumes.lineage import Lineage, Seal, Volume, VolumeState, Why
 from lucos.volumes.records import VOLUMES
@@ -350,7 +350,7 @@ def with_etcd(tmp_path, monkeypatch):
     monkeypatch.setitem(START.moving, "h4", PLACES["h4"])
     monkeypatch.setattr(systemd, "systemd_runs", lambda: False)
     monkeypatch.setattr(host_detection, "check_root", lambda _: None)
-    monkeypatch.setattr("lucos.agent.config.load_config", lambda config: config)
+    monkeypatch.setattr("lucos.control.config.load_config", lambda config: config)
     with closing(Cluster(tmp_path, monkeypatch, EtcdHost)) as cluster:
         for host in START.moving:
             cluster.old.set(HOSTS, host, b'{"shop.db":"running"}')

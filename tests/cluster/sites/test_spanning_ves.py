@@ -8,26 +8,26 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from lucos.access.gate import PERMISSIONS, described
 from lucos.access.records import ACCESS
 from lucos.access.signatures import token_signer
 from lucos.agent.catalog import answer
-from lucos.agent.operations.context import Caller, Context
+from lucos.agent.web.gate import PERMISSIONS, described
 from lucos.api import requests
 from lucos.api.diskstream import import_image
 from lucos.api.web import Role
 from lucos.backups.operations.restore import restore
 from lucos.cli.main import main
-from lucos.cluster.sites.handover.admission import offer_for
-from lucos.cluster.sites.spans import coordinator, files
-from lucos.cluster.sites.spans.lost_parts import SERVICE
-from lucos.cluster.sites.spans.records import LOSSES
 from lucos.common.errors import AlreadyExists, Forbidden, Refused, UnknownObject
+from lucos.control.context import Caller, Context
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS, begin_move, end_move, shared_with
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.remove import only
 from lucos.model.vefile import VeFile
+from lucos.sites.handover.admission import offer_for
+from lucos.sites.spans import coordinator, files
+from lucos.sites.spans.lost_parts import SERVICE
+from lucos.sites.spans.records import LOSSES
 from support.cells.served import served_cells
 from support.web.owners import add_image
 
@@ -82,9 +82,9 @@ class Story:
 
 @pytest.fixture
 def story(tmp_path_factory, capfd, monkeypatch):
-    monkeypatch.setattr("lucos.access.operations.other_sites.ANSWER_S", 60.0)
-    monkeypatch.setattr("lucos.cluster.sites.exchange.FRESH_AGE_S", 0.0)
-    monkeypatch.setattr("lucos.cluster.sites.spans.routing.LOOKUP_S", 60.0)
+    monkeypatch.setattr("lucos.agent.operations.access.other_sites.ANSWER_S", 60.0)
+    monkeypatch.setattr("lucos.sites.exchange.FRESH_AGE_S", 0.0)
+    monkeypatch.setattr("lucos.sites.spans.routing.LOOKUP_S", 60.0)
     with served_cells(folder := tmp_path_factory.mktemp("span")) as cells:
         cells.lyon.call(requests.SiteLogin(cells.token))
         yield Story(cells, folder, capfd)

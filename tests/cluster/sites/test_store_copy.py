@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from lucos.cluster.sites.copies import transfer
 from lucos.common.errors import Refused, Unreachable
 from lucos.disks.mirrors.transfer import Throttle
+from lucos.sites.copies import transfer
 from lucos.storage.copies import jobs, protocol, receiver, sender
 from lucos.storage.copies.protocol import Hashes, Slot, Source
 from lucos.storage.library import SENDING, Library

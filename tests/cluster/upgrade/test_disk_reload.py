@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.disks import UNIT_VARIABLE, DiskService
+from lucos.cluster.disk_service import UNIT_VARIABLE, DiskService
 from lucos.common.errors import OperationFailed
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent

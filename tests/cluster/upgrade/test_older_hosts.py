@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.api import requests
-from lucos.cluster.join.roster import Named
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import BeginInstall, PackagePiece, PlanReboot
 from lucos.common.errors import Refused
 from lucos.compat.older_hosts import hold_collections, note_upgraded, older_hosts
+from lucos.control.roster import Named
 from lucos.model.vefile import VeFile
 from lucos.overlay import Member, Status
 from lucos.simulator import SimulatedCluster

@@ -6,18 +6,18 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.config import EnergyConfig, Security
 from lucos.api import requests
 from lucos.cluster import pki
-from lucos.cluster.join.roster import NAMES, named
-from lucos.cluster.power.records import POWER
-from lucos.cluster.power.upkeep import SLEEP_MAX_S
-from lucos.cluster.power.upkeep_waker import LINGER_S, UpkeepWaker
 from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.key_files import KeyFiles
-from lucos.cluster.upgrade.lead import FOR_REBOOT, UPGRADE_LEADER
 from lucos.common.errors import Refused
+from lucos.control.config import EnergyConfig, Security
+from lucos.control.maintenance import FOR_REBOOT, UPGRADE_LEADER
+from lucos.control.power_states import POWER
+from lucos.control.roster import NAMES, named
 from lucos.monitoring.energy.meter import EnergyMeter
+from lucos.power.upkeep import SLEEP_MAX_S
+from lucos.power.upkeep_waker import LINGER_S, UpkeepWaker
 from support.cells.power_cluster import PowerCluster
 
 

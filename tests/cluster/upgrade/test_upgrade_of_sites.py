@@ -14,16 +14,16 @@ from msgspec.structs import replace
 
 from lucos.agent.catalog import TABLE, answer
 from lucos.agent.operations import upgrades
-from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import Client
 from lucos.api import requests as r
 from lucos.api.releases import HostRelease
-from lucos.cluster.sites.link import FramedStream
 from lucos.cluster.upgrade import installer
 from lucos.cluster.upgrade.all_sites import upgrade_sites
 from lucos.cluster.upgrade.package import FILE, Package
 from lucos.cluster.upgrade.rollout import Rollout
 from lucos.common.errors import OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.control.context import Caller, Context, Permission
+from lucos.control.federation.link import FramedStream
 from support.cells import cells, in_loop
 
 pytestmark = pytest.mark.slow

@@ -5,12 +5,12 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from lucos.access.quotas.accounts import Account, Quota
 from lucos.access.quotas.fields import Reach, check_earlier, check_ve
 from lucos.actors import address
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.errors import Forbidden, LucError
+from lucos.environments.accounts import Account, Quota
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model import Configuration, Instance, Node, Resources, VmState
 from lucos.model.migration_cost import DriveSpace, move_cost, pool_obstacle

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 from test_storage_hosts import CHUNK, Host, free_port, make_image
 
-from lucos.agent.config import AgentConfig, Identity, Images
+from lucos.control.config import AgentConfig, Identity, Images
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.replication import copy_counter
 from lucos.disks.service import control

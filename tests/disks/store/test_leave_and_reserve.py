@@ -15,11 +15,10 @@ from msgspec.structs import replace
 from test_storage_hosts import CHUNK, Host, free_port
 
 from lucos.actors import address
-from lucos.agent.config import AgentConfig, Identity, Images
-from lucos.agent.disks import DiskService
 from lucos.api import requests
-from lucos.backups.repository.repository import quiet
+from lucos.cluster.disk_service import DiskService
 from lucos.common.errors import OperationFailed, Refused
+from lucos.control.config import AgentConfig, Identity, Images
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.mirror import MirrorSettings
 from lucos.disks.mirrors.secondary import Secondary
@@ -36,7 +35,6 @@ from lucos.images.blobs.maintenance.repair import repair
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.drive import reserve_bytes, unreserved_bytes
 from lucos.images.formats.reader import DiskFile
-from lucos.images.serving.backup import perform
 from lucos.images.stores.base import StoreFailed, StoreFull, keys_in
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.monitoring.alerts.alerter import Alerter
@@ -48,6 +46,8 @@ from lucos.simulator.agent import SimulatedAgent
 from lucos.storage import protocol
 from lucos.storage.image_operations import ImageOperations
 from lucos.storage.library import Library
+from lucos.storage.programs.backup import perform
+from lucos.storage.repository.repository import quiet
 
 MIB = 1 << 20
 DRIVE_BYTES = 40 * MIB

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from lucos.api.backups import BackupRow
-from lucos.backups.environments.records import State
-from lucos.backups.environments.retention import plan_prune
-from lucos.backups.environments.schedules import Duty, schedule_in
 from lucos.common.errors import InputError
 from lucos.compat.file_syntax import newer_in_file
+from lucos.environments.backups.records import State
+from lucos.environments.backups.retention import plan_prune
+from lucos.environments.backups.schedules import Duty, schedule_in
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model.ve.backup import Keep, Schedule
 

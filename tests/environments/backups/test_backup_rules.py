@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.api.backups import OF_CLUSTER, BackupRow, TargetAccess
-from lucos.backups.environments.records import PRUNE, SCRUB, State, TagSchedule, TargetRecord
-from lucos.backups.environments.retention import choose, doubts, in_order, plan_prune
-from lucos.backups.environments.schedules import Duty, due, duties, schedule_in
 from lucos.common.errors import InputError, Refused
+from lucos.environments.backups.records import PRUNE, SCRUB, State, TagSchedule, TargetRecord
+from lucos.environments.backups.retention import choose, doubts, in_order, plan_prune
+from lucos.environments.backups.schedules import Duty, due, duties, schedule_in
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model.ve.backup import DAY_S, Keep, Schedule
 

@@ -3,8 +3,8 @@
 import pytest
 from ve_stories import Story
 
-from lucos.backups.environments import contents
-from lucos.backups.environments.restore import CreateVe, DiscardVe
+from lucos.environments.backups import contents
+from lucos.environments.backups.restore import CreateVe, DiscardVe
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, RestoreVe
 from lucos.environments.reconciler import Reconciler
 from lucos.environments.records.checkpoints import FOR_BACKUP

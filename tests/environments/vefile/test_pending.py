@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from ve_stories import Story
 
-from lucos.agent.queries.listings import vm_rows
+from lucos.control.queries.listings import vm_rows
 from lucos.environments.exposure import exposure_of
 from lucos.environments.messages import (
     ENVIRONMENTS,

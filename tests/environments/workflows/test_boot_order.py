@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 from ve_stories import Story, environment
 
-from lucos.agent.queries.listings import vm_rows
 from lucos.api import requests
 from lucos.common.errors import InputError
+from lucos.control.queries.listings import vm_rows
 from lucos.environments.records.ves import VES
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Resources, Restart, to_json

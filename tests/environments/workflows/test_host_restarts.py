@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from ve_stories import Story
 
-from lucos.agent.queries.listings import node_rows, vm_rows
+from lucos.control.queries.listings import node_rows, vm_rows
 from lucos.environments.messages import ENVIRONMENTS, Evacuate, SwitchVe
 from lucos.model import Constraint, Restart
 from lucos.resources.leases import LeaseSettings

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 from ve_stories import Story, environment
 
-from lucos.agent.queries.listings import node_rows
 from lucos.cli.output.columns import NODE_COLUMNS
+from lucos.control.queries.listings import node_rows
 from lucos.environments.exposure import exposure_of
 from lucos.model import Restart
 from lucos.model.events import EventKind

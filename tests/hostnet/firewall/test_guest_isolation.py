@@ -18,9 +18,9 @@ from hostnet.namespaces import ip, machine, run_apart, within
 from lucos.actors.links import Arrange, Arranged, LanGuest, Segment
 from lucos.actors.ports import RegistryReply
 from lucos.actors.real.sqlite_registry import SqliteRecords
-from lucos.agent.config import AgentConfig, Identity
 from lucos.agent.guests.uplinks import UplinkSync, read_hosts
 from lucos.common.errors import Unreachable
+from lucos.control.config import AgentConfig, Identity
 from lucos.hostnet import links as linux
 from lucos.hostnet.taps import lan_tap, ve_tap
 from lucos.lab.processes import PATIENCE_S

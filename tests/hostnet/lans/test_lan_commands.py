@@ -6,8 +6,8 @@ import pytest
 
 from lucos.actors.links import AnnounceStations, FindStations, Station, Stations
 from lucos.api import requests as r
-from lucos.cluster.lans.records import AskLans, EndLanTrial, HostLans, LanTried, TryLan
 from lucos.common.errors import Forbidden, Refused, Unreachable
+from lucos.hosts.lans.records import AskLans, EndLanTrial, HostLans, LanTried, TryLan
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.resources.messages import HOST, LansChanged
 from support.web.owners import owned_luc, ve_file

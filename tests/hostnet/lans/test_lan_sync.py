@@ -21,10 +21,10 @@ if __name__ == "__main__":
     from types import SimpleNamespace as Stub
 
     from hostnet.namespaces import ip
-    from lucos.cluster.lans import sync
-    from lucos.cluster.lans.records import Lan
     from lucos.common.errors import Unreachable
     from lucos.hostnet.lan_bridges import all_links
+    from lucos.hosts.lans import sync
+    from lucos.hosts.lans.records import Lan
 
     class Registry:
         """Out of reach while the interface `lost_with` exists."""

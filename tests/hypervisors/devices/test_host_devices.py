@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from lucos.api.requests import AddDevices, RemoveDevices
-from lucos.cluster.devices.monitor import judge_devices
 from lucos.common.errors import OperationFailed, Refused
+from lucos.hosts.devices import judge_devices
 from lucos.hypervisors.devices import guest_volumes
 from lucos.hypervisors.devices.assignment import HostDevices
 from lucos.hypervisors.devices.discovery import discover, has_iommu

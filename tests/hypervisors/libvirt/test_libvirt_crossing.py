@@ -17,9 +17,9 @@ from test_libvirt import LibvirtDriver, runner  # noqa: F401
 from lucos.actors.crossing import Arrival, ContinueVm, DescribeVm, SendVm
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Checkpoint, Hold
-from lucos.agent.guests.streams import SocketStream
-from lucos.cluster.sites.link import FramedStream
 from lucos.common.errors import LucError, Unreachable
+from lucos.control.federation.link import FramedStream
+from lucos.control.streams import SocketStream
 from lucos.hypervisors.conformance import VM, Client
 from lucos.hypervisors.libvirt.crossing import transfer
 from lucos.lab.campaign.ledger import Ledger

@@ -13,13 +13,13 @@ from urllib.request import Request, urlopen
 import pytest
 from conformance_store import SCENARIOS, Scenario
 
-from lucos.backups.repository import Repository, Target, new_key
-from lucos.backups.repository.target import CONFIG, Objects
 from lucos.cli.backup_access import full_address
 from lucos.common.errors import AlreadyExists, EnvironmentMissing
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.stores import ChunkStore, StoreFailed, open_store, open_stores, outages
 from lucos.images.stores.s3 import S3Settings, S3Store
+from lucos.storage.repository import Repository, Target, new_key
+from lucos.storage.repository.target import CONFIG, Objects
 
 SERVER = Path(__file__).parents[2] / "support" / "images" / "s3_server.py"
 SETTINGS = S3Settings(tries=4, pause_s=0.01, timeout_s=5)
@@ -204,7 +204,7 @@ def test_only_one_of_two_clusters_creates_a_repository(
 @pytest.mark.parametrize("fault", ["status=503", "status=503&applied=1"])
 def test_a_backup_waits_for_its_target(driver: S3Driver, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outages, "OUTAGE_S", 240.0)
-    monkeypatch.setattr("lucos.backups.repository.target._S3", SETTINGS)
+    monkeypatch.setattr("lucos.storage.repository.target._S3", SETTINGS)
     Repository.create(target := Target(driver.connect().name, new_key(), DUMMY))
     told, create = [], S3Store.create
 

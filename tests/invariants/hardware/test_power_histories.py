@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from lucos.api import requests
-from lucos.cluster.power import departure
 from lucos.common.errors import LucError
+from lucos.power import departure
 from support.cells.power_cluster import PowerCluster
 
 pytestmark = pytest.mark.slow

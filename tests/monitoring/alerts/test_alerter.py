@@ -10,12 +10,12 @@ import pytest
 
 from lucos.actors import Actor, address
 from lucos.actors.ports import Record
-from lucos.agent.queries.trackers import survey_of
 from lucos.api import requests
 from lucos.api.alerts import AlertKind
 from lucos.api.backups import OF_CLUSTER, TargetAccess
-from lucos.backups.environments.records import State, TargetRecord
-from lucos.cluster.join.roster import NAMES
+from lucos.control.queries.trackers import survey_of
+from lucos.control.roster import NAMES
+from lucos.environments.backups.records import State, TargetRecord
 from lucos.environments.messages import Surveyed
 from lucos.model.vefile import VeFile
 from lucos.model.vm.redundancy import Degradation, Redundancy, StoreCopies

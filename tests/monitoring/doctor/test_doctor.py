@@ -13,12 +13,19 @@ from threading import Event
 import msgspec
 import pytest
 
-from lucos.agent.config import AgentConfig, HypervisorConfig, Identity, RegistryConfig, Security, dump_config
 from lucos.api.answers import Finding, Status
 from lucos.api.errors import write_ending
 from lucos.cluster.etcd import Health, Problem
 from lucos.cluster.join.revocation import Removed
 from lucos.cluster.pki import create_authority, create_keyring, issue_certificate
+from lucos.control.config import (
+    AgentConfig,
+    HypervisorConfig,
+    Identity,
+    RegistryConfig,
+    Security,
+    dump_config,
+)
 from lucos.hypervisors.common.kvm_checks import check_kvm, judge_kvm
 from lucos.hypervisors.common.kvm_probe import Verdict
 from lucos.hypervisors.libvirt import driver

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from lucos.api.answers import Finding, Status
+from lucos.control.queries.examination import About, Sight
 from lucos.monitoring.doctor.host_pairs import CheckedHost, Visit, judge_stopped, judge_visits, judge_voters
-from lucos.monitoring.doctor.messages import About, Sight
 from lucos.monitoring.doctor.packets import PacketListener, PacketSender
 
 H1, H2 = CheckedHost("h1", "192.0.2.1"), CheckedHost("h2", "192.0.2.2")

@@ -14,9 +14,9 @@ import pytest
 from lucos.actors.message import Stamp
 from lucos.actors.real.actor_store import ActorStore
 from lucos.actors.real.stamps import CLOCK_S, ReplayWindows, begin_session
-from lucos.agent.config import AgentConfig, Identity, Security
-from lucos.agent.event_log import EventLog
 from lucos.api.answers import Status
+from lucos.control.config import AgentConfig, Identity, Security
+from lucos.control.event_log import EventLog
 from lucos.hypervisors.common import console_logs
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import Event

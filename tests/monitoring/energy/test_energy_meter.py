@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from lucos.agent.config import EnergyConfig
 from lucos.api import requests
 from lucos.common.errors import Refused, Unreachable
+from lucos.control.config import EnergyConfig
 from lucos.model.power.energy import PowerDraw
 from lucos.monitoring.energy.accounts import Fit
 from lucos.monitoring.energy.meter import EnergyMeter

@@ -5,10 +5,10 @@ import asyncio
 import msgspec
 import pytest
 
-from lucos.agent.config import EnergyConfig
 from lucos.api import requests
 from lucos.common.clock import unix_s
 from lucos.common.errors import Refused
+from lucos.control.config import EnergyConfig
 from lucos.monitoring.energy.meter import EnergyMeter
 from lucos.monitoring.overview.history import OF_HOST, History, Load
 from lucos.monitoring.overview.recorder import Recorder

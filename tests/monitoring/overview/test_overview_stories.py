@@ -13,8 +13,8 @@ import pytest
 
 from lucos.api import requests
 from lucos.api.requests import HostWindow, LoadHistory, Overview, VmWindow
-from lucos.cluster.join.roster import Named
 from lucos.common.errors import Forbidden, UnknownObject
+from lucos.control.roster import Named
 from lucos.model import Restart
 from lucos.monitoring.overview import history
 from lucos.monitoring.overview.history import History, Load

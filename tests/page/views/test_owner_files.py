@@ -8,15 +8,15 @@ from contextlib import closing
 import pytest
 from libguestfs import libguestfs_environment
 
-from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.api import requests
 from lucos.api.backups import TargetAccess
 from lucos.api.login import SavedLogin, save_login
 from lucos.api.web import Role
-from lucos.backups.environments.records import TARGETS, TargetRecord
-from lucos.backups.repository.repository import Source
 from lucos.backups.rows import ACCOUNT, OWNER
+from lucos.environments.accounts import ACCOUNTS
+from lucos.environments.backups.records import TARGETS, TargetRecord
 from lucos.images.blobs import Blobs
+from lucos.storage.repository.repository import Source
 from support.images.backups import CHUNK, Site
 from support.images.memory_store import MemoryStore
 

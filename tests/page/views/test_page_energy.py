@@ -8,7 +8,7 @@ from visitor import button, check
 
 from lucos.actors.ports import Record
 from lucos.api.web import Role
-from lucos.cluster.power.records import POWER, HostPower, PowerState
+from lucos.control.power_states import POWER, HostPower, PowerState
 from lucos.model import Node, Resources
 from lucos.model.power.energy import PowerDraw, WattsSource
 from lucos.monitoring.energy.accounts import ENERGY, EnergyAccount

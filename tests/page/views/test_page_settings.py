@@ -10,9 +10,9 @@ from playwright.sync_api import expect
 from visitor import button, check, done, fill, go, more, outcome
 
 from lucos.agent.catalog import TABLE
-from lucos.agent.queries.description import Describe, Description
 from lucos.api import requests
 from lucos.common.errors import Refused
+from lucos.control.queries.description import Describe, Description
 from lucos.model.ve.backup import Schedule
 from lucos.model.ve.edits import Edits
 from lucos.model.vefile import VeFile

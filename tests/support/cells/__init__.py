@@ -7,10 +7,10 @@ from functools import partial, wraps
 
 from msgspec.structs import replace
 
-from lucos.agent.config import RegistryConfig
 from lucos.cluster.join.server import JoinServer
-from lucos.cluster.sites import admission
-from lucos.cluster.sites.link import unreachable
+from lucos.control.config import RegistryConfig
+from lucos.control.federation.link import unreachable
+from lucos.sites import admission
 from support.cells.agent import CellAgent
 
 

@@ -5,11 +5,11 @@ import asyncio
 from msgspec.structs import replace
 
 from lucos.agent.api_server import Api
-from lucos.agent.config import Security
 from lucos.agent.controllers.catalog import cluster_controllers
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster import pki
 from lucos.common.errors import Unreachable
+from lucos.control.config import Security
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from support.asking import Client

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from lucos.api import requests
-from lucos.cluster.power.records import POWER
+from lucos.control.power_states import POWER
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Resources
 from lucos.model.vefile import VeFile

@@ -5,10 +5,10 @@ import re
 import threading
 from contextlib import AsyncExitStack, contextmanager
 
-from lucos.access.records import SETTINGS
-from lucos.access.service import WebService
+from lucos.agent.web.service import WebService
 from lucos.api import Client
 from lucos.api.web import WebSettings
+from lucos.control.web_settings import SETTINGS
 from support.cells import cells
 from support.web_luc import free_port
 

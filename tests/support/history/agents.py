@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from lucos.actors import Message
 from lucos.agent import catalog
-from lucos.agent.event_log import EVENTS, EventsPushed
-from lucos.agent.operations.context import Caller, Context, drop_event
-from lucos.agent.operations.journal import JOURNAL, Run
 from lucos.api import requests
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
+from lucos.control.context import Caller, Context, drop_event
+from lucos.control.event_log import EVENTS, EventsPushed
+from lucos.control.journal import JOURNAL, Run
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
 from lucos.simulator.agent import SimulatedAgent

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import cache, partial
 from typing import Any
 
-from lucos.agent.operations.journal import OPERATION_RECORDS
 from lucos.api import requests
 from lucos.common.errors import LucError
+from lucos.control.journal import OPERATION_RECORDS
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.ves import VES

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from lucos.backups.repository import Backup, Repository, Target, new_key
-from lucos.backups.repository.contents import Content
-from lucos.backups.repository.repository import Source
 from lucos.images.blobs import Blobs, Snapshot
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores import FileStore
+from lucos.storage.repository import Backup, Repository, Target, new_key
+from lucos.storage.repository.contents import Content
+from lucos.storage.repository.repository import Source
 
 CHUNK = 4096
 PIECE = CHUNK // 4

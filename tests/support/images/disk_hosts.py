@@ -12,7 +12,6 @@ from random import Random
 import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.backups.store.sealed_disks import seal_reader
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
@@ -32,6 +31,7 @@ from lucos.images.peers import Peer, Peers
 from lucos.images.stores.chunk_server import ChunkServer, Handler, handler
 from lucos.images.stores.wire import Dialler, Op, Timeouts
 from lucos.lab.processes import wait_until
+from lucos.storage.backups.sealed_disks import seal_reader
 from support.images.medium import Medium
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import read

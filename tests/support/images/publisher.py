@@ -10,9 +10,9 @@ from functools import partial
 from hashlib import sha512
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
-from lucos.agent.disks import open_images
 from lucos.api.requests import AddSource
 from lucos.cluster import pki
+from lucos.cluster.disk_service import open_images
 from support.web_luc import WebLuc
 
 

@@ -2,10 +2,10 @@
 
 import asyncio
 
-from lucos.backups.repository import Repository
-from lucos.backups.repository.verify import Scrub
 from lucos.common.errors import LucError
 from lucos.storage import protocol
+from lucos.storage.repository import Repository
+from lucos.storage.repository.verify import Scrub
 
 ROOM_BYTES = 50_000
 

@@ -23,11 +23,11 @@ import pytest
 
 from lucos.actors.boot import boot_id
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.agent.config import AgentConfig, Identity
-from lucos.agent.disks import GUESTS
 from lucos.cluster import etcd
+from lucos.cluster.disk_service import GUESTS
 from lucos.cluster.join import host_detection, leave, setup, systemd
 from lucos.common.errors import LucError, Refused
+from lucos.control.config import AgentConfig, Identity
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.disks.store.upkeep import release

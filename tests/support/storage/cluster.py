@@ -20,12 +20,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-import lucos.actors.real.etcd.registry
-import lucos.actors.real.sqlite_registry
-import lucos.images.serving.backup
-import lucos.images.serving.mender  # noqa: F401 - no fork has to import these
 from lucos.actors.real import sqlite_wal
-from lucos.backups.repository import target
 from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror, lazy_disk
 from lucos.disks.mirrors.local import merge, merge_pace
@@ -42,6 +37,7 @@ from lucos.images.stores.addresses import SHARED
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage import daemon, protocol
 from lucos.storage.disk_stack import DiskStack
+from lucos.storage.repository import target
 from lucos.storage.settings import ServiceSettings
 from lucos.storage.workers.fork_server import ForkServer
 from support.images.memory_store import MemoryStore

@@ -16,8 +16,6 @@ from pathlib import Path
 from random import Random
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
-from lucos.backups.repository import Repository, Target, new_key
-from lucos.backups.repository.pages import sound
 from lucos.common.errors import LucError
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.generations import Generations
@@ -32,6 +30,8 @@ from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.volume import TRASH_SUFFIX, Token, seal_image, sealed
 from lucos.storage import protocol
 from lucos.storage.library import Library
+from lucos.storage.repository import Repository, Target, new_key
+from lucos.storage.repository.pages import sound
 from support.images.mirrors import QUIET, read
 from support.storage.cluster import BAD_SECTOR, DRIVE_BYTES, KIB, PORT, Cluster, Drive, Host, damage
 from support.storage.forks import in_process

@@ -13,15 +13,15 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from lucos.access.gate import described
 from lucos.access.records import ACCESS, Access
 from lucos.agent.catalog import answer
-from lucos.agent.config import AgentConfig
-from lucos.agent.disks import open_images
-from lucos.agent.operations import images
-from lucos.agent.operations.context import Caller, Context, Permission
+from lucos.agent.web.gate import described
 from lucos.api import requests
 from lucos.api.web import Role
+from lucos.cluster.disk_service import open_images
+from lucos.control import image_worker
+from lucos.control.config import AgentConfig
+from lucos.control.context import Caller, Context, Permission
 from lucos.model import Event
 from lucos.model.vefile import VeFile
 from lucos.resources.schedulers.strategies import SchedulerSettings
@@ -114,5 +114,5 @@ async def _in_this_process(config: AgentConfig, user: str, request: requests.Req
 @contextmanager
 def owned_luc(folder: Path, strategy: str = "none") -> Iterator[OwnedLuc]:
     made = OwnedLuc(folder, strategy)
-    with closing(made.agent.jobs.files), patch.object(images, "run_worker", _in_this_process):
+    with closing(made.agent.jobs.files), patch.object(image_worker, "run_worker", _in_this_process):
         yield made

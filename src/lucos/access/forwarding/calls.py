@@ -8,12 +8,12 @@ from typing import TypeVar
 import msgspec
 
 from lucos.access.forwarding.origin import signed_stream
-from lucos.agent.operations.context import Context
 from lucos.api.protocol import Envelope, op_at
 from lucos.api.requests import Request
-from lucos.cluster.sites.link import MESSAGE_BYTES_MAX, decode, error_of, tolerate_outage, unreachable
 from lucos.common.errors import Refused
 from lucos.common.jsonlines import Failure
+from lucos.control.context import Context
+from lucos.control.federation.link import MESSAGE_BYTES_MAX, decode, error_of, tolerate_outage, unreachable
 from lucos.model import Event
 
 SILENCE_S = 360.0

@@ -11,15 +11,15 @@ import msgspec
 
 from lucos.access.forwarding import protocol
 from lucos.access.site_login import signer_of
-from lucos.agent.guests.streams import ByteStream, SocketStream
-from lucos.agent.operations.context import Context
-from lucos.agent.operations.table import TABLE
 from lucos.api.protocol import OUTAGE_S, Envelope, op_at
 from lucos.api.requests import RemoveToken, Request
-from lucos.cluster.sites.link import tolerate_outage, unreachable
-from lucos.cluster.sites.service import Sites
 from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject
 from lucos.common.jsonlines import encode_line
+from lucos.control.context import Context
+from lucos.control.federation.link import tolerate_outage, unreachable
+from lucos.control.federation.service import Sites
+from lucos.control.streams import ByteStream, SocketStream
+from lucos.control.table import TABLE
 
 
 class ClientStream(SocketStream):

@@ -12,9 +12,9 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.agent.guests.streams import ByteStream
 from lucos.api.auth.signing import Proof
 from lucos.common.errors import Unreachable
+from lucos.control.streams import ByteStream
 
 SERVICE = "api"
 PURPOSE = "forwarded request"

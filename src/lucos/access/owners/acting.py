@@ -14,12 +14,12 @@ from lucos.access.owners.ledger import accounts_named
 from lucos.access.owners.rules import Rule, own_job, own_job_file
 from lucos.access.owners.scope import Scope
 from lucos.access.owners.stock import Live, read_live, read_stock
-from lucos.access.quotas.accounts import Account, stem_of
-from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.common.errors import InputError
 from lucos.common.plain import listed
 from lucos.common.texts import parse_toml
+from lucos.control.context import Context
+from lucos.environments.accounts import Account, stem_of
 from lucos.environments.name_lookup import ve_of
 from lucos.model.tags import checked_tags, has_tags
 from lucos.model.ve.vjob import meant_by

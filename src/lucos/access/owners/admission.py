@@ -19,12 +19,12 @@ from msgspec.structs import replace
 from lucos.access.owners.ledger import accounts_of, change_names, take_names
 from lucos.access.owners.reservations import reserved_for_others
 from lucos.access.owners.stock import amounts_of, read_stock
-from lucos.access.quotas.accounts import NAMES_MAX
 from lucos.access.quotas.amounts import Amount, Amounts, check_quota, merged
-from lucos.agent.components import AgentComponents
 from lucos.common.errors import AlreadyExists, Busy, Forbidden, LucError, Refused, Unreachable
 from lucos.common.retries import Attempts
 from lucos.compat.older_hosts import check_upgraded
+from lucos.control.components import AgentComponents
+from lucos.environments.accounts import NAMES_MAX
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.registry.table import Table
 

@@ -18,12 +18,12 @@ from lucos.access.owners.rules import Rule
 from lucos.access.owners.scope import Scope
 from lucos.access.owners.stock import read_live
 from lucos.access.owners.view import View
-from lucos.access.quotas.accounts import Account
 from lucos.access.quotas.fields import defaults_of
-from lucos.agent.components import AgentComponents
-from lucos.agent.operations.context import Context
 from lucos.api.requests import Request
 from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject, Unreachable
+from lucos.control.components import AgentComponents
+from lucos.control.context import Context
+from lucos.environments.accounts import Account
 from lucos.model import Event
 from lucos.model.events import UNDER_WAY, EventKind
 

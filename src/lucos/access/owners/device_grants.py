@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from lucos.access.owners.admission import admitted
 from lucos.access.owners.ledger import accounts_of
 from lucos.access.owners.stock import Live, read_live
-from lucos.access.quotas.accounts import Account
 from lucos.access.quotas.amounts import device_counts, merged, of_devices
-from lucos.agent.components import AgentComponents
-from lucos.agent.queries.trackers import documents_of
 from lucos.common.errors import AlreadyExists, Refused
+from lucos.control.components import AgentComponents
+from lucos.control.queries.trackers import documents_of
+from lucos.environments.accounts import Account
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.resources.schedulers.queue.vjob import VjobRecord
 

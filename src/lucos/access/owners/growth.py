@@ -17,7 +17,6 @@ from lucos.access.owners.admission import admitted, taken
 from lucos.access.owners.ledger import names_in
 from lucos.access.owners.scope import Scope
 from lucos.access.owners.stock import Stock, amounts_of, images_in, of_upload, sizes_of
-from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.access.quotas.amounts import (
     Amount,
     Amounts,
@@ -29,15 +28,16 @@ from lucos.access.quotas.amounts import (
     without_devices,
 )
 from lucos.access.quotas.fields import check_earlier, check_fields, check_ve
-from lucos.agent.components import AgentComponents
-from lucos.agent.operations.arguments.selection import selected
-from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from, vjobs_from
-from lucos.agent.operations.context import Context, drop_event
-from lucos.agent.queries.trackers import SURVEY_TIMEOUT_S, documents_of, explained
-from lucos.agent.storage.image_checks import update_images, with_memory
 from lucos.api import requests
-from lucos.backups.control import registry
 from lucos.common.errors import Forbidden, InputError, Refused, UnknownObject
+from lucos.control import backup_targets as registry
+from lucos.control.arguments.selection import selected
+from lucos.control.arguments.ve_files import fleet_from, launched, ve_from, vjobs_from
+from lucos.control.components import AgentComponents
+from lucos.control.context import Context, drop_event
+from lucos.control.image_checks import update_images, with_memory
+from lucos.control.queries.trackers import SURVEY_TIMEOUT_S, documents_of, explained
+from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.checkpoints import choose
 from lucos.environments.records.spans import SPANS

@@ -7,9 +7,9 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from lucos.access.quotas.accounts import ACCOUNTS, Account
-from lucos.agent.context import AgentContext
-from lucos.agent.queries.trackers import documents_of
+from lucos.control.agent import AgentContext
+from lucos.control.queries.trackers import documents_of
+from lucos.environments.accounts import ACCOUNTS, Account
 from lucos.model import VirtualEnvironment
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 from lucos.access.quotas.hours import MONTHS_KEPT, USAGE, Hours, with_sample
-from lucos.agent.context import AgentContext
-from lucos.agent.queries.trackers import documents_of, survey_of
+from lucos.control.agent import AgentContext
+from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.environments.name_lookup import instances_of
 from lucos.model import VmState
 from lucos.registry.client import delete

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from lucos.access.owners.ledger import accounts_of, change_names
 from lucos.access.owners.stock import read_live
-from lucos.access.quotas.accounts import ACCOUNTS, RESERVATIONS, Account, Reservation
-from lucos.agent.components import AgentComponents
-from lucos.agent.queries.trackers import documents_of
 from lucos.common.errors import LucError
+from lucos.control.components import AgentComponents
+from lucos.control.queries.trackers import documents_of
+from lucos.environments.accounts import ACCOUNTS, RESERVATIONS, Account, Reservation
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.registry.client import ask, in_batches
 

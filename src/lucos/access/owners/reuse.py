@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from lucos.access.owners.ledger import accounts_of, change_names, names_in, take_names
 from lucos.access.owners.reservations import end_reservations, maybe_reserved
 from lucos.access.owners.stock import read_live
-from lucos.access.quotas.accounts import ACCOUNTS, Account, stem_of
 from lucos.actors import Message
-from lucos.agent.components import AgentComponents
-from lucos.agent.operations.context import Context
-from lucos.agent.queries.trackers import lineages_of
-from lucos.backups.environments.restore import CreateVe
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
+from lucos.control.components import AgentComponents
+from lucos.control.context import Context
+from lucos.control.queries.trackers import lineages_of
+from lucos.environments.accounts import ACCOUNTS, Account, stem_of
+from lucos.environments.backups.restore import CreateVe
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,

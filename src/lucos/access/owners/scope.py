@@ -9,13 +9,13 @@ from typing import Any
 from lucos.access.owners.admission import admitted, taken
 from lucos.access.owners.stock import Stock, is_plain, read_stock
 from lucos.access.owners.view import View
-from lucos.access.quotas.accounts import stem_of
 from lucos.access.quotas.amounts import Amounts
 from lucos.access.quotas.fields import Reach
-from lucos.agent.operations.context import Context
-from lucos.agent.queries.trackers import survey_of
 from lucos.api.requests import Request
 from lucos.common.errors import Forbidden, InputError, UnknownObject
+from lucos.control.context import Context
+from lucos.control.queries.trackers import survey_of
+from lucos.environments.accounts import stem_of
 from lucos.environments.name_lookup import known_vms, resolve_target, resolve_vm, unknown, ve_of
 from lucos.model.names import spelled
 from lucos.model.tags import checked_tags

@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 from lucos.access.owners.ledger import names_in
 from lucos.access.owners.versions import seals_bytes, versions_bytes
-from lucos.access.quotas.accounts import Account, stem_of
 from lucos.access.quotas.amounts import Amount, Amounts, in_pool, merged, of_disk, of_vms, without_devices
-from lucos.agent.components import AgentComponents
-from lucos.agent.config import AgentConfig
-from lucos.agent.disks import open_images
-from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of, specs_on
+from lucos.cluster.disk_service import open_images
 from lucos.common.errors import InputError, UnknownObject
+from lucos.control.components import AgentComponents
+from lucos.control.config import AgentConfig
+from lucos.control.queries.trackers import documents_of, lineages_of, reports_of, specs_on
+from lucos.environments.accounts import Account, stem_of
 from lucos.environments.records import checkpoints, ves
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.spans import SPANS, Span

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from itertools import pairwise
 
-from lucos.agent.config import AgentConfig
-from lucos.agent.disks import open_images
+from lucos.cluster.disk_service import open_images
 from lucos.common.errors import InputError
+from lucos.control.config import AgentConfig
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image

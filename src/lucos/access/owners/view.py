@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from lucos.access.owners.ledger import accounts_named
 from lucos.access.owners.stock import Live
-from lucos.access.quotas.accounts import Account, stem_of
 from lucos.actors import Message
 from lucos.actors.ports import RegistryReply
-from lucos.agent.components import AgentComponents
-from lucos.agent.operations.journal import no_operation
 from lucos.api.answers import OperationRow
+from lucos.control.components import AgentComponents
+from lucos.control.journal import no_operation
+from lucos.environments.accounts import Account, stem_of
 from lucos.environments.messages import Managed, Surveyed
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records import checkpoints, ves

@@ -9,10 +9,10 @@ from typing import NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.access.quotas.accounts import Account
 from lucos.access.quotas.shares import UNITS
 from lucos.common.errors import Refused
 from lucos.common.plain import counted
+from lucos.environments.accounts import Account
 from lucos.model import DataDisk, Vjob, VmSpec
 from lucos.model.entities import pools_of
 from lucos.model.vm.counted import DEVICE

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from lucos.access.quotas.accounts import Account, Quota
 from lucos.api.backups import BackupRow
-from lucos.backups.environments.retention import is_of
 from lucos.common.errors import Refused
+from lucos.environments.accounts import Account, Quota
+from lucos.environments.backups.retention import is_of
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.backup import Schedule
 

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from lucos.access.quotas.accounts import Account, ports_in
 from lucos.access.quotas.backups import schedule_fault
-from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import Forbidden
+from lucos.environments.accounts import Account, ports_in
+from lucos.environments.backups.schedules import schedule_in
 from lucos.model import Constraint, DataDisk, Hardware, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.entities import CloudInit, Reliability
 from lucos.model.ve.network import GRANTS, LanLink, Network, Publish

@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
-from lucos.access.quotas.accounts import Account, Division, Limits, Quota, Share
 from lucos.common.errors import Unreachable
 from lucos.common.plain import listed
+from lucos.environments.accounts import Account, Division, Limits, Quota, Share
 
 UNITS = ("CPUs", "MiB of memory", "GiB of disk")
 _UNLIMITED = 2**50

@@ -10,10 +10,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.api.requests import Clone
-from lucos.backups.environments import contents
-from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import InputError
 from lucos.common.plain import listed
+from lucos.environments.backups import contents
+from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.vefile.nics import CardTable, checked_link
 from lucos.environments.vefile.recorded import current_text
 from lucos.environments.vefile.text import VeText, short

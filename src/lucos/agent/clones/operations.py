@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from lucos.access.orders import managed, placed
 from lucos.access.owners import growth
 from lucos.access.owners.ledger import names_in
 from lucos.access.owners.parts import as_in_file
@@ -19,21 +20,19 @@ from lucos.access.owners.stock import amounts_of
 from lucos.access.quotas.amounts import in_pools, of_devices
 from lucos.access.quotas.fields import check_ve
 from lucos.agent.clones.drafts import Draft, draft_of, only
-from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.images import clone_image
-from lucos.agent.operations.jobs import check_name
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed, placed
-from lucos.agent.queries.trackers import documents_of, survey_of
 from lucos.api import requests
-from lucos.backups.environments.contents import kept_volumes
-from lucos.backups.environments.restore import CheckNewVe, CreateVe
-from lucos.backups.operations.run import volume_versions
-from lucos.cluster.sites.spans.routing import check_one_site
 from lucos.common.clock import rng, unix_s
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, Stale, UnknownObject
 from lucos.common.plain import listed
 from lucos.compat.host_records import refuse_older_hosts
+from lucos.control.context import Context, Permission
+from lucos.control.queries.trackers import documents_of, survey_of
+from lucos.control.queries.vjobs import check_name
+from lucos.control.queries.volume_versions import volume_versions
+from lucos.control.table import operation
+from lucos.environments.backups.contents import kept_volumes
+from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.name_lookup import find_ve, resolve_target, ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_CLONE, key_of
 from lucos.environments.records.disk_claims import DISKS
@@ -42,6 +41,7 @@ from lucos.environments.workflows.start import check_not_ending
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.template import template_of
+from lucos.sites.spans.routing import check_one_site
 
 
 async def _clone_within_quota(scope: Scope, request: requests.Clone) -> Any:

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from lucos.access.forwarding.service import SiteGateway
-from lucos.access.service import DeviceGranter, UsageMeter
-from lucos.agent.components import AgentComponents
-from lucos.agent.controllers.controller import Controller
+from lucos.agent.web.service import DeviceGranter, UsageMeter
+from lucos.agent.web.site_gateway import SiteGateway
 from lucos.backups.control.runner import BackupRunner
-from lucos.cluster.power.saving.controller import PowerSaver
-from lucos.cluster.power.upkeep_waker import UpkeepWaker
-from lucos.cluster.sites.copies.controller import SiteCopies
-from lucos.cluster.sites.exchange import SiteExchange
-from lucos.cluster.sites.handover.controller import SiteHandover
-from lucos.cluster.sites.service import DirectoryWatcher
-from lucos.cluster.sites.shared.controller import SettingsSync
-from lucos.cluster.sites.spans.lost_parts import LostParts
 from lucos.compat.older_hosts import UpgradeTracker
+from lucos.control.components import AgentComponents
+from lucos.control.controller import Controller
+from lucos.control.federation.service import DirectoryWatcher
 from lucos.monitoring.alerts.alerter import Alerter
+from lucos.power.saving.controller import PowerSaver
+from lucos.power.upkeep_waker import UpkeepWaker
+from lucos.sites.copies.controller import SiteCopies
+from lucos.sites.exchange import SiteExchange
+from lucos.sites.handover.controller import SiteHandover
+from lucos.sites.shared.controller import SettingsSync
+from lucos.sites.spans.lost_parts import LostParts
 
 
 def cluster_controllers(

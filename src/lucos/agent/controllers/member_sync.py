@@ -6,16 +6,16 @@ import asyncio
 from contextlib import suppress
 from math import inf
 
-from lucos.agent.components import AgentComponents
-from lucos.agent.controllers.controller import Controller
-from lucos.agent.event_log import FOLLOW_LEASE_S
-from lucos.agent.queries.description import AGENT
-from lucos.agent.queries.trackers import all_hosts
-from lucos.agent.storage.replica_handover import stay_if_undrained
-from lucos.cluster.hosts.address_book import save_addresses
 from lucos.common.clock import now_s
 from lucos.common.errors import Unreachable
+from lucos.control.components import AgentComponents
+from lucos.control.controller import Controller
+from lucos.control.event_log import FOLLOW_LEASE_S
+from lucos.control.queries.description import AGENT
+from lucos.control.queries.trackers import all_hosts
 from lucos.hostnet.links import LinuxLinks
+from lucos.hosts.address_book import save_addresses
+from lucos.hosts.replica_handover import stay_if_undrained
 from lucos.resources.messages import KEEPER, VolumesChanged
 
 # How often a host with a partial view reads the addresses of all hosts.

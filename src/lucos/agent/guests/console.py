@@ -7,9 +7,9 @@ import os
 from contextlib import suppress
 from typing import ClassVar
 
-from lucos.agent.components import AgentComponents
-from lucos.agent.guests.streams import OPENED, READ_BYTES, ByteStream, SocketStream, pump
 from lucos.common.errors import LucError
+from lucos.control.components import AgentComponents
+from lucos.control.streams import OPENED, READ_BYTES, ByteStream, SocketStream, pump
 
 BACKLOG_BYTES_MAX = 256 * 1024
 """A client that lags by more than this loses the oldest output."""

@@ -14,16 +14,16 @@ from functools import partial
 
 import msgspec
 
-from lucos.agent.components import AgentComponents
-from lucos.agent.guests.streams import ByteStream, SocketStream, pump
-from lucos.cluster.sites.networks.peers import grant_of
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.control.components import AgentComponents
+from lucos.control.streams import ByteStream, SocketStream, pump
 from lucos.environments.records.spans import SPANS
 from lucos.hostnet.links import host_device
 from lucos.hostnet.vm_connections import connect
 from lucos.model import Interface
 from lucos.model.ve.network import TcpPort
 from lucos.networks.messages import NETWORKS, Enter, Entered, Exit
+from lucos.sites.networks.peers import grant_of
 
 CALL = "call"
 SPAN_S, ENTER_S, CONNECT_S = 2.0, 15.0, 5.0

@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller
 from lucos.common.atomic_files import write_durably
+from lucos.control.agent import AgentContext
+from lucos.control.controller import Controller
 from lucos.hostnet.firewall.host_rules import UplinkFilter
 from lucos.hostnet.links import LinuxLinks, host_networks
 from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, HostNetworks, NetworkSettings

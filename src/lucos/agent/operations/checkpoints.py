@@ -4,26 +4,27 @@ from __future__ import annotations
 
 from functools import partial
 
+from lucos.access.orders import managed, placed
 from lucos.access.owners import growth
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.actors.ports import Checkpoint
-from lucos.agent.operations.arguments.selection import for_each
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.jobs import check_name
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import ask_hosts, managed, placed
-from lucos.agent.queries.trackers import documents_of, lineages_of, survey_of
 from lucos.api import requests
 from lucos.api.answers import CheckpointRow, Outcome
-from lucos.cluster.sites.spans.routing import check_one_site
 from lucos.common.errors import Refused, UnknownObject
+from lucos.control.arguments.selection import for_each
+from lucos.control.context import Context, Permission
+from lucos.control.orders import ask_hosts
+from lucos.control.queries.trackers import documents_of, lineages_of, survey_of
+from lucos.control.queries.vjobs import check_name
+from lucos.control.table import operation
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS, choose, locate
 from lucos.model import VeCheckpoint
 from lucos.model.vm.volume import seal_of
 from lucos.resources.host.orders import SILENCE_S
+from lucos.sites.spans.routing import check_one_site
 
 
 @operation(

@@ -5,17 +5,18 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from lucos.access.dispatch import answer
+from lucos.access.orders import managed
 from lucos.access.owners import growth
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import answer, operation
-from lucos.agent.operations.trackers import managed
 from lucos.agent.operations.volumes import store
 from lucos.api import requests
 from lucos.common.errors import InputError
 from lucos.compat.disk_operations import current_request
 from lucos.compat.older_hosts import check_upgraded
+from lucos.control.context import Context, Permission
+from lucos.control.table import operation
 from lucos.environments.messages import ManageDisk, TagDisk
 from lucos.environments.records.disk_claims import DISKS
 from lucos.model import DataDisk, Outcome

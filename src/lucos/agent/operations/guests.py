@@ -12,22 +12,19 @@ from msgspec.structs import replace
 from lucos.access.owners.rules import rule, while_owned
 from lucos.access.owners.scope import Scope
 from lucos.actors.ports import SetWorkload
-from lucos.agent.guests.commands import run_in_guests
 from lucos.agent.guests.console import serve_line
 from lucos.agent.guests.port_forward import SILENCE_S, Called, call_from
-from lucos.agent.guests.streams import OPENED, pump
-from lucos.agent.operations.arguments.selection import selected
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import locate, order_vm, with_progress
-from lucos.agent.queries.listings import address_of
-from lucos.agent.queries.trackers import (
-    survey_of,
-)
 from lucos.api import requests
 from lucos.api.answers import GuestRan, Login, Outcome
-from lucos.cluster.sites.spans.routing import warn_of_other_parts
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.control.arguments.selection import selected
+from lucos.control.context import Context, Permission
+from lucos.control.guest_commands import run_in_guests
+from lucos.control.orders import locate, order_vm, with_progress
+from lucos.control.queries.listings import address_of
+from lucos.control.queries.trackers import survey_of
+from lucos.control.streams import OPENED, pump
+from lucos.control.table import operation
 from lucos.environments.name_lookup import (
     find_ve,
     locations,
@@ -38,6 +35,7 @@ from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vm.workload import check_workload
+from lucos.sites.spans.routing import warn_of_other_parts
 
 RETRY_S = 0.5
 LOADS_AT_ONCE = 8

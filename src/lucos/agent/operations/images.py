@@ -2,45 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import TypeVar
-from weakref import WeakValueDictionary
+from contextlib import suppress
 
 from lucos.access.owners import growth
 from lucos.access.owners.rules import readable_images, rule, unless_in_use
 from lucos.access.owners.scope import Scope
-from lucos.agent.guests.streams import SocketStream
-from lucos.agent.image_worker import run_worker
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.queries.trackers import documents_of
 from lucos.api import answers, requests
 from lucos.common.errors import Unreachable
 from lucos.compat.older_hosts import hold_collections
+from lucos.control.context import Context, Permission
+from lucos.control.image_worker import in_worker
+from lucos.control.queries.trackers import documents_of
+from lucos.control.table import operation
 from lucos.environments.durability import volumes_of
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records.ves import VES
 from lucos.model.vm.volume import may_be_volume
-
-WORKERS_MAX = 8
-"""Concurrency limit, counted separately for disk transfers and other requests. Further requests wait."""
-ALL_OWNERS_WORKERS_MAX, OWNER_WORKERS_MAX = 6, 2
-"""Limits for confined callers, together and each. A slow client can hold a worker for hours."""
-
-T = TypeVar("T")
-
-_slots: WeakValueDictionary[object, asyncio.Semaphore] = WeakValueDictionary()
-
-
-async def _in_worker(context: Context, request: requests.Request[T]) -> T:
-    connection = -1
-    if request.carries_bytes:
-        assert isinstance(context.stream, SocketStream)
-        connection = context.stream.lend()
-    async with worker_slot(context, carries_bytes=request.carries_bytes):
-        return await run_worker(context.agent.config, context.caller.owner, request, context.emit, connection)
 
 
 async def _check_unprotected(context: Context, reference: str) -> None:
@@ -50,45 +27,31 @@ async def _check_unprotected(context: Context, reference: str) -> None:
         check_unprotected(ve, users, "have a disk changed in the image store")
 
 
-@asynccontextmanager
-async def worker_slot(context: Context, *, carries_bytes: bool) -> AsyncIterator[None]:
-    limits = {"host": WORKERS_MAX}
-    if owner := context.caller.confined_to:
-        limits = {f"owner {owner}": OWNER_WORKERS_MAX, "owners": ALL_OWNERS_WORKERS_MAX, **limits}
-    async with AsyncExitStack() as held:
-        for group, limit in limits.items():
-            key = context.whole_agent, carries_bytes, group
-            if (slots := _slots.setdefault(key, asyncio.Semaphore(limit))).locked():
-                await context.progress("", f"waiting for one of {limit} other image operations to end")
-            await held.enter_async_context(slots)
-        yield
-
-
 @operation(requests.Images, needs=Permission.LOOK, owners=rule("everything room tags names", readable_images))
 async def images(context: Context, request: requests.Images) -> answers.ImageList:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(requests.ImageInfo, needs=Permission.LOOK, owners=rule(reference=Scope.image))
 async def image_info(context: Context, request: requests.ImageInfo) -> answers.ImageDetails:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(requests.FindImage, needs=Permission.LOOK, owners=rule("to_delete", reference=Scope.image))
 async def find_image(context: Context, request: requests.FindImage) -> answers.ImageVersion:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(requests.ImageVersions, needs=Permission.LOOK, owners=rule(image=Scope.image))
 async def image_versions(context: Context, request: requests.ImageVersions) -> list[answers.VersionRow]:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(
     requests.DiffImages, needs=Permission.LOOK, owners=rule("offset", before=Scope.image, after=Scope.image)
 )
 async def diff_images(context: Context, request: requests.DiffImages) -> answers.ImageDiff:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 # Owners cannot add a version: a larger version would grow the disks of VMs.
@@ -105,7 +68,7 @@ async def diff_images(context: Context, request: requests.DiffImages) -> answers
 )
 async def import_image(context: Context, request: requests.ImportImage) -> None:
     await _check_unprotected(context, request.image)
-    await _in_worker(context, request)
+    await in_worker(context, request)
 
 
 @operation(
@@ -114,7 +77,7 @@ async def import_image(context: Context, request: requests.ImportImage) -> None:
     owners=rule("salvage offset events", reference=Scope.image),
 )
 async def export_image(context: Context, request: requests.ExportImage) -> answers.ImageVersion:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(
@@ -123,18 +86,18 @@ async def export_image(context: Context, request: requests.ExportImage) -> answe
     owners=rule("image", growth.clone_image, reference=Scope.image, tags=Scope.image_tags, template=None),
 )
 async def clone_image(context: Context, request: requests.CloneImage) -> answers.ImageVersion:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(requests.RevertImage, needs=Permission.OPERATE, owners=rule(reference=Scope.own_image))
 async def revert_image(context: Context, request: requests.RevertImage) -> answers.ImageVersion:
     await _check_unprotected(context, request.reference)
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(requests.TagVersion, needs=Permission.OPERATE, owners=rule("tag", reference=Scope.own_image))
 async def tag_version(context: Context, request: requests.TagVersion) -> answers.ImageVersion:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(
@@ -143,7 +106,7 @@ async def tag_version(context: Context, request: requests.TagVersion) -> answers
     owners=rule("remove", image=Scope.own_image, add=Scope.image_tags),
 )
 async def tag_image(context: Context, request: requests.TagImage) -> tuple[str, ...]:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(
@@ -151,26 +114,26 @@ async def tag_image(context: Context, request: requests.TagImage) -> tuple[str, 
 )
 async def delete_image(context: Context, request: requests.DeleteImage) -> answers.ImageVersion:
     await _check_unprotected(context, request.reference)
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(requests.CollectImages, needs=Permission.GOVERN)
 async def collect_images(context: Context, request: requests.CollectImages) -> answers.ImageCollection:
     with suppress(Unreachable):  # the last known state still applies
         await hold_collections(context.agent)
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(requests.VerifyImages, needs=Permission.GOVERN)
 async def verify_images(context: Context, request: requests.VerifyImages) -> answers.ImageVerification:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(requests.Orphans, needs=Permission.LOOK)
 async def orphans(context: Context, request: requests.Orphans) -> dict[str, str]:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)
 
 
 @operation(requests.ReleaseOrphans, needs=Permission.GOVERN)
 async def release_orphans(context: Context, request: requests.ReleaseOrphans) -> int:
-    return await _in_worker(context, request)
+    return await in_worker(context, request)

@@ -8,26 +8,22 @@ from msgspec.structs import replace
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.actors import address
-from lucos.agent.operations.arguments.ve_files import file_of
-from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.edits.subject import whole_of
-from lucos.agent.operations.jobs import vjobs_of
-from lucos.agent.operations.table import operation
 from lucos.agent.operations.volumes import disks
-from lucos.agent.queries.description import AGENT, Describe, Description
-from lucos.agent.queries.filter_drops import filter_drops
-from lucos.agent.queries.listings import node_rows, ve_rows, vm_rows, ways_to
-from lucos.agent.queries.trackers import (
-    documents_of,
-    survey_of,
-)
 from lucos.api import requests
 from lucos.api.answers import Info
-from lucos.cluster.join.roster import NAMES, forgotten
-from lucos.cluster.power.records import power_records
-from lucos.cluster.sites.copies.lag import standby_facts
-from lucos.cluster.sites.spans.routing import span_facts
 from lucos.common.errors import UnknownObject
+from lucos.control.arguments.ve_files import file_of
+from lucos.control.context import Context, Permission
+from lucos.control.power_states import power_records
+from lucos.control.queries.data_at_risk import risk_facts
+from lucos.control.queries.description import AGENT, Describe, Description
+from lucos.control.queries.filter_drops import filter_drops
+from lucos.control.queries.listings import node_rows, ve_rows, vm_rows, ways_to
+from lucos.control.queries.trackers import documents_of, survey_of
+from lucos.control.queries.vjobs import vjobs_of
+from lucos.control.roster import NAMES, forgotten
+from lucos.control.table import operation
 from lucos.environments.name_lookup import (
     find_ve,
     instances_of,
@@ -40,7 +36,8 @@ from lucos.environments.records.ves import revision_of
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.redundancy import AT_RISK
-from lucos.monitoring.data_at_risk import risk_facts
+from lucos.sites.copies.lag import standby_facts
+from lucos.sites.spans.routing import span_facts
 
 
 @operation(requests.Info, needs=Permission.LOOK, owners=rule(name=Scope.spelling))

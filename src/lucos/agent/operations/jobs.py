@@ -6,7 +6,7 @@ import asyncio
 import io
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import islice
 
@@ -15,19 +15,16 @@ from msgspec.structs import replace
 from lucos.access.owners import growth
 from lucos.access.owners.reuse import reusing_names
 from lucos.access.owners.rules import own_job, own_job_file, rule
-from lucos.actors import Message
-from lucos.agent.operations.arguments.ve_files import vjobs_from
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.queries.trackers import (
-    explained,
-    survey_of,
-)
-from lucos.agent.storage.image_checks import check_images, with_hardware, with_memory
 from lucos.api import requests
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.common.plain import counted
 from lucos.compat.host_records import refuse_older_hosts
+from lucos.control.arguments.ve_files import vjobs_from
+from lucos.control.context import Context, Permission
+from lucos.control.image_checks import check_images, with_hardware, with_memory
+from lucos.control.queries.trackers import explained, survey_of
+from lucos.control.queries.vjobs import ANSWER_TIMEOUT_S, ask_queue, check_strategy
+from lucos.control.table import operation
 from lucos.environments.addresses.job_networks import AddressVjobs, VjobsAddressed
 from lucos.environments.machine_state import with_board
 from lucos.environments.messages import (
@@ -40,34 +37,16 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.sleepers import as_awake
 from lucos.model import VirtualEnvironment, Vjob, VjobRow
-from lucos.model.names import spelled
 from lucos.model.ve.vjob import INPUT_BYTES_MAX, PIECE_BYTES, VJOBS_MAX, meant_by
 from lucos.model.vm.counted import count_text, total
-from lucos.resources.messages import SCHEDULER
-from lucos.resources.schedulers.queue import CancelVjob, ListVjobs, Queued, SubmitVjob
+from lucos.resources.schedulers.queue import CancelVjob, ListVjobs, SubmitVjob
 from lucos.resources.schedulers.queue.survey import never_fits
 from lucos.resources.schedulers.queue.vjob import ForgetVjob, PrioritizeVjob
-
-# The jobs of an array are written one after the other.
-ANSWER_TIMEOUT_S = 15.0 + 0.2 * VJOBS_MAX
-
-
-async def vjobs_of(context: Context) -> dict[str, VjobRow]:
-    """The queued jobs by name; empty if the scheduler is not `queue`."""
-    if context.agent.config.scheduler.strategy != "queue":
-        return {}
-    return {row.name: row for row in await _ask(context, ListVjobs)}
-
-
-async def check_name(context: Context, ve: str) -> None:
-    if vjob := spelled(ve, await vjobs_of(context)):
-        hint = f"luc info {vjob} shows it; choose another name"
-        raise AlreadyExists(f"a vjob called {vjob} is in the queue", hint=hint)
 
 
 @operation(requests.Queue, needs=Permission.LOOK, owners=rule())
 async def queue(context: Context, _: requests.Queue) -> list[VjobRow]:
-    return await _ask(context, ListVjobs)
+    return await ask_queue(context, ListVjobs)
 
 
 @operation(requests.Submit, needs=Permission.OPERATE, owners=rule("files", growth.submit, vjobs=None))
@@ -77,7 +56,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
         context.require(Permission.GOVERN, "a priority above 0")
     if any(vjob.user != context.caller.owner for vjob in asked):
         context.require(Permission.GOVERN, "a job on the share of another user")
-    if len(await _ask(context, ListVjobs)) + len(asked) > VJOBS_MAX:
+    if len(await ask_queue(context, ListVjobs)) + len(asked) > VJOBS_MAX:
         raise Refused(f"the queue is limited to {VJOBS_MAX} vjobs", hint="luc job ls lists the jobs")
     if not asked:
         return []
@@ -121,7 +100,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
     order = partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:], by=context.caller.name, limited=limited)
     async with reusing_names(context, order(0)):
         context.begin_step()
-        return await _ask(context, order)
+        return await ask_queue(context, order)
 
 
 async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...]:
@@ -146,7 +125,7 @@ async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...
 
 @operation(requests.History, needs=Permission.LOOK, owners=rule("name"))
 async def history(context: Context, request: requests.History) -> list[VjobRow]:
-    rows = await _ask(context, partial(ListVjobs, ended=True))
+    rows = await ask_queue(context, partial(ListVjobs, ended=True))
     if not request.name:
         return rows
     if found := meant_by(request.name, rows):
@@ -158,7 +137,7 @@ async def history(context: Context, request: requests.History) -> list[VjobRow]:
 async def cancel(context: Context, request: requests.Cancel) -> VjobRow:
     await _check_queued(context, request.name)
     context.begin_step()
-    first, *more = await _ask(context, partial(CancelVjob, name=request.name, by=context.caller.name))
+    first, *more = await ask_queue(context, partial(CancelVjob, name=request.name, by=context.caller.name))
     return replace(first, why=f"and {len(more)} more of {first.array}") if more else first
 
 
@@ -167,7 +146,7 @@ async def prioritize(context: Context, request: requests.Prioritize) -> list[Vjo
     await _check_queued(context, request.name)
     context.begin_step()
     order = partial(PrioritizeVjob, name=request.name, priority=request.priority, by=context.caller.name)
-    return await _ask(context, order)
+    return await ask_queue(context, order)
 
 
 @operation(requests.Purge, needs=Permission.OPERATE, owners=rule(name=own_job))
@@ -176,12 +155,12 @@ async def purge(context: Context, request: requests.Purge) -> list[VjobRow]:
     if not all(row.ended for row in await history(context, requests.History(name))):
         raise Refused(f"{name} has not ended", hint=f"luc job cancel {name} ends it")
     context.begin_step()
-    return await _ask(context, partial(ForgetVjob, name=name))
+    return await ask_queue(context, partial(ForgetVjob, name=name))
 
 
 @operation(requests.Upload, needs=Permission.OPERATE, recorded=False, owners=rule("data file", growth.upload))
 async def upload(context: Context, request: requests.Upload) -> str:
-    _check_strategy(
+    check_strategy(
         context,
     )
     files, name = context.agent.jobs.files, request.file or secrets.token_hex(8)
@@ -202,24 +181,3 @@ async def download(context: Context, request: requests.Download) -> bytes:
 async def _check_queued(context: Context, name: str) -> None:
     if all(row.ended for row in await history(context, requests.History(name))):
         raise UnknownObject(f"{name} has ended already", hint=f"luc job history {name} shows how")
-
-
-def _check_strategy(context: Context) -> None:
-    strategy = context.agent.config.scheduler.strategy
-    if strategy != "queue":
-        raise Refused(
-            f"this cluster has no queue: its scheduler is {strategy}",
-            hint='strategy = "queue" under [scheduler] of every agent\'s configuration switches it on; '
-            "in a lab, luc lab up --scheduler queue",
-        )
-
-
-async def _ask(context: Context, question: Callable[[int], Message]) -> list[VjobRow]:
-    _check_strategy(
-        context,
-    )
-    answer = await context.agent.runtime.ask(SCHEDULER, question, ANSWER_TIMEOUT_S)
-    assert isinstance(answer, Queued)
-    if answer.error:
-        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
-    return list(answer.vjobs)

@@ -13,24 +13,10 @@ from typing import Any
 from msgspec.structs import replace
 
 import lucos
-from lucos.access.owners.rules import Owners, own_events, rule
+from lucos.access.orders import managed
+from lucos.access.owners.rules import own_events, rule
 from lucos.actors.ports import HYPERVISOR, AbortMigration
-from lucos.agent.disks import shares_images
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import executed, managed, until_abort, with_progress
-from lucos.agent.queries.event_history import report_events
-from lucos.agent.queries.listings import node_rows
-from lucos.agent.queries.trackers import (
-    best_effort_survey,
-    lineages_of,
-    member_of,
-    reachable_survey,
-    survey_of,
-    warn_of_overloads,
-    without_witness,
-)
-from lucos.agent.storage.replica_handover import FORCE, check_primaries, hand_replicas_over, warn_of_replicas
+from lucos.agent.direct_calls import invite_host
 from lucos.api import requests
 from lucos.api.answers import (
     DrainReport,
@@ -41,19 +27,28 @@ from lucos.api.answers import (
     NodeRow,
     Outcome,
 )
-from lucos.backups.control.registry import targets
 from lucos.backups.control.targets import hosts_without
+from lucos.cluster.disk_service import shares_images
 from lucos.cluster.etcd.state_file import known_voters
-from lucos.cluster.hosts import calls
-from lucos.cluster.hosts.address_book import read_addresses
-from lucos.cluster.hosts.drain import IDLE_S, undo_drain, work_ahead, work_on
-from lucos.cluster.hosts.pinned_vms import settle_pinned
-from lucos.cluster.power.records import HostPower, check_awake, power_records
-from lucos.cluster.power.saving.drains import wake_for_drain
-from lucos.cluster.sites.split.record import SPLIT, Phase
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.plain import counted
+from lucos.control.backup_targets import targets
+from lucos.control.context import Context, Permission
+from lucos.control.orders import executed, until_abort, with_progress
+from lucos.control.power_states import HostPower, check_awake, power_records
+from lucos.control.queries.event_history import report_events
+from lucos.control.queries.listings import node_rows
+from lucos.control.queries.trackers import (
+    best_effort_survey,
+    lineages_of,
+    member_of,
+    reachable_survey,
+    survey_of,
+    warn_of_overloads,
+    without_witness,
+)
+from lucos.control.table import Owners, operation
 from lucos.environments.messages import (
     ENVIRONMENTS,
     EmptyHost,
@@ -64,6 +59,10 @@ from lucos.environments.name_lookup import (
     locations,
     unknown,
 )
+from lucos.hosts.address_book import read_addresses
+from lucos.hosts.drain import IDLE_S, undo_drain, work_ahead, work_on
+from lucos.hosts.pinned_vms import settle_pinned
+from lucos.hosts.replica_handover import FORCE, check_primaries, hand_replicas_over, warn_of_replicas
 from lucos.model import Event, VmState
 from lucos.model.actions import BY
 from lucos.model.conditions import ConditionKind
@@ -73,7 +72,9 @@ from lucos.networks.encryption import RELAY_TAG
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
+from lucos.power.saving.drains import wake_for_drain
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView
+from lucos.sites.split.record import SPLIT, Phase
 from lucos.volumes.messages import TendVolumes
 
 REMOVAL_TIMEOUT_S = 10.0
@@ -132,7 +133,7 @@ async def events(context: Context, request: requests.Events) -> None:
 
 @operation(requests.Invite, needs=Permission.GOVERN, recorded=False)
 async def invite(context: Context, _: requests.Invite) -> Invitation:
-    return await calls.invite(context.agent)
+    return await invite_host(context.agent)
 
 
 @operation(requests.Keys, needs=Permission.LOOK)

@@ -11,14 +11,15 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from lucos.access.dispatch import answer
 from lucos.access.owners.rules import rule
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import answer, operation
-from lucos.agent.operations.trackers import QUIET_S
 from lucos.api import requests
 from lucos.api.answers import OperationRow, OperationState
 from lucos.common.errors import ErrorKind, Refused, ResultLost, Unreachable
 from lucos.common.jsonlines import Failure
+from lucos.control.context import Context, Permission
+from lucos.control.orders import QUIET_S
+from lucos.control.table import operation
 from lucos.model import Event
 from lucos.model.events import UNDER_WAY, EventKind
 

@@ -10,21 +10,17 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from lucos.access.orders import placed
 from lucos.agent.guests.uplinks import read_hosts, read_settings
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import placed
-from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.answers import Outcome
 from lucos.api.networks import NetworkStatus
-from lucos.cluster.power.records import sleeping_hosts
-from lucos.cluster.sites.networks.ranges import check_pool
-from lucos.cluster.sites.shared.changes import is_shared, publish
-from lucos.cluster.sites.shared.entries import RULES, Script, of_script, script_in
-from lucos.cluster.sites.shared.store import read_copy
 from lucos.common.errors import InputError, LucError, Stale
 from lucos.common.texts import cleaned
+from lucos.control.context import Context, Permission
+from lucos.control.power_states import sleeping_hosts
+from lucos.control.queries.trackers import documents_of, explained, survey_of
+from lucos.control.table import operation
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.cluster_rules.change import not_there
 from lucos.environments.cluster_rules.conflicts import Standing
@@ -37,6 +33,10 @@ from lucos.model.rules.script import ClusterRules, RulesChange, RulesProposal, R
 from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.allotments import cell_of
 from lucos.networks.settings import NETWORK_SETTINGS, NetworkSettings
+from lucos.sites.networks.ranges import check_pool
+from lucos.sites.shared.changes import is_shared, publish
+from lucos.sites.shared.entries import RULES, Script, of_script, script_in
+from lucos.sites.shared.store import read_copy
 
 
 @operation(requests.ShowRules, needs=Permission.LOOK)

@@ -12,19 +12,10 @@ from msgspec.structs import replace
 
 from lucos.access.forwarding.origin import is_other_site
 from lucos.actors import Message, address
-from lucos.agent.components import AgentComponents
-from lucos.agent.guests.streams import OPENED
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.queries.description import AGENT, Describe, Description
-from lucos.agent.queries.trackers import member_of
 from lucos.api import requests
 from lucos.api.answers import Finding
 from lucos.api.protocol import OUTAGE_S
 from lucos.api.releases import HeldPackage, HostRelease
-from lucos.cluster.hosts.reboot import drain_and_reboot
-from lucos.cluster.sites.health import outages_of
-from lucos.cluster.upgrade.lead import UPGRADE_LEADER
 from lucos.cluster.upgrade.messages import (
     INSTALLER,
     AskInstaller,
@@ -41,10 +32,18 @@ from lucos.common.backoff import Backoff
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.common.plain import amount
 from lucos.common.retries import Attempts
+from lucos.control.components import AgentComponents
+from lucos.control.context import Context, Permission
+from lucos.control.maintenance import UPGRADE_LEADER
+from lucos.control.queries.description import AGENT, Describe, Description
+from lucos.control.queries.examination import DOCTOR, EXAMINE_S, Examine, Examined
+from lucos.control.queries.trackers import member_of
+from lucos.control.streams import OPENED
+from lucos.control.table import operation
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records.moves import MOVES
-from lucos.monitoring.doctor.connectivity import EXAMINE_S
-from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
+from lucos.hosts.reboot import drain_and_reboot
+from lucos.sites.health import outages_of
 from lucos.volumes.manager import VOLUMES_TAG
 
 ASKED_MAX = 32

@@ -12,38 +12,29 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.access.orders import managed, placed, switch
 from lucos.access.owners import growth
 from lucos.access.owners.rules import masked, rule
 from lucos.access.owners.scope import Scope
-from lucos.agent.operations.arguments.selection import for_each
-from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.jobs import check_name
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import ask_tracker, managed, placed, switch, with_progress
-from lucos.agent.queries.listings import ve_rows
-from lucos.agent.queries.nearness import nearness_of
-from lucos.agent.queries.trackers import (
-    documents_of,
-    explained,
-    lineages_of,
-    survey_of,
-)
-from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
-from lucos.backups.environments.records import TARGETS
-from lucos.backups.environments.schedules import schedule_in
-from lucos.cluster.lans.hosts import check_grants
-from lucos.cluster.sites.copies.approval import approve_standby, check_standby
-from lucos.cluster.sites.spans import files as spanning
-from lucos.cluster.sites.spans.coordinator import repeat_in_other_parts
-from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
 from lucos.compat.file_syntax import newer_in_file
 from lucos.compat.host_records import hosts_up_to_0_3, refuse_older_hosts
 from lucos.compat.older_hosts import check_upgraded, lost_on_older_hosts, warn_of_older_hosts
+from lucos.control.arguments.selection import for_each
+from lucos.control.arguments.ve_files import fleet_from, launched, ve_from
+from lucos.control.context import Context, Permission
+from lucos.control.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
+from lucos.control.orders import ask_tracker, with_progress
+from lucos.control.queries.listings import ve_rows
+from lucos.control.queries.nearness import nearness_of
+from lucos.control.queries.trackers import documents_of, explained, lineages_of, survey_of
+from lucos.control.queries.vjobs import check_name
+from lucos.control.table import operation
+from lucos.environments.backups.records import TARGETS
+from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.cluster_rules.followers import follows
 from lucos.environments.durability import has_kept_disks
 from lucos.environments.messages import (
@@ -60,6 +51,7 @@ from lucos.environments.ownership import select
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.specs import likely_renames
 from lucos.environments.workflows.boot_order import checked_after
+from lucos.hosts.lans.hosts import check_grants
 from lucos.hypervisors.ssh_host_keys import with_host_seed
 from lucos.model import Boot, Plan, VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
@@ -70,6 +62,10 @@ from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.hardware import TUNING
 from lucos.model.vm.template import with_own_identity
 from lucos.monitoring.doctor.checks.replicas import examine_replicas
+from lucos.sites.copies.approval import approve_standby, check_standby
+from lucos.sites.spans import files as spanning
+from lucos.sites.spans.coordinator import repeat_in_other_parts
+from lucos.sites.spans.routing import on_all_parts
 
 
 @operation(requests.Ves, needs=Permission.LOOK, owners=rule("tags"))

@@ -8,36 +8,23 @@ from functools import partial
 
 import msgspec
 
+from lucos.access.orders import managed, placed, switch
 from lucos.access.owners import growth
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.actors.ports import CutPower, Reboot
-from lucos.agent.operations.arguments.selection import for_each
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.jobs import check_name, vjobs_of
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import (
-    ABORT_RETRY_S,
-    abort_moves,
-    ask_hosts,
-    managed,
-    placed,
-    switch,
-    until_abort,
-)
-from lucos.agent.queries.listings import vm_rows
-from lucos.agent.queries.trackers import (
-    best_effort_survey,
-    documents_of,
-    survey_of,
-)
-from lucos.agent.storage.image_checks import check_cd
 from lucos.api import requests
 from lucos.api.answers import Outcome, VmRow
 from lucos.backups.control.health import troubles_of
-from lucos.cluster.sites.handover.command import destination_of, migrate_to_site
-from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import UnknownObject, Unreachable
+from lucos.control.arguments.selection import for_each
+from lucos.control.context import Context, Permission
+from lucos.control.image_checks import check_cd
+from lucos.control.orders import ABORT_RETRY_S, abort_moves, ask_hosts, until_abort
+from lucos.control.queries.listings import vm_rows
+from lucos.control.queries.trackers import best_effort_survey, documents_of, survey_of
+from lucos.control.queries.vjobs import check_name, vjobs_of
+from lucos.control.table import operation
 from lucos.environments.machine_state import pending_in
 from lucos.environments.messages import (
     AdoptVm,
@@ -66,6 +53,8 @@ from lucos.environments.workflows.adopt import ve_name
 from lucos.environments.workflows.power import moves_of
 from lucos.model import VeState, VmState
 from lucos.resources.host.orders import SILENCE_S
+from lucos.sites.handover.command import destination_of, migrate_to_site
+from lucos.sites.spans.routing import on_all_parts
 
 
 @operation(requests.Ps, needs=Permission.LOOK, owners=rule("stopped quick tags", ve=Scope.spelling))

@@ -10,21 +10,23 @@ from math import inf
 
 from msgspec.structs import replace
 
+from lucos.access.orders import managed, placed
 from lucos.access.owners import growth
 from lucos.access.owners.rules import masked, rule
 from lucos.access.owners.scope import Scope
 from lucos.actors.keeping import LocalDisk
-from lucos.agent.components import AgentComponents
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.jobs import check_name
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed, placed, with_progress
-from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of, survey_of
-from lucos.agent.storage.image_checks import update_images
 from lucos.api import requests
 from lucos.api.answers import DeletionRow, DiskRow, Outcome
 from lucos.common.errors import InputError, LucError
 from lucos.compat.disk_operations import unrecorded_rows
+from lucos.control.components import AgentComponents
+from lucos.control.context import Context, Permission
+from lucos.control.image_checks import update_images
+from lucos.control.orders import with_progress
+from lucos.control.queries.data_at_risk import ClusterRedundancy
+from lucos.control.queries.trackers import documents_of, lineages_of, reports_of, survey_of
+from lucos.control.queries.vjobs import check_name
+from lucos.control.table import operation
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ListLosses, ManageAside, UndoVe
 from lucos.environments.name_lookup import locations, ve_of
@@ -37,7 +39,6 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
 from lucos.model.tags import has_tags
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.monitoring.data_at_risk import ClusterRedundancy
 from lucos.volumes.lineage import Lineage, Volume, Why
 from lucos.volumes.safety import UNTRACKED, safety, trash_reason
 

@@ -7,20 +7,19 @@ import re
 from contextlib import closing
 from urllib.parse import urljoin
 
-from lucos.access.owners.rules import Owners, rule
-from lucos.agent.disks import open_images
-from lucos.agent.image_worker import run_fetch
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.images import worker_slot
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import with_progress
+from lucos.access.owners.rules import rule
 from lucos.api import requests
 from lucos.api.requests import FetchedImage, SourceRow
-from lucos.cluster.sites.copies.images import only_pull
+from lucos.cluster.disk_service import open_images
 from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject, Unreachable
+from lucos.control.context import Context, Permission
+from lucos.control.image_worker import run_fetch, worker_slot
+from lucos.control.orders import with_progress
+from lucos.control.table import Owners, operation
 from lucos.images.formats.checksums import is_checksum
 from lucos.images.formats.download import is_address, name_in
 from lucos.model.image_source import BUILT_IN, SOURCE_NAME, ImageSource, ImageSources, image_of
+from lucos.sites.copies.images import only_pull
 from lucos.storage.source_fetch import fetched_version
 from lucos.storage.source_records import IMAGE_SOURCES
 

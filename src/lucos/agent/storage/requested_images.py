@@ -8,17 +8,17 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from lucos.access.dispatch import check_permission
 from lucos.access.owners.stock import images_in
-from lucos.agent.operations.context import Context
-from lucos.agent.operations.table import check_permission
 from lucos.agent.storage.image_sources import stored_copy
 from lucos.api import requests
-from lucos.cluster.sites.copies.site_images import ask_site, copy_images
 from lucos.common.errors import AlreadyExists
+from lucos.control.context import Context
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import REMOTE_IMAGE, local_image, remote_images
 from lucos.model.image_source import image_of
+from lucos.sites.copies.site_images import ask_site, copy_images
 
 _MAY_BE_REMOTE = re.compile(r"image['\" \t]*=[^=]*[/:]")
 

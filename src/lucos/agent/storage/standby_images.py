@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller
-from lucos.agent.disks import DiskService
-from lucos.agent.queries.trackers import all_hosts, documents_of
+from lucos.cluster.disk_service import DiskService
 from lucos.common.errors import Unreachable
+from lucos.control.agent import AgentContext
+from lucos.control.controller import Controller
+from lucos.control.queries.trackers import all_hosts, documents_of
 from lucos.environments.records import checkpoints
 from lucos.environments.records.ves import VES
 from lucos.model import Restart, RestartFrom, VeCheckpoint, VeState, VirtualEnvironment

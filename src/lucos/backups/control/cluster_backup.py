@@ -9,19 +9,19 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.agent.context import AgentContext
+from lucos.agent.tables import BACKED_UP
 from lucos.api.backups import OF_CLUSTER, BackupRow, TargetAccess
-from lucos.backups.environments.retention import choose
-from lucos.backups.repository import Repository
 from lucos.backups.rows import rows_of, target_of
 from lucos.cluster import pki
 from lucos.cluster.authorities import Authorities, parse_authorities, read_authorities
 from lucos.cluster.join.config_files import CONFIG, OURS, unwritable
 from lucos.cluster.join.token import fingerprint
-from lucos.cluster.tables import BACKED_UP
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Refused
+from lucos.control.agent import AgentContext
+from lucos.environments.backups.retention import choose
 from lucos.environments.records.ves import VES
+from lucos.storage.repository import Repository
 
 DOCUMENT = "luc"
 

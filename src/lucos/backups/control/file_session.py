@@ -11,9 +11,12 @@ import msgspec
 from lucos.api.backups import TargetAccess
 from lucos.common.errors import InputError, LucError
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
+from lucos.control.config import AgentConfig
+from lucos.control.image_worker import FILE_SESSION, Task, run_task
 
 if TYPE_CHECKING:
     from lucos.backups.files import Chunks, DiskFiles
+
 
 IDLE_S = 600.0
 ENTRIES_MAX = 10_000
@@ -39,9 +42,9 @@ def run_session(session: FileSession, descriptor: int) -> tuple[int, int]:
     """Returns the sizes of the disk and of its chunks."""
     # Imported here, so that other workers start faster.
     from lucos.backups.files import chunks_of, open_files
-    from lucos.backups.repository import Repository
     from lucos.backups.rows import target_of
     from lucos.hypervisors.common.kvm_probe import kvm_works
+    from lucos.storage.repository import Repository
 
     with socket.socket(fileno=descriptor) as client, Repository.open(target_of(session.access)) as repository:
         client.set_inheritable(False)
@@ -100,3 +103,8 @@ def _decoded(line: bytes) -> _Question:
         return msgspec.json.decode(line, type=_Question)
     except (msgspec.MsgspecError, UnicodeError) as error:
         raise InputError(f"not a question about a file: {error}", hint='send {"path": "/etc"}') from None
+
+
+async def run_file_session(config: AgentConfig, session: FileSession, connection: int) -> tuple[int, int]:
+    task = Task(config, "", FILE_SESSION, msgspec.json.encode(session), connection)
+    return await run_task(task, tuple[int, int], None, None)

@@ -6,21 +6,21 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from lucos.agent.context import AgentContext
-from lucos.agent.queries.trackers import documents_of
 from lucos.api.answers import Finding, Status
 from lucos.api.backups import OF_CLUSTER
-from lucos.backups.control import registry
 from lucos.backups.control.service import restores
-from lucos.backups.environments.records import DAMAGE, PRUNE, SCRUB, UPKEEP, State
-from lucos.backups.environments.retention import said
-from lucos.backups.environments.schedules import Duty, duties
-from lucos.backups.store.restores import Following
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
 from lucos.common.plain import amount, counted
+from lucos.control import backup_targets as registry
+from lucos.control.agent import AgentContext
+from lucos.control.queries.trackers import documents_of
+from lucos.environments.backups.records import DAMAGE, PRUNE, SCRUB, UPKEEP, State
+from lucos.environments.backups.retention import said
+from lucos.environments.backups.schedules import Duty, duties
 from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
+from lucos.storage.backups.restores import Following
 
 CHECK = "backups"
 NAMED_MAX = 20

@@ -17,21 +17,12 @@ import msgspec
 
 from lucos.actors import Message, UnderWay, address, node_of
 from lucos.agent import catalog
-from lucos.agent.components import AgentComponents
-from lucos.agent.controllers.controller import Controller
-from lucos.agent.event_log import EVENTS, EventsPushed
-from lucos.agent.operations.context import Context, drop_event
-from lucos.agent.operations.journal import Run
-from lucos.agent.queries.trackers import without_witness
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
-from lucos.backups.control import registry
 from lucos.backups.control.health import overview
 from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold, ProbeTarget
 from lucos.backups.control.service import hand_over
 from lucos.backups.control.targets import in_repository, note, probe
-from lucos.backups.environments.records import PRUNE, SCRUB, TESTS, State, TargetRecord
-from lucos.backups.environments.schedules import Duty, due
 from lucos.backups.operations.boot_test import discard_test
 from lucos.backups.operations.relay import RELAYED, UNDER_WAY_S
 from lucos.backups.operations.run import SCHEDULER
@@ -40,6 +31,15 @@ from lucos.backups.operations.upkeep import prune_by_schedules, scrub_target
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import Failure, defect
+from lucos.control import backup_targets as registry
+from lucos.control.components import AgentComponents
+from lucos.control.context import Context, drop_event
+from lucos.control.controller import Controller
+from lucos.control.event_log import EVENTS, EventsPushed
+from lucos.control.journal import Run
+from lucos.control.queries.trackers import without_witness
+from lucos.environments.backups.records import PRUNE, SCRUB, TESTS, State, TargetRecord
+from lucos.environments.backups.schedules import Duty, due
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.registry.client import delete

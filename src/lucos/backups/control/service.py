@@ -9,14 +9,14 @@ from functools import partial
 from threading import Thread
 from typing import TypeVar
 
-from lucos.agent.context import AgentContext
-from lucos.agent.disks import disks_dir
 from lucos.api.backups import TargetAccess
 from lucos.backups.rows import target_of
-from lucos.backups.store.restores import Following
+from lucos.cluster.disk_service import disks_dir
 from lucos.common.errors import OperationFailed, Refused
+from lucos.control.agent import AgentContext
 from lucos.disks.service import control
 from lucos.storage import protocol
+from lucos.storage.backups.restores import Following
 
 ASK_S = 20.0
 

@@ -14,20 +14,20 @@ from functools import partial
 from typing import TypeVar
 
 from lucos.actors import address
-from lucos.agent.components import AgentComponents
-from lucos.agent.queries.trackers import all_hosts
 from lucos.api.backups import TargetAccess
 from lucos.backups.control import service
 from lucos.backups.control.messages import BACKUPS, BackupsTold, ProbeTarget
-from lucos.backups.repository import Repository
 from lucos.backups.rows import target_of
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.plain import amount
+from lucos.control.components import AgentComponents
+from lucos.control.queries.trackers import all_hosts
 from lucos.disks.service import control
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.storage import protocol
+from lucos.storage.repository import Repository
 
 PROBE_S = 20.0
 PROGRESS_S = 1.0

@@ -9,18 +9,18 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.agent.guests.commands import run_in_guest
-from lucos.agent.operations.context import Context
-from lucos.agent.operations.trackers import managed
-from lucos.agent.queries.trackers import survey_of
+from lucos.access.orders import managed
 from lucos.api.backups import BackupRow
-from lucos.backups.control import registry
-from lucos.backups.environments import contents
-from lucos.backups.environments.records import TESTS, TargetRecord
-from lucos.backups.environments.restore import DiscardVe
 from lucos.backups.operations.relay import quiet
 from lucos.backups.operations.restore import restore, ve_in
 from lucos.common.errors import LucError
+from lucos.control import backup_targets as registry
+from lucos.control.context import Context
+from lucos.control.guest_commands import run_in_guest
+from lucos.control.queries.trackers import survey_of
+from lucos.environments.backups import contents
+from lucos.environments.backups.records import TESTS, TargetRecord
+from lucos.environments.backups.restore import DiscardVe
 from lucos.environments.name_lookup import locations
 from lucos.model import Outcome, VmState
 

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from lucos.access.owners.rules import rule
-from lucos.agent.guests.streams import SocketStream
-from lucos.agent.image_worker import run_file_session
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.images import worker_slot
-from lucos.agent.operations.table import operation
 from lucos.api import requests
-from lucos.backups.control import registry
-from lucos.backups.control.file_session import FileSession
+from lucos.backups.control.file_session import FileSession, run_file_session
 from lucos.backups.control.targets import probe
-from lucos.backups.environments.retention import choose
 from lucos.backups.operations import owners
 from lucos.backups.operations.relay import rows_at
 from lucos.common.errors import InputError, LucError, OperationFailed
 from lucos.common.plain import listed
+from lucos.control import backup_targets as registry
+from lucos.control.context import Context, Permission
+from lucos.control.image_worker import worker_slot
+from lucos.control.streams import SocketStream
+from lucos.control.table import operation
+from lucos.environments.backups.retention import choose
 
 
 # Not for owners: the VM of libguestfs is less confined than a guest, and an owner controls the disk's bytes.

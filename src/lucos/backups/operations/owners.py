@@ -13,21 +13,21 @@ from lucos.access.owners.admission import admitted
 from lucos.access.owners.ledger import names_in
 from lucos.access.owners.scope import Scope
 from lucos.access.owners.stock import images_in, read_live, sizes_of
-from lucos.access.quotas.accounts import Account
 from lucos.access.quotas.amounts import Amount, merged, of_vms
 from lucos.access.quotas.backups import is_own, may_use
 from lucos.access.quotas.fields import check_earlier
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.journal import Cancellation
 from lucos.api import requests
 from lucos.api.backups import BackupRow, BackupsPruned, BackupVerification, ScheduleRow, TargetRow
-from lucos.backups.control import registry
-from lucos.backups.environments.contents import IMAGE, needed_images
-from lucos.backups.environments.records import TargetRecord
-from lucos.backups.environments.retention import choose, in_order, of_name
 from lucos.backups.operations.relay import at_target, quiet, rows_at
 from lucos.common.errors import Forbidden, InputError, Refused
 from lucos.common.plain import listed
+from lucos.control import backup_targets as registry
+from lucos.control.context import Context, Permission
+from lucos.control.journal import Cancellation
+from lucos.environments.accounts import Account
+from lucos.environments.backups.contents import IMAGE, needed_images
+from lucos.environments.backups.records import TargetRecord
+from lucos.environments.backups.retention import choose, in_order, of_name
 from lucos.environments.name_lookup import unknown
 from lucos.model import VirtualEnvironment
 

@@ -12,22 +12,22 @@ from typing import Any, TypeVar
 import msgspec
 
 from lucos.actors import address
-from lucos.agent.operations.context import Context
-from lucos.agent.operations.journal import Cancellation
-from lucos.agent.operations.trackers import until_abort, with_progress
-from lucos.agent.queries.trackers import without_witness
 from lucos.api import requests
 from lucos.api.backups import BackupRow
 from lucos.api.protocol import op_at
-from lucos.backups.control import registry
 from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold
 from lucos.backups.control.targets import hosts_without, in_repository, probe
-from lucos.backups.environments.former_names import FORMER_NAMES, with_new_names
-from lucos.backups.environments.records import TARGETS_MAX, TargetRecord
-from lucos.backups.repository import Backup
 from lucos.backups.rows import rows_of
 from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.control import backup_targets as registry
+from lucos.control.context import Context
+from lucos.control.journal import Cancellation
+from lucos.control.orders import until_abort, with_progress
+from lucos.control.queries.trackers import without_witness
+from lucos.environments.backups.former_names import FORMER_NAMES, with_new_names
+from lucos.environments.backups.records import TARGETS_MAX, TargetRecord
 from lucos.model import Event
+from lucos.storage.repository import Backup
 
 RELAYED = (
     requests.RunBackup,

@@ -11,37 +11,31 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
-from lucos.access.owners.reservations import with_reservations
+from lucos.access.orders import managed
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
-from lucos.actors.ports import Record
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.jobs import check_name
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed
-from lucos.agent.queries.description import AGENT
-from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER, BackupRow
-from lucos.backups.control import cluster_backup, registry
 from lucos.backups.control.service import store_room
 from lucos.backups.control.targets import hosts_without, in_repository, job, note, probe
-from lucos.backups.environments import contents
-from lucos.backups.environments.records import TARGETS, TargetRecord
-from lucos.backups.environments.restore import CheckNewVe, CreateVe
-from lucos.backups.environments.retention import choose, describe, doubts
-from lucos.backups.environments.schedules import schedule_in, with_schedule_of
 from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, quiet, rows_at
-from lucos.backups.repository import Damaged
-from lucos.backups.rows import rows_of, target_of
-from lucos.cluster.sites.spans.routing import check_in_no_site
+from lucos.backups.rows import target_of
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount, listed
 from lucos.common.retries import Attempts
 from lucos.compat.file_syntax import newer_in_file
 from lucos.compat.host_records import hosts_up_to_0_3
 from lucos.compat.older_hosts import older_hosts
+from lucos.control.context import Context, Permission
+from lucos.control.queries.trackers import documents_of
+from lucos.control.queries.vjobs import check_name
+from lucos.control.table import operation
+from lucos.environments.backups import contents
+from lucos.environments.backups.records import TargetRecord
+from lucos.environments.backups.restore import CheckNewVe, CreateVe
+from lucos.environments.backups.retention import choose, describe, doubts
+from lucos.environments.backups.schedules import schedule_in, with_schedule_of
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
@@ -52,10 +46,9 @@ from lucos.model.events import EventKind
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume
-from lucos.monitoring.alerts.messages import ALERTER, ReadReceivers
-from lucos.registry.client import put
-from lucos.registry.lease import Lease
+from lucos.sites.spans.routing import check_in_no_site
 from lucos.storage import protocol
+from lucos.storage.repository import Damaged
 
 TRIES, OUTAGE_S, ASK_S = 5, 3600.0, 10.0
 """Attempts for a restore that copies all data first. Each retry waits up to `OUTAGE_S` for the target."""
@@ -279,27 +272,3 @@ async def _images_for(
             why = f"{ve.name} needs the image {image}, which is neither here nor in the backup"
             raise Refused(why, hint="luc image import makes it")
     return contents.with_images(ve, names), wanted
-
-
-@operation(requests.RestoreLuc, needs=Permission.GOVERN, local=True)
-async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[str]:
-    access = request.access
-    saved = await in_repository(access, partial(cluster_backup.saved_in, backup=request.backup))
-    targets = [
-        TARGETS.value(Record(*each, 0))
-        for each in saved.records.items()
-        if each[0].startswith(TARGETS.prefix)
-    ]
-    # The target may be mounted elsewhere by now, or have other credentials. Several may have one key.
-    opened = [each for each in targets if each.access.key == access.key]
-    opened = [each for each in opened if each.access.address == access.address.rstrip("/")] or opened
-    moved = {each.key: replace(each, access=access) for each in opened if len(opened) == 1}
-    rows = await in_repository(access, rows_of)
-    names = {*saved.ves, *(row.name for row in rows)} - {"", OF_CLUSTER}
-    names |= {disk for row in rows for disk in row.disks if disk.endswith(OF_DISK)}
-    for key, value in with_reservations(saved.records, names).items():
-        await put(context.agent, key, moved.get(key, value))
-    for key in moved:  # else luc doctor would say that no host reaches it
-        await Lease(key, context.agent.node, registry.LEASE_S).acquire(context.agent)
-    context.agent.runtime.deliver(ALERTER, ReadReceivers(), AGENT)
-    return saved.ves

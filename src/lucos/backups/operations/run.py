@@ -9,41 +9,43 @@ from msgspec.structs import replace
 
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
-from lucos.access.quotas.accounts import ACCOUNTS, Account
 from lucos.access.quotas.backups import MANUAL, SCHEDULED, check_room, is_own, schedule_fault
-from lucos.agent.disks import storage_address
-from lucos.agent.operations.arguments.selection import for_each
-from lucos.agent.operations.context import Caller, Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.queries.trackers import documents_of, lineages_of, member_of
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
-from lucos.backups.control import cluster_backup, registry
+from lucos.backups.control import cluster_backup
 from lucos.backups.control.targets import in_repository, job, note, trouble_of
-from lucos.backups.environments.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
-from lucos.backups.environments.former_names import FORMER_NAMES, last_rename
-from lucos.backups.environments.records import TargetRecord
-from lucos.backups.environments.retention import boards_of, said
-from lucos.backups.environments.schedules import schedule_in
 from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, relay, rows_at
 from lucos.backups.operations.snapshots import Snapshot, needs_checkpoint, snapshot
 from lucos.backups.operations.upkeep import planned
-from lucos.backups.repository import Backup
-from lucos.backups.repository.streams import PIECE_BYTES
 from lucos.backups.rows import ACCOUNT, BOARDS, CHARGE, HOST, LAST_RENAME, LUC, NOTE, NUMBER, OWNER, target_of
+from lucos.cluster.disk_service import storage_address
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount
 from lucos.compat.host_records import hosts_up_to_0_3
+from lucos.control import backup_targets as registry
+from lucos.control.arguments.selection import for_each
+from lucos.control.context import Caller, Context, Permission
+from lucos.control.queries.trackers import documents_of, lineages_of, member_of
+from lucos.control.queries.volume_versions import volume_versions
+from lucos.control.table import operation
+from lucos.environments.accounts import ACCOUNTS, Account
+from lucos.environments.backups.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
+from lucos.environments.backups.former_names import FORMER_NAMES, last_rename
+from lucos.environments.backups.records import TargetRecord
+from lucos.environments.backups.retention import boards_of, said
+from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.name_lookup import unknown
-from lucos.environments.records import checkpoints, ves
+from lucos.environments.records import ves
 from lucos.images.peer import Peer
-from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, to_json
+from lucos.model import Outcome, VeState, VirtualEnvironment, to_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.ve.backup import Keep
 from lucos.model.vm.volume import seal_of
 from lucos.storage import protocol
+from lucos.storage.repository import Backup
+from lucos.storage.repository.streams import PIECE_BYTES
 from lucos.volumes import lineage
 
 AT_ONCE = 2
@@ -252,17 +254,3 @@ async def _peer(context: Context, taken: Snapshot, volume: str) -> Peer:
     if not (node and (member := await member_of(context.whole_agent, node))):
         raise _SealLost(f"{lineage.said(volume)} has left its host")
     return Peer(node, storage_address(member), context.agent.config.images.port)
-
-
-async def volume_versions(context: Context, checkpoint: VeCheckpoint, what: str = "backup") -> dict[str, str]:
-    """The version of each volume that has data. Raises `Refused` rather than leave one out."""
-    lineages = await lineages_of(context.whole_agent)  # an owner's VM may have an admin's disk
-    versions, wanted = checkpoints.locate(checkpoint, lineages), kept_volumes(checkpoint.ve)
-    missing = [name for name in wanted if name not in versions]
-    stored = await context.whole_agent.image_sizes(missing) if missing else {}
-    for name in missing:
-        volume = lineages[name].current if name in lineages else None
-        if name in stored or name in checkpoint.disks or (volume and (volume.hosts or volume.removed)):
-            why = f"the newest data of {lineage.said(name)} is not in the store; no {what} was made"
-            raise Refused(why, hint="luc disk ls shows where it is")
-    return {name: versions[name] for name in wanted if name in versions}

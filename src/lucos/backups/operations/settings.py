@@ -10,19 +10,26 @@ from urllib.parse import unquote
 
 import msgspec
 
+from lucos.access.orders import managed
 from lucos.access.owners.rules import rule
-from lucos.agent.disks import TEMPORARY, UNIT_VARIABLE
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed
-from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import ScheduleRow, TargetAccess, TargetRow
-from lucos.backups.control import registry
 from lucos.backups.control.health import overview
 from lucos.backups.control.service import restores
 from lucos.backups.control.targets import at_address, hosts_without, note, probe
-from lucos.backups.environments.records import (
+from lucos.backups.operations import owners
+from lucos.backups.rows import target_of
+from lucos.cluster.disk_service import TEMPORARY, UNIT_VARIABLE
+from lucos.common.clock import unix_s
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
+from lucos.common.plain import listed
+from lucos.compat.file_syntax import newer_in_schedule
+from lucos.compat.host_records import refuse_older_hosts
+from lucos.control import backup_targets as registry
+from lucos.control.context import Context, Permission
+from lucos.control.queries.trackers import documents_of
+from lucos.control.table import operation
+from lucos.environments.backups.records import (
     PRUNE,
     SCRUB,
     SCRUB_DAYS,
@@ -32,14 +39,6 @@ from lucos.backups.environments.records import (
     TagSchedule,
     TargetRecord,
 )
-from lucos.backups.operations import owners
-from lucos.backups.repository import Repository, check_key, new_key
-from lucos.backups.rows import target_of
-from lucos.common.clock import unix_s
-from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
-from lucos.common.plain import listed
-from lucos.compat.file_syntax import newer_in_schedule
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.environments.messages import RemoveCheckpoint
 from lucos.environments.records import checkpoints
 from lucos.images.stores.addresses import S3
@@ -47,6 +46,7 @@ from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.registry.client import delete, update
 from lucos.registry.lease import Lease
+from lucos.storage.repository import Repository, check_key, new_key
 
 SCHEDULES_MAX = 256
 # The units of the agent and of the disk service hide these.

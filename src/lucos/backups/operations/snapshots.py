@@ -7,15 +7,15 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
+from lucos.access.orders import managed
 from lucos.actors import Message
-from lucos.agent.operations.context import Context
-from lucos.agent.operations.trackers import managed
-from lucos.agent.queries.trackers import documents_of, lineages_of
-from lucos.backups.control import registry
 from lucos.backups.operations.relay import quiet
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused
 from lucos.compat.host_records import hosts_up_to_0_3
+from lucos.control import backup_targets as registry
+from lucos.control.context import Context
+from lucos.control.queries.trackers import documents_of, lineages_of
 from lucos.environments.durability import has_kept_disks, may_roll_back, volumes_of
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
 from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, of_sleep

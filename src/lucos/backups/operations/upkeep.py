@@ -9,29 +9,29 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.access.owners.rules import rule
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER, BackupRow, BackupsPruned, BackupVerification
-from lucos.backups.control import registry
 from lucos.backups.control.health import overview
 from lucos.backups.control.targets import in_repository, job, note
-from lucos.backups.environments.records import DAMAGE, PRUNE, SCRUB, SCRUB_DAYS, State, TargetRecord
-from lucos.backups.environments.retention import choose, is_of, of_name, plan_prune
 from lucos.backups.operations import owners
 from lucos.backups.operations.boot_test import boot_test
 from lucos.backups.operations.relay import at_target, cancellable, rows_at
-from lucos.backups.repository import Repository
 from lucos.backups.rows import pruned_of, target_of, verification_of
 from lucos.common.errors import LucError
 from lucos.common.plain import amount, counted, listed
+from lucos.control import backup_targets as registry
+from lucos.control.context import Context, Permission
+from lucos.control.queries.trackers import documents_of
+from lucos.control.table import operation
+from lucos.environments.backups.records import DAMAGE, PRUNE, SCRUB, SCRUB_DAYS, State, TargetRecord
+from lucos.environments.backups.retention import choose, is_of, of_name, plan_prune
 from lucos.environments.records.ves import VES
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.ve.backup import Keep
 from lucos.registry.client import update
 from lucos.storage import protocol
+from lucos.storage.repository import Repository
 
 
 @operation(requests.Backups, needs=Permission.LOOK, owners=rule("ve target", owners.backups))

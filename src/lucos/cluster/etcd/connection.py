@@ -7,8 +7,8 @@ from ssl import Purpose
 
 from lucos.actors.real import EtcdRegistry, SqliteRegistry
 from lucos.actors.real.threaded_registry import Deliver
-from lucos.agent.config import AgentConfig
-from lucos.agent.disks import certificates
+from lucos.cluster.disk_service import certificates
+from lucos.control.config import AgentConfig
 
 
 def open_registry(

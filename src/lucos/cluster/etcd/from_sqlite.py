@@ -12,11 +12,11 @@ import msgspec
 from lucos.actors.ports import KEYS_AT_ONCE, RecordChange, RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.actors.real.threaded_registry import Connection
-from lucos.agent.config import AgentConfig
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cluster.etcd import identity, member
 from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.control.config import AgentConfig
 
 ANSWER_TIMEOUT_S = 10.0
 SMALL_BYTES = 16 << 10

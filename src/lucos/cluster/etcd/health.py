@@ -13,14 +13,14 @@ import msgspec
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdStatus
 from lucos.actors.real.etcd.member import QUOTA_BYTES
-from lucos.agent.config import AgentConfig
-from lucos.agent.disks import certificates
+from lucos.cluster.disk_service import certificates
 from lucos.cluster.etcd.defragmentation import NEARLY_FULL
 from lucos.cluster.etcd.member import keeps
 from lucos.cluster.etcd.state_file import known
 from lucos.cluster.etcd.survey import survey
 from lucos.cluster.member_plan import Seat, hosts_counted, majority, seats_wanted
 from lucos.common.errors import LucError
+from lucos.control.config import AgentConfig
 from lucos.networks.encryption import RELAY_TAG
 from lucos.overlay import Member
 

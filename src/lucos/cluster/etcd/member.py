@@ -16,15 +16,15 @@ from lucos.actors.ports import RegistryPut
 from lucos.actors.real.etcd.client import EtcdClient
 from lucos.actors.real.etcd.member import as_environment, member_options, revoking, url
 from lucos.actors.real.etcd.registry import EtcdRecords
-from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
-from lucos.agent.disks import certificates
 from lucos.cluster import pki
+from lucos.cluster.disk_service import certificates
 from lucos.cluster.etcd import identity
 from lucos.cluster.etcd.revocation import write_revoked
 from lucos.cluster.etcd.service import UNIT, Service
 from lucos.cluster.etcd.state_file import KnownRegistry, known, state_file, use
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused
+from lucos.control.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
 
 START_TIMEOUT_S = 60.0
 FIRST = "first"

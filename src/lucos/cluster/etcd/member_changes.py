@@ -11,8 +11,6 @@ from ssl import SSLContext
 from lucos.actors import address
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
-from lucos.agent.config import AgentConfig
-from lucos.agent.context import AgentContext
 from lucos.cluster.etcd.defragmentation import Note, Upkeep
 from lucos.cluster.etcd.member import authority_key, client_url, peer_url, tls
 from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry
@@ -21,6 +19,8 @@ from lucos.cluster.etcd.survey import MemberState, survey
 from lucos.cluster.member_plan import Do, MemberChange, next_step
 from lucos.common import clock
 from lucos.common.errors import Unreachable
+from lucos.control.agent import AgentContext
+from lucos.control.config import AgentConfig
 from lucos.model.events import EventKind
 from lucos.networks.encryption import RELAY_TAG
 

@@ -14,15 +14,15 @@ from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.database import read_database
 from lucos.actors.real.etcd.registry import RECORD, unpacked
 from lucos.actors.records import Write
-from lucos.agent.config import AgentConfig
 from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.from_sqlite import fill, refuse_running
 from lucos.cluster.etcd.health import health
 from lucos.cluster.etcd.state_file import known, state_file
-from lucos.cluster.join.roster import NAMES, Named
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused
 from lucos.common.retries import Attempts, retry
+from lucos.control.config import AgentConfig
+from lucos.control.roster import NAMES, Named
 from lucos.resources.ownership import HOSTS
 
 ANSWER_TIMEOUT_S = 30.0

@@ -9,9 +9,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from lucos.agent.config import AgentConfig
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import EnvironmentMissing, InputError, Refused
+from lucos.control.config import AgentConfig
 from lucos.model.ready import ready
 from lucos.overlay import Member, distance_s
 

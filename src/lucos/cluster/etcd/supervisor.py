@@ -18,9 +18,6 @@ from lucos.actors import Message, address
 from lucos.actors.ports import Record
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember
-from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller
-from lucos.agent.queries.trackers import member_of
 from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.connection import place_of
 from lucos.cluster.etcd.defragmentation import Note
@@ -40,6 +37,9 @@ from lucos.cluster.etcd.survey import survey
 from lucos.common.clock import now_s, rng, unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.retries import Attempts
+from lucos.control.agent import AgentContext
+from lucos.control.controller import Controller
+from lucos.control.queries.trackers import member_of
 from lucos.overlay import Member
 from lucos.registry.client import retry_conflicts
 

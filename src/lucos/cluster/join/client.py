@@ -14,7 +14,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from lucos.agent.config import TRANSPORT_PORT
 from lucos.cluster.authorities import parse_authorities
 from lucos.cluster.etcd.releases import installed_release
 from lucos.cluster.join.protocol import (
@@ -33,6 +32,7 @@ from lucos.cluster.join.token import Token
 from lucos.cluster.pki import request_certificate
 from lucos.common.errors import InputError, Refused, Unreachable, from_wire
 from lucos.common.jsonlines import LineReader, LineTooLong, encode_line
+from lucos.control.config import TRANSPORT_PORT
 
 CONNECT_S = 5.0
 ANSWER_S = 50.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lucos.agent.disks import GUESTS
+from lucos.cluster.disk_service import GUESTS
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import Refused
 from lucos.common.plain import counted

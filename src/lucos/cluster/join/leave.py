@@ -6,19 +6,19 @@ import shutil
 from collections.abc import Callable, Container
 from pathlib import Path
 
-from lucos.agent.config import AgentConfig
-from lucos.agent.disks import GUESTS, IMAGES, SHARED_IMAGES, hypervisor_settings
-from lucos.agent.leaving import progress_printer
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import clear_ending, read_ending
 from lucos.cluster import etcd
+from lucos.cluster.disk_service import GUESTS, IMAGES, SHARED_IMAGES, hypervisor_settings
 from lucos.cluster.join import config_files, host_detection, setup, systemd
 from lucos.cluster.join.former_cluster import count_replicas, kept_disks, note_former
 from lucos.cluster.key_exchange import keys_file
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import Refused, Unreachable
 from lucos.common.plain import counted
+from lucos.control.config import AgentConfig
+from lucos.control.event_log import progress_printer
 from lucos.disks.pools.layout import POOLS, REPLICAS, in_all_pools, is_mounted
 from lucos.disks.replication.roles import JOURNALS
 from lucos.disks.store.upkeep import GIVEN, WHOLE

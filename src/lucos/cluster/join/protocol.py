@@ -12,9 +12,9 @@ from typing import Protocol
 
 import msgspec
 
-from lucos.agent.config import RegistryConfig
 from lucos.cluster.etcd import KnownRegistry
 from lucos.common.errors import ErrorKind, LucError, from_wire
+from lucos.control.config import RegistryConfig
 from lucos.model.ready import ready
 
 JOINING_OFFSET = 3

@@ -10,15 +10,15 @@ from contextlib import suppress
 import msgspec
 from cryptography import x509
 
-from lucos.agent.controllers.controller import Controller
 from lucos.api.errors import Removed
 from lucos.cluster.authorities import read_authorities
 from lucos.cluster.join import removal_notice
 from lucos.cluster.join.removal_notice import Notice, Question
-from lucos.cluster.join.roster import Removal, Roster, named
 from lucos.cluster.pki import CLOCK_SKEW, issued_s, name_of
 from lucos.common.clock import now_s, rng, unix_s
 from lucos.common.errors import LucError
+from lucos.control.controller import Controller
+from lucos.control.roster import Removal, Roster, named
 from lucos.model.events import EventKind
 
 POLL_S = 10.0

@@ -20,7 +20,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 import lucos
-from lucos.agent.config import AgentConfig, RegistryConfig
 from lucos.cluster import pki
 from lucos.cluster.authorities import read_authorities
 from lucos.cluster.etcd import known
@@ -39,12 +38,13 @@ from lucos.cluster.join.protocol import (
     refusal,
     signed_part,
 )
-from lucos.cluster.join.roster import Invitation, Roster, named, taken
 from lucos.cluster.join.token import make_token
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.common.jsonlines import encode_line
 from lucos.common.retries import Attempts
 from lucos.compat.host_records import refuse_older_hosts
+from lucos.control.config import AgentConfig, RegistryConfig
+from lucos.control.roster import Invitation, Roster, named, taken
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.networks.encryption import ENCRYPT_TAG

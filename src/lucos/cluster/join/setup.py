@@ -16,7 +16,18 @@ import msgspec
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from lucos.agent.config import (
+from lucos.cluster import etcd, pki
+from lucos.cluster.authorities import parse_authorities, read_authorities
+from lucos.cluster.disk_service import IMAGES, SHARED_IMAGES, hypervisor_settings
+from lucos.cluster.join import client, host_detection
+from lucos.cluster.join.config_files import CONFIG, Draft, finish, unwritable
+from lucos.cluster.join.former_cluster import FORMER, check_successor, kept_disks
+from lucos.cluster.join.protocol import Greeting, Membership
+from lucos.cluster.join.token import Token
+from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import AlreadyExists, InputError, Refused
+from lucos.control.config import (
     STATE_DIR,
     AgentConfig,
     HypervisorConfig,
@@ -29,17 +40,6 @@ from lucos.agent.config import (
     dump_config,
     load_config,
 )
-from lucos.agent.disks import IMAGES, SHARED_IMAGES, hypervisor_settings
-from lucos.cluster import etcd, pki
-from lucos.cluster.authorities import parse_authorities, read_authorities
-from lucos.cluster.join import client, host_detection
-from lucos.cluster.join.config_files import CONFIG, Draft, finish, unwritable
-from lucos.cluster.join.former_cluster import FORMER, check_successor, kept_disks
-from lucos.cluster.join.protocol import Greeting, Membership
-from lucos.cluster.join.token import Token
-from lucos.cluster.renewal.key_files import KeyFiles
-from lucos.common.atomic_files import write_durably
-from lucos.common.errors import AlreadyExists, InputError, Refused
 from lucos.hypervisors.adapters import chosen_driver, find_driver
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.images.stores.addresses import SHARED

@@ -9,7 +9,6 @@ from cryptography import x509
 
 from lucos.actors import Message, address
 from lucos.actors.message import node_of
-from lucos.agent.context import AgentContext
 from lucos.cluster import pki
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.renewal.key_files import KeyFiles
@@ -22,6 +21,7 @@ from lucos.cluster.renewal.messages import (
 )
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.control.agent import AgentContext
 
 ASK_TIMEOUT_S = 5.0
 ASKED_MAX = 6

@@ -12,12 +12,12 @@ from pathlib import Path
 from cryptography import x509
 
 from lucos.actors.real import Secrets
-from lucos.agent.config import Security
 from lucos.cluster import pki
 from lucos.cluster.authorities import Authorities, read_authorities
 from lucos.cluster.join.config_files import PAIR
 from lucos.common.atomic_files import replacing, sync_folder, write_durably
 from lucos.common.errors import EnvironmentMissing
+from lucos.control.config import Security
 
 
 def key_id(membership_key: bytes) -> str:

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from lucos.actors.ports import Record
-from lucos.agent.context import AgentContext
 from lucos.cluster.authorities import Authorities, read_authorities
 from lucos.cluster.etcd import known
 from lucos.cluster.etcd.identity import created_s
 from lucos.cluster.join.removal_notice import Notice, decode, signer_of
-from lucos.cluster.join.roster import Removal, Roster
 from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.plan import Renewal
 from lucos.common.clock import unix_s
+from lucos.control.agent import AgentContext
+from lucos.control.roster import Removal, Roster
 from lucos.registry.table import Table
 
 RENEWAL = Table("renewal", Renewal)

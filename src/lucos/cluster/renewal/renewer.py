@@ -13,16 +13,12 @@ from msgspec.structs import replace
 from lucos.actors import Message, address
 from lucos.actors.real import Secrets
 from lucos.actors.real.etcd.client import EtcdFailed
-from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller
-from lucos.agent.queries.trackers import without_witness
 from lucos.api.answers import KeyState
 from lucos.cluster import pki
 from lucos.cluster.authorities import parse_authorities
 from lucos.cluster.etcd import member
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.join.removal_notice import make_notice
-from lucos.cluster.join.roster import Progress, named
 from lucos.cluster.join.token import fingerprint
 from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.exchange import Exchange, holders
@@ -37,9 +33,13 @@ from lucos.cluster.renewal.messages import (
 from lucos.cluster.renewal.plan import Change, Duty, HostKeys, Kind, Renewal
 from lucos.cluster.renewal.record import Read, read_renewal, with_due
 from lucos.cluster.renewal.status import key_state
-from lucos.cluster.sites.own_entry import publish_authorities
+from lucos.cluster.site_entry import publish_authorities
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.control.agent import AgentContext
+from lucos.control.controller import Controller
+from lucos.control.queries.trackers import without_witness
+from lucos.control.roster import Progress, named
 from lucos.model.events import EventKind
 
 POLL_S = 10.0

@@ -7,20 +7,21 @@ from contextlib import suppress
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from lucos.access.records import SETTINGS, read_records
-from lucos.agent.context import AgentContext
-from lucos.agent.queries.trackers import member_of
+from lucos.access.records import read_records
 from lucos.api.answers import Finding, Holdup, KeyState, Status
 from lucos.api.web import authority_mark
 from lucos.cluster import pki
 from lucos.cluster.authorities import parse_authorities
-from lucos.cluster.join.roster import Progress
-from lucos.cluster.power.records import HostPower, PowerState, power_records
 from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.record import read_renewal, with_due
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Unreachable
+from lucos.control.agent import AgentContext
+from lucos.control.power_states import HostPower, PowerState, power_records
+from lucos.control.queries.trackers import member_of
+from lucos.control.roster import Progress
+from lucos.control.web_settings import SETTINGS
 
 NAMED_MAX = 20
 

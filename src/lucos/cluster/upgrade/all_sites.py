@@ -17,11 +17,11 @@ from lucos.api.client import Client
 from lucos.api.errors import UnknownOperation
 from lucos.api.protocol import OUTAGE_S
 from lucos.api.releases import HeldPackage, HostRelease
-from lucos.cluster.upgrade.lead import leading
 from lucos.cluster.upgrade.rollout import PIECE_BYTES, Rollout
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Unreachable
 from lucos.common.jsonlines import Failure, LineReader
 from lucos.common.plain import amount, listed, one_line
+from lucos.control.maintenance import leading
 
 CHECKED_AT_ONCE = 16
 PROGRESS_S = 30.0

@@ -15,11 +15,9 @@ from msgspec.structs import replace
 import lucos
 from lucos.actors import Message, address
 from lucos.actors.boot import boot_id
-from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller
-from lucos.agent.disks import UNIT_VARIABLE, disks_dir, shares_images
 from lucos.api.answers import Status
 from lucos.api.releases import HeldPackage, HostRelease
+from lucos.cluster.disk_service import UNIT_VARIABLE, disks_dir, shares_images
 from lucos.cluster.etcd import health
 from lucos.cluster.member_plan import majority
 from lucos.cluster.upgrade import package
@@ -47,9 +45,10 @@ from lucos.cluster.upgrade.package import (
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.common.jsonlines import Failure
+from lucos.control.agent import AgentContext
+from lucos.control.controller import Controller
+from lucos.control.queries.examination import DOCTOR, EXAMINE_S, Examine, Examined
 from lucos.disks.service import control
-from lucos.monitoring.doctor.connectivity import EXAMINE_S
-from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot
 from lucos.storage import protocol
 

@@ -13,12 +13,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from lucos.agent.leaving import progress_printer
 from lucos.api import requests
 from lucos.api.answers import DrainReport, Finding, Status
 from lucos.api.client import Client
 from lucos.api.releases import HostRelease
-from lucos.cluster.power.records import PowerState
 from lucos.cluster.upgrade.maintenance import (
     AGAIN,
     INSTALL_S,
@@ -33,6 +31,8 @@ from lucos.cluster.upgrade.package import FOLDER, LOG, Package, incompatibility
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.common.plain import amount, listed
 from lucos.compat.ssh_upgrade import install_by_ssh
+from lucos.control.event_log import progress_printer
+from lucos.control.power_states import PowerState
 
 PIECE_BYTES = 256 * 1024
 """Upload chunk size. Small, because commands and lease renewals share the connection, also on slow links."""

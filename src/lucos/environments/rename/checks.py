@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from lucos.backups.environments.records import STATES, TESTS
 from lucos.common.errors import AlreadyExists, InputError, Refused
+from lucos.environments.backups.records import STATES, TESTS
 from lucos.environments.cluster_rules.followers import names_of, rebound
 from lucos.environments.cluster_rules.record import read_rules
 from lucos.environments.context import TrackerContext

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls
 from lucos.actors.ports import RecordChange
-from lucos.backups.environments.records import STATES
+from lucos.environments.backups.records import STATES
 from lucos.environments.context import TrackerContext
 from lucos.environments.publishing.ports import PUBLISHED, Published
 from lucos.environments.records import checkpoints

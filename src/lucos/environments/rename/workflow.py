@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from lucos.actors import Calls
 from lucos.actors.conversation import together
 from lucos.actors.ports import Record, RecordChange, SetSpec
-from lucos.backups.environments.former_names import note_rename
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused
 from lucos.common.plain import listed
+from lucos.environments.backups.former_names import note_rename
 from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import cold

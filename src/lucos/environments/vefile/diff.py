@@ -7,9 +7,9 @@ from collections.abc import Container, Iterator, Mapping
 import msgspec
 from msgspec.structs import asdict, replace
 
-from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import Refused, UnknownObject
 from lucos.common.plain import counted
+from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import (

@@ -9,11 +9,11 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import InputError, Refused, UnknownObject
 from lucos.common.plain import counted, listed
 from lucos.common.spelling.units import size_mib, without_unit
 from lucos.common.toml_editor import Data
+from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.machine_state import cold
 from lucos.environments.vefile.recorded import NIC_KEYS, current_text, plain, rules_of, staying
 from lucos.environments.vefile.text import VeText, names_in, put, short

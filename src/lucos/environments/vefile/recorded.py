@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import InputError
 from lucos.common.texts import parse_toml
 from lucos.common.toml_editor import Data
 from lucos.environments.addresses.ve_networks import range6_of
+from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.machine_state import cold
 from lucos.environments.own_rules import own_rules
 from lucos.environments.vefile.cloud_init import CloudInitTable

@@ -8,11 +8,11 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.compat.checkpoint_volumes import record_volume_ids
+from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, ve_of

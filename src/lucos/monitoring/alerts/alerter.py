@@ -18,16 +18,14 @@ from msgspec.structs import replace
 
 from lucos.actors import Message, address
 from lucos.actors.ports import REGISTRY, RegistryGet
-from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller
 from lucos.api.alerts import AlertRow
 from lucos.backups.control.health import overview
-from lucos.cluster.join.roster import NAMES, is_joining
-from lucos.cluster.power.records import POWER
-from lucos.cluster.sites.copies.lag import lags_of
-from lucos.cluster.sites.health import outages_of
 from lucos.common.clock import unix_s
 from lucos.common.errors import Unreachable
+from lucos.control.agent import AgentContext
+from lucos.control.controller import Controller
+from lucos.control.power_states import POWER
+from lucos.control.roster import NAMES, is_joining
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.model.events import EventKind
 from lucos.monitoring.alerts.ledger import Entry, Ledger
@@ -50,6 +48,8 @@ from lucos.monitoring.alerts.webhooks import batch_size
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, SetTags, Watch
 from lucos.overlay.ring import Ring
 from lucos.registry.client import TIMEOUT_S
+from lucos.sites.copies.lag import lags_of
+from lucos.sites.health import outages_of
 
 TAG = "alerts"
 STANDBYS = 8

@@ -15,8 +15,8 @@ from email.policy import SMTP
 from email.utils import formatdate, make_msgid
 from urllib.parse import unquote, urlsplit
 
-from lucos.agent.connections import connection_with_deadline
 from lucos.api.alerts import AlertRow, Mail
+from lucos.common.connections import connection_with_deadline
 from lucos.common.plain import one_line
 from lucos.model.host_port import at_port
 from lucos.monitoring.alerts import wording

@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from lucos.agent.context import AgentContext
 from lucos.api.answers import Finding, Status
 from lucos.common.errors import Unreachable
+from lucos.control.agent import AgentContext
 from lucos.monitoring.alerts.messages import ALERTER, AlertsTold, AskAlerts
 
 ANSWER_S, EVALUATE_S = 4.0, 40.0

@@ -12,25 +12,32 @@ from typing import Any
 
 from lucos.actors import Message, address
 from lucos.actors.message import node_of
-from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
-from lucos.agent.context import AgentContext
-from lucos.agent.queries.trackers import all_hosts, member_of
 from lucos.api.answers import Finding, Status
 from lucos.api.findings import Check
 from lucos.backups.control.health import examine_backups
-from lucos.cluster.devices.monitor import DeviceMonitor
 from lucos.cluster.etcd import known
 from lucos.cluster.etcd.health import possible_voters
 from lucos.cluster.etcd.releases import releases_of
 from lucos.cluster.key_exchange import KeyExchange
-from lucos.cluster.lans.sync import LanSync
 from lucos.cluster.member_plan import seats_wanted
 from lucos.cluster.renewal.status import examine_keys
-from lucos.cluster.sites.health import examine_sites
-from lucos.cluster.sites.networks.controller import SiteNetworks
-from lucos.cluster.sites.networks.ranges import examine_pools
-from lucos.cluster.sites.shared.health import examine_shared_settings
 from lucos.common.errors import LucError
+from lucos.control.agent import AgentContext
+from lucos.control.config import REGISTRY_PEER_PORT, REGISTRY_PORT
+from lucos.control.queries.examination import (
+    DOCTOR,
+    EXAMINE_S,
+    MEET_S,
+    Examine,
+    Examined,
+    Knock,
+    Meet,
+    Met,
+    Sight,
+)
+from lucos.control.queries.trackers import all_hosts, member_of
+from lucos.hosts.devices import DeviceMonitor
+from lucos.hosts.lans.sync import LanSync
 from lucos.model.conditions import ConditionKind
 from lucos.monitoring.alerts.status import examine_alerts
 from lucos.monitoring.doctor.checks.conditions import judge_conditions
@@ -39,7 +46,7 @@ from lucos.monitoring.doctor.checks.power import examine_power
 from lucos.monitoring.doctor.checks.services import judge_vms
 from lucos.monitoring.doctor.checks.volumes import examine_volumes
 from lucos.monitoring.doctor.checks.witness import judge_witness
-from lucos.monitoring.doctor.host import TIMEOUT_S, examine_with
+from lucos.monitoring.doctor.host import examine_with
 from lucos.monitoring.doctor.host_facts import about_this_host
 from lucos.monitoring.doctor.host_pairs import (
     REFUSED,
@@ -49,17 +56,18 @@ from lucos.monitoring.doctor.host_pairs import (
     judge_visits,
     judge_voters,
 )
-from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, Met, Sight
 from lucos.monitoring.doctor.packets import PacketListener, PacketSender
 from lucos.networks.encryption import encrypts, endpoint_of
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL, WIREGUARD_BYTES
 from lucos.overlay import Member
 from lucos.overlay import Status as MemberStatus
 from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
+from lucos.sites.health import examine_sites
+from lucos.sites.networks.controller import SiteNetworks
+from lucos.sites.networks.ranges import examine_pools
+from lucos.sites.shared.health import examine_shared_settings
 
 CONNECT_S = 1.5
-MEET_S = 4.0
-EXAMINE_S = TIMEOUT_S + MEET_S
 ROUND_S = 0.15
 ROUNDS = 8
 OTHERS_MAX = 32

@@ -7,7 +7,10 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
-from lucos.agent.config import (
+from lucos.api.answers import Finding
+from lucos.cluster.disk_service import hypervisor_settings
+from lucos.common.errors import InputError, LucError
+from lucos.control.config import (
     REGISTRY_PEER_PORT,
     REGISTRY_PORT,
     AgentConfig,
@@ -15,9 +18,7 @@ from lucos.agent.config import (
     Identity,
     load_config,
 )
-from lucos.agent.disks import hypervisor_settings
-from lucos.api.answers import Finding
-from lucos.common.errors import InputError, LucError
+from lucos.control.queries.examination import TIMEOUT_S
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 from lucos.hypervisors.adapters import find_driver
 from lucos.monitoring.doctor.checks import certificates, conditions, dry_runs, machine, services
@@ -27,8 +28,6 @@ from lucos.monitoring.doctor.checks.policy import check_policy
 from lucos.monitoring.doctor.findings import Check, error, run_checks, warning
 from lucos.monitoring.ganglia import check_ganglia
 
-# AppArmor compiles a profile for the trial VM, which takes seconds on a busy host.
-TIMEOUT_S = 30.0
 NOTHING: Mapping[str, Check] = {}
 
 

@@ -10,13 +10,13 @@ from xml.etree import ElementTree
 
 import lucos
 from lucos.actors.boot import boot_id
-from lucos.agent.config import AgentConfig
 from lucos.cluster.etcd import known
 from lucos.common.errors import LucError
+from lucos.control.config import AgentConfig
+from lucos.control.queries.examination import About
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.monitoring.doctor.checks.policy import policy_of
-from lucos.monitoring.doctor.messages import About
 
 
 def about_this_host(config: AgentConfig) -> About:

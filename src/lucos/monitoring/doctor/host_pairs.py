@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.api.answers import Finding, Status
 from lucos.cluster.etcd.releases import UPGRADE, registry_release, too_old
 from lucos.cluster.member_plan import seats_wanted
+from lucos.control.config import REGISTRY_PEER_PORT, REGISTRY_PORT
+from lucos.control.queries.examination import About, Sight
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 from lucos.hypervisors.settings import DISKS_PORT
 from lucos.monitoring.doctor.checks.policy import judge_policies
-from lucos.monitoring.doctor.messages import About, Sight
 from lucos.networks.underlay import WIREGUARD_BYTES
 from lucos.resources.host.symptoms import CLOCK_OFF_S, SET_CLOCK
 

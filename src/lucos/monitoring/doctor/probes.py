@@ -16,10 +16,10 @@ from pathlib import Path
 from threading import Thread
 from typing import Generic, TypeVar
 
-from lucos.agent.config import AgentConfig
-from lucos.agent.controllers.controller import Controller
-from lucos.agent.disks import disks_dir
+from lucos.cluster.disk_service import disks_dir
 from lucos.cluster.etcd.member import keeps, service
+from lucos.control.config import AgentConfig
+from lucos.control.controller import Controller
 from lucos.hostnet.links import links_with
 from lucos.model.vm.redundancy import Redundancy
 from lucos.monitoring.doctor.redundancy import RedundancyProbe

@@ -7,11 +7,11 @@ from collections.abc import Collection
 from math import inf
 from typing import TypeVar
 
-from lucos.agent.config import AgentConfig
-from lucos.agent.disks import disks_dir, shares_images
+from lucos.cluster.disk_service import disks_dir, shares_images
 from lucos.cluster.etcd.health import health, missing_members
 from lucos.cluster.etcd.member import keeps
 from lucos.common.errors import LucError
+from lucos.control.config import AgentConfig
 from lucos.disks.service import control
 from lucos.model.vm.redundancy import Degradation, Redundancy
 from lucos.overlay import Member

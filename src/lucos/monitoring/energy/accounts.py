@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from lucos.cluster.power.records import HostPower
+from lucos.control.power_states import HostPower
 from lucos.hypervisors.simulated.energy import watts_at
 from lucos.model.power.energy import PowerDraw, WattsSource
 from lucos.model.ready import ready

@@ -8,20 +8,20 @@ from dataclasses import replace
 from functools import partial
 
 from lucos.actors import address
-from lucos.agent.components import AgentComponents
 from lucos.api.power.energy import HostHistory, PowerHistory
 from lucos.api.power.saving import SavingSettings
-from lucos.cluster.power.safety import Facts, lasting_reasons
-from lucos.cluster.power.saving.kept_hosts import kept_hosts
-from lucos.cluster.power.workflow import gather_facts
 from lucos.common.clock import unix_s
 from lucos.common.plain import amount, listed
+from lucos.control.components import AgentComponents
+from lucos.control.queries.questions import Questions
 from lucos.model import VmSpec
 from lucos.model.migration_cost import move_cost
 from lucos.monitoring.energy.report import read_accounts
 from lucos.monitoring.overview.history import OF_HOST, SPANS, series_of
 from lucos.monitoring.overview.messages import LOADS, AskLoads
-from lucos.monitoring.overview.questions import Questions
+from lucos.power.safety import Facts, lasting_reasons
+from lucos.power.saving.kept_hosts import kept_hosts
+from lucos.power.workflow import gather_facts
 
 ANSWER_S = 10.0
 

@@ -12,12 +12,12 @@ from math import inf
 from msgspec.structs import replace
 
 from lucos.actors import address
-from lucos.agent.config import EnergyConfig
-from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller
-from lucos.cluster.power.records import POWER
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError
+from lucos.control.agent import AgentContext
+from lucos.control.config import EnergyConfig
+from lucos.control.controller import Controller
+from lucos.control.power_states import POWER
 from lucos.hypervisors.simulated.energy import watts_at
 from lucos.model.power.energy import PowerDraw, WattsSource
 from lucos.monitoring.energy.accounts import ENERGY, EnergyAccount, default_model

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from lucos.api.answers import NodeRow
 from lucos.api.power.energy import EnergyRow
-from lucos.cluster.power.records import HostPower, PowerState
 from lucos.common.clock import unix_s
+from lucos.control.power_states import HostPower, PowerState
 from lucos.model.power.energy import PowerDraw, WattsSource
 from lucos.monitoring.energy.accounts import ENERGY, JOULES_PER_KWH, EnergyAccount
 from lucos.registry.client import Caller

@@ -8,14 +8,14 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.queries.description import AGENT
-from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.alerts import AlertRow, ReceiverRow
 from lucos.common.clock import unix_s
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.control.context import Context, Permission
+from lucos.control.queries.description import AGENT
+from lucos.control.queries.trackers import documents_of
+from lucos.control.table import operation
 from lucos.environments.name_lookup import unknown
 from lucos.model import Event
 from lucos.model.actions import BY

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 
 from lucos.actors import address
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.queries.description import AGENT, AskDrives, Drives
-from lucos.agent.queries.trackers import all_hosts
 from lucos.api import requests
 from lucos.api.metrics import DriveRow, StorageCapacity
 from lucos.backups.control.service import ask_service
-from lucos.cluster.power.records import sleeping_hosts
 from lucos.common.errors import LucError
+from lucos.control.context import Context, Permission
+from lucos.control.power_states import sleeping_hosts
+from lucos.control.queries.description import AGENT, AskDrives, Drives
+from lucos.control.queries.trackers import all_hosts
+from lucos.control.table import operation
 from lucos.storage import protocol
 
 ANSWER_S = 5.0

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
 from lucos.api import requests
 from lucos.api.power.energy import EnergyRow, PowerHistory
 from lucos.api.power.saving import SavingSettings
-from lucos.cluster.power.records import power_records
-from lucos.cluster.power.saving.settings import SAVING
+from lucos.control.context import Context, Permission
+from lucos.control.power_states import power_records
+from lucos.control.table import operation
 from lucos.monitoring.energy.history import collect_history
 from lucos.monitoring.energy.report import energy_row, read_accounts
+from lucos.power.saving.settings import SAVING
 
 
 @operation(requests.Energy, needs=Permission.LOOK)

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
-from lucos.agent.context import AgentContext
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.metrics import ScrapeTarget
 from lucos.backups.control.health import overview
-from lucos.cluster.power.records import power_records
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
+from lucos.control.agent import AgentContext
+from lucos.control.context import Context, Permission
+from lucos.control.power_states import power_records
+from lucos.control.queries.trackers import documents_of
+from lucos.control.table import operation
 from lucos.environments.records.ves import VES
 from lucos.model.host_port import at_port
 from lucos.monitoring.energy.report import read_accounts

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from lucos.access.owners.rules import Owners
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.queries.trackers import NAMED_MAX
 from lucos.api import requests
 from lucos.api.overview import HostRows, LoadSeries, LucOverview, VmRows
 from lucos.common.plain import listed
+from lucos.control.context import Context, Permission
+from lucos.control.queries.trackers import NAMED_MAX
+from lucos.control.table import Owners, operation
 
 if TYPE_CHECKING:
     from lucos.monitoring.overview.answers import Answers

@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from lucos.agent.queries.listings import node_rows, vm_rows
 from lucos.api.answers import NodeRow, VmRow
-from lucos.cluster.power.records import HostPower
 from lucos.common.plain import listed
+from lucos.control.power_states import HostPower
+from lucos.control.queries.data_at_risk import ClusterRedundancy
+from lucos.control.queries.listings import node_rows, vm_rows
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import instances_of
 from lucos.model.vm.redundancy import Degradation
-from lucos.monitoring.data_at_risk import ClusterRedundancy
 from lucos.monitoring.overview.history import subject_of
 from lucos.overlay.members import Status
 

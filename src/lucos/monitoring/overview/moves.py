@@ -8,14 +8,14 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors import address
-from lucos.agent.event_log import EVENTS, QueryEvents
-from lucos.agent.queries.description import AGENT
 from lucos.api.overview import HOSTS_SHOWN, MOVES_SHOWN, MoveRow
+from lucos.control.event_log import EVENTS, QueryEvents
+from lucos.control.queries.description import AGENT
+from lucos.control.queries.questions import Questions
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.monitoring.migration_progress import AskProgress
 from lucos.monitoring.overview.census import Census, Owner
-from lucos.monitoring.overview.questions import Questions
 
 KEPT, EVENTS_ASKED, ANSWER_S = 500, 500, 0.5
 MOVING = "moving"

@@ -10,11 +10,11 @@ from pathlib import Path
 import msgspec
 
 from lucos.actors import Message, address
-from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller
 from lucos.common.atomic_files import write_atomically
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import Unreachable
+from lucos.control.agent import AgentContext
+from lucos.control.controller import Controller
 from lucos.monitoring.overview.history import SPANS, History
 from lucos.monitoring.overview.messages import LOADS, AskLoads, Loads
 from lucos.resources.host.snapshots import AskLastSample, LastSample

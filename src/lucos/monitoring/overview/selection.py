@@ -9,7 +9,7 @@ from typing import Any
 
 from lucos.api.answers import NodeRow, VmRow
 from lucos.api.requests import HostWindow, VmWindow
-from lucos.cluster.power.records import PowerState
+from lucos.control.power_states import PowerState
 from lucos.monitoring.overview.census import LOST, SILENT
 from lucos.overlay.members import Status
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from lucos.agent.context import AgentContext
+from lucos.control.agent import AgentContext
 
 if TYPE_CHECKING:
     from lucos.monitoring.overview.answers import Answers

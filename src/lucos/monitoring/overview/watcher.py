@@ -16,10 +16,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
-from lucos.agent.context import AgentContext
 from lucos.backups.control.health import troubles_of
-from lucos.cluster.join.roster import NAMES, forgotten
-from lucos.cluster.power.records import POWER
+from lucos.control.agent import AgentContext
+from lucos.control.power_states import POWER
+from lucos.control.queries.questions import Questions
+from lucos.control.roster import NAMES, forgotten
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import left_behind, once_each
 from lucos.environments.records.ves import VES, decode
@@ -29,7 +30,6 @@ from lucos.model.ready import ready
 from lucos.monitoring.overview.census import Census, census_of
 from lucos.monitoring.overview.history import OF_HOST, History, Load, load_of
 from lucos.monitoring.overview.moves import Moves
-from lucos.monitoring.overview.questions import Questions
 from lucos.monitoring.overview.summary import Summary
 from lucos.overlay.members import Status
 from lucos.registry.client import TIMEOUT_S

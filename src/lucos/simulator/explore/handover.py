@@ -13,10 +13,10 @@ from contextlib import closing
 from functools import cache
 from typing import Any, NamedTuple, cast
 
-from lucos.cluster.sites.handover import protocol
-from lucos.cluster.sites.handover.protocol import Role
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.environments.records.moves import Move, Owner
+from lucos.sites.handover import protocol
+from lucos.sites.handover.protocol import Role
 from lucos.volumes.handover import Handover
 from lucos.volumes.lineage import Lineage
 

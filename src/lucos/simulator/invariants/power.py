@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from lucos.cluster.power.records import POWER
+from lucos.control.power_states import POWER
 from lucos.simulator.sleep.bmcs import SimulatedBmcs
 
 

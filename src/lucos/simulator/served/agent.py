@@ -12,19 +12,19 @@ from msgspec.structs import replace
 
 import lucos
 from lucos.access.messages import WEB, AskAudit, AskWeb, WebTold
-from lucos.access.service import WebService
 from lucos.actors import Message
-from lucos.agent.config import EnergyConfig, Security
-from lucos.agent.event_log import EVENTS, Events, EventsPushed, QueryEvents
-from lucos.agent.queries.description import Describe, Description
+from lucos.agent.web.service import WebService
 from lucos.cluster import pki
-from lucos.cluster.devices.monitor import AskDevices, DevicesFound
-from lucos.cluster.lans.records import AskLans, EndLanTrial, HostLans, LanTried, TryLan
-from lucos.cluster.pools.monitor import AskPools, HostPools
 from lucos.common.errors import Unreachable
+from lucos.control.config import EnergyConfig, Security
+from lucos.control.event_log import EVENTS, Events, EventsPushed, QueryEvents
+from lucos.control.queries.data_at_risk import AskRisk, Risk
+from lucos.control.queries.description import Describe, Description
+from lucos.hosts.devices import AskDevices, DevicesFound
+from lucos.hosts.lans.records import AskLans, EndLanTrial, HostLans, LanTried, TryLan
+from lucos.hosts.pools import AskPools, HostPools
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
-from lucos.monitoring.data_at_risk import AskRisk, Risk
 from lucos.monitoring.energy.meter import EnergyMeter
 from lucos.monitoring.migration_progress import AskProgress, Progress
 from lucos.monitoring.overview.answers import HISTORIES_MAX

@@ -9,17 +9,18 @@ from contextlib import contextmanager
 from typing import Any
 
 from lucos.agent.catalog import TABLE
-from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.api.answers import ImageList, ImageRow
 from lucos.common.errors import Refused
+from lucos.control.context import Context
 
 _TOPICS = (
     "lucos.monitoring.operations.energy",
-    "lucos.access.operations.access",
-    "lucos.access.operations.events",
-    "lucos.access.operations.other_sites",
-    "lucos.access.owners",
+    "lucos.agent.operations.access.access",
+    "lucos.agent.operations.access.events",
+    "lucos.agent.operations.access.other_sites",
+    "lucos.agent.operations.access.quotas",
+    "lucos.agent.operations.access.usage",
     "lucos.agent.operations.checkpoints",
     "lucos.agent.operations.datadisks",
     "lucos.agent.operations.info",

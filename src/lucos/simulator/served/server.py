@@ -13,13 +13,13 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from lucos.access.records import SETTINGS
-from lucos.access.service import UsageMeter
 from lucos.actors.ports import Record
+from lucos.agent.web.service import UsageMeter
 from lucos.api import requests
 from lucos.api.overview import login_link
 from lucos.api.web import Role, WebSettings, require_web_ui
 from lucos.common.errors import InputError, Refused
+from lucos.control.web_settings import SETTINGS
 from lucos.environments.records.ves import VES
 from lucos.model import VeState, VirtualEnvironment, to_json
 from lucos.simulator.cluster import spec_of

@@ -6,9 +6,9 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 
-from lucos.cluster.power.safety import IMAGE_HOST, VOTER
 from lucos.common.errors import Refused, Unreachable
 from lucos.hypervisors.simulated.energy import Power
+from lucos.power.safety import IMAGE_HOST, VOTER
 from lucos.simulator.cluster import SimulatedCluster
 
 SHUTDOWN_S = 20.0

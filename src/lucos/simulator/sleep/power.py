@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import Record
 from lucos.actors.simulated import SimulatedNode
-from lucos.cluster.join.roster import NAMES, Named
-from lucos.cluster.power.departure import own_snapshot
-from lucos.cluster.power.records import POWER, HostPower
 from lucos.common.errors import OperationFailed
+from lucos.control.power_states import POWER, HostPower
+from lucos.control.roster import NAMES, Named
 from lucos.model.events import EventKind
 from lucos.overlay import MEMBERSHIP, Member, Membership
+from lucos.power.departure import own_snapshot
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.invariants.power import shutdown_violations

@@ -16,8 +16,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from lucos.api.power.saving import SavingSettings
-from lucos.cluster.power.saving.controller import PowerSaver
-from lucos.cluster.power.saving.settings import SAVING
 from lucos.common.errors import OperationFailed
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Managed, RunVe
@@ -26,6 +24,8 @@ from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Event, Reliability, Resources, Restart, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.durability import REPLICATED
+from lucos.power.saving.controller import PowerSaver
+from lucos.power.saving.settings import SAVING
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.leases import LeaseSettings
 from lucos.simulator.agent import SimulatedAgent

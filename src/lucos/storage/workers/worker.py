@@ -11,7 +11,6 @@ from threading import Event, Lock, Thread
 from typing import cast
 
 from lucos.actors.process import termination_event
-from lucos.backups.store.restores import with_restores
 from lucos.common.child_processes import avoid_vfork
 from lucos.common.errors import LucError
 from lucos.disks.guest.guest_disks import GuestDisks
@@ -26,6 +25,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.fetched import Fetched
 from lucos.images.peers import Peers
 from lucos.images.stores import ChunkStore, NoObject, StoreAway
+from lucos.storage.backups.restores import with_restores
 from lucos.storage.disk_stack import DiskStack
 from lucos.storage.workers import host_proxies as proxies
 from lucos.storage.workers.host import HostSession, Status

@@ -13,10 +13,10 @@ import pytest
 from fake_agent import WEB1, FakeAgent
 from msgspec.structs import replace
 
-from lucos.agent.queries.listings import ways_to
 from lucos.api import requests
 from lucos.api.answers import Info, Login
 from lucos.common.errors import Refused
+from lucos.control.queries.listings import ways_to
 from lucos.environments.vefile.reader import parse_ve
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIE"

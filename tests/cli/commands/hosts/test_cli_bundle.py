@@ -11,11 +11,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.config import AgentConfig, Identity, Images, dump_config
 from lucos.api.answers import Finding, Status
 from lucos.cli import support_bundle
 from lucos.cluster import pki
 from lucos.common.errors import Unreachable
+from lucos.control.config import AgentConfig, Identity, Images, dump_config
 from lucos.model import Event
 from lucos.registry.secrets import Secret
 

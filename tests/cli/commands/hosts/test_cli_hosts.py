@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 import lucos.lab
-from lucos.agent.config import load_config
 from lucos.cluster.pki import read_keyring
 from lucos.common.errors import EnvironmentMissing
+from lucos.control.config import load_config
 from lucos.lab import QUICK_QUEUE, HostState, LabState
 from lucos.resources.schedulers.strategies import SchedulerSettings
 

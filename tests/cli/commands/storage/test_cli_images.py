@@ -20,11 +20,11 @@ import pytest
 
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.sqlite_registry import SqliteRecords
-from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, dump_config
 from lucos.api.answers import CheckpointRow
 from lucos.cli import image_client
 from lucos.cli.commands.storage import image
 from lucos.common.errors import Refused
+from lucos.control.config import AgentConfig, Identity, Images, RegistryConfig, dump_config
 from lucos.disks.fuse.shared_mirrors import SharedMirrors
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors.pins import renew_pins

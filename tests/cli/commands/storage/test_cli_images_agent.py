@@ -13,11 +13,11 @@ import msgspec
 import pytest
 
 from lucos.actors.process import login_name
-from lucos.agent.config import Images, dump_config
 from lucos.api import Client, requests
 from lucos.api.diskstream import export_image, import_image
 from lucos.cli import image_client
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.control.config import Images, dump_config
 from lucos.disks.guest.generations import Generations
 from lucos.images.formats import export_disk
 from lucos.images.stores import FileStore

@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors import address
-from lucos.agent.queries.trackers import lineages_of
-from lucos.cluster.pools.operations import _with_details
+from lucos.agent.operations.pools import _with_details
+from lucos.control.queries.trackers import lineages_of
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.simulated.disks import HostDisk

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from lucos.cluster.devices.monitor import DEVICES, DeviceMonitor
+from lucos.hosts.devices import DEVICES, DeviceMonitor
 from lucos.hypervisors.devices.assignment import HostDevices
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.devices.sysfs import GPU, Sysfs

@@ -17,13 +17,14 @@ from lucos.actors import Message, node_of
 from lucos.actors.message import decode_frame, encode_frame
 from lucos.actors.ports import REGISTRY, RegistryPut
 from lucos.agent.catalog import TABLE
-from lucos.agent.operations import journal, records
-from lucos.agent.operations.context import Caller, Context, Permission
-from lucos.agent.operations.journal import AskOperation, Journal, OperationTold
-from lucos.agent.operations.table import Entry
+from lucos.agent.operations import records
 from lucos.api import Client, answers, requests
 from lucos.api.requests.base import Command
 from lucos.common.errors import InputError, OperationFailed, Unreachable
+from lucos.control import journal
+from lucos.control.context import Caller, Context, Permission
+from lucos.control.journal import AskOperation, Journal, OperationTold
+from lucos.control.table import Entry
 from lucos.environments.messages import ENVIRONMENTS, Survey
 from lucos.model import Plan
 from lucos.model.rules.script import RulesChange

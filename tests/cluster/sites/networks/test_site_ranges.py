@@ -5,15 +5,15 @@ from functools import partial
 import pytest
 
 from lucos.api import requests
-from lucos.backups.environments.restore import CheckNewVe
-from lucos.cluster.sites.networks.ranges import examine_pools
 from lucos.common.errors import Refused
+from lucos.environments.backups.restore import CheckNewVe
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.records.spans import Span
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.parts import RecordSpan
 from lucos.model.vefile import VeFile
 from lucos.networks.settings import HOST_NETWORKS, OTHER_SITES, HostNetworks, OtherSites
+from lucos.sites.networks.ranges import examine_pools
 from support.cells import cells, in_loop
 
 pytestmark = pytest.mark.slow

@@ -9,9 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors.links import Arrange
-from lucos.cluster.sites.networks.controller import HOSTS, UPDATE, Listing
-from lucos.cluster.sites.networks.hooks import spans_changed
-from lucos.cluster.sites.networks.peers import Update
 from lucos.common.clock import now_s
 from lucos.common.errors import Refused
 from lucos.environments.addresses.ve_networks import with_addresses
@@ -24,6 +21,9 @@ from lucos.resources.messages import HOST, Execute
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.federation import Federation
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
+from lucos.sites.networks.controller import HOSTS, UPDATE, Listing
+from lucos.sites.networks.hooks import spans_changed
+from lucos.sites.networks.peers import Update
 
 SITES = {"paris": ["h1", "h2", "h3"], "lyon": ["h4", "h5", "h6"], "nice": ["h7"]}
 A, B, C = "shop.a", "shop.b", "shop.c"  # 10.1.0.2 to 10.1.0.4

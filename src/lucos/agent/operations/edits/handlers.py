@@ -14,19 +14,19 @@ from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.access.quotas.fields import check_ve
 from lucos.agent.operations import ves
-from lucos.agent.operations.arguments.ve_files import drafted
-from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.edits.subject import Subject, subject_of
-from lucos.agent.operations.table import operation
 from lucos.api import requests
-from lucos.cluster.sites.copies.approval import approve_standby
-from lucos.cluster.sites.spans import files as spanning
-from lucos.cluster.sites.spans.coordinator import owners_of, read_parts
 from lucos.common.errors import Refused, Stale, UnknownObject
+from lucos.control.arguments.ve_files import drafted
+from lucos.control.context import Context, Permission
+from lucos.control.table import operation
 from lucos.environments.records.spans import unfinished
 from lucos.environments.vefile.edit import settings_of
 from lucos.model.ve.edits import Edited, Edits, VeSettings
 from lucos.model.ve.span import SpanChange
+from lucos.sites.copies.approval import approve_standby
+from lucos.sites.spans import files as spanning
+from lucos.sites.spans.coordinator import owners_of, read_parts
 
 ATTEMPTS_MAX = 16
 

@@ -7,26 +7,26 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.access.orders import managed
 from lucos.access.owners.admission import admitted
 from lucos.access.owners.ledger import accounts_of, take_names
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.jobs import check_name
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed
-from lucos.agent.queries.trackers import survey_of
 from lucos.api import requests
-from lucos.cluster.sites.copies.records import PROTECTED, RECOVERIES
-from lucos.cluster.sites.split.record import refuse_during_split
 from lucos.common.clock import unix_s
 from lucos.common.errors import Refused
 from lucos.compat.host_records import refuse_older_hosts
+from lucos.control.context import Context, Permission
+from lucos.control.queries.trackers import survey_of
+from lucos.control.queries.vjobs import check_name
+from lucos.control.table import operation
 from lucos.environments.messages import RenameVe
 from lucos.environments.name_lookup import resolve_ve
 from lucos.environments.rename.checks import name_change, new_ids
 from lucos.environments.rename.specs import with_references
 from lucos.model.ve.rename import Renamed
+from lucos.sites.copies.records import PROTECTED, RECOVERIES
+from lucos.sites.split.record import refuse_during_split
 
 
 @operation(

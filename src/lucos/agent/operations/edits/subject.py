@@ -6,16 +6,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from lucos.agent.operations.context import Context
-from lucos.agent.queries.trackers import documents_of
-from lucos.cluster.sites.spans.coordinator import span_of
 from lucos.common.errors import Refused
+from lucos.control.context import Context
+from lucos.control.queries.trackers import documents_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, resolve_target, ve_of
 from lucos.environments.records.ves import VES, revision_of
 from lucos.environments.vefile.recorded import staying
 from lucos.model import VirtualEnvironment, VmSpec
 from lucos.model.ve.network import TCP, UDP, of_protocol
+from lucos.sites.spans.coordinator import span_of
 
 
 class Subject(NamedTuple):

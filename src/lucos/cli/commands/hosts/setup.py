@@ -223,7 +223,7 @@ def leave(
 
 def _init_from_backup(address: str, backup: str, key_file: Path | None, options: admin.HostOptions) -> str:
     """Create the cluster from a backup. Returns the socket of the new agent."""
-    from lucos.backups.environments.retention import describe
+    from lucos.environments.backups.retention import describe
 
     access = access_to(address, key_file)
     row = admin.put_authority(DIRECTORY, access, backup)

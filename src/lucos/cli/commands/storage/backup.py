@@ -26,7 +26,7 @@ from lucos.model.vm.data_disk import OF_DISK
 
 if TYPE_CHECKING:
     from lucos.backups.files import Chunks
-    from lucos.backups.repository import Repository
+    from lucos.storage.repository import Repository
 
 app = typer.Typer()
 backup = group("Backups of VEs and of the cluster, in a folder or on S3.", "luc backup create shop")
@@ -80,8 +80,8 @@ _MADE = (
 
 @contextmanager
 def _opened(target: str, key_file: Path | None, socket: str = "") -> Iterator[Repository]:
-    from lucos.backups.repository import Repository
     from lucos.backups.rows import target_of
+    from lucos.storage.repository import Repository
 
     given = is_address(target)
     if site := Client.default_site:
@@ -92,14 +92,14 @@ def _opened(target: str, key_file: Path | None, socket: str = "") -> Iterator[Re
 
 
 def _rows(repository: Repository, ve: str = "") -> list[BackupRow]:
-    from lucos.backups.environments.retention import of_name
     from lucos.backups.rows import rows_of
+    from lucos.environments.backups.retention import of_name
 
     return of_name(rows_of(repository), ve)
 
 
 def _chosen(rows: Sequence[BackupRow], ve: str, backup_id: str) -> BackupRow:
-    from lucos.backups.environments.retention import choose
+    from lucos.environments.backups.retention import choose
 
     return choose(rows, ve, backup_id)
 
@@ -114,7 +114,7 @@ def _with_disk(
     salvage: bool = False,
 ) -> tuple[BackupRow, str]:
     """The backup `backup_id`, or else the newest that has the disk, and the disk's full name."""
-    from lucos.backups.environments.retention import check_one_origin, choose, describe, doubts
+    from lucos.environments.backups.retention import check_one_origin, choose, describe, doubts
 
     # Only the cluster knows the new names of renamed VEs.
     request = requests.Backups(target=target)
@@ -381,7 +381,7 @@ def prune(
         return None if dry_run else ids
 
     if is_address(target):
-        from lucos.backups.environments.retention import plan_prune
+        from lucos.environments.backups.retention import plan_prune
 
         with _opened(target, key_file) as repository:
             if (ids := going(plan_prune(_rows(repository, ve), lambda _: [keep]))) is not None:

@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 from cryptography import x509
 
-from lucos.agent.config import AgentConfig, Identity, Security
 from lucos.api.answers import Finding
 from lucos.cluster.authorities import Authorities, read_authorities
-from lucos.cluster.hosts.address_change import check_addresses, read_change
 from lucos.cluster.pki import LOW_DAYS, read_keyring
+from lucos.control.config import AgentConfig, Identity, Security
+from lucos.hosts.address_change import check_addresses, read_change
 from lucos.model.host_port import is_address
 from lucos.monitoring.doctor.findings import error, ok, warning
 

@@ -6,10 +6,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from lucos.agent.config import AgentConfig
-from lucos.agent.disks import disks_dir
 from lucos.api.answers import Finding
+from lucos.cluster.disk_service import disks_dir
 from lucos.common.plain import amount
+from lucos.control.config import AgentConfig
 from lucos.disks.pools.layout import REPLICAS
 from lucos.disks.replicas.secondaries import lie_apart
 from lucos.model import Node

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from lucos.agent.context import AgentContext
 from lucos.api.answers import Finding, Status
-from lucos.cluster.power.records import POWER, HostPower
 from lucos.common.errors import Unreachable
+from lucos.control.agent import AgentContext
+from lucos.control.power_states import POWER, HostPower
 
 CHECK = "power"
 

@@ -6,19 +6,19 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
-from lucos.agent.context import AgentContext
-from lucos.agent.disks import disks_dir
 from lucos.api.answers import Finding, Status
+from lucos.cluster.disk_service import disks_dir
 from lucos.cluster.etcd.health import missing_members
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.member_plan import majority
 from lucos.common.errors import LucError
 from lucos.common.plain import listed
+from lucos.control.agent import AgentContext
+from lucos.control.queries.data_at_risk import ClusterRedundancy
 from lucos.disks.service import control
 from lucos.environments.durability import has_kept_disks
 from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED
-from lucos.monitoring.data_at_risk import ClusterRedundancy
 from lucos.overlay import Member
 from lucos.overlay.members import Status as MemberStatus
 from lucos.resources.messages import Snapshot

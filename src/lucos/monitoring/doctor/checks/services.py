@@ -7,14 +7,14 @@ from pathlib import Path
 
 import lucos
 from lucos.actors.keeping import FetchReport
-from lucos.agent.config import AgentConfig
-from lucos.agent.disks import disks_dir
 from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
+from lucos.cluster.disk_service import disks_dir
 from lucos.cluster.etcd import Health, health
 from lucos.common.errors import LucError, Unreachable
+from lucos.control.config import AgentConfig
 from lucos.disks.nbd.core.library import Unavailable
 from lucos.disks.service import control
 from lucos.monitoring.doctor.findings import error, ok, warning

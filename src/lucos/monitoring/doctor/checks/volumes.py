@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 
-from lucos.agent.context import AgentContext
-from lucos.agent.queries.trackers import lineages_of, reports_of, survey_of
 from lucos.api.answers import Finding, Status
 from lucos.common.errors import LucError
 from lucos.common.plain import counted, listed
 from lucos.compat.durability_check import judge_ves
+from lucos.control.agent import AgentContext
+from lucos.control.queries.trackers import lineages_of, reports_of, survey_of
 from lucos.model.lifecycle import VolumeState
 from lucos.monitoring.doctor.checks.replicas import (
     examine_redundancy,

@@ -1,0 +1,110 @@
+"""Lists the VMs and hosts of other autonomous sites from their summaries, which need no login."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec.structs import asdict, replace
+
+from lucos.access.owners.ledger import accounts_named
+from lucos.api import requests
+from lucos.api.answers import SiteNodeRow, SiteVeRow, SiteVmRow
+from lucos.common.clock import unix_s
+from lucos.common.errors import LucError, Unreachable
+from lucos.common.plain import lasted, listed
+from lucos.control.context import Context, Permission
+from lucos.control.federation.summary import State, Summary, last_known, unpack
+from lucos.control.table import Owners, operation
+from lucos.model.tags import has_tags
+from lucos.sites.exchange import CALLS_MAX, EXCHANGE, Query, Report
+from lucos.sites.spans.coordinator import span_of
+
+ANSWER_S = 2.0
+REGISTRY_S = 3.0
+_SUBJECT = "sites"
+
+
+@operation(requests.SiteVms, needs=Permission.LOOK, owners=Owners.FILTERED)
+async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRow]:
+    span = None
+    if request.ve:
+        with suppress(TimeoutError, Unreachable):
+            span = await asyncio.wait_for(span_of(context, request.ve), REGISTRY_S)
+        if span is None:
+            return []
+    may_see = await _visibility(context)
+    return [
+        SiteVmRow(**asdict(replace(row, id=f"{site}/{row.id}", ve=f"{site}/{row.ve}")), age_s=age_s)
+        for site, summary, age_s in await _summaries(context, span.members if span else ())
+        for row in summary.vms
+        if may_see(row.owner, summary.accounts.get(row.ve))
+        and (request.stopped or row.state != "stopped")
+        and request.ve in ("", row.ve)
+        and has_tags(row.tags, request.tags)
+    ]
+
+
+@operation(requests.SiteVes, needs=Permission.LOOK, owners=Owners.FILTERED)
+async def site_ves(context: Context, request: requests.SiteVes) -> list[SiteVeRow]:
+    may_see = await _visibility(context)
+    return [
+        SiteVeRow(**asdict(replace(row, name=f"{site}/{row.name}")), age_s=age_s)
+        for site, summary, age_s in await _summaries(context)
+        for row in summary.ves
+        if may_see(row.owner, summary.accounts.get(row.name)) and has_tags(row.tags, request.tags)
+    ]
+
+
+async def _visibility(context: Context) -> Callable[[str, float | None], bool]:
+    """Whether the caller may see a VE, given its owner and the `since_s` of the account that holds the VE."""
+    accounts = await accounts_named(context.agent, context.own_names) if context.agent.sites.others else []
+    own = {(each.owner, each.since_s) for each in accounts}
+    return lambda owner, since_s: not context.caller.confined_to or (owner, since_s) in own
+
+
+@operation(requests.SiteNodes, needs=Permission.LOOK)
+async def site_nodes(context: Context, _: requests.SiteNodes) -> list[SiteNodeRow]:
+    return [
+        SiteNodeRow(**asdict(replace(row, name=f"{site}/{row.name}")), age_s=age_s)
+        for site, summary, age_s in await _summaries(context)
+        for row in summary.hosts
+    ]
+
+
+async def _summaries(context: Context, only: tuple[str, ...] = ()) -> list[tuple[str, Summary, float]]:
+    """Each site with its summary and the summary's age. Sites with a known outage are not waited for."""
+    sites = context.agent.sites
+    if not (others := [site for site in sites.others if not only or site in only]):
+        return []
+    states = dict.fromkeys(others, State())
+    with suppress(TimeoutError, Unreachable):
+        states |= await asyncio.wait_for(last_known(context.agent, others), REGISTRY_S)
+    reachable = [site for site in others if not states[site].failed_s]
+    unasked, current = reachable[CALLS_MAX:], dict[str, Summary]()
+
+    async def ask(site: str) -> None:
+        with suppress(LucError):
+            report = await sites.call(
+                site, EXCHANGE, Query(b"", fresh=True, rows_only=True), Report, ANSWER_S
+            )
+            current[site] = unpack(report.summary)
+
+    await asyncio.gather(*map(ask, reachable[:CALLS_MAX]))
+    if unasked:
+        await context.warn(_SUBJECT, f"showing the last known state of {listed(unasked, 3)}, if any")
+    found = []
+    for site, state in states.items():
+        summary = current.get(site, state.summary)
+        age_s = 0.0 if site in current else round(max(unix_s() - state.heard_s, 1.0), 1)
+        if age_s and site not in unasked:
+            known = f"showing its state of {lasted(age_s)} ago" if summary else "its state is unknown"
+            await context.warn(_SUBJECT, f"the site {site} does not answer; {known}")
+        if summary:
+            if summary.omitted or summary.silent:
+                await context.warn(
+                    _SUBJECT, f"the list of {site} may be incomplete; see luc --site {site} ps"
+                )
+            found.append((site, summary, age_s))
+    return found

@@ -1,0 +1,142 @@
+"""Operations on the sites of a VE, and on this site's part."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lucos.access.orders import placed
+from lucos.access.owners import parts as owned
+from lucos.access.owners.admission import admitted
+from lucos.access.owners.ledger import accounts_of, take_names
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
+from lucos.agent.operations.ves import checked, proposal_for
+from lucos.api import requests
+from lucos.common.errors import InputError, Refused, Stale
+from lucos.compat.host_records import refuse_older_hosts
+from lucos.control.context import Context, Permission
+from lucos.control.queries.vjobs import check_name
+from lucos.control.table import operation
+from lucos.environments.messages import ApplyVe
+from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.spans import SPANS, Span, check_not_moving, part_of
+from lucos.environments.records.ves import VES
+from lucos.environments.validation import checked_ve
+from lucos.environments.workflows.parts import LeaveSpan, RecordSpan
+from lucos.model import Outcome, VirtualEnvironment
+from lucos.model.ve.proposal import Proposal
+from lucos.model.ve.span import MEMBERS_MAX, PartState, PartVm, SpanRef
+from lucos.model.vm.near import site_in
+from lucos.networks.underlay import guest_mtu, spanning_mtu
+from lucos.sites.networks.hooks import spans_changed
+from lucos.sites.spans.images import missing_images
+from lucos.sites.spans.members import add_member, drop_members
+from lucos.sites.spans.parts import ask_tracker
+
+_step = partial(operation, needs=Permission.OPERATE, local=True, forwarded=True)
+"""Only a coordinating agent sends a step, never a client over HTTPS."""
+
+
+@operation(requests.AddSite, needs=Permission.OPERATE, owners=rule("member", ve=Scope.ve))
+async def add_site(context: Context, request: requests.AddSite) -> list[str]:
+    return [*(await add_member(context, request.ve, request.member)).members]
+
+
+@operation(
+    requests.DropSite,
+    needs=Permission.OPERATE,
+    owners=rule("members", ve=Scope.ve, lost=None),
+    always_audited=True,
+)
+async def drop_site(context: Context, request: requests.DropSite) -> list[str]:
+    return await drop_members(context, request.ve, request.members.lower().split(","), lost=request.lost)
+
+
+@_step(requests.GetPart, needs=Permission.LOOK, owners=rule("disks", ve=owned.own_or_free))
+async def get_part(context: Context, request: requests.GetPart) -> PartState:
+    agent = context.agent
+    span, part = await SPANS.get(agent, request.ve), await VES.get(agent, request.ve)
+    state = PartState(mtu=guest_mtu(agent.members()))
+    with suppress(Refused):  # admission reports that
+        state = PartState(mtu=spanning_mtu(agent.members()))
+    if part:
+        vms = {
+            v.id: PartVm(v.interface.mac if v.interface else "", v.uuid, v.memory_mib, v.protected)
+            for v in part.vms
+        }
+        state = replace(state, span=SpanRef(part.span.id if part.span else ""), vms=vms, stopped=not part.on)
+    if span:
+        ref = SpanRef(span.id, span.revision)
+        state = replace(state, span=ref, members=span.members, pending=span.pending, moving=span.moving)
+    return replace(state, disks=tuple([disk for disk in request.disks if await DISKS.record(agent, disk)]))
+
+
+@_step(requests.PlanPart, owners=rule("ve keep_stopped", owned.plan), reads=True)
+async def plan_part(context: Context, request: requests.PlanPart) -> Proposal:
+    _span_in(context, request.ve)
+    return await proposal_for(context, _own_part(context, request.ve), keep_stopped=request.keep_stopped)
+
+
+@_step(requests.RecordPart, owners=rule("ve pending revision vms dry_run", owned.record), recorded=False)
+async def record_part(context: Context, request: requests.RecordPart) -> list[str]:
+    agent, ve, dry_run = context.whole_agent, request.ve, request.dry_run
+    span = replace(_span_in(context, ve), pending=request.pending)
+    if not await SPANS.record(agent, ve.name):
+        refuse_older_hosts(await agent.roster.hosts(), "VEs that span sites")
+        await check_name(context, ve.name)
+        if ve.network:
+            spanning_mtu(agent.members())
+    async with AsyncExitStack() as held:
+        if not await VES.record(agent, ve.name):
+            if context.caller.confined_to or ve.owner in await accounts_of(agent):
+                await held.enter_async_context(admitted(agent, ve.owner, [ve.name], {}, dry_run=dry_run))
+            elif not dry_run:
+                await take_names(agent, {ve.name})
+        await ask_tracker(agent, lambda c: RecordSpan(c, span, request.revision, request.vms, dry_run))
+    if dry_run:
+        return await missing_images(context, ve)
+    spans_changed(agent)
+    return []
+
+
+@_step(requests.ApplyPart, owners=rule("ve plan timeout_s revision keep_stopped", owned.apply))
+async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outcome]:
+    name, wanted = request.ve.name, _span_in(context, request.ve)
+    if (span := await SPANS.get(context.agent, name)) is None or span.revision != wanted.revision:
+        raise Stale(f"another command has changed {name} meanwhile", hint="run luc plan again")
+    check_not_moving(span.moving)
+    part = _own_part(context, request.ve)
+    # `after` may name VEs that only other members have.
+    part = replace(await checked(context, replace(part, after=UNSET), warn=False), after=part.after)
+    question = partial(
+        ApplyVe, ve=part, plan=request.plan, revision=request.revision, keep_stopped=request.keep_stopped
+    )
+    return await placed(context, question, {name, f"{name}.*"}, request.timeout_s)
+
+
+@_step(requests.DetachPart, owners=rule("revision vms", ve=Scope.ve), recorded=False)
+async def detach_part(context: Context, request: requests.DetachPart) -> None:
+    await ask_tracker(context.agent, lambda c: LeaveSpan(c, request.ve, request.revision, request.vms))
+    spans_changed(context.agent)
+
+
+def _span_in(context: Context, ve: VirtualEnvironment) -> Span:
+    members = (*(ve.sites or ()),)
+    if not (ve.span and ve.is_part) or context.agent.sites.name not in members[:MEMBERS_MAX]:
+        raise InputError(f"{ve.name} does not span this site", hint="send a VE file with sites to apply")
+    # Rules and ports may still name VMs that `luc rm` has removed.
+    checked_ve(VirtualEnvironment(ve.name, tuple(replace(vm, constraints=(), near=UNSET) for vm in ve.vms)))
+    return Span(ve.span.id, members, ve, ve.span.revision)
+
+
+def _own_part(context: Context, whole: VirtualEnvironment) -> VirtualEnvironment:
+    for vm in whole.vms:
+        if (site := site_in(vm.near_to)) and context.agent.sites.cell_of(site).name not in (
+            whole.sites or ()
+        ):
+            raise InputError(f"{vm.id} is to be near {site}", hint=f"add {site} to sites in [ve]")
+    return part_of(whole, (whole.sites or {})[context.agent.sites.name])

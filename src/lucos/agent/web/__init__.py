@@ -1,0 +1,1 @@
+"""The agent's side of the HTTPS API: the web process, logins, and requests from other sites."""

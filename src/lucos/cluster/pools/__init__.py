@@ -1,1 +1,0 @@
-"""The commands for storage pools. Each host keeps its own pools: see `lucos.disks.pools`."""

@@ -1,0 +1,1 @@
+"""What features build on: configuration, context, the table of operations, controllers and calls."""

@@ -1,0 +1,1 @@
+"""The directory of autonomous sites, and calls between sites."""

@@ -1,0 +1,130 @@
+"""A cell's bounded summary of its hosts, VEs and VMs, and the last known state of other cells."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.api.answers import NodeRow, SiteRow, VeRow, VmRow
+from lucos.common.errors import Refused
+from lucos.control.agent import AgentContext
+from lucos.control.federation.directory import DIRECTORY, SITES_MAX, record_name
+from lucos.control.federation.link import decode
+from lucos.registry.table import Table
+
+ROWS_MAX = 2000
+PACKED_BYTES_MAX = 64 * 1024
+UNPACKED_BYTES_MAX = 2 * 2**20
+
+Packed = Annotated[bytes, msgspec.Meta(max_length=PACKED_BYTES_MAX)]
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """`sites` has the full counts. `omitted` counts the rows beyond the bound. `silent` hosts gave no VMs.
+
+    `accounts` has, by VE, the `since_s` of the account that holds the VE.
+    """
+
+    sites: Annotated[tuple[SiteRow, ...], msgspec.Meta(max_length=SITES_MAX)] = ()
+    hosts: tuple[NodeRow, ...] = ()
+    ves: tuple[VeRow, ...] = ()
+    vms: tuple[VmRow, ...] = ()
+    voters: tuple[str, ...] = ()
+    voting: tuple[str, ...] = ()
+    omitted: int = 0
+    silent: int = 0
+    accounts: dict[str, float] = {}
+
+    def without_loads(self) -> Summary:
+        hosts = (
+            NodeRow(host.name, host.site, host.status, host.address, draining=host.draining)
+            for host in self.hosts
+        )
+        vms = (replace(vm, cpu_demand_pct=0.0, cpu_used_pct=0.0) for vm in self.vms)
+        return replace(self, sites=(), hosts=(*hosts,), vms=(*vms,))
+
+
+class Received(msgspec.Struct, frozen=True):
+    """Times in records are Unix times by this cell's clock."""
+
+    summary: Packed
+    heard_s: float
+
+
+class Confirmed(msgspec.Struct, frozen=True):
+    """The summary with this `digest` was still current at `heard_s`."""
+
+    digest: bytes
+    heard_s: float
+
+
+class Outage(msgspec.Struct, frozen=True):
+    """Each exchange with `cell` has failed since `failed_s`."""
+
+    cell: str
+    failed_s: float
+    error: str
+
+
+class State(msgspec.Struct, frozen=True):
+    """`summary` is None if the cell has never answered. `failed_s` is 0 if the last exchange succeeded."""
+
+    summary: Summary | None = None
+    heard_s: float = 0.0
+    failed_s: float = 0.0
+    error: str = ""
+
+
+SUMMARIES = Table("sites/summary/", Received)
+EXCHANGER = Table("sites/exchanger", bytes)
+CONFIRMED = Table("sites/confirmed/", Confirmed)
+OUTAGES = Table("sites/outage/", Outage)
+
+
+def pack(summary: Summary, rows_max: int = ROWS_MAX) -> bytes:
+    """Compress a summary, and omit rows until it fits."""
+    hosts, ves, vms = summary.hosts, summary.ves, summary.vms
+    omitted = sum(len(rows[rows_max:]) for rows in (hosts, ves, vms))
+    cut = replace(summary, hosts=hosts[:rows_max], ves=ves[:rows_max], vms=vms[:rows_max], omitted=omitted)
+    cut = replace(
+        cut, accounts={vm.ve: summary.accounts[vm.ve] for vm in cut.vms if vm.ve in summary.accounts}
+    )
+    packed = zlib.compress(text := msgspec.json.encode(replace(cut, sites=summary.sites[:SITES_MAX])))
+    fits = len(packed) <= PACKED_BYTES_MAX and len(text) <= UNPACKED_BYTES_MAX
+    return packed if fits or not rows_max else pack(summary, rows_max // 2)
+
+
+def digest_of(packed: bytes) -> bytes:
+    return sha256(packed).digest()
+
+
+def unpack(packed: bytes) -> Summary:
+    try:
+        return decode(zlib.decompressobj().decompress(packed, UNPACKED_BYTES_MAX), Summary)
+    except zlib.error as error:
+        raise Refused(f"a site's summary is malformed: {error}") from None
+
+
+async def last_known(agent: AgentContext, cells: Iterable[str] | None = None) -> dict[str, State]:
+    """The stored state of `cells`, by default of all other cells. Raises `Unreachable`."""
+    if (copy := await DIRECTORY.get(agent)) is None:
+        return {}
+    outages = {OUTAGES.name(record.key): OUTAGES.value(record) for record in await OUTAGES.records(agent)}
+
+    async def state_of(cell: str) -> State:
+        name, state = record_name(copy.numbers[cell]), State()
+        if received := await SUMMARIES.get(agent, name):
+            state = State(unpack(received.summary), received.heard_s)
+            confirmed = await CONFIRMED.get(agent, name)
+            if confirmed and confirmed.digest == digest_of(received.summary):
+                state = replace(state, heard_s=confirmed.heard_s)
+        outage = outages.get(name)
+        return replace(state, failed_s=outage.failed_s, error=outage.error) if outage else state
+
+    names = copy.numbers.keys() & (copy.numbers if cells is None else cells)
+    return {name: await state_of(name) for name in sorted(names - {copy.me})}

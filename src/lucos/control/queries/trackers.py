@@ -1,0 +1,259 @@
+"""Queries to the trackers that several operations share, and their errors and warnings."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from lucos.actors import address
+from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
+from lucos.cluster.etcd import Health, health
+from lucos.common.errors import ErrorKind, LucError, Unreachable, from_wire
+from lucos.common.plain import counted, listed
+from lucos.control.agent import AgentContext
+from lucos.control.power_states import POWER
+from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
+from lucos.environments.name_lookup import locations, ve_of
+from lucos.model import Event, VmSpec
+from lucos.model.events import EventKind
+from lucos.model.names import matches
+from lucos.model.overload import Overload, overload_of
+from lucos.overlay import Member
+from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
+from lucos.registry.client import TIMEOUT_S
+from lucos.registry.encoding import decode
+from lucos.registry.table import Table
+from lucos.resources.host.snapshots import AskRoom, Room
+from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
+from lucos.volumes.lineage import Lineage
+from lucos.volumes.messages import CheckVolumes, VolumesChecked
+from lucos.volumes.records import VOLUMES
+
+SURVEY_TIMEOUT_S = 6.0
+HEALTH_S = 1.0
+# A survey that takes longer may be waiting for a registry without a quorum.
+SLOW_S = 0.5
+LOOKUP_S = 5.0
+ROOM_TIMEOUT_S = 3.0
+REPORT_S = 5.0
+NAMED_MAX = 5
+
+T = TypeVar("T")
+Emit = Callable[[Event], Awaitable[None]]
+
+
+async def survey_of(agent: AgentContext, ve: str = "") -> Surveyed:
+    """Survey the reachable hosts and registered VEs; `ve` may narrow the survey. Raises `Unreachable`."""
+    answer = await _survey(agent, ve)
+    if answer.error:
+        raise await explained(agent, ErrorKind.REGISTRY_FAILED, answer.error)
+    return answer
+
+
+async def reachable_survey(agent: AgentContext, ve: str = "", *, quick: bool = False) -> Surveyed:
+    """Like `survey_of`, but without a quorum it soon returns the hosts' reports, with an `error`."""
+    full = asyncio.ensure_future(_survey(agent, ve, quick=quick))
+    try:
+        if agent.config.registry.managed or agent.config.registry.etcd:
+            await asyncio.wait([full], timeout=SLOW_S)
+            if not full.done() and (bare := await _without_quorum(agent, full, quick=quick)):
+                return bare
+        answer = await full
+    finally:
+        full.cancel()
+    return replace(answer, error=await _describe_outage(agent, answer.error)) if answer.error else answer
+
+
+async def _without_quorum(
+    agent: AgentContext, full: asyncio.Future[Surveyed], *, quick: bool
+) -> Surveyed | None:
+    """Survey only the hosts. None if the registry has a quorum, or if the `full` survey succeeds first."""
+    probe = asyncio.ensure_future(asyncio.to_thread(health, agent.config, HEALTH_S))
+    either: list[asyncio.Future[Any]] = [full, probe]
+    await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+    if full.done() or probe.result().works:
+        return None
+    bare = await _survey(agent, quick=quick, records=False)
+    if full.done() and not full.exception() and not full.result().error:
+        return None
+    return replace(bare, error=_outage_text(probe.result(), bare.error))
+
+
+def reachable_vms(survey: Surveyed, name: str) -> list[str]:
+    """The VMs that a full name, a VE's name or a pattern means in a survey without records.
+
+    A VM's short name is refused, because it may also be the name of a VE on an unreachable host.
+    """
+    vms, is_pattern = sorted(locations(survey)), bool(set(name) & set("*?["))
+    if found := [vm for vm in vms if (matches(vm, name) if is_pattern else name in (vm, ve_of(vm)))]:
+        return found
+    if meant := [vm for vm in vms if vm.partition(".")[2] == name]:
+        why = f"cannot look up the short name {name}: {survey.error}"
+        raise Unreachable(why, hint=f"give the full name: {listed(meant, NAMED_MAX)}")
+    why = f"{name} runs on no host that answers, and {survey.error}"
+    raise Unreachable(why, hint="luc ps lists the reachable VMs; luc doctor says what to do")
+
+
+def unseen_vms(survey: Surveyed) -> str:
+    """Words for the VMs that a survey without records lacks."""
+    hosts = sorted({*survey.silent, *(member.node for member in survey.members)} - survey.snapshots.keys())
+    return f"VMs on unreachable hosts ({listed(hosts, NAMED_MAX)})" if hosts else "VMs on unreachable hosts"
+
+
+async def best_effort_survey(agent: AgentContext, emit: Emit, *, quick: bool = False) -> Surveyed:
+    """A best-effort survey for listings. Warns through `emit` if hosts or the registry are unreachable."""
+    answer = await reachable_survey(agent, quick=quick)
+    if answer.error:
+        text = (
+            f"{answer.error}: {unseen_vms(answer)}, stopped VMs, owners and tags are missing here, "
+            "and VEs cannot be changed; luc doctor says what to do"
+        )
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, "registry", text))
+    await warn_of_silent(agent, answer.silent, emit)
+    return answer
+
+
+async def warn_of_silent(agent: AgentContext, silent: Sequence[str], emit: Emit) -> None:
+    if silent:
+        text = f"no answer from {listed(silent, NAMED_MAX)}: this list is incomplete"
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, "hosts", text))
+
+
+async def warn_of_overloads(agent: AgentContext, nodes: Iterable[str], emit: Emit) -> None:
+    """Warn about CPU overload on hosts that have just received VMs, the worst first."""
+
+    async def ask(node: str) -> Overload | None:
+        try:
+            room = await agent.runtime.ask(address(node, HOST), AskRoom, ROOM_TIMEOUT_S)
+        except LucError:
+            return None  # the operation itself has succeeded
+        assert isinstance(room, Room)
+        return overload_of(node, room.load_pct, room.capacity_pct)
+
+    found = [over for over in await asyncio.gather(*map(ask, sorted(set(nodes)))) if over]
+    found.sort(key=lambda over: over.capacity_pct / over.load_pct)
+    for over in found[:NAMED_MAX]:
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, over.node, str(over)))
+    if rest := found[NAMED_MAX:]:
+        text = f"{counted(len(rest), 'more host')} will be overloaded; luc host ls shows their loads"
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, "hosts", text))
+
+
+async def all_hosts(agent: AgentContext) -> tuple[list[str], list[str]]:
+    """The names of all hosts that may be present, and a description of any that could not be listed.
+
+    Names outside this host's view come from the registry.
+    """
+    present = agent.present()
+    if agent.whole:
+        return present, []
+    known = {member.node for member in agent.members()}
+    try:
+        others = (await agent.roster.addresses()).keys() - known
+        others -= {host.node.name for host in await POWER.values(agent) if host.boot}
+    except Unreachable:
+        return present, [f"the hosts that {agent.node} does not know, as the registry is unreachable"]
+    return sorted({*present, *others}), []
+
+
+def without_witness(agent: AgentContext, hosts: Iterable[str]) -> list[str]:
+    witnesses = {member.node for member in agent.members() if member.witness}
+    return [host for host in hosts if host not in witnesses]
+
+
+async def member_of(agent: AgentContext, node: str) -> Member | None:
+    """The membership record of a host, even outside the view; None if unknown. Raises `Unreachable`."""
+    known = next((member for member in agent.members() if member.node == node), None)
+    if known or agent.whole:
+        return known
+    found = await agent.runtime.ask(MEMBERSHIP, partial(Lookup, key=node), LOOKUP_S)
+    assert isinstance(found, LookedUp)
+    if not found.holders:
+        why = f"it is unknown whether {node} runs: its neighbours on the ring do not answer"
+        raise Unreachable(why, hint="try again in a moment; luc host ls shows which hosts do not answer")
+    return next((holder for holder in found.holders if holder.node == node), None)
+
+
+async def documents_of(
+    agent: AgentContext, table: Table[T], name_prefix: str = "", *, exact: bool = False
+) -> tuple[T, ...]:
+    """A table's values, for users: a failure raises `Unreachable` with a diagnosis of the registry."""
+    question = partial(RegistryGet, prefix=table.key(name_prefix), exact=exact)
+    reply = await agent.runtime.ask(REGISTRY, question, TIMEOUT_S)
+    assert isinstance(reply, RegistryReply)
+    found, error = decode(reply, table.kind)
+    if error:
+        raise await explained(agent, ErrorKind.REGISTRY_FAILED, error)
+    return found
+
+
+async def _survey(
+    agent: AgentContext, ve: str = "", *, quick: bool = False, records: bool = True
+) -> Surveyed:
+    question = partial(Survey, ve=ve, quick=quick, records=records)
+    answer = await agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S)
+    assert isinstance(answer, Surveyed)
+    return answer
+
+
+async def explained(agent: AgentContext, kind: str, error: str, hint: str = "") -> LucError:
+    """Turn a tracker's error into one for users. A registry failure names the members that are down."""
+    if kind == ErrorKind.REGISTRY_FAILED:
+        return Unreachable(await _describe_outage(agent, error), hint=hint or "luc doctor says what to do")
+    return from_wire(kind, error, hint)
+
+
+async def _describe_outage(agent: AgentContext, error: str) -> str:
+    """The error text, naming the unreachable etcd members if there are any."""
+    return _outage_text(await asyncio.to_thread(health, agent.config, HEALTH_S), error)
+
+
+def _outage_text(found: Health, error: str) -> str:
+    members = found.members
+    silent = [member.host for member in members if member.error and not member.version]
+    if not silent:
+        return error
+    about = error.partition("registry: ")[0]
+    return (
+        f"{about}{len(silent)} of {len(members)} members of the registry do not answer ({', '.join(silent)})"
+    )
+
+
+async def lineages_of(agent: AgentContext) -> dict[str, Lineage]:
+    return {lineage.name: lineage for lineage in await documents_of(agent, VOLUMES)}
+
+
+async def specs_on(agent: AgentContext, hosts: Iterable[str]) -> list[VmSpec]:
+    """The specs with which VMs run on those of the hosts that answer."""
+    found: list[VmSpec] = []
+
+    async def ask(host: str) -> None:
+        with suppress(LucError):
+            snapshot = await agent.runtime.ask(address(host, HOST), TakeSnapshot, REPORT_S)
+            assert isinstance(snapshot, Snapshot)
+            found.extend(instance.spec for instance in snapshot.instances)
+
+    await asyncio.gather(*map(ask, sorted({*hosts})))
+    return found
+
+
+async def reports_of(agent: AgentContext, hosts: Iterable[str]) -> dict[str, VolumesChecked]:
+    """Disk reports by host. Hosts that fail to report are omitted."""
+    found = {}
+
+    async def ask(host: str) -> None:
+        with suppress(LucError):
+            answer = await agent.runtime.ask(
+                address(host, KEEPER), partial(CheckVolumes, everything=True), REPORT_S
+            )
+            if isinstance(answer, VolumesChecked) and not answer.error:
+                found[host] = answer
+
+    await asyncio.gather(*map(ask, sorted({*hosts})))
+    return found

@@ -1,0 +1,212 @@
+"""Creates a VE from restored disks, and deletes such a VE after a boot test.
+
+Until all volumes have their data, the VE's recorded goal is removal. So if this host fails, the reconciler
+removes the VE, and no VM ever starts with only some of its disks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from math import inf
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lucos.actors import Reminder
+from lucos.actors.conversation import together
+from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.plain import counted
+from lucos.environments.addresses.lans import with_lans
+from lucos.environments.addresses.ve_networks import check_range, give_addresses, keep_network
+from lucos.environments.backups.contents import kept_volumes
+from lucos.environments.cluster_rules.followers import renewed
+from lucos.environments.context import TrackerContext
+from lucos.environments.machine_state import with_boards
+from lucos.environments.messages import ManageVms, Surveyed, SwitchVe
+from lucos.environments.name_lookup import check_placeable, find_ve
+from lucos.environments.placement import solution_of, with_rules
+from lucos.environments.records import disk_claims
+from lucos.environments.records.disk_claims import DISKS, read_disks, undone
+from lucos.environments.records.ves import create, overwrite, read
+from lucos.environments.workflows.disks.trash import delete_volumes
+from lucos.environments.workflows.power import manage
+from lucos.environments.workflows.remove import retire
+from lucos.environments.workflows.start import reserve, undo
+from lucos.environments.workflows.suspend_resume import switch
+from lucos.model import DataDisk, Outcome, VeState, VirtualEnvironment, VmState
+from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.volumes.lineage import Lineage, Why, said
+from lucos.volumes.records import AT_ONCE, change, finish_tasks, look_up, read_named
+
+_AS_COPY = "--as NAME restores a copy beside it"
+
+
+class CheckNewVe(Reminder, frozen=True):
+    """Whether `CreateVe` could make this VE now; answered by `Managed`."""
+
+    call_id: int
+    ve: VirtualEnvironment
+    clone_of: str = ""
+
+
+class CreateVe(Reminder, frozen=True):
+    """Create and start a VE with volumes based on `sources` (`IMAGE@N`); answered by `Managed`."""
+
+    call_id: int
+    ve: VirtualEnvironment
+    sources: dict[str, str]
+    clone_of: str = ""
+
+
+class DiscardVe(Reminder, frozen=True):
+    """Delete a VE and its disks permanently, bypassing the trash; answered by `Managed`."""
+
+    call_id: int
+    ve: str
+
+
+async def check_new_ve(ctx: TrackerContext, request: CheckNewVe) -> tuple[Outcome, ...]:
+    await _checked_request(ctx, await ctx.survey(), request)
+    return ()
+
+
+async def _checked_request(
+    ctx: TrackerContext, survey: Surveyed, request: CheckNewVe | CreateVe
+) -> VirtualEnvironment:
+    try:
+        return await _checked(ctx, survey, request.ve)
+    except (AlreadyExists, Refused, UnknownObject) as error:
+        if request.clone_of and isinstance(error, AlreadyExists):
+            error.hint = "choose another name"
+        elif request.clone_of:
+            in_use = error.hint.startswith(_AS_COPY)
+            error.hint = "choose another address" if in_use else "--no-start makes a stopped clone"
+        raise
+
+
+async def _checked(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The VE with its rules resolved. Raises on a name or address conflict, or if it cannot be placed."""
+    if find_ve(survey, ve.name):
+        hint = f"{_AS_COPY}; or luc rm {ve.name} first, which moves its disks to the trash"
+        raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
+    await _check_names(ctx, ve)
+    ve = await renewed(ctx, with_rules(ve))
+    try:
+        with_lans(survey, ve)
+        await check_range(ctx, survey, ve)
+    except Refused as error:
+        raise Refused(error.message, hint=f"{_AS_COPY}, and --no-network one that is cut off") from None
+    try:
+        check_placeable(survey, ve)
+        if ve.on:
+            solution_of(
+                *await ctx.placer.start(survey, replace(ve, vms=ve.on)), f"{ve.name} cannot be placed"
+            )
+    except (UnknownObject, Refused) as error:
+        rules = ve.constraints or any(vm.near_to for vm in ve.vms)
+        ways = ["--no-rules leaves its rules out"] * bool(rules)
+        ways += ["--no-rules uses the default pool"] * any(vm.pools for vm in ve.vms)
+        ways += ["--no-network leaves its LANs out"] * any(vm.lan_names for vm in ve.vms)
+        error.hint = "; ".join(filter(None, (error.hint, *ways)))
+        raise
+    return ve
+
+
+async def _check_names(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
+    known = await read_disks(ctx)
+    for disk in (disk for vm in ve.vms for disk in vm.disks if disk.name in known):
+        raise _taken(disk)
+    names = kept_volumes(ve)
+    lineages, images = await read_named(ctx.calls, names), (await look_up(ctx.calls, names)).images
+    for name in names:
+        if name in lineages and lineages[name].busy:
+            lineages[name] = await finish_tasks(ctx.calls, lineages[name])
+            images |= (await look_up(ctx.calls, [name])).images
+        if images[name].version or (name in lineages and lineages[name].current):
+            hint = f"{_AS_COPY}; luc disk ls shows that disk, and luc disk rm moves it to the trash"
+            raise AlreadyExists(f"{said(name)} is left from before", hint=hint)
+
+
+def _taken(disk: DataDisk) -> AlreadyExists:
+    hint = f"{_AS_COPY}; or luc disk rm {disk.name} first, which moves it to the trash"
+    return AlreadyExists(f"there is a disk {disk.name} already", hint=hint)
+
+
+async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ...]:
+    survey = await ctx.survey()
+    ve = await _checked_request(ctx, survey, request)
+    ve = replace(ve, life=ctx.calls.number(), owner=ve.owner or ctx.owner)
+    has_addresses = any(vm.interface for vm in ve.vms)
+    ve = await (keep_network if has_addresses else give_addresses)(ctx, survey, ve)
+    ve, on = with_boards(survey, replace(ve, span=UNSET), ve.life), tuple(vm.id for vm in ve.on)
+    stopped = replace(ve, state=VeState.STOPPED, off=tuple(vm.id for vm in ve.vms))
+    await create(ctx.calls, replace(stopped, state=VeState.TERMINATED, settled=False))
+    ctx.world.emit(
+        EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} from {request.clone_of or 'a backup'}"
+    )
+    async with ctx.lock(ve.name, patience_s=inf):
+        disks: list[str] = []
+        try:
+            await _fill(ctx, stopped, request, disks)
+        except LucError as error:
+            await undo(ctx, ve.name, {}, error.message, [vm.id for vm in ve.vms])
+            with suppress(LucError):  # they then stay busy, and luc disk rm removes them
+                await _remove_disks(ctx, disks)
+            raise
+    try:
+        started = await switch(ctx, SwitchVe(0, ve.name, "start", on)) if on else ()
+    except LucError as error:
+        why = (
+            f"{ve.name} is {'cloned' if request.clone_of else 'restored'}, but does not run: {error.message}"
+        )
+        raise OperationFailed(why, hint=f"luc start {ve.name} tries again") from None
+    return (
+        *started,
+        *(
+            Outcome(vm, True, VmState.READY, note="" if request.clone_of else "it was stopped")
+            for vm in ve.off
+        ),
+    )
+
+
+async def _fill(ctx: TrackerContext, ve: VirtualEnvironment, request: CreateVe, made: list[str]) -> None:
+    """Create the VE's volumes and store its record. Adds new data disks to `made`, even on failure."""
+    for vm, disk in ((spec.id, disk) for spec in ve.vms for disk in spec.disks):
+        # The serial override applies only to this VM, so keep it out of the disk's record.
+        if not await disk_claims.create(ctx, replace(disk, serial=""), "create", ve.tags or (), ve.owner, vm):
+            raise _taken(disk)
+        made.append(disk.name)
+
+    async def one(name: str, source: str) -> None:
+        step = partial(Lineage.revert, source=source, why=Why.ORPHAN)
+        await finish_tasks(ctx.calls, await change(ctx.calls, name, step))
+
+    await together([partial(one, *each) for each in request.sources.items()], AT_ONCE)
+    for name in made:
+        await DISKS.update(ctx.calls, name, undone)
+    await reserve(ctx, ve)
+    await overwrite(ctx.calls, ve)
+
+
+async def _remove_disks(ctx: TrackerContext, names: Collection[str]) -> None:
+    for name in names:
+        await disk_claims.mark_busy(ctx, name, "rm")
+        await retire(ctx, [name + OF_DISK], Why.RM)
+        await DISKS.update(ctx.calls, name, lambda _: None)
+
+
+async def discard_ve(ctx: TrackerContext, request: DiscardVe) -> tuple[Outcome, ...]:
+    if (ve := await read(ctx.calls, request.ve)) is None:
+        return ()
+    # Only the disks that came from the backup have a serial. Somebody may have attached another.
+    disks = [disk for vm in ve.vms for disk in vm.disks if disk.serial]
+    lineages = await read_named(ctx.calls, [*(vm.id for vm in ve.vms), *(disk.kept for disk in disks)])
+    for outcome in await manage(ctx, ManageVms(0, "remove", ve.name)):
+        if not outcome.ok:
+            raise OperationFailed(f"{outcome.vm} was not deleted: {outcome.error}")
+    await _remove_disks(ctx, [disk.name for disk in disks])
+    await delete_volumes(ctx, {name: [each.current.id] for name, each in lineages.items() if each.current})
+    return ()

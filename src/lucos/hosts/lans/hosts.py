@@ -1,0 +1,65 @@
+"""Asks the hosts about their LANs."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import NamedTuple
+
+from lucos.actors import address
+from lucos.common.errors import Refused, Unreachable
+from lucos.compat.host_records import refuse_older_hosts
+from lucos.control.agent import AgentContext
+from lucos.control.queries.trackers import member_of
+from lucos.environments.records.ves import VES
+from lucos.hosts.lans.records import LAN_SYNC, AskLans, HostLans
+from lucos.model import VirtualEnvironment
+from lucos.model.vm.lan_filter import vlan_ids
+
+_ASK_S = 5.0
+_AT_ONCE = 64
+
+
+class Host(NamedTuple):
+    """`site` is None if it is unknown. `lans` is None if the host does not answer."""
+
+    name: str
+    site: str | None
+    lans: HostLans | None
+
+
+async def all_hosts(agent: AgentContext) -> list[Host]:
+    """All hosts except witnesses, by name."""
+    turns = asyncio.Semaphore(_AT_ONCE)
+
+    async def ask(name: str) -> Host:
+        member = answer = None
+        async with turns:
+            with suppress(Unreachable):
+                if (member := await member_of(agent, name)) and member.present:
+                    answer = await agent.runtime.ask(address(name, LAN_SYNC), AskLans, _ASK_S)
+        return Host(name, member.site if member else None, answer if isinstance(answer, HostLans) else None)
+
+    joined = await agent.roster.hosts()
+    names = {*joined, *agent.present()} - {name for name, host in joined.items() if host.witness}
+    return await asyncio.gather(*map(ask, sorted(names)))
+
+
+def trunks_of(*ves: VirtualEnvironment) -> set[tuple[str, str, tuple[str, ...]]]:
+    """The VM, LAN and VLANs of each trunk."""
+    return {(vm.id, nic.lan, nic.vlans) for ve in ves for vm in ve.vms for nic in vm.links if nic.vlans}
+
+
+async def check_grants(agent: AgentContext, ve: VirtualEnvironment) -> None:
+    """Refuse grants that a host would lose, and new trunks that a host cannot carry."""
+    if not any(link.granted for vm in ve.vms for link in vm.links):
+        return
+    refuse_older_hosts(await agent.roster.hosts(), "a wider LAN filter")
+    if (new := trunks_of(ve)) and (known := await VES.get(agent, ve.name)):
+        new -= trunks_of(known)
+    for host in await all_hosts(agent) if new else ():
+        for vm, lan, vlans in sorted(new):
+            obstacles = host.lans.trunk_obstacles.get(lan, {}) if host.lans else {}
+            for vlan in sorted(obstacles.keys() & {0, *vlan_ids(vlans)}):
+                hint = "give the VM a NIC for that VLAN: luc lan add --vlan makes a LAN of it"
+                raise Refused(f"{vm} cannot have this trunk: on {host.name}, {obstacles[vlan]}", hint=hint)

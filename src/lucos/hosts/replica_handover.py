@@ -1,0 +1,147 @@
+"""Handles the disk replicas on a host that is drained, shuts down or leaves."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+
+from lucos.actors import address
+from lucos.actors.keeping import LocalDisk
+from lucos.cluster.disk_service import LEAVES_TAG
+from lucos.common.errors import Refused
+from lucos.common.plain import amount, listed
+from lucos.control.components import AgentComponents
+from lucos.control.queries.description import AGENT
+from lucos.control.queries.trackers import NAMED_MAX, Emit, lineages_of, reports_of, survey_of
+from lucos.environments.messages import Surveyed
+from lucos.model import Event
+from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.pools import DEFAULT_POOL
+from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
+from lucos.volumes.lineage import Lineage, said
+from lucos.volumes.messages import CheckVolumes
+
+POLL_S = 5.0
+UNANSWERED_MAX = 6
+FORCE = "luc cluster leave --force leaves anyway"
+
+
+async def warn_of_replicas(agent: AgentComponents, survey: Surveyed, node: str, emit: Emit) -> None:
+    """Warn about VMs whose replicas stay on a host that is about to shut down."""
+    views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
+    if vms := sorted(view.instance.spec.id for view in views if node in view.replicas):
+        text = f"{node} has replicas of {listed(vms, NAMED_MAX)}: degraded for a while when it is off"
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, node, text))
+
+
+async def stay_if_undrained(agent: AgentComponents) -> None:
+    """Clear the tag of an interrupted `luc cluster leave` once this host is undrained.
+
+    Raises `Unreachable`.
+    """
+    if any(member.node == agent.node and LEAVES_TAG in member.tags for member in agent.members()):
+        snapshot = await agent.runtime.ask(HOST, TakeSnapshot, POLL_S)
+        if isinstance(snapshot, Snapshot) and not snapshot.node.draining:
+            agent.mark_leaving(False)
+
+
+async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
+    """Wait until this drained host holds no in-sync replica for another host. Raises `Refused`."""
+    agent.mark_leaving(True)
+    me, seen, unanswered, thorough = agent.node, set[str](), 0, True
+    while True:
+        survey, lineages = await survey_of(agent), await lineages_of(agent)
+        check_primaries(me, survey, lineages)
+        volumes = [v for each in lineages.values() if (v := each.current) and v.replicated and v.hosts]
+        # A record may be a minute old. So the first and the last round ask every host that may have one here.
+        asked = {v.hosts[-1] for v in volumes if thorough or v.replica == me} & survey.snapshots.keys() - {me}
+        reports = await reports_of(agent, asked)
+        for host, report in reports.items():
+            for disk in report.disks:
+                _check_readable(me, host, disk, lineages.get(disk.volume))
+        kept = [
+            (host, disk) for host, report in reports.items() for disk in report.disks if disk.replica == me
+        ]
+        silent = asked - reports.keys()
+        unanswered = unanswered + 1 if silent else 0
+        if unanswered > UNANSWERED_MAX:
+            text = f"{me} may have replicas for {listed(sorted(silent))}, whose disks cannot be listed"
+            raise Refused(text, hint=f"luc doctor --all says why; {FORCE}")
+        if thorough and not (kept or silent):
+            return
+        for host, disk in kept:
+            name = disk.volume
+            if disk.vm:
+                # Check free space only once: the new replica uses it up while it is copied.
+                _check_successor(me, survey, host, disk, 0 if name in seen else disk.moved_bytes)
+            elif why := reports[host].failed.get(name):
+                raise Refused(
+                    f"{me} has the replica of {said(name)}, which {host} cannot store: {why}", hint=FORCE
+                )
+            elif name in lineages and (volume := lineages[name].of_disk(disk.disk, host)):
+                # The VM has stopped. Its disk needs no replica once it is in the store.
+                agent.runtime.deliver(address(host, KEEPER), CheckVolumes(0, (name,), (volume.id,)), AGENT)
+            seen.add(name)
+            how = disk.progress or disk.at_risk or f"{host} makes another"
+            text = f"waiting until the replica of {said(name)} is elsewhere: {how}"
+            await emit(Event(time.time(), me, EventKind.VM_PROGRESS, me, text))
+        if not (thorough := not (kept or silent)):
+            await asyncio.sleep(POLL_S)
+
+
+def check_primaries(me: str, survey: Surveyed, lineages: Mapping[str, Lineage]) -> None:
+    """Raise `Refused` if a disk needs this host's replica, and its own host cannot make another."""
+    for name, lineage in lineages.items():
+        volume = lineage.current
+        if volume is None or not volume.replicated or volume.fresh:
+            continue
+        away = any(host not in survey.snapshots for host in volume.hosts)
+        if away or volume.state is VolumeState.LOST:
+            hint = f"start its VM, or bring its host back; {FORCE}"
+            raise Refused(
+                f"{me} may have the only replica of {said(name)}, whose host is unreachable", hint=hint
+            )
+    others = [snapshot for name, snapshot in survey.snapshots.items() if name != me]
+    if len(others) == 1 and not others[0].tracks:  # an earlier release
+        for vm in (vm.spec for vm in others[0].instances if vm.spec.durability == REPLICATED):
+            hint = f'write durability = "host" into its file and luc apply that, or add a host; {FORCE}'
+            raise Refused(f"{vm.id} is replicated, and would pause without a second host", hint=hint)
+
+
+def _check_readable(me: str, host: str, disk: LocalDisk, lineage: Lineage | None) -> None:
+    """Raise `Refused` for a replicated disk that its host cannot read. Its report may omit the replica."""
+    volume = lineage.current if lineage else None
+    is_current = volume and host in volume.hosts and disk.disk in (volume.disk, volume.former)
+    if is_current and disk.replicated and disk.unavailable and disk.replica in ("", me):
+        raise Refused(
+            f"{me} may have the only replica of {said(disk.volume)}: on {host}, {disk.unavailable}",
+            hint=f"repair that, or start its VM on another host; {FORCE}",
+        )
+
+
+def _check_successor(me: str, survey: Surveyed, host: str, disk: LocalDisk, size_bytes: int) -> None:
+    """Raise `Refused` unless another host can take the replica of a disk of `host`."""
+    there = survey.snapshots[host]
+    leaving = {member.node for member in survey.members if LEAVES_TAG in member.tags}
+    others = [
+        s.node
+        for name, s in survey.snapshots.items()
+        if name not in (me, host, *leaving) and not s.node.witness
+    ]
+    which, setting = "no other host answers", 'durability = "host"'
+    if others and any(vm.spec.id == disk.vm and vm.spec.other_site for vm in there.instances):
+        others = [node for node in others if node.site != there.node.site]
+        which, setting = f"no other host of another site than {host}'s answers", 'replica = "near"'
+    if others and disk.pool != DEFAULT_POOL:
+        needed_mib = 0 if disk.shared else size_bytes >> 20
+        others = [node for node in others if (node.pools or {}).get(disk.pool, 0) > needed_mib]
+        which = f"no other host has the pool {disk.pool} with enough free space"
+    elif others:
+        others = [node for node in others if node.drive_room_mib >= size_bytes >> 20]
+        which = f"no other host has free space for {amount(size_bytes)}"
+    if not others:
+        hint = f"add a host, or write {setting} into the file of {disk.vm} and luc apply that; {FORCE}"
+        raise Refused(f"{me} has the replica of {said(disk.volume)}, and {which}", hint=hint)

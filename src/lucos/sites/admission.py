@@ -1,0 +1,234 @@
+"""Joins a new cell to the primary cell. Each step can be repeated, and no private key is sent.
+
+A dry run changes nothing, and returns the cell's number. The cell then proposes an entry with that number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from lucos.access.records import ACCESS
+from lucos.cluster.authorities import parse_authorities, read_authorities
+from lucos.cluster.join import client
+from lucos.cluster.join.protocol import Application
+from lucos.cluster.join.token import Token
+from lucos.cluster.site_entry import describe
+from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.common.plain import listed
+from lucos.compat.host_records import refuse_older_hosts
+from lucos.control.agent import AgentContext
+from lucos.control.federation.directory import (
+    NAME,
+    Cell,
+    Directory,
+    Entry,
+    check_name,
+    endpoint,
+    newest,
+    site_exists,
+)
+from lucos.control.federation.link import decode
+from lucos.control.federation.service import Sites
+from lucos.environments.accounts import ACCOUNTS
+from lucos.environments.addresses.ve_networks import LAST_NUMBER
+from lucos.environments.cluster_rules.record import CLUSTER_RULES
+from lucos.environments.records.ves import VES
+from lucos.model.ready import ready
+from lucos.networks import allotments
+from lucos.registry.table import Table
+from lucos.sites.exchange import INTRODUCE, learn
+from lucos.sites.split.record import refuse_during_split
+
+FIRST_NAME = "main"
+"""The name of a first cell whose inviting host has no usable site name."""
+INTRODUCE_S = 8.0
+
+
+@ready
+class Proposal(msgspec.Struct, frozen=True):
+    site: str
+    entry: Entry | None = None
+    dry_run: bool = False
+
+
+@ready
+class Welcome(msgspec.Struct, frozen=True):
+    """`hooks` has the results of `Sites.on_admit`."""
+
+    number: int
+    directory: Directory | None = None
+    entries: tuple[Entry, ...] = ()
+    hooks: dict[str, bytes] = {}
+
+
+async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcome:
+    """The inviting side. The caller has verified the invitation."""
+    site, entry = proposal.site.lower(), proposal.entry
+    check_name(site)
+    await sites.refresh()
+    if sites.name != sites.primary:
+        raise Refused(
+            f"only the primary site, {sites.primary}, admits autonomous sites",
+            hint=f"luc cluster invite on a host of {sites.primary} prints the address and token to use",
+        )
+    await _check_upgraded(agent)
+    await refuse_during_split(agent)
+    copy = sites.directory if sites.federated else await _first_directory(agent)
+    if site != copy.me and site in sites.entries and entry and _is_same_cell(sites.entries[site], entry):
+        number = copy.numbers[site]
+    elif site in {*copy.numbers, *map(str.lower, _site_names(agent, sites))}:
+        raise site_exists(site)
+    else:
+        number = copy.free_number(site)
+    own = read_authorities(agent.config.security.ca)
+    if entry and parse_authorities(newest(None, entry).cell.ca.encode()).used in own.certificates:
+        raise Refused(
+            f"{site} has the CA of {copy.me}, and an autonomous site needs its own",
+            hint="luc cluster leave on the new host, then join again",
+        )
+    if entry is None or proposal.dry_run:
+        return Welcome(number)
+    if newest(None, entry).cell.name != site:
+        raise Refused(f"the directory entry is not that of {site}")
+    copy.with_cell(entry.cell)
+    await _federate(agent, sites, copy)
+    await sites.add(entry)
+    await introduce(sites, entry)
+    hooks = {key: await hook(entry.cell) for key, hook in sorted(sites.on_admit.items())}
+    return Welcome(entry.cell.number, sites.directory, (*sites.entries.values(),), hooks)
+
+
+async def expect(agent: AgentContext, sites: Sites, site: str) -> tuple[int, str]:
+    """Prepare the primary for a cell that will copy its records. Returns its number, and text for users."""
+    copy = sites.directory if sites.federated else await _first_directory(agent)
+    if site in copy.numbers:
+        raise site_exists(site)
+    cell = Cell(site, copy.free_number(site), (site,), "", ())
+    await _federate(agent, sites, copy)
+    results = {key: await hook(cell) for key, hook in sorted(sites.on_admit.items())}
+    texts = [await sites.on_joined[key](result) for key, result in results.items() if result]
+    return cell.number, "\n".join(filter(None, texts))
+
+
+async def _federate(agent: AgentContext, sites: Sites, copy: Directory) -> None:
+    if not sites.federated:
+        await sites.listen()
+        await sites.install(copy, [await describe(agent, copy.me, copy.numbers[copy.me])])
+
+
+async def introduce(sites: Sites, entry: Entry) -> None:
+    await asyncio.gather(
+        *(_introduce(sites, cell, entry) for cell in sites.others if cell != entry.cell.name)
+    )
+
+
+async def _first_directory(agent: AgentContext) -> Directory:
+    """A cluster that was restored from the backup of a later cell keeps that cell's allotments."""
+    site = agent.config.agent.site.lower()
+    name = site if re.match(NAME, site) else FIRST_NAME
+    return Directory(name, name, {name: allotments.cell_of(await LAST_NUMBER.get(agent) or 0)})
+
+
+def _site_names(agent: AgentContext, sites: Sites) -> set[str]:
+    others = (site for name in sites.others for site in sites.cells[name].sites)
+    return {*others, *(member.site for member in agent.members() if not member.witness)}
+
+
+def _is_same_cell(known: Entry, entry: Entry) -> bool:
+    return any(key.public == known.keys[-1].public for key in newest(None, entry).keys)
+
+
+async def _introduce(sites: Sites, cell: str, entry: Entry) -> None:
+    with suppress(LucError):  # the cell gets the entry at its next exchange with the primary
+        await sites.call(cell, INTRODUCE, entry, type(None), INTRODUCE_S)
+
+
+async def join(
+    agent: AgentContext, sites: Sites, propose: Callable[[Proposal], Awaitable[Welcome]]
+) -> list[str]:
+    """The joining side. Returns the text of `Sites.on_joined`."""
+    await sites.refresh()
+    site = sites.name or agent.config.agent.site.lower()
+    check_name(site)
+    if not (entry := sites.entries.get(site)):
+        await _check_unused(agent)
+        await _check_upgraded(agent)
+        number = (await propose(Proposal(site, await describe(agent, site, 0), dry_run=True))).number
+        entry = await describe(agent, site, number)
+        await sites.listen()
+    welcome = await propose(Proposal(site, entry))
+    if welcome.directory is None or welcome.directory.numbers.get(site) != entry.cell.number:
+        raise Refused(f"the primary site did not list {site}", hint="repeat the command")
+    numbers = allotments.numbers_of(entry.cell.number)
+    await LAST_NUMBER.update(agent, "", lambda last: last if (last or 0) in numbers else numbers.start)
+    if not sites.federated:
+        await sites.install(msgspec.structs.replace(welcome.directory, me=site), welcome.entries)
+    for other in welcome.entries:
+        with suppress(LucError):  # a removed cell stays removed
+            await learn(sites, sites.primary, other)
+    hooks = sorted(sites.on_joined.items())
+    return [text for key, hook in hooks if key in welcome.hooks and (text := await hook(welcome.hooks[key]))]
+
+
+async def _check_unused(agent: AgentContext) -> None:
+    """Shared settings would replace this cluster's own, and its networks have the first cell's addresses."""
+    tables: dict[str, Table[Any]] = {
+        "VEs": VES,
+        "users or tokens": ACCESS,
+        "quotas": ACCOUNTS,
+        "cluster rules": CLUSTER_RULES,
+    }
+    for what, table in tables.items():
+        if await table.records(agent):
+            raise Refused(
+                f"the cluster of {agent.node} has {what}, and only an unused one can become a site",
+                hint="join from another host; or back up its VEs, luc cluster leave, and join again",
+            )
+
+
+async def _check_upgraded(agent: AgentContext) -> None:
+    """Releases up to 0.3.0 would rotate the CA without an endorsement, and change shared settings locally."""
+    hosts = await agent.roster.hosts()
+    refuse_older_hosts(hosts, "autonomous sites")
+
+
+def send(place: client.Place, token: Token, proposal: Proposal) -> Welcome:
+    """Send a proposal to the inviting host. Blocks."""
+    return decode(client.join_site(place, token, msgspec.json.encode(proposal)), Welcome)
+
+
+class Admissions:
+    """The decisions of the join server that concern sites."""
+
+    def __init__(self, agent: AgentContext, sites: Sites) -> None:
+        self._agent, self._sites = agent, sites
+        self._admitting = asyncio.Lock()
+
+    async def admit_site(self, proposal: bytes) -> bytes:
+        async with self._admitting:
+            return msgspec.json.encode(await admit(self._agent, self._sites, decode(proposal, Proposal)))
+
+    async def check_host(self, application: Application) -> str:
+        sites, node, site = self._sites, application.node, application.site
+        await sites.refresh()
+        if sites.federated and not application.renews:
+            await refuse_during_split(self._agent)
+        if not sites.federated or application.renews or application.witness:
+            return ""
+        if site is None:
+            why = f"LUC OS on {node} is too old for a cluster with autonomous sites"
+            raise Refused(why, hint=f"install the newest package on {node}, then join again")
+        with suppress(UnknownObject):
+            if site and (cell := sites.cell_of(site)).name != sites.name:
+                hosts = listed((endpoint(address)[0] for address in cell.addresses), 3)
+                raise Refused(
+                    f"the site {site} has another registry than {sites.name}, which made this invitation",
+                    hint=f"luc cluster invite on a host of {cell.name} ({hosts}) prints the command to use",
+                )
+        return self._agent.config.agent.site

@@ -1,0 +1,268 @@
+"""Exchanges directory entries and summaries with other cells.
+
+One host of a cell asks a fixed number of cells in each period. More cells thus make summaries older, and do
+not raise the load. A summary always comes from its own cell. Entries are signed, so any cell may relay them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from math import inf
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.cluster.etcd.health import voters_answering
+from lucos.cluster.etcd.member import authority_key
+from lucos.cluster.etcd.state_file import known_voters
+from lucos.cluster.site_entry import publish
+from lucos.common.clock import now_s, rng, unix_s
+from lucos.common.errors import LucError, Unreachable
+from lucos.common.plain import one_line
+from lucos.control.agent import AgentContext
+from lucos.control.controller import Controller
+from lucos.control.federation.directory import DIRECTORY, Entry, record_name
+from lucos.control.federation.service import CALL_S, Sites
+from lucos.control.federation.summary import (
+    CONFIRMED,
+    EXCHANGER,
+    OUTAGES,
+    SUMMARIES,
+    Confirmed,
+    Outage,
+    Packed,
+    Received,
+    Summary,
+    digest_of,
+    pack,
+    unpack,
+)
+from lucos.control.power_states import power_records
+from lucos.control.queries.listings import node_rows, ve_rows, vm_rows
+from lucos.control.queries.trackers import HEALTH_S, lineages_of, survey_of
+from lucos.environments.accounts import ACCOUNTS
+from lucos.model.vm.exposure import Exposure
+from lucos.networks.settings import OTHER_SITES
+from lucos.sites.copies.lag import lags_of, with_lags
+from lucos.sites.networks.ranges import ranges_of
+from lucos.sites.survival import site_rows
+
+PERIOD_S = 10.0
+CELLS_PER_PERIOD = 3
+SUMMARY_AGE_S = 30.0
+"""How long a host reuses its cell's summary, unless a user waits for the summary."""
+FRESH_AGE_S = 1.0
+LOADS_AGE_S = 300.0
+"""How long a summary stays valid while only loads change."""
+ENTRIES_MAX = 8
+CALLS_MAX = 32
+EXCHANGE, INTRODUCE = "exchange", "introduce"
+
+log = logging.getLogger("lucos.sites")
+
+
+class Query(msgspec.Struct, frozen=True):
+    """`known` is a bitmap of cell numbers. `lost` has the entry versions of some unreachable cells.
+
+    `rows_only` asks for current hosts and VMs, without the costly verdicts in `Summary.sites`.
+    """
+
+    known: Annotated[bytes, msgspec.Meta(max_length=32)]
+    lost: dict[str, int] = {}
+    fresh: bool = False
+    digest: bytes = b""
+    rows_only: bool = False
+
+
+class Report(msgspec.Struct, frozen=True):
+    """`summary` is empty if it has the query's digest."""
+
+    summary: Packed
+    age_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.0
+    entries: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=ENTRIES_MAX)] = ()
+
+
+async def summarise(
+    agent: AgentContext, previous: Summary | None = None, *, rows_only: bool = False
+) -> Summary:
+    """Returns `previous` if only loads have changed. Raises `Unreachable` without a quorum."""
+    from lucos.environments.exposure import exposure_of
+
+    survey, voters, voting = await survey_of(agent), known_voters(agent.config), set[str]()
+    hosts = node_rows(survey, agent.members(), await power_records(agent))
+    if (voters or agent.config.registry.etcd) and not rows_only:
+        names = {host.address: host.name for host in hosts}
+        answering = await asyncio.to_thread(voters_answering, agent.config, names, HEALTH_S)
+        voters, voting = (*sorted(answering),), {host for host in answering if answering[host]}
+    if any(host.status != "alive" for host in hosts) and (copy := await DIRECTORY.get(agent)):
+        # Gossip remembers the hosts of a site that was split off.
+        others = copy.numbers.keys() - {copy.me}
+        hosts = [host for host in hosts if host.status == "alive" or host.site.lower() not in others]
+    ves, vms = ve_rows(survey), vm_rows(survey, stopped=True)
+    summary = Summary((), (*hosts,), (*ves,), (*vms,), voters, (*sorted(voting),), silent=len(survey.silent))
+    if any(vm.owner for vm in vms):
+        held = {name: account.since_s for account in await ACCOUNTS.values(agent) for name in account.names}
+        summary = replace(summary, accounts={vm.ve: held[vm.ve] for vm in vms if vm.ve in held})
+    if rows_only:
+        return summary
+    if previous and previous.without_loads() == summary.without_loads():
+        return previous
+    exposure = Exposure("", keepers=voters, absent=tuple(survey.silent))
+    if any(vm.leased for ve in survey.ves for vm in ve.on):
+        exposure = await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), voters)
+    external = any(not store.startswith("luc:") for store in agent.config.images.stores)
+    sites = await asyncio.to_thread(site_rows, hosts, exposure, voting, external_store=external)
+    sites = with_lags(sites, survey.ves, await lags_of(agent, survey.ves))
+    return replace(summary, sites=(*sites,))
+
+
+async def learn(sites: Sites, peer: str, entry: Entry) -> None:
+    """Store a relayed entry. Only the primary introduces cells, except that any cell names a new primary."""
+    name = entry.cell.name
+    if name != sites.name and (name in sites.cells or sites.primary in (peer, name)):
+        await sites.add(entry)
+
+
+async def contact(agent: AgentContext, sites: Sites, cell: str, query: Query) -> bool:
+    """Ask a cell, and record its summary or the outage. Returns whether the cell answered."""
+    if cell not in sites.cells:
+        return False
+    name = record_name(sites.cells[cell].number)
+    if confirmed := await CONFIRMED.get(agent, name):
+        query = replace(query, digest=confirmed.digest)
+    try:
+        report = await sites.call(cell, EXCHANGE, query, Report, CALL_S * (1 if query.fresh else 2))
+        if report.summary or not confirmed:
+            unpack(report.summary)
+    except LucError as error:
+        why = one_line(error.message.removeprefix(f"the site {cell} is unreachable: "))[:300]
+        await OUTAGES.update(agent, name, lambda old: Outage(cell, old.failed_s if old else unix_s(), why))
+        return False
+    heard_s, digest = unix_s() - report.age_s, digest_of(report.summary) if report.summary else query.digest
+    if report.summary:
+        await SUMMARIES.update(agent, name, lambda _: Received(report.summary, heard_s))
+    await CONFIRMED.update(agent, name, lambda _: Confirmed(digest, heard_s))
+    await OUTAGES.delete(agent, name)
+    for entry in report.entries:
+        try:
+            await learn(sites, cell, entry)
+        except LucError as error:
+            log.warning("ignored a directory entry from %s: %s", cell, error)
+    return True
+
+
+def query_of(sites: Sites, lost: Iterable[str] = (), *, fresh: bool = False) -> Query:
+    known = sum(1 << number for number in {*sites.directory.numbers.values(), *sites.directory.removed})
+    return Query(known.to_bytes(32), {name: sites.cells[name].version for name in lost}, fresh)
+
+
+async def contact_all(agent: AgentContext, sites: Sites) -> None:
+    """For a waiting user. Cells whose turn does not come in time keep their stored state."""
+    waiting, query, until_s = sites.others, query_of(sites, fresh=True), now_s() + CALL_S
+
+    async def work() -> None:
+        while waiting and now_s() < until_s:
+            await contact(agent, sites, waiting.pop(), query)
+
+    await asyncio.gather(*(work() for _ in range(CALLS_MAX)))
+
+
+class SiteExchange(Controller):
+    """Every host answers other cells. Of the hosts with the CA key, the lease holder asks."""
+
+    name = "site-exchange"
+    period_s = PERIOD_S
+    lease = EXCHANGER.prefix
+
+    def __init__(self, agent: AgentContext, sites: Sites) -> None:
+        super().__init__()
+        self._agent, self._sites = agent, sites
+        self._last = ""
+        self._ranges_revision = -1
+        self._lost: set[str] = set()
+        self._summary, self._packed = Summary(), b""
+        self._summarised_s = self._changed_s = -inf
+        self._summarising = asyncio.Lock()
+        self._rows, self._listed_s, self._listing = b"", -inf, asyncio.Lock()
+        self._visits: dict[str, asyncio.Task[None]] = {}
+        sites.answer(EXCHANGE, Query, self._report)
+        sites.answer(INTRODUCE, Entry, self._introduced)
+
+    @property
+    def enabled(self) -> bool:
+        return self._sites.federated and authority_key(self._agent.config).exists()
+
+    async def step(self) -> None:
+        sites = self._sites
+        try:
+            await publish(self._agent, sites.cells[sites.name])
+            await sites.refresh()
+            await self.record_ranges()
+        except Exception:  # not after a cancellation, which these tasks would outlive
+            self._start_visits()
+            raise
+        self._start_visits()
+
+    def _start_visits(self) -> None:
+        # Each cell starts after its own name, which spreads the requests evenly.
+        last = self._last or self._sites.name
+        self._visits = {cell: task for cell, task in self._visits.items() if not task.done()}
+        for cell in sorted(self._sites.others, key=lambda name: name <= last)[:CELLS_PER_PERIOD]:
+            self._last = cell
+            if cell not in self._visits:
+                self._visits[cell] = self.spawn(self._visit(cell))
+
+    async def record_ranges(self) -> None:
+        """Once for each change of the directory."""
+        if self._ranges_revision != (revision := self._sites.directory.revision):
+            await OTHER_SITES.update(self._agent, "", lambda _: ranges_of(self._sites))
+            self._ranges_revision = revision
+
+    async def settle(self) -> None:
+        """Wait for the exchanges under way. A step does not wait, so that a cut does not cost the lease."""
+        await asyncio.gather(*self._visits.values())
+
+    async def _visit(self, cell: str) -> None:
+        lost = sorted(self._lost & self._sites.cells.keys())
+        query = query_of(self._sites, rng().sample(lost, min(len(lost), ENTRIES_MAX)))
+        with suppress(Unreachable):
+            if not await contact(self._agent, self._sites, cell, query):
+                self._lost.add(cell)
+                return
+            self._lost.discard(cell)
+            for hook in self._sites.on_contact:
+                await hook(cell)
+
+    async def _introduced(self, peer: str, entry: Entry) -> None:
+        if entry.cell.name not in self._sites.cells:
+            await learn(self._sites, peer, entry)
+
+    async def _current_rows(self) -> Report:
+        async with self._listing:
+            if now_s() >= self._listed_s + FRESH_AGE_S:
+                self._rows, self._listed_s = pack(await summarise(self._agent, rows_only=True)), now_s()
+        return Report(self._rows)
+
+    async def _report(self, _peer: str, query: Query) -> Report:
+        if query.rows_only:
+            return await self._current_rows()
+        sites, known = self._sites, int.from_bytes(query.known)
+        async with self._summarising:
+            if now_s() >= self._summarised_s + (FRESH_AGE_S if query.fresh else SUMMARY_AGE_S):
+                outdated = query.fresh or now_s() >= self._changed_s + LOADS_AGE_S
+                summary = await summarise(self._agent, None if outdated else self._summary)
+                if summary is not self._summary:
+                    self._summary, self._packed, self._changed_s = summary, pack(summary), now_s()
+                self._summarised_s = now_s()
+        news = [
+            sites.entries[name]
+            for name, cell in sites.cells.items()
+            if cell.version > query.lost.get(name, inf)
+            or (not known >> cell.number & 1 and sites.primary in (sites.name, name))
+        ]
+        packed = b"" if query.digest == digest_of(self._packed) else self._packed
+        return Report(packed, now_s() - self._summarised_s, tuple(news[:ENTRIES_MAX]))

@@ -1,0 +1,183 @@
+"""What each cell checks before a hand-over changes anything."""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.access.owners.admission import admitted
+from lucos.access.owners.stock import images_in, sizes_of
+from lucos.access.quotas.amounts import of_vms
+from lucos.actors.crossing import DescribeVm, VmDescribed
+from lucos.actors.ports import HYPERVISOR
+from lucos.common.errors import Busy, Refused, UnknownObject, from_wire
+from lucos.control import backup_targets as backups
+from lucos.control.components import AgentComponents
+from lucos.control.queries.trackers import SURVEY_TIMEOUT_S, survey_of
+from lucos.environments.accounts import ACCOUNTS
+from lucos.environments.backups.schedules import duties
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.durability import has_kept_disks, volumes_of
+from lucos.environments.name_lookup import known_vms, unknown, ve_of
+from lucos.environments.near.relocation import BUSY_MAX
+from lucos.environments.records.moves import MOVES
+from lucos.environments.records.spans import SPANS, check_movable, described, shared_with
+from lucos.environments.records.ves import VES
+from lucos.environments.vefile.pending import pending_changes
+from lucos.model import Resources, VeState, VmSpec
+from lucos.model.migration_cost import MoveCost, pool_shortage
+from lucos.model.vm.counted import shortage
+from lucos.model.vm.features import lacked_feature
+from lucos.resources.messages import HOST, MigrateToSite, Snapshot, TakeSnapshot
+from lucos.resources.repair_problem import POLICY, holding
+from lucos.sites.handover.messages import Offer
+from lucos.sites.handover.protocol import unfinished
+from lucos.volumes.records import VOLUMES
+
+HOSTS_TRIED_MAX = 3
+
+
+async def own_snapshot(agent: AgentComponents) -> Snapshot:
+    snapshot = await agent.runtime.ask(HOST, TakeSnapshot, SURVEY_TIMEOUT_S)
+    assert isinstance(snapshot, Snapshot)
+    return snapshot
+
+
+async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -> Offer:
+    """On the VM's host. Raises if the VM must stay."""
+    vm, name = request.vm, ve_of(request.vm)
+    if move := await MOVES.get(agent, vm):
+        raise unfinished(move)
+    span, part = await SPANS.get(agent, name), await VES.get(agent, name)
+    if not (span and part) or peer not in span.members or peer == agent.sites.name:
+        raise Refused(f"{peer} is not another site of {name}", hint=f"luc ve add-site {name} {peer}")
+    check_movable(span.ve, vm)
+    spec = next((each for each in part.on if each.id == vm), None)
+    instance = next((each for each in (await own_snapshot(agent)).instances if each.spec.id == vm), None)
+    if not (spec and instance) or part.state is not VeState.RUNNING:
+        raise Refused(f"{vm} does not run on {agent.node}, or is about to stop", hint="see luc ps")
+    if pending := pending_changes(instance.spec, spec):  # the other site builds the VM from its record
+        hint = f"luc reboot {vm} applies the change; or edit it back"
+        raise Refused(f"{vm} cannot leave its site with a pending change of {pending[0].field}", hint=hint)
+    if described(spec) != described(span.spec(vm)):
+        hint = f"luc ve add-site {name} {peer} updates the other sites"
+        raise Refused(f"{vm} has changed since its other sites recorded it", hint=hint)
+    answer = await agent.runtime.ask(HYPERVISOR, partial(DescribeVm, vm=vm), ACTION_TIMEOUT_S)
+    assert isinstance(answer, VmDescribed)
+    if answer.machine is None:
+        raise from_wire(answer.kind, answer.error)
+    place, load = (request.site.lower(), request.host), (instance.demand.cpu_pct, instance.disk_mib)
+    key, backed_up = secrets.token_hex(16), await _is_backed_up(agent, spec)
+    return Offer(
+        vm,
+        key,
+        span.id,
+        span.revision,
+        answer.machine,
+        *place,
+        *load,
+        request.overbook,
+        backed_up,
+        bool(request.by),
+    )
+
+
+async def _is_backed_up(agent: AgentComponents, spec: VmSpec) -> bool:
+    """Whether a schedule of this site would back the VM up. Each site has its own targets and schedules."""
+    part = await VES.get(agent, spec.ve)
+    if not (part and has_kept_disks(spec)):
+        return False
+    targets = [each.record for each in await backups.targets(agent)]
+    found = duties([replace(part, vms=(spec,))], targets, await backups.tag_schedules(agent), ())
+    return any(duty.state.name == part.name and not duty.state.error for duty in found)
+
+
+async def hosts_for(agent: AgentComponents, peer: str, offer: Offer) -> list[str]:
+    """The hosts to try, best first. Each host checks its capacity and the rules again."""
+    span, here = await shared_with(agent, ve_of(offer.vm), offer.span_id, peer), agent.sites.name
+    spec = offer.machine.fit(span.spec(offer.vm))
+    if move := await MOVES.get(agent, spec.id):
+        raise unfinished(move)
+    if offer.backed_up and not await _is_backed_up(agent, spec):
+        hint = f"in {here}, run luc backup target add, and luc backup schedule add for a tag's schedule"
+        raise Refused(f"{peer} backs up {spec.id} on a schedule, and {here} would not", hint=hint)
+    for image in sorted(images_in([spec])):
+        try:
+            await agent.check_image(image)
+        except UnknownObject:
+            hint = f"luc --site {here} image pull {peer}/{image}"
+            raise Refused(f"{here} lacks the image {image} of {spec.id}", hint=hint) from None
+    survey = await survey_of(agent)
+    if spec.id in known_vms(survey):
+        raise Refused(f"{here} has a VM {spec.id} already", hint="luc ps lists the VMs of all sites")
+    hosts = {name: s for name, s in survey.snapshots.items() if (s.node.site.lower() or here) == offer.site}
+    if offer.host:
+        if offer.host not in survey.snapshots:
+            raise unknown(f"reachable host of {here}", offer.host, survey.snapshots)
+        hosts = {offer.host: survey.snapshots[offer.host]}
+    objections = {name: _objection(host, spec, offer) for name, host in sorted(hosts.items())}
+    if all(objections.values()):
+        why = "; ".join([*objections.values()][:HOSTS_TRIED_MAX]) or "none answers"
+        raise Refused(f"no host of {offer.site} takes {spec.id}: {why}", hint="luc host ls shows the hosts")
+    urgent = offer.overbook or offer.by_user
+    takers = [n for n, why in objections.items() if not why and (urgent or hosts[n].busy < BUSY_MAX)]
+    if not takers:
+        raise Busy(f"the hosts of {offer.site} are busy with other migrations")
+
+    leftovers = await leftovers_of(agent, spec, span.id)
+
+    def rank(name: str) -> tuple[int, bool, int, float]:
+        fellows = sum(each.spec.ve == spec.ve for each in hosts[name].instances) if spec.constraints else 0
+        return fellows, name not in leftovers, hosts[name].busy, -_free(hosts[name]).cpu_pct
+
+    return sorted(takers, key=rank)[:HOSTS_TRIED_MAX]
+
+
+async def leftovers_of(agent: AgentComponents, spec: VmSpec, span_id: str) -> dict[str, dict[str, str]]:
+    """The `Arrival.leftovers` of each host that has any."""
+    found: dict[str, dict[str, str]] = {}
+    for volume in volumes_of([spec]):
+        if lineage := await VOLUMES.get(agent, f"{volume}/"):
+            for host, disk in lineage.leftovers(span_id).items():
+                found.setdefault(host, {})[volume] = disk
+    return found
+
+
+def _free(host: Snapshot) -> Resources:
+    return host.node.capacity - host.reserved - holding(host.instances)
+
+
+def _objection(host: Snapshot, spec: VmSpec, offer: Offer) -> str:
+    node, free = host.node, _free(host)
+    if refusal := node.refusal(spec.ve):
+        return refusal
+    if node.draining or not node.online:
+        return f"{node.name} is {'draining' if node.draining else 'in standby'}"
+    crowded = host.violation or free.cpu_pct - offer.cpu_pct < POLICY.packing * node.capacity.cpu_pct
+    lacking = (
+        node.platform.lacks(
+            spec.cpu_model, spec.machine, offer.machine.processor, spec.lan_names, spec.vendor
+        )
+        or lacked_feature(node.platform, spec, moves=True)
+        or "memory" * (free.memory_mib < spec.plain_mib)
+        or shortage(spec.counted, node.free_counted(host.instances))
+        or pool_shortage(node, spec, {spec.pool_of(): offer.disk_mib})
+        or "drive space"
+        * (spec.pool_of() not in spec.pools and node.drive_room_mib < MoveCost(0.0, offer.disk_mib).drive_mib)
+        or "CPU" * bool(crowded and not offer.overbook)
+    )
+    return lacking and f"{node.name} lacks {lacking}"
+
+
+async def quota_for(agent: AgentComponents, peer: str, offer: Offer) -> AbstractAsyncContextManager[None]:
+    """Reserves the VM's resources in this site's share of its owner's quota."""
+    span = await shared_with(agent, ve_of(offer.vm), offer.span_id, peer)
+    spec, part = span.spec(offer.vm), await VES.get(agent, span.ve.name)
+    account = await ACCOUNTS.get(agent, part.owner) if part and part.owner else None
+    if account is None or spec.ve not in account.names:
+        return nullcontext()
+    amounts = of_vms([spec], (await sizes_of(agent, images_in([spec]))).__getitem__)
+    return admitted(agent, account.owner, {spec.ve, *(disk.kept for disk in spec.disks)}, amounts)

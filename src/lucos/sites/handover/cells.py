@@ -1,0 +1,189 @@
+"""The steps of the hand-over, on an agent's registry, trackers and site link."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.actors import Message
+from lucos.actors.crossing import Arrival, ContinueVm, SendVm
+from lucos.actors.ports import HYPERVISOR, Performed
+from lucos.common.clock import now_s
+from lucos.common.errors import LucError, Refused, UnknownObject, from_wire
+from lucos.common.plain import one_line
+from lucos.control.components import AgentComponents
+from lucos.control.federation.link import read_message
+from lucos.control.federation.service import CALL_S, REQUEST_S
+from lucos.control.streams import ByteStream
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.handover import ApplyMove, BootArrival
+from lucos.environments.name_lookup import ve_of
+from lucos.environments.records.moves import MOVES, Move
+from lucos.environments.records.spans import SPANS, begin_move, end_move
+from lucos.environments.records.ves import VES
+from lucos.model import Kill
+from lucos.networks.messages import NETWORKS, Departed
+from lucos.registry.client import update
+from lucos.resources.messages import HANDOVER, HOST, Execute
+from lucos.sites.handover.admission import leftovers_of
+from lucos.sites.handover.messages import IS_OPEN, OFFER, TELL, Accepted, Decision, Inquiry, Offer
+from lucos.sites.spans.parts import ask_tracker
+from lucos.volumes.handover import Handover
+from lucos.volumes.lineage import Lineage
+from lucos.volumes.records import key_of
+
+WARM_S = REQUEST_S / 4
+"""How often the source renews the connection that waits for its decision."""
+WARM_ANSWER_S = 2.0
+
+
+async def performed(agent: AgentComponents, to: str, question: Callable[[int], Message]) -> Performed:
+    answer = await agent.runtime.ask(to, question, ACTION_TIMEOUT_S)
+    assert isinstance(answer, Performed)
+    if not answer.ok:
+        raise from_wire(answer.kind, answer.error)
+    return answer
+
+
+class AgentCell:
+    """A `protocol.Cell`."""
+
+    def __init__(self, agent: AgentComponents, vm: str) -> None:
+        self._agent, self._vm = agent, vm
+
+    async def change_move(self, change: Callable[[Move | None], Move | None]) -> Move | None:
+        return await MOVES.update(self._agent, self._vm, change)
+
+    async def change_handover(self, change: Callable[[Handover | None], Handover | None]) -> Handover | None:
+        def changed(lineage: Lineage | None) -> Lineage | None:
+            if lineage is None and change(None):
+                hint = f"luc stop {self._vm} and luc start {self._vm} record the disk"
+                raise Refused(f"an earlier release started {self._vm}, whose disk has no record", hint=hint)
+            return lineage and replace(lineage, handover=change(lineage.handover))
+
+        lineage = await update(self._agent, key_of(self._vm), Lineage, changed)
+        return lineage.handover if lineage else None
+
+    async def update_part(self, move: Move) -> None:
+        await ask_tracker(self._agent, partial(ApplyMove, move=move))
+
+    async def unlock(self, move: Move) -> None:
+        await end_move(self._agent, move.vm)
+
+    async def is_peer_lost(self, move: Move) -> bool:
+        span = await SPANS.get(self._agent, ve_of(move.vm))
+        return move.peer not in span.members if span else move.applied
+
+    async def tell(self, move: Move, given: bool) -> None:
+        await self._tell(move.peer, Decision(move.vm, move.key, given, wait=move.owner is not None))
+
+    async def _tell(self, peer: str, decision: Decision) -> str:
+        return await self._agent.sites.call(peer, TELL, decision, str)
+
+    async def is_open_at_source(self, move: Move) -> bool:
+        return await self._agent.sites.call(move.peer, IS_OPEN, Inquiry(move.vm, move.key), bool)
+
+    async def run_guest(self, move: Move) -> None:
+        await performed(self._agent, HYPERVISOR, partial(ContinueVm, vm=move.vm, key=move.key))
+
+    async def release(self, move: Move) -> None:
+        try:
+            with suppress(UnknownObject):
+                await self.run_guest(move)
+        except Refused:
+            if not (move.incoming and await self.is_peer_lost(move)):
+                raise
+            await self.kill(move)  # a faulty source has committed an incomplete transfer
+
+    async def release_if_complete(self, move: Move) -> bool:
+        try:
+            await self.run_guest(move)
+        except (UnknownObject, Refused):
+            return False
+        return True
+
+    async def kill(self, move: Move) -> None:
+        part = await VES.get(self._agent, ve_of(move.vm))
+        if move.incoming and part and any(vm.id == move.vm for vm in part.vms):
+            return  # the peer has offered a VM that this cell owns
+        cause = (
+            f"this copy is not needed: the VM {'stays in' if move.incoming else 'migrated to'} {move.peer}"
+        )
+        order = partial(Execute, action=Kill(move.vm, move.host), cause=cause)
+        with suppress(UnknownObject):
+            await performed(self._agent, HOST, order)
+
+
+class TargetCell(AgentCell):
+    def __init__(self, agent: AgentComponents, offer: Offer) -> None:
+        super().__init__(agent, offer.vm)
+        self._offer = offer
+
+    async def boot_held(self, move: Move) -> None:
+        offer = self._offer
+        span = await begin_move(self._agent, move.vm, offer.span_id, offer.revision, move.peer)
+        spec = offer.machine.fit(span.spec(move.vm))
+        leftovers = await leftovers_of(self._agent, spec, span.id)
+        arrival = Arrival(move.key, move.peer, offer.machine, leftovers.get(move.host, {}))
+        await ask_tracker(self._agent, lambda c: BootArrival(c, spec, arrival, offer.overbook))
+
+
+class SourceCell(AgentCell):
+    """One attempt. `trouble` is the target's answer to the commit, once the target has answered."""
+
+    def __init__(self, agent: AgentComponents, offer: Offer, on_start: Callable[[], None]) -> None:
+        super().__init__(agent, offer.vm)
+        self._offer, self._on_start = offer, on_start
+        self._warm: ByteStream | None = None
+        self._paused_s = 0.0
+        self.host = ""
+        self.given = False
+        self.trouble: str | None = None
+        self.downtime_ms = 0.0
+
+    async def offer(self, move: Move) -> None:
+        await begin_move(self._agent, move.vm, self._offer.span_id, self._offer.revision, move.peer)
+        self.host = (await self._agent.sites.call(move.peer, OFFER, self._offer, Accepted, REQUEST_S)).host
+
+    async def send(self, move: Move) -> None:
+        self._on_start()
+        warming = asyncio.create_task(self._keep_warm(move.peer))
+        order = partial(SendVm, vm=move.vm, key=move.key, cell=move.peer, host=self.host)
+        try:
+            sent = await performed(self._agent, HOST, partial(order, automatic=not self._offer.by_user))
+        finally:
+            warming.cancel()
+        self._paused_s = now_s() - sent.downtime_ms / 1000
+
+    async def _keep_warm(self, peer: str) -> None:
+        """Connect in advance: a handshake would add three round trips to the guest's pause."""
+        while True:
+            with suppress(LucError, TimeoutError):
+                async with asyncio.timeout(CALL_S):
+                    await self.replace_connection(await self._agent.sites.open(peer, TELL))
+            await asyncio.sleep(WARM_S)
+
+    async def replace_connection(self, stream: ByteStream | None) -> None:
+        old, self._warm = self._warm, stream
+        if old:
+            await old.close()
+
+    async def _tell(self, peer: str, decision: Decision) -> str:
+        if decision.wait:
+            return await super()._tell(peer, decision)
+        self.given, trouble = True, None
+        self._agent.runtime.deliver(NETWORKS, Departed(self._vm), HANDOVER)
+        if self._warm:
+            with suppress(LucError, TimeoutError):
+                async with asyncio.timeout(WARM_ANSWER_S):
+                    await self._warm.write(msgspec.json.encode(decision))
+                    await self._warm.finish()
+                    trouble = await read_message(self._warm, str)
+        self.trouble = one_line(await super()._tell(peer, decision) if trouble is None else trouble)[:300]
+        self.downtime_ms = 1000 * (now_s() - self._paused_s)
+        return self.trouble

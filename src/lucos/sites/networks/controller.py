@@ -1,0 +1,310 @@
+"""Connects this host to the hosts of other cells in its spanning networks.
+
+Only a cell's answer removes a peer. A cut, a lost quorum or a stopped agent leaves the tunnels as they are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Annotated, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.actors import Message, node_of
+from lucos.api.answers import Finding, Status
+from lucos.common.atomic_files import write_durably
+from lucos.common.backoff import Backoff
+from lucos.common.clock import now_s, rng, unix_s
+from lucos.common.errors import Busy, LucError
+from lucos.common.plain import counted
+from lucos.control.agent import AgentContext
+from lucos.control.controller import Controller
+from lucos.control.federation.link import LINK_OFFSET
+from lucos.control.federation.service import Sites
+from lucos.environments.records.spans import SPANS
+from lucos.environments.records.ves import VES
+from lucos.model.host_port import at_port
+from lucos.networks.encryption import Keys
+from lucos.networks.messages import NETWORKS
+from lucos.networks.spanning import PRESENCE, SITE_NETWORKS, ListedHost, LocalNetworks, Presence
+from lucos.registry.client import ask, in_batches
+from lucos.sites.networks.hooks import ReadSpans
+from lucos.sites.networks.peers import Grant, Known, Peers, Update, grant_of
+
+HOSTS, UPDATE = "networks.hosts", "networks.update"
+PERIOD_S = 10.0
+LIST_S, LIST_MIN_S = 20.0, 0.5
+RETRIES = Backoff(1.0, 8.0)
+HOSTS_MAX = 4096
+CALLS_PER_CELL_MAX = 16
+SESSION_S = 180.0
+"""WireGuard rejects older session keys. Keepalives renew them after two minutes."""
+
+
+class Tunnels(Protocol):
+    keys: Keys
+
+    def wake(self) -> None: ...
+
+    async def handshakes(self) -> dict[bytes, float]: ...
+
+
+class Listing(msgspec.Struct, frozen=True):
+    """`hosts` is None if the request had their `digest`."""
+
+    digest: bytes
+    hosts: Annotated[tuple[ListedHost, ...], msgspec.Meta(max_length=HOSTS_MAX)] | None
+
+
+class _Cell:
+    """The work for one other cell. `told` has the last `Peers.news_for` of each host. All by address."""
+
+    def __init__(self) -> None:
+        self.relist = asyncio.Event()
+        self.calls = asyncio.Semaphore(CALLS_PER_CELL_MAX)
+        self.told: dict[str, object] = {}
+        self.telling: set[str] = set()
+        self.errors: dict[str, str] = {}
+
+
+class SiteNetworks(Controller):
+    name = SITE_NETWORKS
+    period_s = PERIOD_S
+
+    def __init__(self, agent: AgentContext, sites: Sites, tunnels: Tunnels) -> None:
+        super().__init__()
+        self._agent, self._sites, self._tunnels = agent, sites, tunnels
+        self._file = Path(agent.config.agent.socket).with_name("foreign-peers.json")
+        known = Known(b"")
+        with suppress(OSError, msgspec.MsgspecError):
+            known = msgspec.json.decode(self._file.read_bytes(), type=Known)
+        self._peers = Peers(tunnels.keys, known)
+        self._known = self._peers.known
+        self._saved = msgspec.json.encode(self._known)
+        self._local: LocalNetworks | None = None
+        self._sent = self._peers.networks()
+        self._presence: dict[str, ListedHost] | None = None
+        self._versions: dict[int, int] = {}
+        self._cells: dict[str, _Cell] = {}
+
+    def start(self) -> None:
+        super().start()
+        self._agent.runtime.register_port(SITE_NETWORKS, self._receive)
+        self._sites.answer(HOSTS, bytes, self._list_hosts)
+        self._sites.answer(UPDATE, Update, self._answer)
+
+    def _receive(self, message: Message, sender: str) -> None:
+        if isinstance(message, ReadSpans):
+            self._versions = {}
+            self.wake()
+        elif isinstance(message, LocalNetworks) and node_of(sender) == self._agent.node:
+            before, self._local = self._local, message
+            if message != before:
+                self._peers.own = message.reports
+                self._apply()
+                same = before and replace(before, reports=message.reports) == message
+                if not same or self._peers.presence() != self._presence:
+                    self.wake()
+
+    # --- this cell's records ------------------------------------------------------------------------------
+
+    async def step(self) -> None:
+        self.period_s = RETRIES.first_s
+        if self._sites.federated or self._known.grants or self._tunnels.keys.foreign:
+            self._agent.runtime.deliver(NETWORKS, self._sent, SITE_NETWORKS)  # the tracker may have restarted
+            self._apply()
+        if self._sites.federated and self._local:
+            self._known.grants = await self._read_grants(self._local)
+            self._apply()
+            await self._write_presence()
+            self.period_s = PERIOD_S
+
+    async def _read_grants(self, local: LocalNetworks) -> dict[int, Grant]:
+        names = {*local.ves.values(), *(grant.ve for grant in self._known.grants.values())} - {""}
+        versions, grants = dict[str, int](), {}
+        for batch in in_batches([*map(SPANS.key, sorted(names))], exact=True, keys_only=True):
+            reply = await ask(self._agent, batch)
+            versions |= {SPANS.name(record.key): record.version for record in reply.records}
+        for number, ve in local.ves.items():
+            grant = self._known.grants.get(number)
+            if (name := ve or (grant.ve if grant else "")) not in versions:
+                continue
+            if grant is None or self._versions.get(number) != versions[name]:
+                span = await SPANS.get(self._agent, name)
+                grant = grant_of(span, self._sites.name, number) if span else None
+            if grant:
+                cells = {cell: slot for cell, slot in grant.cells.items() if cell in self._sites.cells}
+                part = await VES.get(self._agent, name) if number in local.contested else None
+                owned = {vm.interface.mac for vm in part.vms if vm.interface} if part else grant.vms.keys()
+                grants[number] = replace(grant, cells=cells, elsewhere=frozenset(grant.vms.keys() - owned))
+        # A grant without a cell that the directory lacks is read again, as the directory may be behind.
+        whole = {n: grant for n, grant in grants.items() if len(grant.cells) == grant.slot.cells - 1}
+        self._versions = {number: versions[grant.ve] for number, grant in whole.items()}
+        return grants
+
+    async def _write_presence(self) -> None:
+        """Write first and list then, so that of two new hosts at least one finds the other."""
+        presence = {} if self._tunnels.keys.relay else self._peers.presence()
+        if presence or presence != self._presence:
+            await PRESENCE.update(
+                self._agent, self._agent.node, lambda _: Presence(presence) if presence else None
+            )
+        before, self._presence = self._presence or {}, presence
+        for name in sorted({*presence, *self._known.listed}):
+            if name not in self._cells:
+                self._cells[name] = _Cell()
+                self.spawn(self._follow(name))
+            elif name in presence and presence[name] != before.get(name):
+                self._cells[name].relist.set()
+
+    async def _list_hosts(self, cell: str, known_digest: bytes) -> Listing:
+        present = {member.node: member.present for member in self._agent.members()}
+        hosts = tuple(
+            replace(host, present=present.get(PRESENCE.name(record.key), not self._agent.whole))
+            for record in await PRESENCE.records(self._agent)
+            if (host := PRESENCE.value(record).cells.get(cell))
+        )[:HOSTS_MAX]
+        digest = sha256(msgspec.json.encode(hosts)).digest()
+        return Listing(digest, None if digest == known_digest else hosts)
+
+    # --- other cells --------------------------------------------------------------------------------------
+
+    async def _follow(self, name: str) -> None:
+        """Keep the list of a cell's hosts current, while this host shares a network with the cell."""
+        cell, digest, retry_s = self._cells[name], b"", 0.0
+        try:
+            while name in (self._presence or ()):
+                cell.relist.clear()
+                try:
+                    listing = await self._sites.call(name, HOSTS, digest, Listing)
+                except LucError as error:
+                    self._peers.unreachable[name], retry_s = error.message, RETRIES.after(retry_s)
+                else:
+                    digest, retry_s = listing.digest, 0.0
+                    self._peers.unreachable.pop(name, None)
+                    if listing.hosts is not None:
+                        self._peers.set_listed(name, listing.hosts)
+                        cell.told = {at: cell.told[at] for at in self._known.listed[name] if at in cell.told}
+                self._apply()
+                await asyncio.sleep(LIST_MIN_S)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(retry_s or LIST_S * rng().uniform(0.75, 1.0)):
+                        await cell.relist.wait()
+            self._peers.forget(name)
+            self._apply()
+        finally:
+            del self._cells[name]
+
+    def _is_due(self, name: str, cell: _Cell, address: str) -> bool:
+        news = self._peers.news_for(name, address)
+        return news is not None and (news != cell.told.get(address) or not self._peers.peer(name, address))
+
+    async def _tell(self, name: str, cell: _Cell, address: str) -> None:
+        retry_s = 0.0
+        try:
+            while True:
+                try:
+                    async with cell.calls:
+                        if self._cells.get(name) is not cell or not self._is_due(name, cell, address):
+                            return
+                        cell.told[address] = self._peers.news_for(name, address)
+                        await self._exchange(name, self._known.listed[name][address])
+                except LucError as error:
+                    cell.told.pop(address, None)
+                    cell.errors[address] = error.message
+                    await asyncio.sleep(retry_s := RETRIES.after(retry_s))
+        finally:
+            cell.telling.remove(address)
+            cell.errors.pop(address, None)
+
+    async def _exchange(self, name: str, host: ListedHost) -> None:
+        request = self._peers.request(name, host, now_s())
+        where = at_port(host.address, host.port + LINK_OFFSET)
+        answer = await self._sites.call(name, UPDATE, request, Update, address=where)
+        self._peers.answered(name, host.address, request, answer, now_s())
+        self._tunnels.keys.moved(host.address, self._agent.members())
+        self._apply()
+        if any(local.address == host.address for local in self._tunnels.keys.hosts.values()):
+            raise Busy("a host of this site has the same address")
+        if request.reports and answer.reports is None:
+            raise Busy("it has not yet reached this host in turn")
+
+    async def _answer(self, name: str, request: Update) -> Update:
+        if self._local is None:
+            raise Busy("its agent is starting")
+        answer, address = self._peers.answer(name, request, now_s()), request.offer.host.address
+        if cell := self._cells.get(name):
+            if answer.reports is None:
+                cell.relist.set()
+            elif self._is_due(name, cell, address):  # the peer no longer has what it was told
+                cell.told.pop(address, None)
+        if answer.reports is not None:
+            self._apply()
+        return answer
+
+    def _apply(self) -> None:
+        """Pass the state on to WireGuard, to the tracker, and to the peers."""
+        if self._local is None or not self.running:
+            return
+        if (tunnels := self._peers.tunnels()) != self._tunnels.keys.foreign:
+            self._tunnels.keys.set_foreign(tunnels)
+            self._tunnels.wake()
+        if (networks := self._peers.networks()) != self._sent:
+            self._sent = networks
+            self._agent.runtime.deliver(NETWORKS, networks, SITE_NETWORKS)
+        for name, cell in self._cells.items():
+            for address in self._known.listed.get(name, ()):
+                if address not in cell.telling and self._is_due(name, cell, address):
+                    cell.telling.add(address)
+                    self.spawn(self._tell(name, cell, address))
+        if (state := msgspec.json.encode(self._known)) != self._saved:
+            with suppress(OSError):  # the key exchange reports a full /run
+                write_durably(self._file, state)
+                self._saved = state
+
+    # --- luc doctor ---------------------------------------------------------------------------------------
+
+    async def findings(self) -> list[Finding]:
+        handshakes_s: dict[bytes, float] = {}
+        if self._sent.hosts:
+            with suppress(LucError):
+                handshakes_s = await self._tunnels.handshakes()
+        return [Finding(self._agent.node, "encryption", *found) for found in self._judged(handshakes_s)]
+
+    def _judged(self, handshakes_s: dict[bytes, float]) -> Iterator[tuple[Status, str, str]]:
+        keys = self._tunnels.keys
+        admitted = keys.admitted()
+        if keys.relay and self._known.grants:
+            text = "VMs do not reach autonomous sites, as this host is behind NAT"
+            yield Status.ERROR, text, "luc migrate moves the VMs of spanning VEs to another host"
+        for name, cell in self._cells.items():
+            if error := self._peers.unreachable.get(name):
+                yield Status.WARNING, f"VMs may not reach {name}: {error}", "luc site ls"
+                continue
+            working = []
+            for at, host in self._known.listed.get(name, {}).items():
+                fault = f"VMs may not reach the host {at} of {name}"
+                if at in cell.errors and host.present:
+                    fix = f"open {host.port + LINK_OFFSET}/tcp between all hosts of both sites"
+                    yield Status.ERROR, f"{fault}: {cell.errors[at]}", fix
+                elif not (host.present and at in keys.foreign and keys.foreign[at].networks):
+                    continue
+                elif at not in admitted:
+                    fix = "give the hosts of both sites different addresses"
+                    yield Status.ERROR, f"{fault}: a host of this site has the same address", fix
+                elif unix_s() > handshakes_s.get(host.public_key, 0.0) + SESSION_S:
+                    fix = f"open {host.port}/udp between all hosts of both sites"
+                    yield Status.ERROR, f"{fault}: WireGuard gets no answer", fix
+                else:
+                    working.append(at)
+            if working:
+                yield (
+                    Status.OK,
+                    f"the traffic of VMs is encrypted to {counted(len(working), 'host')} of {name}",
+                    "",
+                )

@@ -1,0 +1,59 @@
+"""Operations on sites."""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec.structs import replace
+
+from lucos.api import requests
+from lucos.api.answers import SiteRow
+from lucos.cluster.authorities import parse_authorities
+from lucos.cluster.join.client import read_place
+from lucos.cluster.join.token import read_token
+from lucos.common.clock import unix_s
+from lucos.common.errors import Refused
+from lucos.control.context import Context, Permission
+from lucos.control.federation.summary import State, last_known
+from lucos.control.table import operation
+from lucos.sites import admission
+from lucos.sites.copies.lag import aged
+from lucos.sites.copies.records import STANDBYS
+from lucos.sites.exchange import contact_all, summarise
+
+
+@operation(requests.SiteJoin, needs=Permission.GOVERN, recorded=False, local=True, always_audited=True)
+async def site_join(context: Context, request: requests.SiteJoin) -> list[str]:
+    agent, place, token = context.agent, read_place(request.address), read_token(request.token)
+    await agent.sites.refresh()
+    known = (parse_authorities(agent.sites.cells[name].ca.encode()) for name in agent.sites.others)
+    if agent.sites.federated and not any(each.has_or_had(token.authority) for each in known):
+        raise Refused(
+            f"{agent.sites.name} is a site of another cluster than the one that the token invites to",
+            hint="luc site ls lists the sites of its cluster",
+        )
+    return await admission.join(
+        agent, agent.sites, lambda proposal: asyncio.to_thread(admission.send, place, token, proposal)
+    )
+
+
+@operation(requests.SiteLs, needs=Permission.LOOK)
+async def site_ls(context: Context, request: requests.SiteLs) -> list[SiteRow]:
+    agent, sites = context.agent, context.agent.sites
+    own = None if request.others else await summarise(agent)
+    await sites.refresh()
+    if not request.cached:
+        await contact_all(agent, sites)
+    states, rows = await last_known(agent), []
+    if own:
+        states[sites.name] = State(own, unix_s())
+    for cell, state in states.items():
+        age_s = round(max(unix_s() - state.heard_s, 0.0), 1) if state.summary else None
+        primary = sites.federated and cell == sites.primary
+        for row in (state.summary and state.summary.sites) or [SiteRow(cell)]:
+            name = row.name or cell
+            rows.append(
+                replace(row, name=name, registry=cell, primary=primary, age_s=age_s, error=state.error)
+            )
+    held = await STANDBYS.values(agent) if any(row.error for row in rows) else []
+    return sorted((aged(row, held) for row in rows), key=lambda row: (row.registry, row.name))

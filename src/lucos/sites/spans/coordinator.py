@@ -1,0 +1,213 @@
+"""The steps that all changes of a whole VE share.
+
+1. Read which VMs each member owns.
+2. Record a new revision as pending in each member, if the member is still as read. This blocks hand-overs,
+   and the remaining steps of any concurrent change.
+3. Change the parts.
+4. Clear the pending mark. Until then, repeating the command continues the change.
+
+The coordinator never signs a spec that it has from another site.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import secrets
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from lucos.access.dispatch import answer
+from lucos.access.forwarding.calls import SILENCE_S, call_site
+from lucos.access.forwarding.origin import is_other_site
+from lucos.api.requests import GetPart, RecordPart, Request
+from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
+from lucos.common.plain import listed
+from lucos.control.context import Context
+from lucos.environments.records.spans import SPANS, Span, check_not_moving
+from lucos.environments.records.ves import VES
+from lucos.model import Outcome, VirtualEnvironment
+from lucos.model.ve.span import MEMBERS_MAX, PartState, SpanChange, SpanRef
+from lucos.sites.spans.waiting import HandoverWait
+
+STATE_S = 30.0
+
+T = TypeVar("T")
+Parts = Mapping[str, PartState]
+
+
+async def span_of(context: Context, name: str) -> Span | None:
+    """The span record of a VE that the caller may see, with the current owner and tags."""
+    span = await SPANS.get(context.agent, name) if context.agent.sites.maybe_federated else None
+    if span and not context.agent.sites.federated:
+        await context.agent.sites.refresh()
+    if span and (part := await VES.get(context.agent, name)):
+        span = replace(span, ve=replace(span.ve, owner=part.owner, tags=part.tags))
+        return span if not context.caller.confined_to or part.owner in context.caller.owners else None
+    return None if context.caller.confined_to else span
+
+
+async def site_named(context: Context, name: str) -> str:
+    """The name of a cell. Refuses an ordinary site within a cell."""
+    await is_other_site(context.agent.sites, name)
+    return context.agent.sites.cell_of(name).name
+
+
+async def ask(context: Context, site: str, request: Request[T]) -> T:
+    """Send a request to one member, which may be this site."""
+    if site == context.agent.sites.name:
+        caller = dataclasses.replace(context.caller, from_site=site)
+        return await answer(dataclasses.replace(context, caller=caller, one_site=True), request)
+    try:
+        return await call_site(context, site, request, STATE_S if isinstance(request, GetPart) else SILENCE_S)
+    except LucError as error:
+        where = "" if error.message.startswith(f"the site {site} ") else f"{site}: "
+        raise type(error)(where + error.message, hint=error.hint) from None
+
+
+async def try_each(context: Context, requests: Mapping[str, Request[T]]) -> dict[str, T | LucError]:
+    async def one(site: str) -> T | LucError:
+        try:
+            return await ask(context, site, requests[site])
+        except LucError as error:
+            return error
+
+    return dict(zip(requests, await asyncio.gather(*map(one, requests)), strict=True))
+
+
+async def ask_each(context: Context, requests: Mapping[str, Request[T]]) -> dict[str, T]:
+    results = {}
+    for site, result in (await try_each(context, requests)).items():
+        if isinstance(result, LucError):
+            raise result
+        results[site] = result
+    return results
+
+
+async def act_on_each(
+    context: Context, name: str, requests: Mapping[str, Request[list[Outcome]]]
+) -> list[Outcome]:
+    """A member's error becomes a failed outcome, so that the user also sees what the other members did."""
+    outcomes = []
+    for site, result in (await try_each(context, requests)).items():
+        if isinstance(result, LucError):
+            outcomes.append(Outcome(f"{site}/{name}", False, error=result.in_full))
+        else:
+            outcomes += [replace(each, node=each.node and f"{site}/{each.node}") for each in result]
+    return outcomes
+
+
+async def read_parts(
+    context: Context,
+    name: str,
+    members: Iterable[str],
+    disks: Iterable[str] = (),
+    *,
+    goes_first: bool = False,
+) -> Parts:
+    """Waits for hand-overs among the members. Raises unless all answer, and agree on who owns each VM."""
+    members, disks, here = (*members,), (*disks,), context.agent.sites.name
+    wait = HandoverWait(context, name, goes_first=goes_first)
+    parts = first = await _read_parts(context, name, members, disks)
+    while moving := [vm for part in parts.values() for vm, peer in part.moving.items() if peer in members]:
+        if not await wait.pause(min(moving), in_handover=True):
+            break
+        parts = await _read_parts(context, name, members, disks)
+    if parts[here].span != first[here].span:  # the caller has planned with the earlier revision
+        raise Refused(f"another command has changed {name} meanwhile", hint="repeat this command")
+    return parts
+
+
+async def _read_parts(context: Context, name: str, members: Iterable[str], disks: Iterable[str]) -> Parts:
+    here, requests = context.agent.sites.name, dict.fromkeys(members, GetPart(name, (*disks,)))
+    if len(requests) > MEMBERS_MAX:
+        raise InputError(f"a VE can span {MEMBERS_MAX} sites, not {len(requests)}", hint="divide the VE")
+    try:
+        parts = await ask_each(context, requests)
+    except LucError as error:
+        why = f"{name} needs all its sites for this, and nothing was changed: {error.message}"
+        ways = (
+            f"; luc --site {here} acts on this site's VMs only; luc ve drop-site --lost gives up a lost site"
+        )
+        local = ways if await span_of(context, name) else ""
+        raise type(error)(why, hint=error.hint + local) from None
+    own = parts[here].span
+    for site, part in parts.items():
+        if site != here and part.span and not (own and own.id and own.id == part.span.id):
+            raise AlreadyExists(
+                f"{site} has another VE called {name}, and both VEs are kept",
+                hint=f"choose another name; or, to change that VE, run the command on a host of {site}",
+            )
+        if part.members and here not in part.members:
+            raise Refused(
+                f"{site} has dropped {here} from {name}",
+                hint=f"luc ve add-site {name} {here}, on a host of {site}, takes this site back",
+            )
+    return parts
+
+
+async def repeat_in_other_parts(context: Context, name: str, request: Request[T]) -> None:
+    """For an idempotent request about a whole VE. Does nothing unless the VE spans sites."""
+    if context.one_site or (span := await span_of(context, name)) is None:
+        return
+    parts, here = await read_parts(context, name, span.members), context.agent.sites.name
+    for part in parts.values():
+        check_not_moving(part.moving)
+    context.begin_step()
+    await ask_each(context, {site: request for site, part in parts.items() if part.span and site != here})
+
+
+def owners_of(parts: Parts) -> dict[str, str]:
+    """The site of each VM. Raises during a hand-over, or if a dropped site has returned with duplicates."""
+    for part in parts.values():
+        check_not_moving(part.moving)
+    owners, addresses = dict[str, str](), dict[str, str]()
+    for site, part in parts.items():
+        for vm, kept in part.vms.items():
+            full = f"{site}/{vm}"
+            other = f"{owners[vm]}/{vm}" if vm in owners else addresses.setdefault(kept.mac or vm, full)
+            if other != full:
+                raise Refused(f"{other} and {full} have one name or address", hint="luc rm removes one VM")
+            owners[vm] = site
+    return owners
+
+
+def revision_of(part: PartState) -> str:
+    return part.span.revision if part.span else ""
+
+
+def next_revision(ve: VirtualEnvironment, parts: Parts, owners: Mapping[str, str]) -> VirtualEnvironment:
+    known = (part.span.id for part in parts.values() if part.span)
+    sites = {site: tuple(vm.id for vm in ve.vms if owners.get(vm.id) == site) for site in parts}
+    return replace(
+        ve, sites=sites, span=SpanRef(next(known, "") or secrets.token_hex(16), secrets.token_hex(8))
+    )
+
+
+@asynccontextmanager
+async def changing(
+    context: Context, whole: VirtualEnvironment, parts: Parts, change: SpanChange
+) -> AsyncIterator[None]:
+    """Record the change as pending. This site is first, so that the site can always resume the change."""
+    requests = {
+        site: RecordPart(whole, change, revision_of(part), tuple(part.vms)) for site, part in parts.items()
+    }
+    context.begin_step()
+    here = context.agent.sites.name
+    await ask(context, here, requests.pop(here))
+    try:
+        await ask_each(context, requests)
+        yield
+    except LucError as error:
+        why = f"the change of {whole.name} in {listed(parts)} has failed: {error.in_full}"
+        raise OperationFailed(why, hint=f"luc {change} continues from here") from None
+
+
+async def finish(context: Context, whole: VirtualEnvironment, pending: SpanChange = SpanChange.NONE) -> None:
+    assert whole.span
+    here, request = context.agent.sites.name, RecordPart(whole, pending, whole.span.revision)
+    await ask_each(context, {site: request for site in whole.sites or () if site != here})
+    await ask(context, here, request)

@@ -1,0 +1,231 @@
+"""`luc run`, `luc plan` and `luc apply` for a VE that spans sites."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from lucos.api.answers import VeRow
+from lucos.api.requests import ApplyPart, PlanPart
+from lucos.common.clock import now_s
+from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Stale
+from lucos.control.context import Context
+from lucos.control.queries.trackers import explained
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.messages import ENVIRONMENTS, ForUser
+from lucos.environments.records.spans import Span, check_divisible, unfinished
+from lucos.environments.records.ves import VES
+from lucos.environments.vefile.spec_diff import digest_of
+from lucos.environments.workflows.parts import LaidOut, LayOut
+from lucos.model import Interface, Outcome, Plan, VirtualEnvironment, VmSpec
+from lucos.model.ve.changes import Change
+from lucos.model.ve.proposal import Proposal
+from lucos.model.ve.span import SpanChange
+from lucos.sites.spans import plans
+from lucos.sites.spans.coordinator import (
+    Parts,
+    act_on_each,
+    ask_each,
+    changing,
+    finish,
+    next_revision,
+    owners_of,
+    read_parts,
+    revision_of,
+    site_named,
+    span_of,
+)
+from lucos.sites.spans.images import Copies, check_members, copy_images
+from lucos.sites.spans.removal import roll_back
+
+
+class _Draft(NamedTuple):
+    """A change that all `parts` have checked. A `local` change leaves the span records as they are."""
+
+    whole: VirtualEnvironment
+    parts: Parts
+    proposals: Mapping[str, Proposal]
+    proposal: Proposal
+    copies: Copies
+    local: bool
+    keep_stopped: bool
+
+
+async def spans_sites(context: Context, ve: VirtualEnvironment) -> bool:
+    return bool(ve.sites or context.by_parts or await span_of(context, ve.name))
+
+
+async def plan(context: Context, ve: VirtualEnvironment, *, keep_stopped: bool = False) -> Proposal:
+    return (await _draft(context, ve, dry_run=True, keep_stopped=keep_stopped)).proposal
+
+
+async def apply(
+    context: Context,
+    ve: VirtualEnvironment,
+    plan: Plan,
+    revision: str,
+    timeout_s: float | None,
+    *,
+    keep_stopped: bool = False,
+) -> list[Outcome]:
+    draft = await _draft(context, ve, keep_stopped=keep_stopped)
+    if revision not in ("", draft.proposal.revision):
+        raise Stale(f"{ve.name} has changed since the plan was made", hint="run luc plan again")
+    return await _carry_out(context, draft, plan, timeout_s)
+
+
+async def run(context: Context, ve: VirtualEnvironment, timeout_s: float | None) -> VeRow:
+    draft = await _draft(context, ve)
+    wanted = {vm.id for vm in ve.vms}
+    if not all(part.stopped and wanted.issuperset(part.vms) for part in draft.parts.values()):
+        hint = "luc apply makes it what the file says; or choose another name"
+        raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
+    outcomes = await _carry_out(context, draft, draft.proposal.plan, timeout_s)
+    for failed in (each for each in outcomes if not each.ok):
+        hint = f"luc apply continues from here, and luc rm {ve.name} removes the VE from all sites"
+        raise OperationFailed(f"{ve.name} has started only in part: {failed.vm}: {failed.error}", hint=hint)
+    started = [each for each in outcomes if each.vm in wanted]
+    row = VeRow(ve.name, "running", len(wanted), len(started), tuple(sorted({each.node for each in started})))
+    return replace(row, owner=draft.whole.owner, tags=draft.whole.tags or ())
+
+
+async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: float | None) -> list[Outcome]:
+    whole = draft.whole
+    requests = {
+        site: ApplyPart(
+            whole, own, timeout_s, draft.proposals[site].revision if draft.local else "", draft.keep_stopped
+        )
+        for site, own in plans.divided(plan, draft.parts).items()
+    }
+    if draft.local:
+        return await act_on_each(context, whole.name, requests)
+    await copy_images(context, draft.copies)
+    may_undo = not any(part.span for part in draft.parts.values()) and not any(
+        vm.protected for vm in whole.vms
+    )
+    try:
+        async with changing(context, whole, draft.parts, SpanChange.APPLY):
+            began_s, outcomes = now_s(), await act_on_each(context, whole.name, requests)
+            failed = [each for each in outcomes if not each.ok]
+            # After the caller's timeout, the hosts continue.
+            may_undo &= bool(failed) and (timeout_s is None or now_s() < began_s + timeout_s)
+            if may_undo:
+                raise OperationFailed(f"{failed[0].vm}: {failed[0].error}")
+            if failed:
+                await context.warn(whole.name, unfinished(whole.name, SpanChange.APPLY).in_full)
+            else:
+                await finish(context, whole)
+    except OperationFailed as error:
+        if may_undo:
+            error.hint = await roll_back(context, whole)
+        raise
+    return outcomes
+
+
+async def _draft(
+    context: Context, ve: VirtualEnvironment, *, dry_run: bool = False, keep_stopped: bool = False
+) -> _Draft:
+    named = {await site_named(context, site): vms for site, vms in (ve.sites or {}).items()}
+    here, span = context.agent.sites.name, await span_of(context, ve.name)
+    if not (span or named):
+        raise Stale(f"{ve.name} no longer spans sites", hint="repeat the command")
+    if not span and here not in named:
+        hint = f"run the command on a host of {min(named)}, or add {here} to sites"
+        raise Refused(f"this site, {here}, is not among the sites of {ve.name}", hint=hint)
+    local = span is not None and context.one_site
+    members = (here,) if local else (*(span.members if span else [here]), *named)
+    parts = await read_parts(context, ve.name, members, (disk.name for vm in ve.vms for disk in vm.disks))
+    if not span and (unasked := {site for part in parts.values() for site in part.members} - parts.keys()):
+        raise Refused(f"{min(unasked)} may have VMs of {ve.name} too", hint="add that site to sites")
+    owners = dict.fromkeys((vm.id for vm in ve.vms), "other sites" if local else here)
+    if span and local:
+        _check_local(span, ve, named)
+    else:
+        owners |= {vm: site for site, vms in named.items() for vm in vms}
+    owners |= owners_of(parts)
+    check_divisible(ve, owners)
+    known = _known(span, await VES.get(context.agent, ve.name), parts, local=local)
+    _check_disks(known, ve, owners, parts)
+    layout = LayOut(0, ve, known, min(part.mtu for part in parts.values()), dry_run)
+    whole = next_revision(await _laid_out(context, layout), parts, owners)
+    whole = replace(whole, span=parts[here].span) if local else whole
+    copies = await check_members(context, whole)
+    proposals = await ask_each(context, dict.fromkeys(parts, PlanPart(whole, keep_stopped)))
+    settings = [] if local else [*_settings(span, ve, parts)]
+    settings += [
+        Change(ve.name, f"image in {site}", "", image, note="the image is copied") for site, image in copies
+    ]
+    return _Draft(
+        whole, parts, proposals, plans.merged(ve.name, proposals, settings), copies, local, keep_stopped
+    )
+
+
+def _check_local(span: Span, ve: VirtualEnvironment, named: Mapping[str, object]) -> None:
+    if span.pending is SpanChange.REMOVE:
+        raise unfinished(ve.name, span.pending)
+    if {vm.id for vm in ve.vms} != {vm.id for vm in span.ve.vms} or named.keys() - span.members:
+        why = f"the file adds or removes VMs or sites, which concerns all sites of {ve.name}"
+        raise Refused(why, hint="repeat the command without --site")
+
+
+def _check_disks(
+    known: VirtualEnvironment | None, ve: VirtualEnvironment, owners: Mapping[str, str], parts: Parts
+) -> None:
+    """The other site would create an empty disk of that name."""
+    sites = {disk.name: owners[vm.id] for vm in (known.vms if known else ()) for disk in vm.disks}
+    for vm in ve.vms:
+        for disk in vm.disks:
+            if (site := sites.get(disk.name, owners[vm.id])) != owners[vm.id]:
+                why = f"the disk {disk.name} is in {site}, and {vm.id} is in {owners[vm.id]}"
+                raise Refused(why, hint="migrate one of the two VMs first")
+            holders = [site for site, part in parts.items() if disk.name in part.disks]
+            if holders and owners[vm.id] in parts.keys() - holders:
+                why = f"the disk {disk.name} is in {holders[0]}, and {vm.id} would get an empty disk"
+                raise Refused(
+                    why, hint=f'give a new VM site = "{holders[0]}", or migrate an existing VM there'
+                )
+
+
+def _known(
+    span: Span | None, record: VirtualEnvironment | None, parts: Parts, *, local: bool
+) -> VirtualEnvironment | None:
+    """The VE with its existing VMs, whose addresses, UUIDs and sizes must stay."""
+    if (known := record or (span.ve if span else None)) is None:
+        return None
+    specs = {vm.id: vm for vm in (*(span.ve.vms if span else ()), *known.vms)}
+    existing = (
+        replace(
+            specs.get(vm) or VmSpec(vm, known.name, ""),
+            interface=Interface(0, kept.mac, ()) if kept.mac else None,
+            uuid=kept.uuid,
+            memory_mib=kept.memory_mib,
+            protected=kept.protected,
+        )
+        for part in parts.values()
+        for vm, kept in part.vms.items()
+    )
+    return replace(known, vms=tuple(specs.values() if local else existing))
+
+
+async def _laid_out(context: Context, request: LayOut) -> VirtualEnvironment:
+    answer = await context.agent.runtime.ask(
+        ENVIRONMENTS,
+        lambda c: ForUser(context.caller.name, replace(request, call_id=c), owner=context.caller.owner),
+        ACTION_TIMEOUT_S,
+    )
+    assert isinstance(answer, LaidOut)
+    if answer.ve is None:
+        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    return answer.ve
+
+
+def _settings(span: Span | None, ve: VirtualEnvironment, parts: Parts) -> Iterator[Change]:
+    if span is None or span.members != (*parts,):
+        yield Change(ve.name, "sites", ", ".join(span.members if span else ()), ", ".join(parts))
+    elif any(part.pending or revision_of(part) != span.revision for part in parts.values()):
+        yield Change(ve.name, "last change", "interrupted", "finished")
+    elif span.ve.source != ve.source:
+        texts = digest_of(span.ve.source), digest_of(ve.source)
+        yield Change(ve.name, "file", *texts, note="all its sites record the new file")

@@ -1,0 +1,58 @@
+"""Every member gets the images of all VMs, because an automatic hand-over has no user to permit a copy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from lucos.api.requests import OfferImage, PullImage, RecordPart
+from lucos.common.errors import Refused, UnknownObject
+from lucos.control.context import Context
+from lucos.environments.records.spans import part_of
+from lucos.model import VirtualEnvironment
+from lucos.model.vm.volume import may_be_volume
+from lucos.sites.spans.coordinator import ask, ask_each
+
+Copies = list[tuple[str, str]]
+"""Pairs of a site and an image."""
+
+
+def _images_of(ve: VirtualEnvironment) -> set[str]:
+    return {each for vm in ve.vms for each in (vm.image, *vm.cdroms, *(d.image for d in vm.disks)) if each}
+
+
+async def missing_images(context: Context, ve: VirtualEnvironment) -> list[str]:
+    missing = []
+    for image in sorted(_images_of(ve)):
+        try:
+            await context.agent.check_image(image)
+        except UnknownObject:
+            missing.append(image)
+    return missing
+
+
+async def check_members(context: Context, whole: VirtualEnvironment) -> Copies:
+    """Have each member check that it can take the VE. Returns the images to copy from this site."""
+    here, sites, copies = context.agent.sites.name, whole.sites or {}, []
+    missing = await ask_each(context, dict.fromkeys(sites, RecordPart(whole, dry_run=True)))
+    for site in sorted(sites.keys() - {here}):
+        for image in sorted(_images_of(whole).intersection(missing[site])):
+            # Each site numbers its own versions, and the disk of a VM stays with that VM.
+            if not ("@" in image or may_be_volume(image) or image in missing[here]):
+                copies.append((site, image))
+            elif image in _images_of(part_of(whole, sites[site])):
+                hint = "luc image clone makes an image of a version or a disk; name that image"
+                raise Refused(
+                    f"{site} lacks the image {image}, which cannot be copied by that name", hint=hint
+                )
+            else:
+                await context.warn(
+                    whole.name, f"{site} lacks the image {image}: its VMs cannot migrate there"
+                )
+    return copies
+
+
+async def copy_images(context: Context, copies: Iterable[tuple[str, str]]) -> None:
+    here = context.agent.sites.name
+    for site, image in copies:
+        offer = await ask(context, here, OfferImage(image, site))
+        await ask(context, site, PullImage(here, offer.ticket, image, offer.size_bytes, offer.note))

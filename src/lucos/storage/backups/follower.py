@@ -1,0 +1,198 @@
+"""Copies a restored image's data into the store while guests use it. Safe to restart at any time."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Collection, Iterator
+from concurrent.futures import wait
+from contextlib import closing, suppress
+from functools import partial
+from itertools import islice
+
+import msgspec
+
+from lucos.common.errors import LucError
+from lucos.images.blobs import Blobs, ChunkRef
+from lucos.images.blobs.blobs import BATCH_BYTES, BATCHES
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.headers import version_key
+from lucos.images.blobs.integrity import intact
+from lucos.images.blobs.intents import intents_in
+from lucos.images.blobs.maintenance.reachability import Traversal
+from lucos.images.blobs.maintenance.verify import ASKED_MAX
+from lucos.images.formats.qemu import Progress
+from lucos.images.stores.base import ChunkStore, StoreFailed
+from lucos.images.stores.outages import Started
+from lucos.storage.backups.grafts import Graft, ref_of
+from lucos.storage.backups.known_targets import KnownTargets
+from lucos.storage.backups.restores import Restore, room_bytes, save
+from lucos.storage.repository.pages import Entry
+from lucos.storage.repository.repository import Repository, quiet
+from lucos.storage.repository.target import Damaged, Target
+
+REPORT_S = 5.0
+SPACE_CHECK_BYTES = 256 << 20
+"""Bytes stored between two checks of the free space."""
+CHECK_PAUSE_FACTOR = 20
+"""The pause between checks whether the data is still needed, as a multiple of a check's duration."""
+
+log = logging.getLogger("lucos.images")
+
+
+class _Unneeded(Exception):
+    pass
+
+
+class Follower:
+    def __init__(
+        self, blobs: Blobs, restore: Restore, targets: KnownTargets, progress: Progress = quiet
+    ) -> None:
+        self._targets = targets
+        self._blobs = blobs
+        self._restore = restore
+        self._progress = progress
+        self._done_bytes = self._room_bytes = 0
+        self._damage: Damaged | None = None
+        self._report_s = self._poll_s = 0.0
+        self._writers: set[str] | None = None
+
+    def run(self) -> None:
+        """Copy all needed data, then delete the restore's record. A failure is saved in the record."""
+        try:
+            with suppress(_Unneeded):
+                self._poll()
+                with Repository.open(self._targets.find(self._restore.place)) as repository:
+                    self._copy(repository)
+        except LucError as error:
+            with suppress(StoreFailed):
+                self._save(error.in_full)
+            raise
+        target = None
+        with suppress(StoreFailed):  # first, as the host may forget it once the record has gone
+            target = self._targets.find(self._restore.place)
+        self._blobs.records.delete([self._restore.key])
+        self._blobs.freed()
+        if target:
+            release(self._restore, target)
+
+    def _copy(self, repository: Repository) -> None:
+        blobs, disk, pages = self._blobs, self._restore.disk, repository.pages
+        graft = Graft(self._restore.graft, pages, disk)
+        # The tree first: collections wait for it.
+        for number in graft.numbers():
+            try:
+                if not blobs.records.home.has([version_key(self._restore.graft, number)]):
+                    blobs.versions.shelf.create(*graft.branch(number))
+            except Damaged as error:
+                self._note(error)
+        storing: deque[Started[object]] = deque()
+        try:
+            with closing(
+                pages.fetch(self._lacking(pages.chunks(disk, lambda error, _: self._note(error))), disk)
+            ) as came:
+                while batch := [*islice(came, max(1, BATCH_BYTES // disk.chunk_bytes))]:
+                    whole = []
+                    for _, entry, data in batch:
+                        if isinstance(data, Damaged):
+                            self._note(data)
+                        else:
+                            whole.append((ref_of(entry), data))
+                    self._take_room(len(whole) * disk.chunk_bytes)
+                    if len(storing) == BATCHES:
+                        storing.popleft().result()
+                    storing.append(Started(blobs.threads, partial(blobs.providers.store, whole)))
+                    self._advance(len(whole))
+        finally:
+            wait([each.future for each in storing])
+        for each in storing:
+            each.result()
+        # The guest may have overwritten what is damaged.
+        if self._damage and self._is_needed():
+            raise self._damage
+
+    def _lacking(self, chunks: Iterator[tuple[int, Entry]]) -> Iterator[tuple[int, Entry]]:
+        while batch := [*islice(chunks, ASKED_MAX)]:
+            keys = [ref_of(entry).key for _, entry in batch]
+            missing = self._missing(keys, verify=True)
+            self._advance(len(batch) - len(missing))
+            for chunk, key in zip(batch, keys, strict=True):
+                if key in missing:
+                    missing.remove(key)
+                    yield chunk
+
+    def _missing(self, keys: Collection[str], *, verify: bool = False) -> set[str]:
+        def held(store: ChunkStore) -> set[str]:
+            return intact(store, store.has(keys)) if verify else store.has(keys)
+
+        providers = self._blobs.providers
+        asked = [provider for provider in providers.all if not (provider.leaves or provider.silent)]
+        answers = providers.each(asked, lambda provider: provider.write(held))
+        found = [there for there in answers.values() if isinstance(there, set)]
+        return {key for key in keys if sum(key in there for there in found) < providers.quorum}
+
+    def _take_room(self, size_bytes: int) -> None:
+        self._room_bytes -= size_bytes
+        if self._room_bytes < 0:
+            if (room := room_bytes(self._blobs)) is not None and room < size_bytes:
+                hint = "free some space or add a host; the restore continues automatically"
+                raise StoreFailed("the image store is nearly full", hint=hint)
+            self._room_bytes = min(room or SPACE_CHECK_BYTES, SPACE_CHECK_BYTES) - size_bytes
+
+    def _note(self, damage: Damaged) -> None:
+        self._damage = self._damage or damage
+
+    def _advance(self, chunks: int) -> None:
+        disk = self._restore.disk
+        self._done_bytes = min(self._done_bytes + chunks * disk.chunk_bytes, disk.data_bytes)
+        self._progress("restoring", self._done_bytes, disk.data_bytes)
+        if time.monotonic() > self._report_s:
+            self._report_s = time.monotonic() + REPORT_S
+            self._save(self._damage.in_full if self._damage else "")
+            self._poll()
+
+    def _save(self, error: str) -> None:
+        done_bytes = max(self._done_bytes, self._restore.state.done_bytes)
+        state = msgspec.structs.replace(self._restore.state, done_bytes=done_bytes, error=error)
+        save(self._blobs, msgspec.structs.replace(self._restore, state=state))
+
+    def _poll(self) -> None:
+        """Raise `_Unneeded` if the image was deleted, and no other image needs its data."""
+        began_s = time.monotonic()
+        if began_s < self._poll_s:
+            return
+        if any(image.blob == self._restore.blob for image in Catalogue(self._blobs).all()):
+            self._writers = None
+        elif not self._is_needed():
+            raise _Unneeded
+        self._poll_s = began_s + CHECK_PAUSE_FACTOR * (time.monotonic() - began_s)
+
+    def _is_needed(self) -> bool:
+        """Whether any live version lacks a chunk, or somebody may be making one that does."""
+        blobs = self._blobs
+        intents = intents_in(blobs.records.home)
+        writers = {name for name, intent in intents.items() if intent.alive(blobs.node) is not False}
+        self._writers = writers if self._writers is None else self._writers & writers
+        if self._writers:
+            return True
+        reach = Traversal(blobs)
+        keys = (ChunkRef.unpack(entry).key for entries in reach.walk(compare=True) for entry in entries)
+        try:
+            while batch := {*islice(keys, ASKED_MAX)}:
+                if self._missing(batch):
+                    return True
+            branches = [key for key in reach.records if key.startswith(f"blobs/{self._restore.graft}/")]
+            return len(blobs.records.home.has(branches)) < len(branches)
+        except StoreFailed:
+            return True
+
+
+def release(restore: Restore, target: Target) -> None:
+    """Let prunes delete what only this restore needed."""
+    try:
+        if restore.session:
+            with Repository.open(target) as repository:
+                repository.sessions.end(restore.session)
+    except LucError as error:
+        log.warning("the target keeps data until a prune abandons %s: %s", restore.session, error.message)

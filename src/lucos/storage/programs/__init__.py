@@ -1,0 +1,1 @@
+"""Entry points: the disk service, and the background work that it runs in child processes."""
