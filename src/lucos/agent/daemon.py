@@ -52,6 +52,7 @@ from lucos.cluster.disk_service import (
     storage_address,
 )
 from lucos.cluster.etcd.connection import open_registry
+from lucos.cluster.etcd.health import probe
 from lucos.cluster.etcd.releases import ETCD_TAG, installed_release
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.file_permissions import keep_private
@@ -66,6 +67,8 @@ from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, UnknownObject, Unreachable
+from lucos.control.agent import RegistryProbe
+from lucos.control.components import Services
 from lucos.control.config import AgentConfig
 from lucos.control.controller import Controller
 from lucos.control.event_log import COPIED, EVENTS, EventLog
@@ -116,6 +119,7 @@ from lucos.overlay.members import WITNESS_TAG
 from lucos.overlay.messages import SetTags
 from lucos.power.bmc.switches import BmcSwitches, read_watts
 from lucos.power.machine import LinuxMachine
+from lucos.power.port import PowerControl
 from lucos.power.service import PowerService
 from lucos.registry.client import TIMEOUT_S
 from lucos.resources.host.actor import Host
@@ -130,6 +134,7 @@ from lucos.sites.crossing import link_crossings
 from lucos.sites.networks.controller import SiteNetworks
 from lucos.sites.split.controller import Splitter
 from lucos.sites.split.services import seeds_of
+from lucos.sites.tls_link import TlsLink
 from lucos.storage.jobfiles import JobFiles
 from lucos.volumes.manager import VOLUMES_FORMAT, VOLUMES_TAG, VolumeManager
 
@@ -170,7 +175,7 @@ class Agent:
         security = config.security
         secrets = KeyFiles(security).secrets()
         self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, TIMEOUT_S))
-        self.sites = Sites(self)
+        self.sites = Sites(self, TlsLink)
         self.join_server = JoinServer(
             config, self.roster, self.members, self._note, Admissions(self, self.sites)
         )
@@ -452,6 +457,25 @@ class Agent:
         return f"{text} ({aside.error})" if aside.error else text
 
     # --- used by API operations -------------------------------------------------------------------------
+
+    @property
+    def services(self) -> Services:
+        return Services(
+            {
+                DiskService: self.disk_service,
+                JoinServer: self.join_server,
+                Exclusion: self.exclusion,
+                RegistrySupervisor: self.keeper,
+                Renewer: self.renewer,
+                Doctor: self.doctor,
+                OverviewService: self.overview,
+                PowerControl: self.power,
+                JobFiles: self.jobs.files,
+            }
+        )
+
+    async def probe_registry(self, timeout_s: float) -> RegistryProbe:
+        return await asyncio.to_thread(probe, self.config, timeout_s)
 
     def members(self) -> list[Member]:
         return list(self._membership.members.values()) if self._membership else []

@@ -11,7 +11,9 @@ from lucos.api.answers import Invitation
 from lucos.cluster import pki
 from lucos.cluster.disk_service import storage_address
 from lucos.cluster.etcd.state_file import known_voters
-from lucos.cluster.join.server import VALID_S
+from lucos.cluster.etcd.supervisor import RegistrySupervisor
+from lucos.cluster.join.revocation import Exclusion
+from lucos.cluster.join.server import VALID_S, JoinServer
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.jsonlines import Failure
@@ -46,7 +48,7 @@ async def _content(agent: AgentComponents, caller: str, question: Call) -> bytes
             return await _certify(agent, caller, question)
         case ExpectVoter(address):
             if is_address(address) and caller in known_voters(agent.config):
-                agent.keeper.expect(caller, address)
+                agent.services[RegistrySupervisor].expect(caller, address)
             return b""
         case UseBmc():
             return await use_here(question, agent.config.agent.listen)
@@ -62,7 +64,7 @@ async def _certify(agent: AgentComponents, caller: str, question: Certify) -> by
     authority = files.authorities().signer_of(old)
     if not (holder and authority and pki.name_of(old) == caller):
         raise Refused(f"that is not the certificate of the member {caller}", hint="luc doctor says more")
-    if why := agent.exclusion.objection(question.certificate):
+    if why := agent.services[Exclusion].objection(question.certificate):
         raise Refused(why)
     taken = [(node, host.address) for node, host in hosts.items()]
     taken += [(member.node, storage_address(member)) for member in agent.members() if member.present]
@@ -81,7 +83,7 @@ async def _certify(agent: AgentComponents, caller: str, question: Certify) -> by
 
 async def invite_host(agent: AgentComponents) -> Invitation:
     """A host without the CA key gets the invitation from a voter. A witness cannot invite."""
-    if not (agent.join_server.may_invite or agent.config.agent.witness):
+    if not (agent.services[JoinServer].may_invite or agent.config.agent.witness):
         for voter in known_voters(agent.config):
             if (member := await member_of(agent, voter)) and member.present and not member.witness:
                 try:
@@ -95,6 +97,6 @@ async def invite_host(agent: AgentComponents) -> Invitation:
 
 
 async def _invite_here(agent: AgentComponents) -> Invitation:
-    me, token = agent.config.agent, await agent.join_server.invite()
+    me, token = agent.config.agent, await agent.services[JoinServer].invite()
     place = me.listen if me.transport_port == TRANSPORT_PORT else at_port(me.listen, me.transport_port)
     return Invitation(me.node, place, token, VALID_S)

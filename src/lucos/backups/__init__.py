@@ -1,1 +1,1 @@
-"""Backups: the repository format, schedules, retention and restore."""
+"""Runs and restores backups. `lucos.storage.repository` has the format."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from lucos.actors.real import RealRuntime
@@ -10,6 +10,12 @@ if TYPE_CHECKING:
     from lucos.control.config import AgentConfig
     from lucos.control.roster import Roster
     from lucos.overlay import Member
+
+
+class RegistryProbe(NamedTuple):
+    works: bool
+    voters: int
+    unreachable: list[str]
 
 
 class AgentContext(Protocol):
@@ -25,5 +31,7 @@ class AgentContext(Protocol):
     def members(self) -> list[Member]: ...
 
     def present(self) -> list[str]: ...
+
+    async def probe_registry(self, timeout_s: float) -> RegistryProbe: ...
 
     def refuse(self, error: LucError) -> None: ...

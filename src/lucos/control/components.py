@@ -2,44 +2,40 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from lucos.control.agent import AgentContext
 
 if TYPE_CHECKING:
     from lucos.actors.real import GrpcTransport
-    from lucos.agent.guests.batch_jobs import Jobs
-    from lucos.cluster.disk_service import DiskService
-    from lucos.cluster.etcd.supervisor import RegistrySupervisor
-    from lucos.cluster.join.revocation import Exclusion
-    from lucos.cluster.join.server import JoinServer
-    from lucos.cluster.renewal.renewer import Renewer
     from lucos.control.event_log import EventLog
     from lucos.control.federation.service import Sites
     from lucos.control.journal import Journal
     from lucos.hypervisors.adapters import Hypervisor
-    from lucos.monitoring.doctor.connectivity import Doctor
-    from lucos.monitoring.overview.service import OverviewService
-    from lucos.power.port import PowerControl
+
+T = TypeVar("T")
+
+
+class Services:
+    """The long-lived objects of features, by their class. So `control` imports no feature."""
+
+    def __init__(self, services: Mapping[Any, object]) -> None:
+        self._services = services
+
+    def __getitem__(self, kind: Callable[..., T]) -> T:
+        return cast("T", self._services[kind])
 
 
 class AgentComponents(AgentContext, Protocol):
     transport: GrpcTransport
     hypervisor: Hypervisor
-    disk_service: DiskService
     events: EventLog
-    jobs: Jobs
     journal: Journal
-    join_server: JoinServer
-    exclusion: Exclusion
-    keeper: RegistrySupervisor
-    renewer: Renewer
     sites: Sites
-    doctor: Doctor
-    overview: OverviewService
 
     @property
-    def power(self) -> PowerControl: ...
+    def services(self) -> Services: ...
 
     async def check_image(self, name: str) -> dict[str, str]: ...
 

@@ -7,12 +7,25 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, TypeVar
 
-from lucos.access.owners.rules import Rule
 from lucos.api.requests import Request
 from lucos.control.context import Context, Permission
-from lucos.control.table import Owners
 
+T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Context, Any], Awaitable[Any]])
+
+
+class Owners(Enum):
+    """How an operation without an `OwnerRule` treats owners."""
+
+    DENIED = auto()
+    PUBLIC = auto()
+    """The result reveals no owner's objects."""
+    FILTERED = auto()
+    """The handler filters a confined caller's result by `own_names`."""
+
+
+class OwnerRule:
+    """Confines an operation to an owner's objects. `access.owners.rules.rule` makes one."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +48,7 @@ class Entry:
     interruptible: bool
     reads: bool = False
     local: bool = False
-    owners: Rule | Owners = Owners.DENIED
+    owners: OwnerRule | Owners = Owners.DENIED
     always_audited: bool = False
     forwarded: bool = False
 
@@ -51,7 +64,7 @@ def operation(
     interruptible: bool = False,
     reads: bool = False,
     local: bool = False,
-    owners: Rule | Owners = Owners.DENIED,
+    owners: OwnerRule | Owners = Owners.DENIED,
     always_audited: bool = False,
     forwarded: bool = False,
 ) -> Callable[[Handler], Handler]:
@@ -76,11 +89,7 @@ def operation(
     return enter
 
 
-class Owners(Enum):
-    """How an operation without a `Rule` treats owners."""
-
-    DENIED = auto()
-    PUBLIC = auto()
-    """The result reveals no owner's objects."""
-    FILTERED = auto()
-    """The handler filters a confined caller's result by `own_names`."""
+async def run_step(context: Context, request: Request[T]) -> T:
+    """Run another operation as a step of the current one, whose rights are already checked."""
+    result: T = await TABLE[type(request)].handler(context, request)
+    return result

@@ -1,1 +1,1 @@
-"""Changes to a host that stays in its cluster: a new address, or a reboot."""
+"""A host's own resources and upkeep: LANs, pools, devices, drain, reboot and address."""

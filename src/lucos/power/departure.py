@@ -17,6 +17,7 @@ from lucos.environments.messages import ENVIRONMENTS, EmptyHost, Managed
 from lucos.hosts.drain import IDLE_S, work_ahead, work_on
 from lucos.hosts.replica_handover import hand_replicas_over
 from lucos.model import Event
+from lucos.power.port import PowerControl
 from lucos.power.safety import remaining_data
 from lucos.power.workflow import ANSWER_S, POLL_S, check_safety, gather_facts, stays_on
 from lucos.resources.messages import HOST, Executed, SetDraining, Snapshot, TakeSnapshot
@@ -83,7 +84,7 @@ async def _await_migrations(agent: AgentComponents, tell: Callable[[str], None])
 
 
 async def _check_again(agent: AgentComponents, by: str, tell: Callable[[str], None]) -> None:
-    me, machine, until_s = agent.node, agent.power.machine, now_s() + IDLE_S
+    me, machine, until_s = agent.node, agent.services[PowerControl].machine, now_s() + IDLE_S
     while True:
         facts = await gather_facts(agent)
         await check_safety(facts, me, by)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from lucos.actors import Message
+from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.jsonlines import Failure
@@ -131,7 +132,7 @@ class PowerService(Controller):
                 if question.switch_on and not answer.was_on:
                     await self.switches.switch_on(question.host)
             elif why := await self.machine.obstacle() or certificate_obstacle(
-                self._agent.renewer.certificate_left_s()
+                self._agent.services[Renewer].certificate_left_s()
             ):
                 raise stays_on(self._agent.node, why)
         except LucError as error:

@@ -14,6 +14,7 @@ from lucos.control.components import AgentComponents
 from lucos.control.power_states import POWER, SAVER, WAKE_S, HostPower, PowerState
 from lucos.control.queries.trackers import member_of
 from lucos.power.messages import FollowPower, ask_power
+from lucos.power.port import PowerControl
 from lucos.power.workflow import ANSWER_S, advance, use_switch
 
 POLL_S, BOOTING_POLL_S = 5.0, 30.0
@@ -57,7 +58,7 @@ async def _next_record(agent: AgentComponents, record: HostPower, waited_s: floa
         return (
             record.failed(unix_s(), f"{failure}: it stopped answering during its drain") if lost else record
         )
-    fingerprint = (await agent.power.switches.fingerprints()).get(host, "")
+    fingerprint = (await agent.services[PowerControl].switches.fingerprints()).get(host, "")
     if isinstance(was_on := await _use_switch_patiently(agent, record), LucError):
         if record.signalled and not late:
             return record
@@ -100,6 +101,6 @@ async def _use_switch_patiently(agent: AgentComponents, record: HostPower) -> bo
 
 async def _after_shutdown(agent: AgentComponents, record: HostPower) -> HostPower:
     """A host can get a duty, or start a write that blocks garbage collection, after its last check."""
-    host, machine = record.node.name, agent.power.machine
+    host, machine = record.node.name, agent.services[PowerControl].machine
     why = next(iter((await machine.duties()).get(host, ())), "") or await machine.work(host)
     return record.waking(unix_s(), record.by, f"it {why}") if why else record

@@ -22,6 +22,7 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.power.messages import CheckShutdown, FollowPower, UseSwitch, ask_power
 from lucos.power.neighbours import neighbours
+from lucos.power.port import PowerControl
 from lucos.power.safety import Facts, reasons_to_stay
 from lucos.power.upkeep import upkeep_reason
 
@@ -43,8 +44,8 @@ async def gather_facts(agent: AgentComponents) -> Facts:
         await survey_of(agent),
         await lineages_of(agent),
         records,
-        await agent.power.switches.fingerprints(),
-        await agent.power.machine.duties(),
+        await agent.services[PowerControl].switches.fingerprints(),
+        await agent.services[PowerControl].machine.duties(),
         f"LUC OS on {listed(older, 3)} is too old" if older else await upkeep_reason(agent),
         hosts.keys(),
     )
@@ -113,7 +114,7 @@ async def begin_off(agent: AgentComponents, host: str, by: str, cause: str = "")
     if await POWER.update(agent, host, lambda now: after if now == before else now) != after:
         raise changed
     _announce(agent, after)
-    agent.power.watch(host)
+    agent.services[PowerControl].watch(host)
 
 
 async def begin_on(agent: AgentComponents, host: str, by: str, cause: str = "") -> None:
@@ -132,7 +133,7 @@ async def begin_on(agent: AgentComponents, host: str, by: str, cause: str = "") 
     if record and record.state is PowerState.WAKING:
         if record.since_s == asked_s:
             _announce(agent, record)
-        agent.power.watch(host)
+        agent.services[PowerControl].watch(host)
 
 
 async def power_off(agent: AgentComponents, host: str, by: str, cause: str, emit: Emit) -> HostPower:

@@ -21,12 +21,16 @@ from lucos.agent.controllers.catalog import cluster_controllers
 from lucos.api.requests import Request
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
+from lucos.cluster.disk_service import DiskService
+from lucos.cluster.etcd.health import probe
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.join.revocation import Exclusion
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.clock import VirtualLoop, now_s, unix_s
 from lucos.common.errors import LucError, Unreachable
+from lucos.control.agent import RegistryProbe
+from lucos.control.components import Services
 from lucos.control.config import AgentConfig, Host, Identity, RegistryConfig, Security
 from lucos.control.context import Caller, Context
 from lucos.control.event_log import EVENTS_KEPT, EventLog
@@ -38,12 +42,14 @@ from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.monitoring.overview.service import OverviewService
 from lucos.overlay import Member
+from lucos.power.port import PowerControl
 from lucos.power.service import PowerService
 from lucos.registry.client import TIMEOUT_S
 from lucos.simulator.adapters import NoKeys, SimulatedActorStore, SimulatedDiskService
 from lucos.simulator.cells import MEMBERSHIP_PORT
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.sleep.bmcs import SimulatedBmcs, SimulatedMachine
+from lucos.sites.tls_link import TlsLink
 
 EPOCH_S = 1_800_000_000.0
 """The Unix time at which every simulation starts."""
@@ -115,13 +121,14 @@ class SimulatedAgent:
         self.disk_service = SimulatedDiskService(self.cell.storage.store.forget_host)
         self.events = EventLog(node, None, lambda *_: None, now_s)
         self.controllers = ControllerSupervisor(self, self.note)  # type: ignore[arg-type]
-        self.sites = Sites(self)  # type: ignore[arg-type]
+        self.sites = Sites(self, TlsLink)  # type: ignore[arg-type]
         bmcs = bmcs or SimulatedBmcs(luc)
         self.power = PowerService(self, bmcs, SimulatedMachine(bmcs, node))  # type: ignore[arg-type]
         self.journal = Journal(self)  # type: ignore[arg-type]
         self.overview = OverviewService(self, simulated=True)  # type: ignore[arg-type]
         self._selector = _Selector(luc.simulation)
         self._calls = count(1)
+        self.more_services: dict[type, object] = {}
         self._waiting: dict[int, asyncio.Future[Message]] = {}
         self._heard_s: dict[int, float] = {}
         self._attach(node)
@@ -242,6 +249,23 @@ class SimulatedAgent:
         disks = self.cell.storage.disks
         disks.leaving = disks.leaving | {self.node} if leaving else disks.leaving - {self.node}
         disks.poll()
+
+    @property
+    def services(self) -> Services:
+        return Services(
+            {
+                DiskService: self.disk_service,
+                Exclusion: self.exclusion,
+                RegistrySupervisor: self.keeper,
+                Renewer: self.renewer,
+                OverviewService: self.overview,
+                PowerControl: self.power,
+                **self.more_services,
+            }
+        )
+
+    async def probe_registry(self, timeout_s: float) -> RegistryProbe:
+        return await asyncio.to_thread(probe, self.config, timeout_s)
 
     def members(self) -> list[Member]:
         return [Member(h.name, h.name, 7410, MEMBERSHIP_PORT, h.site) for h in self.cell.hosts]

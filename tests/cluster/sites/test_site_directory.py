@@ -26,6 +26,7 @@ from lucos.model.vm.exposure import Exposure
 from lucos.sites import admission
 from lucos.sites.exchange import learn
 from lucos.sites.survival import site_rows
+from lucos.sites.tls_link import TlsLink
 from support.cells import cells, in_loop
 from support.registry_hosts import Hosts, until
 
@@ -67,7 +68,7 @@ async def test_a_site_rotates_its_ca_twice_without_contact(tmp_path, monkeypatch
         await host.begin()
         await host.get("registry")
         host.node, host.roster = "h4", Roster(partial(host.runtime.ask, REGISTRY, timeout_s=10.0))
-        files, sites = KeyFiles(security), Sites(host)
+        files, sites = KeyFiles(security), Sites(host, TlsLink)
         stack.push_async_callback(sites.close)
         await host.roster.hold("h4", named(files.certificate().public_key(), host.config.agent.listen))
         await admission.join(host, sites, partial(admission.admit, paris, paris.sites))

@@ -14,6 +14,7 @@ from lucos.common.errors import Unreachable
 from lucos.control.federation.link import tolerate_outage
 from lucos.control.federation.service import Sites
 from lucos.sites import tls_link
+from lucos.sites.tls_link import TlsLink
 from support.cells import cells, in_loop
 
 pytestmark = pytest.mark.slow
@@ -36,7 +37,7 @@ async def test_a_host_without_its_registry_does_not_hide_its_site(tmp_path, monk
     async with cells(tmp_path, "paris", "lyon") as net:
         paris, lyon, second = net["paris"].sites, net["lyon"], net.address()
         lyon.config = replace(lyon.config, agent=replace(lyon.config.agent, listen=second))
-        await (other := Sites(lyon)).refresh()
+        await (other := Sites(lyon, TlsLink)).refresh()
         try:
             lyon.sites.answer("who", str, lambda *_: asyncio.sleep(0, "first"))
             other.answer("who", str, lambda *_: asyncio.sleep(0, "second"))

@@ -7,7 +7,6 @@ from collections.abc import Coroutine, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -54,8 +53,8 @@ class OwnedLuc:
             me = replace(agent.config.agent, state_dir=str(folder), socket=str(folder / "agent.sock"))
             agent.config = replace(agent.config, agent=me)
         (folder / "ca.pem").touch()
-        self.agent.jobs = SimpleNamespace(
-            files=JobFiles(partial(open_images, self.agent.config), folder / "ca.pem")
+        self.agent.more_services[JobFiles] = JobFiles(
+            partial(open_images, self.agent.config), folder / "ca.pem"
         )
         self.told: list[Event] = []
         self.root, self.anna, self.bob = (partial(self.do, who) for who in ("root", "anna", "bob"))
@@ -114,5 +113,5 @@ async def _in_this_process(config: AgentConfig, user: str, request: requests.Req
 @contextmanager
 def owned_luc(folder: Path, strategy: str = "none") -> Iterator[OwnedLuc]:
     made = OwnedLuc(folder, strategy)
-    with closing(made.agent.jobs.files), patch.object(image_worker, "run_worker", _in_this_process):
+    with closing(made.agent.services[JobFiles]), patch.object(image_worker, "run_worker", _in_this_process):
         yield made

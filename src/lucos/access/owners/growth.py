@@ -48,6 +48,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import published_names
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue import ListVjobs, Queued
+from lucos.storage.jobfiles import JobFiles
 from lucos.volumes.lineage import Why
 
 IMAGES_MAX = 1000
@@ -332,5 +333,5 @@ async def upload(scope: Scope, request: requests.Upload) -> Any:
         return await scope.handle(request)
     name = secrets.token_hex(8) + account.upload_mark
     async with admitted(agent, account.owner, (), of_upload(name)):
-        await asyncio.to_thread(agent.jobs.files.put, name, io.BytesIO(request.data))
+        await asyncio.to_thread(agent.services[JobFiles].put, name, io.BytesIO(request.data))
     return name

@@ -1,1 +1,1 @@
-"""Periodic background work: the controller interface, its supervisor, and the list of controllers."""
+"""The list of controllers."""

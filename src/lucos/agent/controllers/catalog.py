@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from lucos.agent.operations.rules import enforce_script
 from lucos.agent.web.service import DeviceGranter, UsageMeter
 from lucos.agent.web.site_gateway import SiteGateway
 from lucos.backups.control.runner import BackupRunner
+from lucos.cluster.renewal.renewer import Renewer
 from lucos.compat.older_hosts import UpgradeTracker
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
@@ -30,14 +32,14 @@ def cluster_controllers(
         UsageMeter(agent, lambda: serves_web() or agent.sites.federated),
         DeviceGranter(agent),
         backups,
-        agent.renewer,
+        agent.services[Renewer],
         UpgradeTracker(agent),
         UpkeepWaker(agent),
         SiteGateway(agent),
         SiteCopies(agent),
         DirectoryWatcher(agent, agent.sites),
         SiteExchange(agent, agent.sites),
-        SettingsSync(agent),
+        SettingsSync(agent, enforce_script),
         SiteHandover(agent),
         LostParts(agent),
         PowerSaver(agent),

@@ -6,6 +6,9 @@ import asyncio
 from contextlib import suppress
 from math import inf
 
+from lucos.cluster.disk_service import DiskService
+from lucos.cluster.etcd.supervisor import RegistrySupervisor
+from lucos.cluster.join.revocation import Exclusion
 from lucos.common.clock import now_s
 from lucos.common.errors import Unreachable
 from lucos.control.components import AgentComponents
@@ -44,24 +47,26 @@ class MemberSync(Controller):
                 self._met_s = now_s()
         if agent.events.followed:
             agent.events.ask_peers((await all_hosts(agent))[0])
-        await asyncio.to_thread(agent.disk_service.introduce, agent.members())
+        await asyncio.to_thread(agent.services[DiskService].introduce, agent.members())
         if (present := agent.present()) != self._present:
             self._present, self._changed_s = present, now_s()
         if now_s() < self._changed_s + RISK_S:
             agent.runtime.deliver(KEEPER, VolumesChanged(), AGENT)
         with suppress(Unreachable):
             await stay_if_undrained(agent)
-        await asyncio.to_thread(agent.disk_service.reach_registry, [*agent.keeper.endpoints])
-        if (voided := agent.exclusion.voided()) is not None:
-            await asyncio.to_thread(agent.disk_service.void, voided)
-            await agent.keeper.revoke(agent.exclusion.serials())
+        await asyncio.to_thread(
+            agent.services[DiskService].reach_registry, [*agent.services[RegistrySupervisor].endpoints]
+        )
+        if (voided := agent.services[Exclusion].voided()) is not None:
+            await asyncio.to_thread(agent.services[DiskService].void, voided)
+            await agent.services[RegistrySupervisor].revoke(agent.services[Exclusion].serials())
         if self._copying is None or self._copying.done():
             self._copying = self.spawn(self._copy_addresses())
 
     async def _copy_addresses(self) -> None:
         agent = self._agent
         present = {member.node: member.address for member in agent.members() if member.present}
-        state = present if agent.whole else self._met_s, agent.exclusion.voided()
+        state = present if agent.whole else self._met_s, agent.services[Exclusion].voided()
         if state != self._copied:
             with suppress(Unreachable, OSError):  # the next step tries again
                 addresses = await agent.roster.addresses() | present

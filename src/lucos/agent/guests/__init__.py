@@ -1,1 +1,1 @@
-"""Guest access: commands, consoles, forwarded ports and batch jobs."""
+"""Guest access: consoles, forwarded ports and batch jobs."""

@@ -1,1 +1,1 @@
-"""The table of the API's operations, and the handlers for VEs, VMs, hosts and storage."""
+"""The operations that combine features."""

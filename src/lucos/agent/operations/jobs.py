@@ -42,6 +42,7 @@ from lucos.model.vm.counted import count_text, total
 from lucos.resources.schedulers.queue import CancelVjob, ListVjobs, SubmitVjob
 from lucos.resources.schedulers.queue.survey import never_fits
 from lucos.resources.schedulers.queue.vjob import ForgetVjob, PrioritizeVjob
+from lucos.storage.jobfiles import JobFiles
 
 
 @operation(requests.Queue, needs=Permission.LOOK, owners=rule())
@@ -163,7 +164,7 @@ async def upload(context: Context, request: requests.Upload) -> str:
     check_strategy(
         context,
     )
-    files, name = context.agent.jobs.files, request.file or secrets.token_hex(8)
+    files, name = context.agent.services[JobFiles], request.file or secrets.token_hex(8)
     if request.file:
         await asyncio.to_thread(files.append, name, request.data, INPUT_BYTES_MAX)
     else:
@@ -175,7 +176,9 @@ async def upload(context: Context, request: requests.Upload) -> str:
     requests.Download, needs=Permission.OPERATE, recorded=False, owners=rule("offset", file=own_job_file)
 )
 async def download(context: Context, request: requests.Download) -> bytes:
-    return await asyncio.to_thread(context.agent.jobs.files.read, request.file, request.offset, PIECE_BYTES)
+    return await asyncio.to_thread(
+        context.agent.services[JobFiles].read, request.file, request.offset, PIECE_BYTES
+    )
 
 
 async def _check_queued(context: Context, name: str) -> None:

@@ -28,8 +28,11 @@ from lucos.api.answers import (
     Outcome,
 )
 from lucos.backups.control.targets import hosts_without
-from lucos.cluster.disk_service import shares_images
+from lucos.cluster.disk_service import DiskService, shares_images
 from lucos.cluster.etcd.state_file import known_voters
+from lucos.cluster.etcd.supervisor import RegistrySupervisor
+from lucos.cluster.join.revocation import Exclusion
+from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.plain import counted
@@ -68,6 +71,7 @@ from lucos.model.actions import BY
 from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import move_cost
+from lucos.monitoring.doctor.connectivity import Doctor
 from lucos.networks.encryption import RELAY_TAG
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay import Member, Status
@@ -91,7 +95,7 @@ async def ping(context: Context, _: requests.Ping) -> dict[str, Any]:
 
 @operation(requests.Doctor, needs=Permission.GOVERN, recorded=False)
 async def doctor(context: Context, request: requests.Doctor) -> list[Finding]:
-    return await context.agent.doctor.examine(request.everyone)
+    return await context.agent.services[Doctor].examine(request.everyone)
 
 
 @operation(requests.Exposure, needs=Permission.LOOK)
@@ -138,12 +142,12 @@ async def invite(context: Context, _: requests.Invite) -> Invitation:
 
 @operation(requests.Keys, needs=Permission.LOOK)
 async def keys(context: Context, _: requests.Keys) -> KeyState:
-    return await context.agent.renewer.state()
+    return await context.agent.services[Renewer].state()
 
 
 @operation(requests.RenewKeys, needs=Permission.GOVERN)
 async def renew_keys(context: Context, request: requests.RenewKeys) -> None:
-    await context.agent.renewer.ask(authority=request.authority)
+    await context.agent.services[Renewer].ask(authority=request.authority)
 
 
 @operation(requests.Leave, needs=Permission.GOVERN, recorded=False, local=True)
@@ -167,7 +171,7 @@ async def depart(context: Context, request: requests.Depart) -> None:
             hint=f"start the other hosts; if there are none: luc cluster leave on {others[0]} first",
         )
     others = without_witness(context.agent, others)
-    images = context.agent.disk_service
+    images = context.agent.services[DiskService]
     behind = [m.node for m in context.agent.members() if m.present and m.tags.get(RELAY_TAG) == me]
     if behind and not request.force:
         raise Refused(
@@ -192,7 +196,7 @@ async def depart(context: Context, request: requests.Depart) -> None:
                     undo.push_async_callback(asyncio.to_thread, images.stay)
                     await _hand_images_over(context, alone=not others)
                 await _check_empty(context)
-            await context.agent.keeper.leave()
+            await context.agent.services[RegistrySupervisor].leave()
             undo.pop_all()
     except LucError:
         context.agent.mark_leaving(False)
@@ -203,7 +207,7 @@ async def depart(context: Context, request: requests.Depart) -> None:
             await asyncio.to_thread(images.forget_host, me)
     # Drop the published ports now: their rules would otherwise outlive the agent.
     context.agent.runtime.deliver(NETWORKS, TakePorts((), {}), PORTS)
-    context.agent.exclusion.cancel()
+    context.agent.services[Exclusion].cancel()
     await context.agent.roster.remove(me, me, unix_s())
 
 
@@ -217,7 +221,7 @@ async def _warn_of_targets(context: Context, others: list[str]) -> None:
 
 async def _hand_images_over(context: Context, *, alone: bool) -> None:
     """Wait until other hosts have verified copies of all that this host stores. Raises `Refused`."""
-    me, images = context.agent.node, context.agent.disk_service
+    me, images = context.agent.node, context.agent.services[DiskService]
     await asyncio.to_thread(images.stay)  # an earlier attempt's verification may be stale
     try:
         while (done_pct := await asyncio.to_thread(images.hand_over, alone=alone)) < 100:
@@ -264,18 +268,18 @@ async def remove(context: Context, request: requests.Remove) -> None:
             raise Refused(
                 answer.error, hint=f"for a live host: luc host drain {node}, then luc cluster leave on it"
             )
-    await context.agent.keeper.remove(node)
+    await context.agent.services[RegistrySupervisor].remove(node)
     await managed(context, partial(ForgetHost, node=node), {node})
     now_s = unix_s()
     await context.agent.roster.remove(
-        node, context.agent.node, now_s, context.agent.renewer.notice(node, now_s)
+        node, context.agent.node, now_s, context.agent.services[Renewer].notice(node, now_s)
     )
-    context.agent.renewer.hurry()  # the removal record triggers a key rotation
+    context.agent.services[Renewer].hurry()  # the removal record triggers a key rotation
     text, by = "was removed from the cluster", context.caller.name
     context.agent.events.record(
         Event(time.time(), context.agent.node, EventKind.NODE_REMOVED, node, text, {BY: by})
     )
-    await asyncio.to_thread(context.agent.disk_service.forget_host, node)
+    await asyncio.to_thread(context.agent.services[DiskService].forget_host, node)
     context.agent.runtime.deliver(ENVIRONMENTS, TendVolumes(), HOST)  # frees unneeded data
 
 

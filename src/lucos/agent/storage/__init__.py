@@ -1,1 +1,1 @@
-"""The agent's storage tasks: image checks, standby images and replica handover."""
+"""The agent's storage tasks: image sources and standby images."""

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
+from lucos.access import dispatch
 from lucos.actors import Message, UnderWay, address, node_of
-from lucos.agent import catalog
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control.health import overview
@@ -188,7 +188,7 @@ class BackupRunner(Controller):
             if name == SCRUB:
                 return await scrub_target(context, duty.state)
             return await (
-                prune_by_schedules(context, target) if name == PRUNE else catalog.answer(context, request)
+                prune_by_schedules(context, target) if name == PRUNE else dispatch.answer(context, request)
             )
 
         journal = self._agent.journal
@@ -226,7 +226,7 @@ class BackupRunner(Controller):
             raise Refused(f"{self._agent.node} carries out no {message.op} for other hosts")
         assert kind is not None
         context = Context(self._agent, replace(SCHEDULER, name=message.user, acts_for=owner), emit)
-        return await catalog.answer(context, msgspec.json.decode(message.request, type=kind))
+        return await dispatch.answer(context, msgspec.json.decode(message.request, type=kind))
 
     async def _tell(
         self, call_id: int, asker: str, work: Coroutine[Any, Any, object], warnings: list[Event]

@@ -6,8 +6,8 @@
     luc cluster invite    grow(config), if `config.registry.managed` is false and the agent is stopped
     luc cluster join      the inviting agent sends known(config); the new host passes that to use(),
                           before its agent starts
-    luc cluster leave     await agent.keeper.leave() while the agent runs; end(config) after it has stopped
-    luc host rm           await agent.keeper.remove(node)
+    luc cluster leave     await supervisor.leave() while the agent runs; end(config) after it has stopped
+    luc host rm           await supervisor.remove(node)
     luc doctor            health(config), also without an agent
     luc cluster recover   recover(config)
 

@@ -20,6 +20,7 @@ from lucos.cluster.etcd.state_file import known
 from lucos.cluster.etcd.survey import survey
 from lucos.cluster.member_plan import Seat, hosts_counted, majority, seats_wanted
 from lucos.common.errors import LucError
+from lucos.control.agent import RegistryProbe
 from lucos.control.config import AgentConfig
 from lucos.networks.encryption import RELAY_TAG
 from lucos.overlay import Member
@@ -58,6 +59,12 @@ class Health(msgspec.Struct, frozen=True):
     survives: str = ""
     members: tuple[MemberHealth, ...] = ()
     problems: tuple[Problem, ...] = ()
+
+
+def probe(config: AgentConfig, timeout_s: float) -> RegistryProbe:
+    found = health(config, timeout_s)
+    unreachable = [member.host for member in found.members if member.error and not member.version]
+    return RegistryProbe(found.works, len(found.members), unreachable)
 
 
 def health(config: AgentConfig, timeout_s: float = 3.0) -> Health:

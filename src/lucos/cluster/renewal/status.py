@@ -7,7 +7,6 @@ from contextlib import suppress
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from lucos.access.records import read_records
 from lucos.api.answers import Finding, Holdup, KeyState, Status
 from lucos.api.web import authority_mark
 from lucos.cluster import pki
@@ -41,7 +40,7 @@ async def key_state(agent: AgentContext) -> KeyState:
     newest = authorities.certificates[authorities.used]
     if change and change.kind is plan.Kind.AUTHORITY:
         newest = parse_authorities(change.certificates.encode()).certificates[change.wanted]
-    web = (await read_records(agent, SETTINGS.prefix)).settings
+    web = await SETTINGS.get(agent)
     return KeyState(
         files.certificate().not_valid_after_utc.timestamp(),
         authorities.certificates[authorities.used].not_valid_after_utc.timestamp(),

@@ -34,7 +34,6 @@ from lucos.control.federation.summary import CONFIRMED, OUTAGES, SUMMARIES
 from lucos.control.streams import ByteStream
 from lucos.networks.allotments import CELLS_MAX
 from lucos.registry.client import ask
-from lucos.sites.tls_link import TlsLink
 
 RETRY_S = 2.0
 POLL_S = 30.0
@@ -45,6 +44,9 @@ _REMOVED = "#"
 """On the link, the name of a removed cell is this prefix and its number."""
 
 T = TypeVar("T")
+OpenLink = Callable[
+    [AgentContext, Callable[[], Entry], Callable[[Entry], Awaitable[Cell]], Callable[[], bool]], Link
+]
 
 log = logging.getLogger("lucos.sites")
 
@@ -66,9 +68,9 @@ class Sites:
     user. Both run again when a join is resumed. A removed cell may use only the services `open_to_removed`.
     """
 
-    def __init__(self, agent: AgentContext, link: Link | None = None) -> None:
+    def __init__(self, agent: AgentContext, open_link: OpenLink) -> None:
         self._agent = agent
-        self.link: Link = link or TlsLink(
+        self.link: Link = open_link(
             agent, lambda: self.entries[self.name], self._identify, lambda: self.has_registry
         )
         self.has_registry = True

@@ -13,10 +13,9 @@ from msgspec.structs import replace
 
 from lucos.actors import address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
-from lucos.cluster.etcd import Health, health
 from lucos.common.errors import ErrorKind, LucError, Unreachable, from_wire
 from lucos.common.plain import counted, listed
-from lucos.control.agent import AgentContext
+from lucos.control.agent import AgentContext, RegistryProbe
 from lucos.control.power_states import POWER
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.environments.name_lookup import locations, ve_of
@@ -74,7 +73,7 @@ async def _without_quorum(
     agent: AgentContext, full: asyncio.Future[Surveyed], *, quick: bool
 ) -> Surveyed | None:
     """Survey only the hosts. None if the registry has a quorum, or if the `full` survey succeeds first."""
-    probe = asyncio.ensure_future(asyncio.to_thread(health, agent.config, HEALTH_S))
+    probe = asyncio.ensure_future(agent.probe_registry(HEALTH_S))
     either: list[asyncio.Future[Any]] = [full, probe]
     await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
     if full.done() or probe.result().works:
@@ -211,17 +210,16 @@ async def explained(agent: AgentContext, kind: str, error: str, hint: str = "") 
 
 async def _describe_outage(agent: AgentContext, error: str) -> str:
     """The error text, naming the unreachable etcd members if there are any."""
-    return _outage_text(await asyncio.to_thread(health, agent.config, HEALTH_S), error)
+    return _outage_text(await agent.probe_registry(HEALTH_S), error)
 
 
-def _outage_text(found: Health, error: str) -> str:
-    members = found.members
-    silent = [member.host for member in members if member.error and not member.version]
+def _outage_text(found: RegistryProbe, error: str) -> str:
+    silent = found.unreachable
     if not silent:
         return error
     about = error.partition("registry: ")[0]
     return (
-        f"{about}{len(silent)} of {len(members)} members of the registry do not answer ({', '.join(silent)})"
+        f"{about}{len(silent)} of {found.voters} members of the registry do not answer ({', '.join(silent)})"
     )
 
 

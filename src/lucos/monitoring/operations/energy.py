@@ -12,6 +12,7 @@ from lucos.control.power_states import power_records
 from lucos.control.table import operation
 from lucos.monitoring.energy.history import collect_history
 from lucos.monitoring.energy.report import energy_row, read_accounts
+from lucos.monitoring.overview.service import OverviewService
 from lucos.power.saving.settings import SAVING
 
 
@@ -19,7 +20,7 @@ from lucos.power.saving.settings import SAVING
 async def energy(context: Context, _: requests.Energy) -> list[EnergyRow]:
     agent = context.agent
     accounts = await read_accounts(agent, await power_records(agent))
-    hosts = await agent.overview.answers("", {}).all_hosts()
+    hosts = await agent.services[OverviewService].answers("", {}).all_hosts()
     return [energy_row(host, accounts.get(host.name)) for host in hosts]
 
 

@@ -10,13 +10,16 @@ from lucos.common.plain import listed
 from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import NAMED_MAX
 from lucos.control.table import Owners, operation
+from lucos.monitoring.overview.service import OverviewService
 
 if TYPE_CHECKING:
     from lucos.monitoring.overview.answers import Answers
 
 
 def _answers(context: Context) -> Answers:
-    return context.whole_agent.overview.answers(context.caller.confined_to, context.own_names)
+    return context.whole_agent.services[OverviewService].answers(
+        context.caller.confined_to, context.own_names
+    )
 
 
 @operation(requests.Overview, needs=Permission.LOOK, owners=Owners.FILTERED)

@@ -12,7 +12,6 @@ from lucos.access.forwarding.origin import is_other_site
 from lucos.access.owners import growth
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
-from lucos.agent.operations.images import image_info
 from lucos.api import requests
 from lucos.api.answers import ImageOffer, PulledImage
 from lucos.common.clock import unix_s
@@ -23,7 +22,7 @@ from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.image_worker import run_copy_job, worker_slot
 from lucos.control.streams import ByteStream
-from lucos.control.table import operation
+from lucos.control.table import operation, run_step
 from lucos.images.stores.outages import outage_attempts
 from lucos.model import Event
 from lucos.model.events import EventKind
@@ -51,7 +50,7 @@ class Fetch(msgspec.Struct, frozen=True):
 async def offer_image(context: Context, request: requests.OfferImage) -> ImageOffer:
     agent, user = context.whole_agent, context.caller.name
     site = await other_cell(agent, request.site or context.caller.from_site)
-    image = await image_info(context, requests.ImageInfo(request.reference))
+    image = await run_step(context, requests.ImageInfo(request.reference))
     offers = [(OFFERS.name(it.key), OFFERS.value(it)) for it in await OFFERS.records(agent)]
     own = 0
     for ticket, offer in sorted(offers, key=lambda each: -each[1].expires_s):
@@ -87,7 +86,7 @@ async def pull_image(context: Context, request: requests.PullImage) -> PulledIma
     site = await other_cell(agent, request.site)
     async with only_pull(context, name):
         try:
-            present = await image_info(context, requests.ImageInfo(name))
+            present = await run_step(context, requests.ImageInfo(name))
         except UnknownObject:
             if request.as_version:
                 raise

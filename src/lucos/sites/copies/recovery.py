@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from lucos.access.orders import managed
 from lucos.access.owners.ledger import accounts_of
 from lucos.access.site_login import signer_of
-from lucos.agent.operations.access.quotas import give
 from lucos.api import requests
 from lucos.api.answers import RecoveryRow
 from lucos.common.clock import rng, unix_s
@@ -34,7 +33,7 @@ from lucos.control.federation.service import Sites
 from lucos.control.federation.summary import State, last_known
 from lucos.control.image_worker import run_copy_job
 from lucos.control.queries.vjobs import check_name
-from lucos.control.table import operation
+from lucos.control.table import operation, run_step
 from lucos.environments.backups import contents
 from lucos.environments.backups.contents import IMAGE
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
@@ -216,7 +215,7 @@ async def _recover(
         await RECOVERIES.update(agent, standby.name, lambda _: replace(recovery, finished=True))
         await holder.end(agent, standby)
         if ve.owner and await accounts_of(agent, ve.owner):
-            await give(context, requests.Give(name=ve.name, owner=ve.owner))
+            await run_step(context, requests.Give(name=ve.name, owner=ve.owner))
     except LucError as error:
         await context.warn(ve.name, f"{ve.name} is recovered, but {error.in_full}")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -10,7 +11,6 @@ from math import inf
 import msgspec
 
 from lucos.access.quotas.shares import held_by
-from lucos.agent.operations.rules import enforce_script
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Stale
 from lucos.common.retries import Attempts
@@ -48,8 +48,11 @@ class SettingsSync(Controller):
     period_s = 10.0
     lease = SHARED_LEASE.prefix
 
-    def __init__(self, agent: AgentComponents) -> None:
+    def __init__(
+        self, agent: AgentComponents, enforce_script: Callable[[Context, RulesChange], Awaitable[None]]
+    ) -> None:
         super().__init__()
+        self._enforce_script = enforce_script
         self._agent, self._cache = agent, CopyCache(agent)
         self._has_rules = False
         self._applied: object = None
@@ -93,7 +96,7 @@ class SettingsSync(Controller):
         script = script_in(copy.log.entries)
         try:
             context = Context(self._agent, Caller(script.by), drop_event)
-            await enforce_script(context, RulesChange(script.text, script.file))
+            await self._enforce_script(context, RulesChange(script.text, script.file))
         except Stale:
             self._enforce_s = now_s()
         except LucError as error:

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from lucos.actors import Message, address
 from lucos.actors.ports import RegistryPut, RegistryReply
 from lucos.actors.records import Write
+from lucos.cluster.disk_service import DiskService
+from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.clock import unix_s
 from lucos.common.errors import Busy, LucError, Unreachable
 from lucos.common.plain import listed
@@ -99,7 +101,7 @@ class Splitter(Controller):
             self.period_s = IDLE_S
             return
         other_side = split.hosts - split.side_of(agent.node).keys()
-        agent.disk_service.avoided = set() if split.phase.ended else other_side
+        agent.services[DiskService].avoided = set() if split.phase.ended else other_side
         if split.phase.ended and await REPORTS.get(agent, agent.node) == Report(split.id, split.phase):
             self.period_s = IDLE_S
             return
@@ -159,13 +161,15 @@ class Splitter(Controller):
         for host in split.moving:
             with suppress(Unreachable):  # gossip forgets the host within an hour
                 await agent.runtime.ask(MEMBERSHIP, partial(Remove, node=host), ANSWER_S)
-            await asyncio.to_thread(agent.disk_service.forget_host, host)
-            await agent.roster.remove(host, agent.node, at_s := unix_s(), agent.renewer.notice(host, at_s))
+            await asyncio.to_thread(agent.services[DiskService].forget_host, host)
+            await agent.roster.remove(
+                host, agent.node, at_s := unix_s(), agent.services[Renewer].notice(host, at_s)
+            )
             if await agent.roster.knows(host):
                 raise Busy(f"the record of {host} has changed meanwhile")
             text = f"now belongs to the autonomous site {split.site}"
             agent.events.record(Event(at_s, agent.node, EventKind.NODE_REMOVED, host, text))
         await SPLIT.update(agent, "", lambda now: replace(split, phase=Phase.DONE) if now == split else now)
-        agent.renewer.hurry()
+        agent.services[Renewer].hurry()
         for host in agent.present():
             agent.runtime.deliver(address(host, PORTS), LookAgain(), SPLITTER)
