@@ -30,7 +30,7 @@ from lucos.actors.real.etcd.registry import HEAR_S, EtcdRecords
 from lucos.actors.records import Request
 from lucos.cluster.join.revocation import POLL_S
 from lucos.control.roster import REMOVED
-from lucos.lab.etcd import client_url, member_command
+from lucos.lab.host import client_url, member_command
 from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
 from lucos.simulator.run import ClusterRun
 

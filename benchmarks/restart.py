@@ -18,8 +18,7 @@ from lucos.api.client import Client
 from lucos.environments.vefile.reader import parse_ve
 from lucos.lab import lab_down, lab_kill, lab_revive, lab_state, lab_together, lab_up
 from lucos.lab.campaign.observer import Observer
-from lucos.lab.etcd import HEALTH_PORT
-from lucos.lab.host import STORE, inside
+from lucos.lab.host import HEALTH_PORT, STORE, inside
 from lucos.lab.record import Host, read_record
 from lucos.storage.library import Library
 from lucos.storage.mini import install_mini

@@ -45,7 +45,7 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.command import plain_qemu
 from lucos.images.blobs.chunks import CHUNK_BYTES
 from lucos.images.stores.addresses import SHARED
-from lucos.lab.etcd import CLIENT_PORT, member_command
+from lucos.lab.host import CLIENT_PORT, member_command
 from lucos.lab.processes import wait_until
 
 LOOPBACK, PROXY_PORT = "127.0.0.1", 2479

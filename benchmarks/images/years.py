@@ -16,8 +16,8 @@ from typing import NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from lucos.disks.guest.commits import Committer
 from lucos.disks.guest.generations import Generations
+from lucos.disks.guest.guest_disks import Committer
 from lucos.disks.guest.vm_images import VmImages
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue

@@ -19,9 +19,8 @@ from rich.console import Console
 from rich.table import Table
 
 from lucos.simulator.cloudsim.datacenter import Floats
-from lucos.simulator.cloudsim.experiment import CloudSimResult, run_day
+from lucos.simulator.cloudsim.experiment import SAMPLES, CloudSimResult, read_day, run_day, synthetic_day
 from lucos.simulator.cloudsim.settings import CloudSimSettings, Strategy
-from lucos.simulator.cloudsim.traces import SAMPLES, read_day, synthetic_day
 
 STRATEGIES: tuple[Strategy, ...] = ("dvfs", "thr-mmt", "lr-mmt", "consolidate")
 TRACE = "planetlab/20110303.tar.gz"

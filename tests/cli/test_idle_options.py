@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typer.main import get_command
 
-from lucos.cli.idle_options import NEEDS, OVERRIDDEN
-from lucos.cli.main import app
+from lucos.cli.main import NEEDS, OVERRIDDEN, app
 
 
 def test_only_an_option_without_effect_is_named(luc, agent):

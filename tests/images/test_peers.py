@@ -17,9 +17,9 @@ import pytest
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.images.peers import PeerSettings
+from lucos.images.peers.images import Held
 from lucos.images.peers.messages import Ask, News, Read
-from lucos.images.peers.presence import Held
-from lucos.images.peers.uploads import Uploads
+from lucos.images.peers.peers import Uploads
 from lucos.images.stores.chunk_server import Handler
 from lucos.images.stores.wire import Answer, Certificates, Connection, Frame, Op
 from support.images.peers import PATIENT, Site

@@ -20,7 +20,7 @@ from lucos.control.roster import NAMES, Named
 from lucos.environments.backups.records import State, TargetRecord
 from lucos.lab.processes import wait_until
 from lucos.model import Node, Resources
-from lucos.model.power.energy import PowerDraw, WattsSource
+from lucos.model.energy import PowerDraw, WattsSource
 from lucos.model.vefile import VeFile
 from lucos.monitoring.energy.accounts import ENERGY, EnergyAccount
 from lucos.monitoring.metrics import MEANINGS

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.lab.campaign.ledger import Ledger
+from lucos.lab.campaign.observer import Ledger
 
 
 def heard(*lines: str) -> Ledger:

@@ -12,8 +12,8 @@ from live_luc import LiveLuc, figure, figures
 
 from lucos.environments.vefile.reader import parse_ve
 from lucos.lab import lab_down, lab_heal, lab_revive, lab_together, lab_up
+from lucos.lab.demo import wait_booted
 from lucos.lab.host import STORE
-from lucos.lab.loads import wait_booted
 from lucos.storage.library import Library
 from lucos.storage.mini import install_mini
 

@@ -21,7 +21,7 @@ from lucos.common.errors import LucError
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.libvirt.xml.domain import guest_socket, spec_of_domain
 from lucos.lab import HostState, lab_state
-from lucos.lab.loads import give_workload
+from lucos.lab.demo import give_workload
 from lucos.lab.processes import PATIENCE_S, environment, wait_until
 from lucos.lab.record import read_record
 from lucos.model import Event, VirtualEnvironment

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from live_luc import LiveLuc, Pulse, figure
 
+from lucos.lab.demo import calibrate
 from lucos.lab.demo_report import Account, Report
-from lucos.lab.loads import calibrate
 from lucos.lab.processes import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.lab

@@ -12,9 +12,9 @@ from lucos.common.errors import InputError
 from lucos.environments.vefile.pending import pending_changes
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model import Hardware, Node, Resources, VmSpec, VmState
-from lucos.model.topology.numa import ANY_NODE, PLAIN, Allocator, Binding, NumaNode, dedicable
-from lucos.model.topology.tuning import CORES, THREADS
+from lucos.model.numa import ANY_NODE, PLAIN, Allocator, Binding, NumaNode, dedicable
 from lucos.model.vm.counted import shortage, total
+from lucos.model.vm.tuning import CORES, THREADS
 from lucos.resources.host.inventory import Inventory, Reservation
 
 

@@ -14,7 +14,7 @@ from power_cut import power_cut
 from visitor import Visitor, act, button, check
 
 from lucos.api import requests
-from lucos.lab.loads import wait_booted
+from lucos.lab.demo import wait_booted
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.screens.picture import Picture
 

@@ -15,7 +15,7 @@ from visitor import Visitor, button, check
 
 from lucos.api import passwords, requests
 from lucos.api.web import Role
-from lucos.web import static_files
+from lucos.web import app
 from support.web.oidc_provider import KEY, enabled_provider
 from support.web_luc import WebLuc
 
@@ -84,8 +84,8 @@ def test_what_was_typed_outlives_a_login(simulated: WebLuc, visit: Visitor) -> N
 def test_without_libraries_the_page_names_the_command(
     simulated: WebLuc, visit: Visitor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bare = shutil.copytree(static_files.FOLDER, tmp_path / "static", ignore=shutil.ignore_patterns("vendor"))
-    monkeypatch.setattr(static_files, "FOLDER", bare)
+    bare = shutil.copytree(app.FOLDER, tmp_path / "static", ignore=shutil.ignore_patterns("vendor"))
+    monkeypatch.setattr(app, "FOLDER", bare)
     with simulated.server_in_thread():
         page = visit(simulated, token="")
         expect(page.get_by_text("make setup")).to_be_visible()

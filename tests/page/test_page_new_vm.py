@@ -15,7 +15,7 @@ from lucos.api import requests
 from lucos.api.passwords import hashed
 from lucos.api.web import Role
 from lucos.environments.vefile.reader import parse_ve
-from lucos.lab.loads import wait_booted
+from lucos.lab.demo import wait_booted
 from lucos.lab.processes import run
 from support.command_lines import accepted
 from support.images.publisher import with_mirror

@@ -15,7 +15,7 @@ from visitor import Visitor, button, done, go, more
 
 from lucos.api import requests
 from lucos.api.web import Role
-from lucos.web.static_files import FOLDER
+from lucos.web.app import FOLDER
 from support.web_luc import LOOPBACK, WebLuc
 
 MARKUP = '<img src=x onerror="alert(1)">'

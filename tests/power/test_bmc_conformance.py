@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.errors import Refused, UnknownObject, Unreachable
-from lucos.power.bmc import drivers, ipmi, redfish_transport, switches
+from lucos.power.bmc import drivers, ipmi, redfish, switches
 from lucos.power.bmc.records import SECOND_TRY_S, Bmc, LoginRejected
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.bmcs.emulators import PASSWORD, USER, Emulator
@@ -80,7 +80,7 @@ def test_wrong_credentials(emulator, driver, bmc):
 
 
 def test_a_silent_bmc_and_a_closed_port(emulator, driver, bmc, monkeypatch):
-    for module in (ipmi, redfish_transport):
+    for module in (ipmi, redfish):
         monkeypatch.setattr(module, "TIMEOUT_S", 2.0)
     with emulator.silent(), pytest.raises(Unreachable, match=r"does not answer: .*time"):
         driver.is_on(bmc)

@@ -24,7 +24,7 @@ from lucos.api import requests
 from lucos.api.answers import DiskRow
 from lucos.common.errors import LucError
 from lucos.images.stores.packs import Packs
-from lucos.lab.campaign.ledger import Blocks, Ledger, lacking, read_blocks
+from lucos.lab.campaign.observer import Blocks, Ledger, lacking, read_blocks
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.simulator.campaign import Kind
 from servers import Servers

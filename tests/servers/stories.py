@@ -11,7 +11,7 @@ from random import Random
 from history import DATA, GOES_BACK, PLAIN, RESTARTS, A, B, History
 
 from lucos.api import requests
-from lucos.lab.campaign.ledger import lacking
+from lucos.lab.campaign.observer import lacking
 
 Story = Callable[[History], None]
 

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from machines import Bed
 
-from lucos.lab.campaign.ledger import Blocks, lacking
+from lucos.lab.campaign.observer import Blocks, lacking
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers
 from support.machines.releases import COMMITS

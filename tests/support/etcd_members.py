@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from lucos.actors.real.etcd.client import EtcdClient
-from lucos.lab.etcd import HEALTH_PORT, client_url, member_command
+from lucos.lab.host import HEALTH_PORT, client_url, member_command
 
 START_TIMEOUT_S = 300.0
 

@@ -16,7 +16,7 @@ from lucos.agent.web import logins
 from lucos.api import requests
 from lucos.control.roster import Named
 from lucos.lab.processes import PATIENCE_S
-from lucos.web import static_files
+from lucos.web import app
 from support.web_luc import WebLuc
 
 
@@ -31,7 +31,7 @@ def test_the_files_of_the_page(luc: WebLuc, tmp_path: Path, monkeypatch: pytest.
     (folder := tmp_path / "static").mkdir()
     for path in (folder / "index.html", folder / "main.js", tmp_path / "beside"):
         path.write_text(path.name)
-    monkeypatch.setattr(static_files, "FOLDER", folder)
+    monkeypatch.setattr(app, "FOLDER", folder)
     hosts = "".join(f" {scheme}://127.0.0.{n}:{luc.port}" for n in (1, 2) for scheme in ("https", "wss"))
     with luc.server_in_thread():
         page = luc.http("", "/?code=1")

@@ -25,8 +25,7 @@ from lucos.control.agent import AgentContext
 from lucos.control.web_settings import SETTINGS
 from lucos.registry.client import records
 from lucos.registry.encoding import value_of
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Scope, Secret, Table
 
 PREFIX = "web/"
 USERS_MAX = 1000

@@ -26,7 +26,7 @@ from lucos.actors.message import Message, Reminder
 from lucos.common.errors import ErrorKind
 from lucos.common.plain import one_line
 from lucos.model import AnyAction, Resume, VmSpec, VmState
-from lucos.model.topology.numa import NumaNode
+from lucos.model.numa import NumaNode
 from lucos.model.vm.guest_commands import FilePiece, Shell
 from lucos.placement.problem import Budget, Problem, Solution
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
 from lucos.common.errors import LucError
-from lucos.registry.secrets import Secret
+from lucos.registry.table import Secret
 
 if TYPE_CHECKING:
     from lucos.api.answers import Finding

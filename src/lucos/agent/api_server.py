@@ -19,7 +19,7 @@ from lucos.access.dispatch import check_permission, for_owner
 from lucos.access.forwarding.origin import ClientStream, forward, is_other_site
 from lucos.agent.catalog import TABLE, answer
 from lucos.agent.operations.records import repeated
-from lucos.agent.storage.requested_images import with_images
+from lucos.agent.requested_images import with_images
 from lucos.api.protocol import HEARTBEAT_S, REQUEST_BYTES_MAX, Envelope, op_at, open_envelope
 from lucos.api.requests import Request
 from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject

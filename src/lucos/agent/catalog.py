@@ -8,6 +8,7 @@ from lucos.agent.operations import cluster_restore as cluster_restore
 from lucos.agent.operations import datadisks as datadisks
 from lucos.agent.operations import devices as devices
 from lucos.agent.operations import guests as guests
+from lucos.agent.operations import image_sources as image_sources
 from lucos.agent.operations import images as images
 from lucos.agent.operations import info as info
 from lucos.agent.operations import jobs as jobs
@@ -24,7 +25,6 @@ from lucos.agent.operations.access import quotas as quotas
 from lucos.agent.operations.access import usage as usage
 from lucos.agent.operations.edits import handlers as handlers
 from lucos.agent.operations.edits import rename as rename
-from lucos.agent.storage import image_sources as image_sources
 from lucos.backups import operations as backups  # noqa: F401
 from lucos.control.table import TABLE as TABLE
 from lucos.hosts.lans import operations as lans  # noqa: F401

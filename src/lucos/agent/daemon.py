@@ -33,13 +33,13 @@ from lucos.actors.real.tunnel import Tunnel
 from lucos.agent import direct_calls
 from lucos.agent.api_server import Api
 from lucos.agent.capacity import capacity, machine
-from lucos.agent.controllers.catalog import cluster_controllers
-from lucos.agent.controllers.member_sync import MemberSync
+from lucos.agent.controller_list import cluster_controllers
 from lucos.agent.guests.batch_jobs import STEP_S, Jobs
 from lucos.agent.guests.console import open_line
 from lucos.agent.guests.port_forward import CALL, answer_call
 from lucos.agent.guests.uplinks import UplinkSync
-from lucos.agent.storage.standby_images import StandbyImages
+from lucos.agent.member_sync import MemberSync
+from lucos.agent.standby_images import StandbyImages
 from lucos.agent.web.service import WebService
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
@@ -104,8 +104,7 @@ from lucos.monitoring.alerts.courier import Courier
 from lucos.monitoring.alerts.messages import COURIER
 from lucos.monitoring.doctor.connectivity import Doctor
 from lucos.monitoring.doctor.probes import HealthProbes
-from lucos.monitoring.energy.meter import EnergyMeter
-from lucos.monitoring.energy.rapl import Rapl
+from lucos.monitoring.energy.meter import EnergyMeter, Rapl
 from lucos.monitoring.ganglia import GangliaReader
 from lucos.monitoring.migration_progress import AskProgress, progress_of
 from lucos.monitoring.overview.recorder import Recorder

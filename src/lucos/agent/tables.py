@@ -39,8 +39,7 @@ from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, OTHER_SITES
 from lucos.networks.spanning import PRESENCE
 from lucos.power.bmc.records import BMCS
 from lucos.power.saving.settings import SAVING, SAVING_LEADER
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Scope, Secret, Table
 from lucos.resources.claim_index import CLAIMED
 from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS

@@ -12,8 +12,8 @@ from lucos.model import Constraint, Detail, Event, VmSpec
 from lucos.model import Outcome as Outcome
 from lucos.model import VjobRow as VjobRow
 from lucos.model.conditions import Condition
+from lucos.model.energy import PowerDraw
 from lucos.model.events import EventKind
-from lucos.model.power.energy import PowerDraw
 from lucos.model.ready import ready
 from lucos.model.ve.changes import Change
 from lucos.model.ve.proposal import Proposal as Proposal

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.api.answers import NodeRow, VmRow
-from lucos.model.power.energy import WattsSource
+from lucos.model.energy import WattsSource
 from lucos.model.ready import ready
 
 SITES_SHOWN, HOSTS_SHOWN, VMS_SHOWN, CONCERNS_SHOWN, MOVES_SHOWN, TAGS_SHOWN = 24, 48, 24, 20, 20, 50

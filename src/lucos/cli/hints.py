@@ -6,7 +6,7 @@ import difflib
 from collections.abc import Iterable
 from typing import Any
 
-from lucos.common.spelling.typos import corrections
+from lucos.common.typos import corrections
 
 _MEANT = {
     "luc ps lists VMs, luc host ls hosts": "ls list status vm vms",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterator
@@ -13,11 +14,10 @@ from importlib import import_module
 from typing import Any
 
 import typer
+from typer.core import TyperOption
 from typer.main import get_command, get_group
 
-from lucos.cli.idle_options import add_option_warnings
 from lucos.cli.options import HelpfulGroup
-from lucos.cli.owner_choice import add_owner_choice
 from lucos.cli.site_choice import add_site_choice
 from lucos.common.errors import InputError, LucError
 from lucos.compat.command_line import add_old_options, current_words
@@ -149,6 +149,30 @@ EPILOG = """Exit codes:
 luc solve, check and explain have other codes: their --help lists them.
 """
 
+NEEDS: dict[str, dict[str, str]] = {
+    "backup verify": {"timeout_s": "boot"},
+    "plan": {"for_all": "file"},
+    "sim compare": dict.fromkeys(("facets", "figures", "x"), "plot"),
+}
+"""By command: parameters that work only together with another one."""
+OVERRIDDEN: dict[str, dict[str, str]] = {
+    "backup files": {"output": "to"},
+    "backup prune": {"abandon": "dry_run"},
+    "host drain": {"timeout_s": "wait"},
+    "import": {"disk": "dry_run"},
+    "info": {"output": "file"},
+    "solve": {"form": "summary"},
+    "top": {"interval": "once"},
+    "usage": {"output": "csv"},
+}
+"""By command: parameters that another one switches off."""
+
+_COMMANDS = re.compile(
+    "launch|run|plan|apply|deploy|import|ps|start|stop|reboot|reset|kill|rm|pause|suspend|resume|exec|ve ls|"
+    "job submit|disk (create|ls)|image (import|clone|pull|ls)|checkpoint create|backup (create|restore|ls|rm)"
+)
+_HELP = "Act for this owner: your name, or group:NAME."
+
 
 @contextmanager
 def _showing_delays() -> Iterator[None]:
@@ -187,6 +211,75 @@ def _is_target(name: str, socket: str) -> bool:
         print(f"creating a checkpoint, because a VE or VM is named {name}", file=sys.stderr)
         print("to list checkpoints instead: luc checkpoint ls --format table", file=sys.stderr)
     return found
+
+
+def add_option_warnings(command: Any, path: str) -> None:
+    """Warns of an option that has no effect beside the others. A refusal would break existing scripts."""
+    if subcommands := getattr(command, "commands", None):
+        for name, subcommand in subcommands.items():
+            add_option_warnings(subcommand, f"{path} {name}")
+        return
+    invoke = command.invoke
+
+    def invoke_with_warnings(context: Any) -> Any:
+        for text in _warnings(command, path, context.params):
+            from lucos.cli.output.render import say
+
+            say(f"warning: {text}")
+        return invoke(context)
+
+    command.invoke = invoke_with_warnings
+
+
+def _warnings(command: Any, path: str, values: dict[str, Any]) -> Iterator[str]:
+    given = {
+        each.name for each in command.params if values.get(each.name) not in (each.default, None, (), [])
+    }
+
+    def spelled(name: str) -> str:
+        found = next(each for each in command.params if each.name == name)
+        words = found.secondary_opts if found.default is True else found.opts
+        return name.upper() if found.param_type_name == "argument" else str(max(words, key=len))
+
+    for name, other in NEEDS.get(path, {}).items():
+        if name in given and other not in given:
+            yield f"{spelled(name)} has no effect without {spelled(other)}"
+    for name, other in OVERRIDDEN.get(path, {}).items():
+        if name in given and other in given:
+            yield f"{spelled(name)} has no effect with {spelled(other)}"
+    if "key_file" in given and "target" in values:
+        from lucos.cli.backup_access import is_address
+
+        if not is_address(values["target"]):
+            yield "--key-file has no effect unless --target is a path or URL"
+
+
+def add_owner_choice(command: Any, path: str) -> None:
+    """Gives `--owner` to the commands that create objects, or select objects by tag."""
+    for name, subcommand in getattr(command, "commands", {}).items():
+        add_owner_choice(subcommand, f"{path} {name}")
+    if not _COMMANDS.fullmatch(path):
+        return
+    invoke = command.invoke
+
+    def invoke_for_owner(context: Any) -> Any:
+        if (owner := context.params.pop("owner", None)) is None:
+            return invoke(context)
+        from lucos.api.client import Client
+        from lucos.api.web import OWNER_PATTERN
+
+        if not re.fullmatch(OWNER_PATTERN, owner.lower()):
+            raise InputError(
+                f"--owner {owner!r} is neither a user nor group:NAME", hint="luc quota ls lists them"
+            )
+        Client.default_owner = owner.lower()
+        try:
+            return invoke(context)
+        finally:
+            Client.default_owner = ""
+
+    command.params.append(TyperOption(param_decls=["--owner"], metavar="OWNER", help=_HELP))
+    command.invoke = invoke_for_owner
 
 
 class LazyGroup(HelpfulGroup):

@@ -12,7 +12,7 @@ import typer
 from typer.core import TyperGroup
 
 from lucos.common.errors import InputError
-from lucos.common.spelling.units import size_mib, whole_size
+from lucos.common.units import size_mib, whole_size
 from lucos.model.tags import checked_tags
 
 DIRECTORY = Path("/etc/luc")

@@ -12,8 +12,8 @@ from unicodedata import normalize
 from lucos.common.errors import InputError
 from lucos.common.plain import listed
 from lucos.common.rows import SEPARATORS, TITLE_LINES_MAX, Rows, check_widths, filled, first_row
-from lucos.common.spelling.units import UNITS, factor_to, unit_hint, without_unit
 from lucos.common.texts import read_text
+from lucos.common.units import UNITS, factor_to, unit_hint, without_unit
 
 TABLE_BYTES_MAX = 512 * 1024 * 1024
 TOTALS = ("total", "totals", "sum")

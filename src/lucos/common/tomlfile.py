@@ -20,9 +20,9 @@ from msgspec import inspect
 
 from lucos.common.bad_values import allowed, field_info, takes_fractions
 from lucos.common.errors import InputError
-from lucos.common.spelling.typos import did_you_mean
-from lucos.common.spelling.units import SIZE_SUFFIXES, size_mib, unit_hint, whole_size, without_unit
 from lucos.common.texts import parse_toml, read_text
+from lucos.common.typos import did_you_mean
+from lucos.common.units import SIZE_SUFFIXES, size_mib, unit_hint, whole_size, without_unit
 
 T = TypeVar("T")
 Step = str | int

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from lucos.common.spelling.units import size_mib
 from lucos.common.texts import parse_toml
+from lucos.common.units import size_mib
 
 _SIZE_KEYS = re.compile(r"(memory|memory_max|disk|size)(_[mg]ib)?")
 

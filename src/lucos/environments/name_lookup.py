@@ -25,10 +25,10 @@ from lucos.model.migration_cost import pool_obstacle, pool_shortage
 from lucos.model.names import spelled
 from lucos.model.rules.script import uses_names
 from lucos.model.tags import has_tags
-from lucos.model.topology.tuning import TUNING_HINTS
 from lucos.model.vm.counted import DEVICE, count_text, has_devices
 from lucos.model.vm.features import lacked_feature
 from lucos.model.vm.near import site_in
+from lucos.model.vm.tuning import TUNING_HINTS
 from lucos.resources.ownership import HOSTS, read_note
 
 

@@ -15,13 +15,13 @@ from lucos.environments.vefile.reader import VMS_MAX, Cd, CpuModel, Image
 from lucos.model import Constraint, DataDisk, Network, Restart, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.names import VeName, VmName, host_name
 from lucos.model.tags import checked_tags
-from lucos.model.topology.tuning import tuning_fault
 from lucos.model.ve.network import TCP, UDP, of_protocol
 from lucos.model.vm.data_disk import DISKS_MAX, DiskGib
 from lucos.model.vm.durability import Durability
 from lucos.model.vm.fields import Cpu, MemoryMib, Notes, ShutdownTimeoutS
 from lucos.model.vm.hardware import CD_DRIVES
 from lucos.model.vm.near import USERS, checked_near
+from lucos.model.vm.tuning import tuning_fault
 from lucos.model.vm.workload import check_workload
 from lucos.placement.constraints import KINDS
 

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from lucos.common.errors import InputError
 from lucos.common.plain import counted
-from lucos.common.spelling.typos import did_you_mean
 from lucos.common.texts import read_text
 from lucos.common.tomlfile import Document
+from lucos.common.typos import did_you_mean
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import load_vjob, parse_fleet
 from lucos.experiments.file import EVERY_STEP, RUNS_MAX, STEP_FIELDS, Run, Step, Tables, Value, label_of

@@ -8,9 +8,11 @@ import shutil
 import signal
 import socket
 import uuid
+from collections.abc import Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
+from lucos.actors.real.etcd import member
 from lucos.cluster.disk_service import hypervisor_settings, service_command
 from lucos.cluster.pki import issue_certificate
 from lucos.common.atomic_files import replacing
@@ -35,7 +37,6 @@ from lucos.hostnet.wireguard import DEVICE, userspace_program
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.hypervisors.watchdog_control import watchdog_command
 from lucos.lab import cgroups
-from lucos.lab.etcd import HEALTH_PORT, client_url, member_command
 from lucos.lab.network import connect_host, holder_pid
 from lucos.lab.processes import JOIN, PATIENCE_S, run, start, wait_until
 from lucos.lab.record import Host, LabRecord, data_dir
@@ -80,6 +81,10 @@ stdio_handler = "file"
 keepalive_interval = 2
 keepalive_count = 3
 """
+
+CLIENT_PORT = 2379
+PEER_PORT = 2380
+HEALTH_PORT = 2381
 
 
 def agent_group(host: Host) -> Path:
@@ -203,6 +208,30 @@ def kill_libvirtd(host: Host) -> None:
         group = guests_group(host)
         cgroups.signal_process(group, pid, signal.SIGKILL)
         wait_until(lambda: pid not in cgroups.pids(group), PATIENCE_S, f"killing {pid}")
+
+
+def member_command(
+    name: str, addresses: Mapping[str, str], data: Path, certificates: Path | None = None
+) -> list[str]:
+    """The command of member `name`. `addresses` has all members by name, and `data` is its folder.
+
+    With `certificates`, a folder with `ca.pem`, `host.pem` and `host.key`, all connections use mutual TLS,
+    except `GET /health` at `HEALTH_PORT`.
+    """
+    secure = certificates is not None
+    peers = {one: member.url(at, PEER_PORT, secure=secure) for one, at in addresses.items()}
+    client = client_url(addresses[name], secure=secure)
+    files = None
+    if certificates:
+        files = certificates / "ca.pem", certificates / "host.pem", certificates / "host.key"
+    options = member.member_options(name, client, peers, data, files)
+    options["listen-metrics-urls"] = member.url(addresses[name], HEALTH_PORT, secure=False)
+    return member.as_command(options)
+
+
+def client_url(address: str, *, secure: bool) -> str:
+    """Where a member answers clients."""
+    return member.url(address, CLIENT_PORT, secure=secure)
 
 
 def start_etcd(record: LabRecord, host: Host) -> None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import shutil
 import sys
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -17,14 +18,18 @@ import msgspec
 
 from lucos.api import requests
 from lucos.api.client import Client
+from lucos.api.web import TOKEN_PREFIX
 from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.pki import create_authority, create_keyring
+from lucos.common.atomic_files import write_durably
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, UnknownObject
 from lucos.common.retries import Attempts
 from lucos.hypervisors.adapters import chosen_driver, find_driver
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
+from lucos.images.formats.reader import open_disks
+from lucos.images.formats.writer import export_disk
 from lucos.lab import cgroups, host, network
-from lucos.lab.autonomous import copy_mini, join_site
+from lucos.lab.host import STORE
 from lucos.lab.processes import PATIENCE_S
 from lucos.lab.record import (
     DATA_ROOT,
@@ -43,6 +48,7 @@ from lucos.lab.record import (
 from lucos.lab.requirements import check_machine, require_root
 from lucos.resources.schedulers.queue import Assumptions, PolicySettings, QueueSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
+from lucos.storage.library import Library
 
 Echo = Callable[[str], None]
 
@@ -176,6 +182,32 @@ def lab_together(state: LabState, timeout_s: float = PATIENCE_S) -> None:
                 f"{one.name} does not see all hosts of lab {state.name} after {timeout_s:g} s",
                 hint=f"its log: {one.agent_log}",
             )
+
+
+# The autonomous sites of a lab. Each starts as a separate cluster, and then joins the cluster of h1.
+def copy_mini(host: Host) -> None:
+    """Copy the machine's image `mini`, if there is one, to the image store of the host's site."""
+    with closing(Library(STORE.parent)) as machine, closing(Library(host.cell_dir)) as site:
+        try:
+            about, note = machine.catalogue.get("mini").about, machine.catalogue.resolve("mini").version.note
+        except UnknownObject:
+            return
+        with TemporaryDirectory(dir=host.cell_dir) as folder:
+            disk = Path(folder) / "mini.raw"
+            export_disk(machine.open("mini"), disk, progress=lambda *_: None)
+            site.put("mini", open_disks(disk)[0], note=note, about=about)
+
+
+def join_site(record: LabRecord, host: Host, say: Callable[[str], None]) -> None:
+    """Join the host's site, as `luc cluster join --autonomous` does."""
+    first = record.hosts[0]
+    invitation = Client(str(first.agent_socket)).call(requests.Invite(), answer_timeout_s=PATIENCE_S)
+    join = requests.SiteJoin(first.address, invitation.token)
+    output = Client(str(host.agent_socket)).call(join, answer_timeout_s=PATIENCE_S)
+    token_file = first.cell_dir / "admin-token"
+    if token := re.search(rf"{TOKEN_PREFIX}\w+", "\n".join(output)):  # only the first join has one
+        write_durably(token_file, token[0].encode())
+    say(f"{host.site} is autonomous; the token for luc site login is in {token_file}")
 
 
 def _build(record: LabRecord, say: Echo) -> None:

@@ -13,7 +13,6 @@ from lucos.model.lifecycle import HOLDING, Restart, RestartFrom, VeState, VmStat
 from lucos.model.platform import Platform
 from lucos.model.rules.terms import NO_TERMS, Terms
 from lucos.model.safe_strings import Address, MacAddress, Uuid, VmId
-from lucos.model.topology.tuning import CORES, THREADS, tuning_counts
 from lucos.model.ve.allow_rules import Allow
 from lucos.model.ve.network import Interface, LanLink, Network, Publish
 from lucos.model.ve.span import SpanRef
@@ -23,6 +22,7 @@ from lucos.model.vm.durability import HOST, Standby
 from lucos.model.vm.hardware import Hardware
 from lucos.model.vm.limits import NO_LIMITS, Limits
 from lucos.model.vm.pools import DEFAULT_POOL, PoolName
+from lucos.model.vm.tuning import CORES, THREADS, tuning_counts
 
 
 class Resources(msgspec.Struct, frozen=True):

@@ -16,8 +16,7 @@ from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import RingFind, RingFound, RingHopEnds, SwimGossip
 from lucos.overlay.ring import POSITIONS, ring_distance, ring_position
 from lucos.overlay.swim.beliefs import Beliefs, Parts
-from lucos.overlay.swim.gossip import record_bytes
-from lucos.overlay.swim.outbox import at
+from lucos.overlay.swim.outbox import at, record_bytes
 
 # Bytes of a frame beside its records: version, addresses, tags, sequence.
 FRAME_BYTES = 256

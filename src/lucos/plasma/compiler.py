@@ -9,8 +9,8 @@ import msgspec
 from lark import Token, Tree
 
 from lucos.common.plain import counted
-from lucos.common.spelling.typos import did_you_mean
 from lucos.common.texts import suggestion
+from lucos.common.typos import did_you_mean
 from lucos.model import Constraint
 from lucos.model.signature import Signature
 from lucos.plasma.errors import Problem, Source

@@ -14,7 +14,6 @@ from lucos.registry import client
 from lucos.registry.client import Caller
 from lucos.registry.encoding import value_of
 from lucos.registry.lease import Lease
-from lucos.registry.secrets import Secret
 
 T = TypeVar("T")
 
@@ -27,6 +26,21 @@ class Scope(StrEnum):
 
     SITE = "site"
     CLUSTER = "cluster"
+
+
+# The credentials that tables can hold. The cluster cannot rotate these credentials itself.
+class Secret(StrEnum):
+    """Each value is printed after the removal of a host, unless the command can list the single secrets."""
+
+    BACKUP_TARGETS = "backup targets"
+    ALERT_RECEIVERS = "SMTP passwords and webhook URLs"
+    OIDC_CLIENT = "OIDC client secret"
+    LOGINS = "passwords of users"
+    BMCS = "BMC passwords"
+    GUESTS = (
+        "passwords and keys in all user_data, and in the disks, TPMs and saved memory on the host: "
+        "change them in the guests"
+    )
 
 
 @dataclass(frozen=True)

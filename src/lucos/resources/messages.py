@@ -15,7 +15,7 @@ from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind
 from lucos.compat.error_causes import cause_of
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
-from lucos.model.power.energy import PowerDraw
+from lucos.model.energy import PowerDraw
 from lucos.model.rules.terms import Terms
 from lucos.model.vm.pools import PoolRow
 from lucos.model.vm.redundancy import Redundancy

@@ -17,7 +17,7 @@ from lucos.actors.ports import REGISTRY
 from lucos.actors.real import Secrets
 from lucos.actors.simulated import Simulation
 from lucos.agent import catalog
-from lucos.agent.controllers.catalog import cluster_controllers
+from lucos.agent.controller_list import cluster_controllers
 from lucos.api.requests import Request
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import msgspec
+import numpy as np
 
 from lucos.actors import Actor, Message, World, address
 from lucos.actors.policy import POLICY
@@ -25,7 +28,7 @@ from lucos.model.rules.script import ClusterRules
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
-from lucos.overlay import MEMBERSHIP, Leave, Member, Membership, MembershipSettings
+from lucos.overlay import MEMBERSHIP, Coordinate, Leave, Member, Membership, MembershipSettings
 from lucos.overlay.ring import Ring
 from lucos.resources.host.actor import Host
 from lucos.resources.host.settings import HostSettings
@@ -42,7 +45,6 @@ from lucos.resources.messages import (
 from lucos.resources.schedulers.dvms import Dvms
 from lucos.resources.schedulers.strategies import SchedulerSettings, make_scheduler
 from lucos.simulator.cells import MEMBERSHIP_PORT, SimulatedCell
-from lucos.simulator.coordinates import coordinates_of
 from lucos.simulator.oracle import OracleMembership
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan, cells_of
 from lucos.volumes.manager import QUIET_S, VolumeManager
@@ -50,6 +52,38 @@ from lucos.volumes.settings import VolumeSettings
 
 STOPPING = "stopping"
 LEAVE_S = 0.1
+
+HEIGHT_S = 1e-5
+
+
+def coordinates_of(platform: Platform) -> dict[str, Coordinate]:
+    """A coordinate for each host: its site's place, and beside it its own, in the order of the hosts.
+
+    Sites are laid out by classical multidimensional scaling of the round trips between them.
+    """
+    names = [site.name for site in platform.sites]
+    rtt_s = np.full((len(names), len(names)), platform.between_rtt_ms / 1000.0)
+    np.fill_diagonal(rtt_s, 0.0)
+    for (a, b), rtt_ms in platform.rtt_ms.items():
+        i, j = names.index(a), names.index(b)
+        rtt_s[i, j] = rtt_s[j, i] = rtt_ms / 1000.0
+    centring = np.eye(len(names)) - 1.0 / len(names)
+    values, vectors = np.linalg.eigh(-0.5 * centring @ rtt_s**2 @ centring)
+    largest = np.argsort(values)[::-1][:2]
+    at_s = vectors[:, largest] * np.sqrt(np.maximum(values[largest], 0.0))
+    at_s = np.pad(at_s, ((0, 0), (0, 2 - at_s.shape[1])))  # a single site has one column
+    places = {name: (float(x_s), float(y_s)) for name, (x_s, y_s) in zip(names, at_s, strict=True)}
+    local_s = {site.name: site.local_rtt_ms / 1000.0 for site in platform.sites}
+    counts = Counter(host.site for host in platform.hosts)
+    found: dict[str, Coordinate] = {}
+    met: dict[str, int] = {}
+    for host in platform.hosts:
+        rank = met[host.site] = met.get(host.site, 0) + 1
+        x_s, y_s = places[host.site]
+        # Along a line as long as the site's round trip: neighbours in the rack are nearest.
+        offset_s = local_s[host.site] * (rank / counts[host.site] - 0.5)
+        found[host.name] = Coordinate(x_s + offset_s, y_s, HEIGHT_S, 0.1)
+    return found
 
 
 class SimulatedCluster:

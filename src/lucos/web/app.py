@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from functools import cache, partial
+from functools import cache, lru_cache, partial
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -36,10 +39,49 @@ from lucos.web.openapi import document
 from lucos.web.origins import Origins
 from lucos.web.pages import Paging, page_of
 from lucos.web.problems import Problem, json_response
-from lucos.web.static_files import file_response
 from lucos.web.tunnel import carry
 
 Handler = Callable[[HttpRequest, AgentLink], Awaitable[Response]]
+
+FOLDER = Path(__file__).with_name("static")
+_NAME = re.compile(r"[\w@-][\w@.-]*", re.ASCII)
+_TYPES = {
+    ".css": "text/css",
+    ".html": "text/html",
+    ".js": "text/javascript",
+    ".json": "application/json",
+    ".mjs": "text/javascript",
+    ".png": "image/png",
+    ".svg": "image/svg+xml",
+    ".woff2": "font/woff2",
+}
+
+
+def file_response(http: HttpRequest, name: str) -> Response:
+    """The static files of the web UI. They hold no secret, so they need no token."""
+    if not all(map(_NAME.fullmatch, name.split("/"))):
+        raise HTTPException(404)
+    path = FOLDER / name
+    try:
+        plain, compressed, tag = _read(path, path.stat().st_ctime_ns)
+    except OSError:
+        raise HTTPException(404) from None
+    headers = {"ETag": f"W/{tag}", "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
+    if tag in http.headers.get("If-None-Match", ""):
+        return Response(status_code=304, headers=headers)
+    if accepts_gzip := re.search(
+        r"\bgzip\b(?!\s*;\s*q=[0.]+\s*(,|$))", http.headers.get("Accept-Encoding", "")
+    ):
+        headers["Content-Encoding"] = "gzip"
+    return Response(
+        compressed if accepts_gzip else plain, 200, headers, _TYPES.get(path.suffix, "text/plain")
+    )
+
+
+@lru_cache(maxsize=512)
+def _read(path: Path, _changed_ns: int) -> tuple[bytes, bytes, str]:
+    content = path.read_bytes()
+    return content, gzip.compress(content, 6, mtime=0), f'"{sha256(content).hexdigest()[:32]}"'
 
 
 def make_app(task: ServerTask) -> ASGIApp:

@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin
 import msgspec
 
 from lucos.api import alerts, answers, backups, releases, web
-from lucos.api.power.energy import EnergyRow
+from lucos.api.energy import EnergyRow
 from lucos.api.requests.nodes import DeviceRow, LanRow
 from lucos.model.ve import owners
 from lucos.model.vm.pools import PoolRow

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.agent.storage.standby_images import images_to_hold
+from lucos.agent.standby_images import images_to_hold
 from lucos.model import (
     Reliability,
     Restart,

@@ -21,11 +21,11 @@ from lucos.cluster.etcd.health import voters_answering
 from lucos.cluster.etcd.identity import Identity
 from lucos.cluster.etcd.member import client_url, tls
 from lucos.cluster.etcd.member import records as records_of
-from lucos.cluster.etcd.messages import KeepRegistry
+from lucos.cluster.etcd.member_changes import KeepRegistry
 from lucos.cluster.pki import issue_certificate
 from lucos.common.errors import Refused
 from lucos.control.config import RegistryConfig
-from lucos.monitoring.doctor.redundancy import RedundancyProbe
+from lucos.monitoring.doctor.probes import RedundancyProbe
 from support.etcd_members import address
 from support.registry_hosts import Host, Hosts, until
 

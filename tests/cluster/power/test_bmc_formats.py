@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.common.errors import InputError, Refused, Unreachable
-from lucos.power.bmc import ipmi, redfish, redfish_transport
+from lucos.power.bmc import ipmi, redfish
+from lucos.power.bmc import redfish as redfish_transport
 from lucos.power.bmc.records import Bmc, checked_address, same_machine
 
 UUID = "00112233-4455-6677-8899-aabbccddeeff"

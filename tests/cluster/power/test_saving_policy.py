@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from lucos.api.power.saving import SavingSettings
+from lucos.api.power_saving import SavingSettings
 from lucos.control.power_states import HostPower
 from lucos.environments.messages import Surveyed
 from lucos.model import Constraint, Instance, Node, Resources, Vjob, VmSpec, VmState
-from lucos.power.saving.peaks import Peaks
+from lucos.power.saving.controller import Peaks
 from lucos.power.saving.policy import Policy
 from lucos.resources.messages import Snapshot, VmView
 from lucos.resources.schedulers.queue.vjob import VjobRecord

@@ -10,7 +10,7 @@ from test_guests import hosts as hosts
 from lucos.actors.keeping import Verb
 from lucos.common.errors import Refused, UnknownObject
 from lucos.disks.guest.attachment import Attach
-from lucos.disks.guest.commits import SAVED
+from lucos.disks.guest.guest_disks import SAVED
 from lucos.disks.replication.durability import Durability
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue

@@ -9,7 +9,7 @@ from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
 from lucos.disks.guest.attachment import Attach
-from lucos.disks.guest.commits import SAVED
+from lucos.disks.guest.guest_disks import SAVED
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 

@@ -17,7 +17,7 @@ import pytest
 
 from lucos.common.errors import OperationFailed
 from lucos.disks.mirrors import Mirror
-from lucos.disks.mirrors.local import write_copies
+from lucos.disks.mirrors.local import unflushed
 from lucos.disks.mirrors.local.unflushed import NOTES_MAX
 from lucos.lab.processes import wait_until
 from support.images.mirrors import QUIET, read
@@ -41,7 +41,7 @@ def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[History
 
 def fail_a_flush(history: History) -> None:
     """The drive fails one flush that is too large for in-memory copies."""
-    history.patch.setattr(write_copies, "WRITES_MAX", 0)
+    history.patch.setattr(unflushed, "WRITES_MAX", 0)
     history.medium.broken = True
     with pytest.raises(OSError):
         history.disk.flush()
@@ -140,7 +140,7 @@ def test_a_guest_is_told_that_no_word_of_its_write_can_be_kept(history: History)
 
 def test_no_word_of_what_was_lost_can_be_lost(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the drive is too full even to record the loss, the next process treats all data as lost."""
-    monkeypatch.setattr(write_copies, "WRITES_MAX", 0)
+    monkeypatch.setattr(unflushed, "WRITES_MAX", 0)
     history.medium.broken = history.medium.full = True
     with pytest.raises(OSError):
         history.disk.flush()

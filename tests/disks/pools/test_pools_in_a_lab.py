@@ -10,8 +10,8 @@ from live.live_luc import LiveLuc
 from lucos.api import requests
 from lucos.environments.vefile.reader import parse_ve
 from lucos.lab import lab_down, lab_together, lab_up
+from lucos.lab.demo import wait_booted
 from lucos.lab.host import STORE
-from lucos.lab.loads import wait_booted
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage.library import Library
 from lucos.storage.mini import install_mini

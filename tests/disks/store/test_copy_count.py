@@ -30,7 +30,7 @@ from lucos.images.peers import Peer
 from lucos.images.stores import FileStore
 from lucos.images.stores.base import GENERATION
 from lucos.lab.processes import PATIENCE_S, wait_until
-from lucos.monitoring.doctor.redundancy import RedundancyProbe
+from lucos.monitoring.doctor.probes import RedundancyProbe
 from lucos.storage import protocol
 from lucos.storage.workers.fork_server import ForkServer
 from support.images.memory_store import MemoryStore

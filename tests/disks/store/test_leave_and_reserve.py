@@ -38,7 +38,7 @@ from lucos.images.formats.reader import DiskFile
 from lucos.images.stores.base import StoreFailed, StoreFull, keys_in
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.monitoring.alerts.alerter import Alerter
-from lucos.monitoring.doctor.redundancy import RedundancyProbe
+from lucos.monitoring.doctor.probes import RedundancyProbe
 from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedCluster

@@ -8,7 +8,7 @@ from typer.main import get_command
 
 from lucos.cli.hints import usage_message
 from lucos.common.errors import InputError
-from lucos.common.spelling.typos import corrections
+from lucos.common.typos import corrections
 from lucos.control.config import load_config
 from lucos.environments.vefile.edit import edited
 from lucos.environments.vefile.options import ReadOptions

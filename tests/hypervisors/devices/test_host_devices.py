@@ -10,7 +10,7 @@ import pytest
 from lucos.api.requests import AddDevices, RemoveDevices
 from lucos.common.errors import OperationFailed, Refused
 from lucos.hosts.devices import judge_devices
-from lucos.hypervisors.devices import guest_volumes
+from lucos.hypervisors.devices import assignment
 from lucos.hypervisors.devices.assignment import HostDevices
 from lucos.hypervisors.devices.discovery import discover, has_iommu
 from lucos.hypervisors.devices.survey import Holder
@@ -246,7 +246,7 @@ def test_only_idle_volumes_on_the_drives_of_a_class_are_deactivated(host, use, m
     elif use == "another serial":
         put(drive / "nvme/nvme0", serial="of the host")
     ran = []
-    monkeypatch.setattr(guest_volumes, "run_program", lambda *words, **_: ran.append((words[0], words[-1])))
+    monkeypatch.setattr(assignment, "run_program", lambda *words, **_: ran.append((words[0], words[-1])))
     host.devices.claim_at_boot(only_gpus=False)
     assert ran == ([] if use else [("dmsetup", "guest-data"), ("mdadm", "/dev/md127")])
 

@@ -17,7 +17,7 @@ from lucos.hypervisors.libvirt.xml.board import board_of, with_board
 from lucos.hypervisors.libvirt.xml.domain import domain_xml
 from lucos.hypervisors.libvirt.xml.numa import binding_of, on_nodes, pci_addresses
 from lucos.model import Hardware, VmSpec
-from lucos.model.topology.numa import ANY_NODE
+from lucos.model.numa import ANY_NODE
 
 SCHEMA = "/usr/share/libvirt/schemas/domain.rng"
 DOMAIN, BOARD = "8c6bdc1e-0c1f-4d1c-9c43-0d6b1d7c2f11", "11111111-2222-3333-4444-555555555555"

@@ -22,7 +22,7 @@ from lucos.control.federation.link import FramedStream
 from lucos.control.streams import SocketStream
 from lucos.hypervisors.conformance import VM, Client
 from lucos.hypervisors.libvirt.crossing import transfer
-from lucos.lab.campaign.ledger import Ledger
+from lucos.lab.campaign.observer import Ledger
 from lucos.model import Boot, DataDisk, Hardware, Kill, Resume, Suspend, Unpause, VmState
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]

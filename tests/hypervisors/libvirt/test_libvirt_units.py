@@ -17,9 +17,9 @@ from lucos.disks.service.qemu_user import QemuUser
 from lucos.hypervisors import settings
 from lucos.hypervisors.common.counters import parse_schedstat, run_delay_s
 from lucos.hypervisors.common.guest.channels import ask_guest
+from lucos.hypervisors.libvirt.adapter import Changes
 from lucos.hypervisors.libvirt.capabilities import platform, qemu_user
 from lucos.hypervisors.libvirt.connection import dotted
-from lucos.hypervisors.libvirt.events import Changes
 from lucos.hypervisors.libvirt.metadata import Specs
 from lucos.hypervisors.libvirt.statistics import memory_used_mib, state_of
 from lucos.hypervisors.libvirt.xml.domain import domain_xml, guest_socket, serial_pty, spec_of_domain

@@ -12,7 +12,7 @@ from threading import Event as Flag
 import pytest
 
 from lucos.actors.message import Stamp
-from lucos.actors.real.actor_store import ActorStore
+from lucos.actors.real.runtime import ActorStore
 from lucos.actors.real.stamps import CLOCK_S, ReplayWindows, begin_session
 from lucos.api.answers import Status
 from lucos.control.config import AgentConfig, Identity, Security

@@ -8,7 +8,7 @@ import pytest
 from lucos.api import requests
 from lucos.common.errors import Refused, Unreachable
 from lucos.control.config import EnergyConfig
-from lucos.model.power.energy import PowerDraw
+from lucos.model.energy import PowerDraw
 from lucos.monitoring.energy.accounts import Fit
 from lucos.monitoring.energy.meter import EnergyMeter
 from lucos.simulator import SimulatedCluster

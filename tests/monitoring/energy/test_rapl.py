@@ -2,7 +2,7 @@
 
 import pytest
 
-from lucos.monitoring.energy.rapl import Rapl
+from lucos.monitoring.energy.meter import Rapl
 
 RANGE_UJ = 65_712_999_613
 ZONES = {

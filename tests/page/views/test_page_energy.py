@@ -10,7 +10,7 @@ from lucos.actors.ports import Record
 from lucos.api.web import Role
 from lucos.control.power_states import POWER, HostPower, PowerState
 from lucos.model import Node, Resources
-from lucos.model.power.energy import PowerDraw, WattsSource
+from lucos.model.energy import PowerDraw, WattsSource
 from lucos.monitoring.energy.accounts import ENERGY, EnergyAccount
 from lucos.resources.host.snapshots import PowerMeasured
 

@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 from visitor import Visitor, button, check, done, follow, go, more
 
 from lucos.api import requests
-from lucos.lab.loads import wait_booted
+from lucos.lab.demo import wait_booted
 
 SHOP = """
 [ve]

@@ -15,7 +15,7 @@ from lucos.model import Migrate, VmState
 from lucos.placement import Problem, load, solve, with_rules
 from lucos.placement.exports import rvtools
 from lucos.placement.exports.inventory import Exported
-from lucos.placement.exports.pvesh import commands
+from lucos.placement.exports.proxmox import commands
 from lucos.simulator.inputs.host_inventory import read_inventory
 
 GIB = 2**30

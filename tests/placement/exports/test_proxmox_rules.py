@@ -13,10 +13,9 @@ from lucos.common.errors import InputError
 from lucos.model import Migrate
 from lucos.placement import load, solve, with_rules
 from lucos.placement.exports.inventory import Exported
-from lucos.placement.exports.pvesh import commands
+from lucos.placement.exports.proxmox import commands
 from lucos.placement.losses.exported import exported_losses
-from lucos.placement.losses.outage import after_loss, victims
-from lucos.placement.losses.survival import Loss
+from lucos.placement.losses.survival import Loss, after_loss, victims
 
 GIB = 2**30
 NODES = ("a", "b", "c", "d")

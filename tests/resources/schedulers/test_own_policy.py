@@ -17,7 +17,7 @@ from lucos.actors import address
 from lucos.common.errors import InputError, OperationFailed
 from lucos.hypervisors.simulated.energy import Meter
 from lucos.model import Boot, Constraint, VmSpec
-from lucos.model.power.energy import PowerDraw, WattsSource
+from lucos.model.energy import PowerDraw, WattsSource
 from lucos.policies.settings import OwnPolicySettings
 from lucos.resources.host.snapshots import PowerMeasured
 from lucos.resources.messages import HOST, Execute, SetDraining

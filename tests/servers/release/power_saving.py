@@ -17,7 +17,7 @@ from upgrade_command import LONG_S, later_package
 from witness import VE, VM, wait, wait_for_writes
 
 from lucos.api import requests
-from lucos.model.power.energy import PowerDraw, WattsSource
+from lucos.model.energy import PowerDraw, WattsSource
 from servers import Servers, figures
 from support.bmcs.emulators import PASSWORD, USER, Emulator
 from support.stock_debian import newest_package, run, with_package

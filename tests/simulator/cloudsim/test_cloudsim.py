@@ -13,10 +13,16 @@ import pytest
 from lucos.common.errors import InputError
 from lucos.simulator.cloudsim.accounting import GONE, Account
 from lucos.simulator.cloudsim.datacenter import make_datacenter
-from lucos.simulator.cloudsim.experiment import CloudSimResult, run_cloudsim, run_day
+from lucos.simulator.cloudsim.experiment import (
+    SAMPLES,
+    CloudSimResult,
+    read_day,
+    run_cloudsim,
+    run_day,
+    synthetic_day,
+)
 from lucos.simulator.cloudsim.rivals import LrMmt, ThrMmt, first_fit, least_power
 from lucos.simulator.cloudsim.settings import CloudSimSettings, Strategy
-from lucos.simulator.cloudsim.traces import SAMPLES, read_day, synthetic_day
 
 RIVALS: tuple[Strategy, ...] = ("thr-mmt", "lr-mmt")
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from lucos.common.errors import InputError
-from lucos.common.spelling.units import unit_hint
 from lucos.common.tomlfile import to_toml
+from lucos.common.units import unit_hint
 from lucos.simulator.inputs.scenario_files import SHIPPED, load_runs, load_scenario, scenario_path
 from lucos.simulator.scenario import Scenario, platform_of, settings_of
 

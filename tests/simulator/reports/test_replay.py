@@ -13,9 +13,8 @@ from lucos.cli.main import main
 from lucos.common.errors import InputError, UnknownObject
 from lucos.model import Migrate, ShutdownNode
 from lucos.resources.messages import Execute
-from lucos.simulator.outputs.message_text import WORDS_MAX, in_words
 from lucos.simulator.outputs.trace_rows import Row
-from lucos.simulator.reports.replay import replay
+from lucos.simulator.reports.replay import WORDS_MAX, in_words, replay
 from lucos.simulator.run import run_one
 from lucos.simulator.scenario import Scenario
 

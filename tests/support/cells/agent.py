@@ -5,7 +5,7 @@ import asyncio
 from msgspec.structs import replace
 
 from lucos.agent.api_server import Api
-from lucos.agent.controllers.catalog import cluster_controllers
+from lucos.agent.controller_list import cluster_controllers
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster import pki
 from lucos.common.errors import Unreachable

@@ -20,7 +20,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from lucos.actors.real import sqlite_wal
+from lucos.actors.real import sqlite_registry
 from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror, lazy_disk
 from lucos.disks.mirrors.local import merge, merge_pace
@@ -56,7 +56,7 @@ SCALED = (
     (packindex, "RESERVE_BYTES", 8 * KIB),
     (packindex, "STEP_BYTES", 8 * KIB),
     (target, "SPARE_BYTES", 128 * KIB),
-    (sqlite_wal, "LOG_BYTES", 128 * KIB),
+    (sqlite_registry, "LOG_BYTES", 128 * KIB),
     (merge_pace, "STEP_MAX_BYTES", 64 * KIB),
     (merge, "PAUSED_BYTES", 8 * KIB),
     (mover.PoolMover, "start", lambda _: None),  # see `Tick`

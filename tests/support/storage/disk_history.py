@@ -13,7 +13,7 @@ import pytest
 from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror, mirror
 from lucos.disks.mirrors.base import Base
-from lucos.disks.mirrors.local import write_copies
+from lucos.disks.mirrors.local import unflushed
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.maintenance.repair import repair
 from support.images.medium import Medium
@@ -67,7 +67,7 @@ class History:
         )
         self.turn = self.value = 0
         self.cells = CELLS
-        patch.setattr(write_copies, "WRITES_MAX", chance.choice((0, 1024)))
+        patch.setattr(unflushed, "WRITES_MAX", chance.choice((0, 1024)))
         blob = self.blobs.create(SIZE, chunk_bytes=CHUNK)
         self.blobs.write(blob, 0, b"\xff" * (SIZE // 2))
         self.now = [{255 if at < CELLS // 2 else 0} for at in range(CELLS)]

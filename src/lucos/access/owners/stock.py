@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple
 
 from lucos.access.owners.ledger import names_in
-from lucos.access.owners.versions import seals_bytes, versions_bytes
 from lucos.access.quotas.amounts import Amount, Amounts, in_pool, merged, of_disk, of_vms, without_devices
 from lucos.cluster.disk_service import open_images
 from lucos.common.errors import InputError, UnknownObject
@@ -21,15 +21,21 @@ from lucos.environments.records import checkpoints, ves
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.undo_log import UNDO, Undo
+from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.catalogue import Named
+from lucos.images.blobs.headers import Version
 from lucos.model import VeCheckpoint, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.ve.allow_rules import rule_of
 from lucos.model.ve.owners import SHARED
 from lucos.model.ve.vjob import INPUT_BYTES_MAX
-from lucos.model.vm.volume import seal_of
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image, seal_of
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.volumes.lineage import Lineage, Volume
+
+STEPS_KEPT = 20_000
+_steps_bytes: dict[tuple[bytes, bytes], int] = {}
+"""Cache of diff sizes, keyed by the immutable roots of two versions. Comparing terabytes is slow."""
 
 
 class Live(NamedTuple):
@@ -175,6 +181,50 @@ async def sizes_of(agent: AgentComponents, references: Iterable[str]) -> dict[st
 
     await asyncio.to_thread(read)
     return sizes
+
+
+def versions_bytes(config: AgentConfig, images: Iterable[str]) -> dict[str, int]:
+    """Bytes changed by each image's retained versions; 0 if that cannot exceed the image's size. Blocks."""
+    found = {}
+    with closing(open_images(config)) as library:
+        for image in images:
+            with suppress(InputError):  # deleted meanwhile
+                found[image] = _changed_bytes(library.blobs, library.catalogue.get(image).blob)
+    return found
+
+
+def seals_bytes(config: AgentConfig, seals: Mapping[str, Sequence[str]]) -> dict[str, int]:
+    """By a volume's image: the bytes changed by those of its `seals` that are in the store. Blocks."""
+    found = {}
+    with closing(open_images(config)) as library:
+        for image, ids in seals.items():
+            with suppress(InputError):  # deleted meanwhile
+                versions = [library.blobs.versions.first(library.catalogue.get(image).blob)]
+                counted = library.blobs.versions.of_seals(versions[0].blob)  # by `versions_bytes`
+                names = (seal_image(seal) for seal in ids if seal not in counted)
+                sealed = map(library.catalogue.resolve, filter(library.catalogue.has, names))
+                versions += [version for _, version in sealed if version.number != EMPTY_SEAL_VERSION]
+                found[image] = sum(_step_bytes(library.blobs, *step) for step in pairwise(versions))
+    return found
+
+
+def _changed_bytes(blobs: Blobs, blob: str) -> int:
+    kept = [version for version in reversed(blobs.log(blob)) if not version.interim]
+    steps: dict[bytes, tuple[Version, Version]] = {}
+    for before, after in pairwise(kept):
+        if after.root != kept[0].root:
+            steps.setdefault(after.root, (before, after))  # a revert takes no space
+    return sum(_step_bytes(blobs, *step) for step in steps.values()) if len(steps) > 1 else 0
+
+
+def _step_bytes(blobs: Blobs, before: Version, after: Version) -> int:
+    key = before.root, after.root
+    if (found := _steps_bytes.get(key)) is None:
+        found = blobs.changed_bytes(blobs.snapshot(before), blobs.snapshot(after))
+        if len(_steps_bytes) >= STEPS_KEPT:
+            _steps_bytes.clear()
+        _steps_bytes[key] = found
+    return found
 
 
 async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> Amounts:

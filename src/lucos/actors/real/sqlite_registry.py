@@ -9,16 +9,17 @@ Leases run by the time since the machine's boot, which nobody can set; those of 
 
 from __future__ import annotations
 
+import fcntl
 import os
 import sqlite3
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 from lucos.actors.boot import boot_id, since_boot_s
 from lucos.actors.ports import Record, RegistryGet, RegistryLease, RegistryReply
 from lucos.actors.private import close_to_others
-from lucos.actors.real.sqlite_wal import Checkpoints
 from lucos.actors.real.threaded_registry import Deliver, ThreadedRegistry
 from lucos.actors.records import Request, Write, after_write, steps_of, without_values
 from lucos.common.retries import Attempts, retry
@@ -38,6 +39,10 @@ _WRITE = """INSERT INTO records (key, value, version, holder, epoch, lease_until
     ON CONFLICT (key) DO UPDATE SET
     value = excluded.value, version = excluded.version, holder = excluded.holder, epoch = excluded.epoch"""
 
+LOG_BYTES = 4 << 20
+"""The size of the log above which a checkpoint runs."""
+PAUSE_S = 0.001
+
 
 class SqliteRegistry(ThreadedRegistry):
     """Several processes may use the file at once; a request waits `BUSY_TIMEOUT_S` for the others at most.
@@ -47,6 +52,51 @@ class SqliteRegistry(ThreadedRegistry):
 
     def __init__(self, path: Path, deliver: Deliver) -> None:
         super().__init__([SqliteRecords(path)], deliver)
+
+
+# Checkpoints of SQLite's write-ahead log, which must never run during a write.
+# Before SQLite 3.51.3, except in 3.50.7 and 3.44.6, a checkpoint during a write may lose committed data
+# (https://sqlite.org/wal.html#walresetbug). Automatic checkpoints can overlap the writes of other processes,
+# so they are off. Writers take a shared lock, and a checkpoint takes it exclusively.
+class Checkpoints:
+    """The checkpoints of one connection. The lock is on the folder, which outlives every connection."""
+
+    def __init__(self, path: Path, connection: sqlite3.Connection, timeout_s: float) -> None:
+        connection.execute("PRAGMA wal_autocheckpoint = 0")
+        self._connection = connection
+        self._timeout_s = timeout_s
+        self._log = f"{path}-wal"
+        self._folder = os.open(path.absolute().parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Wrap every write in this. Raises `sqlite3.OperationalError` if the lock times out."""
+        self._share()
+        try:
+            yield
+        finally:
+            fcntl.flock(self._folder, fcntl.LOCK_UN)
+        if os.stat(self._log).st_size > LOG_BYTES:
+            self._checkpoint()
+
+    def close(self) -> None:
+        os.close(self._folder)
+
+    def _share(self) -> None:
+        for _ in Attempts(PAUSE_S, self._timeout_s):
+            with suppress(BlockingIOError):
+                fcntl.flock(self._folder, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                return
+        raise sqlite3.OperationalError("database is locked by a checkpoint")
+
+    def _checkpoint(self) -> None:
+        """Run a checkpoint unless a write is under way. In that case the next writer runs it."""
+        with suppress(BlockingIOError):
+            fcntl.flock(self._folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            try:
+                self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+            finally:
+                fcntl.flock(self._folder, fcntl.LOCK_UN)
 
 
 class SqliteRecords:

@@ -11,7 +11,7 @@ from lucos.actors.message import Message
 from lucos.actors.policy import AskPolicy, PolicyAnswered
 from lucos.actors.world import Actor, World
 from lucos.common.errors import OperationFailed
-from lucos.model.power.energy import WattsSource
+from lucos.model.energy import WattsSource
 from lucos.policies.runner import PolicyRunner
 from lucos.policies.settings import OwnPolicySettings
 from lucos.policies.state import State

@@ -6,9 +6,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from lucos.api.energy import EnergyRow, PowerHistory
 from lucos.api.metrics import ScrapeTarget, StorageCapacity
 from lucos.api.overview import WINDOW_MAX, HostRows, LoadSeries, LucOverview, VmRows
-from lucos.api.power.energy import EnergyRow, PowerHistory
 from lucos.api.requests.base import Request
 from lucos.api.web import WEB_PORT
 

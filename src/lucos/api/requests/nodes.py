@@ -15,7 +15,7 @@ from lucos.api.answers import (
     Outcome,
     PowerRow,
 )
-from lucos.api.power.saving import SavingStatus
+from lucos.api.power_saving import SavingStatus
 from lucos.api.requests.base import Request
 from lucos.model.vm.counted import DeviceClass
 

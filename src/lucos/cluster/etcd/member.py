@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import datetime
 import shutil
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from ssl import Purpose, SSLContext
 
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.etcd.client import EtcdClient
@@ -19,9 +22,9 @@ from lucos.actors.real.etcd.registry import EtcdRecords
 from lucos.cluster import pki
 from lucos.cluster.disk_service import certificates
 from lucos.cluster.etcd import identity
-from lucos.cluster.etcd.revocation import write_revoked
 from lucos.cluster.etcd.service import UNIT, Service
 from lucos.cluster.etcd.state_file import KnownRegistry, known, state_file, use
+from lucos.cluster.pki import AUTHORITY_DAYS, Authority
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused
 from lucos.control.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
@@ -131,6 +134,29 @@ def is_relocated(config: AgentConfig) -> bool:
     """Whether the local member listens at the configured address."""
     line = f"ETCD_LISTEN_PEER_URLS={peer_url(config.agent.listen)}"
     return line in service(config).environment.read_text().splitlines()
+
+
+def write_revoked(path: Path, read_signer: Callable[[], Authority], serials: Collection[str]) -> None:
+    """Write a CRL of exactly these hexadecimal serial numbers, unless the file lists them already."""
+    numbers = {int(serial, 16) for serial in serials}
+    if _read(path) == numbers:
+        return
+    signer = read_signer()
+    now = datetime.datetime.now(datetime.UTC)
+    builder = x509.CertificateRevocationListBuilder().issuer_name(signer.certificate.subject)
+    builder = builder.last_update(now).next_update(now + datetime.timedelta(days=AUTHORITY_DAYS))
+    for number in sorted(numbers):
+        entry = x509.RevokedCertificateBuilder().serial_number(number).revocation_date(now)
+        builder = builder.add_revoked_certificate(entry.build())
+    write_durably(path, builder.sign(signer.key, hashes.SHA256()).public_bytes(Encoding.DER), 0o600)
+
+
+def _read(path: Path) -> set[int] | None:
+    """The serial numbers in the list; None if the file is missing or invalid."""
+    try:
+        return {entry.serial_number for entry in x509.load_der_x509_crl(path.read_bytes())}
+    except (FileNotFoundError, ValueError):
+        return None
 
 
 def revoke(config: AgentConfig, serials: Collection[str]) -> None:

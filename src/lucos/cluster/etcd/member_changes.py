@@ -8,12 +8,11 @@ from collections.abc import Mapping
 from functools import partial
 from ssl import SSLContext
 
-from lucos.actors import address
+from lucos.actors import Message, address
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.cluster.etcd.defragmentation import Note, Upkeep
 from lucos.cluster.etcd.member import authority_key, client_url, peer_url, tls
-from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry
 from lucos.cluster.etcd.releases import releases_of, too_old
 from lucos.cluster.etcd.survey import MemberState, survey
 from lucos.cluster.member_plan import Do, MemberChange, next_step
@@ -33,6 +32,46 @@ LEARN_S = 120.0
 UNABLE_S = 900.0
 
 log = logging.getLogger("lucos.registry")
+
+KEEPER = "registry-keeper"
+
+
+class WhichRegistry(Message, frozen=True):
+    """Ask another host which registry it uses; answered by `ThisRegistry`."""
+
+    call_id: int
+
+
+class ThisRegistry(Message, frozen=True):
+    """Identifies the registry that a host uses. `id` is "" until the host knows it.
+
+    `members` has a managed registry's URLs by host. `before` has the ids of the registries that it was
+    recovered from.
+    """
+
+    call_id: int
+    id: str
+    place: str = ""
+    members: dict[str, str] = {}
+    before: tuple[str, ...] = ()
+
+
+class KeepRegistry(Message, frozen=True):
+    """Ask a host to start its etcd member, which has the id `member`; answered by `Keeping`.
+
+    `peers` has the URLs of all members by host. `authority_key` is the CA key, needed to admit new hosts.
+    A witness gets no key.
+    """
+
+    call_id: int
+    member: int
+    peers: dict[str, str]
+    authority_key: bytes
+
+
+class Keeping(Message, frozen=True):
+    call_id: int
+    error: str = ""
 
 
 class MemberManager:

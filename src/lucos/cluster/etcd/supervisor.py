@@ -22,8 +22,15 @@ from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.connection import place_of
 from lucos.cluster.etcd.defragmentation import Note
 from lucos.cluster.etcd.identity import odd_one_out
-from lucos.cluster.etcd.member_changes import MemberManager, step_down
-from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, ThisRegistry, WhichRegistry
+from lucos.cluster.etcd.member_changes import (
+    KEEPER,
+    Keeping,
+    KeepRegistry,
+    MemberManager,
+    ThisRegistry,
+    WhichRegistry,
+    step_down,
+)
 from lucos.cluster.etcd.recovery import save_replaced
 from lucos.cluster.etcd.state_file import (
     KnownRegistry,

@@ -12,13 +12,6 @@ from lucos.actors.message import node_of
 from lucos.cluster import pki
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.renewal.key_files import KeyFiles
-from lucos.cluster.renewal.messages import (
-    RENEWER,
-    FetchSecret,
-    KeyHandedOver,
-    RenewCertificate,
-    SignWebCa,
-)
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.control.agent import AgentContext
@@ -26,6 +19,48 @@ from lucos.control.agent import AgentContext
 ASK_TIMEOUT_S = 5.0
 ASKED_MAX = 6
 _NO_SIGNER = "no host with the CA's key signs"
+
+RENEWER = "key-renewer"
+
+
+class KeysStepped(Message, frozen=True):
+    """The record of the renewal has changed: read it now."""
+
+
+class FetchSecret(Message, frozen=True):
+    """Ask for the secret of a key, by its id; answered by `KeyHandedOver`."""
+
+    call_id: int
+    key: str
+
+
+class RenewCertificate(Message, frozen=True):
+    """Ask `authority` for a successor of the sender's `certificate`; answered by `KeyHandedOver`.
+
+    `web` asks for a web certificate instead. 0.3.0 ignores the field.
+    """
+
+    call_id: int
+    authority: str
+    certificate: bytes
+    request: bytes
+    web: bool = False
+
+
+class SignWebCa(Message, frozen=True):
+    """Ask for a root certificate of `authority` that is limited to `names`; answered by `KeyHandedOver`."""
+
+    call_id: int
+    authority: str
+    names: tuple[str, ...]
+
+
+class KeyHandedOver(Message, frozen=True):
+    """The secret or the certificate, unless there is an `error`."""
+
+    call_id: int
+    content: bytes = b""
+    error: str = ""
 
 
 class Exchange:

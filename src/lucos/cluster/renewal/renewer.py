@@ -21,15 +21,16 @@ from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.join.removal_notice import make_notice
 from lucos.cluster.join.token import fingerprint
 from lucos.cluster.renewal import plan
-from lucos.cluster.renewal.exchange import Exchange, holders
-from lucos.cluster.renewal.key_files import KeyFiles, key_id
-from lucos.cluster.renewal.messages import (
+from lucos.cluster.renewal.exchange import (
     RENEWER,
+    Exchange,
     FetchSecret,
     KeysStepped,
     RenewCertificate,
     SignWebCa,
+    holders,
 )
+from lucos.cluster.renewal.key_files import KeyFiles, key_id
 from lucos.cluster.renewal.plan import Change, Duty, HostKeys, Kind, Renewal
 from lucos.cluster.renewal.record import Read, read_renewal, with_due
 from lucos.cluster.renewal.status import key_state

@@ -10,16 +10,18 @@ from msgspec.structs import replace
 from lucos.api.answers import NodeRow, VeRow, VmRow
 from lucos.control.power_states import HostPower
 from lucos.control.queries.data_at_risk import ClusterRedundancy
-from lucos.control.queries.ssh_commands import ssh_commands
 from lucos.environments.machine_state import pending_in
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations
 from lucos.environments.workflows.boot_order import waits_in
 from lucos.model import Detail, VeState, VirtualEnvironment, VmSpec, VmState
-from lucos.model.ve.network import port_name
+from lucos.model.ve.network import TCP, port_name
+from lucos.model.vm.template import account_of
 from lucos.overlay import Member
 from lucos.resources.messages import VmView
 from lucos.resources.repair_problem import holding
+
+SSH_PORT = 22
 
 
 def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[VmRow]:
@@ -141,6 +143,22 @@ def node_rows(
             )
         rows.append(row)
     return rows
+
+
+def ssh_commands(ve: VirtualEnvironment, spec: VmSpec, host: str) -> list[str]:
+    """The ways to a cloud guest: through the agents, its LANs, and published ports at the address `host`."""
+    if spec.cloud_init is None:
+        return []
+    user = account_of(spec) or "USER"
+    return [
+        *([f"luc ssh {user}@{spec.id}"] if spec.interface else ()),
+        *(f"ssh {user}@{address}" for address in map(spec.address_on, spec.links) if address),
+        *(
+            f"ssh -p {each.port} {user}@{each.address or host}"
+            for each in ve.published
+            if (each.vms, each.at, each.protocol) == ((spec.id,), SSH_PORT, TCP)
+        ),
+    ]
 
 
 def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail]:

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.guest.attachment import Attacher
-from lucos.disks.guest.commits import Committer
 from lucos.disks.guest.folders import Label
+from lucos.disks.guest.vm_images import VmImages
 from lucos.disks.migration.destination import MigrationDestination
 from lucos.disks.migration.source import MigrationSource
 from lucos.disks.mirrors import Mirror
@@ -29,6 +29,23 @@ from lucos.disks.state.ownership import Ownership
 from lucos.disks.state.served_disks import Dial, ServedDisks
 from lucos.images.blobs import Blobs, Version
 from lucos.images.peers import Peers
+
+SAVED = "saved in the background"
+"""The note of background saves. Users can type the same text, so code checks `Version.interim`."""
+
+
+class Committer:
+    """Commits the disks of running guests. Each commit replaces the last, whose space is freed later."""
+
+    def __init__(self, images: VmImages, blobs: Blobs) -> None:
+        self._images = images
+        self._blobs = blobs
+
+    def save(self, mirror: Mirror, vm: str) -> None:
+        """Commit a disk that is prepared for checkpoints of `vm`."""
+        latest = mirror.commit(SAVED, interim=True)
+        if replaced := self._blobs.versions.replaced_by(latest):
+            self._images.forget([f"{vm}@{number}" for number in replaced])
 
 
 class GuestDisks(ServedDisks):

@@ -7,8 +7,7 @@ from msgspec.structs import replace
 
 from lucos.api.backups import TargetAccess
 from lucos.model.ve.backup import Schedule
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Table
+from lucos.registry.table import Secret, Table
 
 LUC_ID = Table("backup/luc", str)
 TARGETS_MAX = 16

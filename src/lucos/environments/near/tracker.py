@@ -5,7 +5,11 @@ Idle until the host carries traffic or reconciles a VE with a `near` rule.
 
 from __future__ import annotations
 
-from lucos.actors import Actor, Message, Reminder, World, perform
+from collections.abc import Sequence
+from functools import partial
+from math import inf
+
+from lucos.actors import Actor, Calls, Message, Reminder, World, address, perform
 from lucos.environments.context import TrackerContext
 from lucos.environments.near.distances import Sites
 from lucos.environments.near.follower import Follower
@@ -16,22 +20,101 @@ from lucos.environments.near.messages import (
     FollowVes,
     NearExplained,
     NotFollowed,
+    PortUse,
     RoundTripsFound,
     SiteUsers,
     UsersFound,
     UsersSeen,
 )
-from lucos.environments.near.observer import Observer
 from lucos.model import VirtualEnvironment
-from lucos.networks.traffic import REPORT_S, TrafficReport
+from lucos.model.vm.near import Range, range_in
+from lucos.networks.traffic import NEAR, REPORT_S, Flow, TrafficReport
 from lucos.overlay.members import Member
-from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
+from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged, Watch
+from lucos.registry.client import TIMEOUT_S
 
 WEIGH_S = 2 * REPORT_S
+
+PEERS_MAX, REMEMBERED_S = 4096, 86_400.0
+# A download has many packets, and nobody waits for each.
+TRIPS_PER_S_MAX = 10.0
+# Weight of a new round trip that is longer than the known one. Queues only ever add to it.
+RISE = 0.25
+ROUTE_S = 30.0
 
 
 class _Weigh(Reminder, frozen=True):
     pass
+
+
+# Processes a host's traffic reports: stores round-trip times, and reports usage to each VE's follower.
+class Observer:
+    def __init__(self, world: World, calls: Calls) -> None:
+        self._world = world
+        self._calls = calls
+        self._peers: dict[str, tuple[Range, float, float]] = {}  # round trip, and when; the oldest first
+        self._routes: dict[str, tuple[str, float]] = {}  # VE -> its follower's host or "", until when
+
+    def take(self, report: TrafficReport, me: Member) -> None:
+        now_s = self._world.now_s()
+        self._routes = {ve: route for ve, route in self._routes.items() if route[1] > now_s}
+        flows: dict[str, dict[int, list[Flow]]] = {}
+        for flow in report.flows:
+            self._remember(flow, now_s)
+            if flow.port and flow.packets:
+                flows.setdefault(flow.ve, {}).setdefault(flow.port, []).append(flow)
+        for ve, by_port in flows.items():
+            uses = tuple(self._use(port, same, report.span_s) for port, same in by_port.items())
+            perform(self._tell(UsersSeen(ve, me, report.span_s, uses)))
+
+    def mute(self, ve: str) -> None:
+        self._routes[ve] = "", self._world.now_s() + ROUTE_S
+
+    def rtt_s(self, addresses: Sequence[str]) -> dict[str, float]:
+        """The shortest round trip to each address or range that this host knows one for."""
+        since_s, found = self._world.now_s() - REMEMBERED_S, {}
+        for each in addresses:
+            asked = range_in(each)
+            known_s = (
+                s
+                for peer, s, at_s in self._peers.values()
+                if asked and at_s > since_s and asked.overlaps(peer)
+            )
+            if (shortest_s := min(known_s, default=inf)) < inf:
+                found[each] = shortest_s
+        return found
+
+    def _remember(self, flow: Flow, now_s: float) -> None:
+        known = self._peers.pop(flow.peer, None)
+        if known:
+            peer, rtt_s, _ = known
+            rtt_s = min(flow.rtt_s, rtt_s + RISE * (flow.rtt_s - rtt_s)) if flow.rtt_s else rtt_s
+            self._peers[flow.peer] = peer, rtt_s, now_s
+        elif flow.rtt_s and (new := range_in(flow.peer)):
+            self._peers[flow.peer] = new, flow.rtt_s, now_s
+            if len(self._peers) > PEERS_MAX:
+                del self._peers[next(iter(self._peers))]
+
+    def _use(self, port: int, flows: Sequence[Flow], span_s: float) -> PortUse:
+        trips = timed = timed_s = 0.0
+        for flow in flows:
+            count = min(flow.packets, max(flow.connections, 1) * TRIPS_PER_S_MAX * span_s)
+            trips += count
+            if known := self._peers.get(flow.peer):
+                timed, timed_s = timed + count, timed_s + count * known[1]
+        return PortUse(port, trips, timed_s / timed if timed else 0.0)
+
+    async def _tell(self, seen: UsersSeen) -> None:
+        if seen.ve not in self._routes:
+            self.mute(seen.ve)
+            found: LookedUp | None = await self._calls.reply(
+                MEMBERSHIP, partial(Lookup, key=seen.ve), TIMEOUT_S
+            )
+            if not (found and found.holders):
+                return
+            self._routes[seen.ve] = found.holders[0].node, self._world.now_s() + ROUTE_S
+        if follower := self._routes[seen.ve][0]:
+            self._world.send(address(follower, NEAR), seen)
 
 
 class NearTracker(Actor):

@@ -24,8 +24,7 @@ from lucos.model.rules.script import uses_names
 from lucos.model.ve.span import SpanChange
 from lucos.model.vm.durability import HOST
 from lucos.registry.client import NO_WRITE, Caller, NoWrite, compare_and_swap
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Table
+from lucos.registry.table import Secret, Table
 
 DIVISIBLE_RULES = ("lonely", "preserve", "split", "spread")
 """Sites share no host, so these rules hold for the whole VE if they hold in each site."""

@@ -10,8 +10,7 @@ from lucos.actors import Calls
 from lucos.environments.records import checkpoints
 from lucos.model import VeCheckpoint, VirtualEnvironment
 from lucos.registry.client import put, records, update
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Table
+from lucos.registry.table import Secret, Table
 from lucos.volumes.lineage import Why
 
 PARKED = Table("undo-checkpoint/", VeCheckpoint, secrets=(Secret.GUESTS,))

@@ -13,8 +13,7 @@ from lucos.environments.waiting.queue import Occupied
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry import encoding
 from lucos.registry.client import TIMEOUT_S, ask, in_batches
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Table
+from lucos.registry.table import Secret, Table
 
 VES = Table("ve/", VirtualEnvironment, secrets=(Secret.GUESTS,))
 COMPARED_BYTES_MAX = 64 * 1024

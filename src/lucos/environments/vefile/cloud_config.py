@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from lucos.common.spelling.typos import did_you_mean
+from lucos.common.typos import did_you_mean
 from lucos.model import CloudInit
 
 # The keys of cloud-init's schema, and the legacy keys that it still reads.

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from lucos.common.errors import InputError, Refused, UnknownObject
 from lucos.common.plain import counted, listed
-from lucos.common.spelling.units import size_mib, without_unit
 from lucos.common.toml_editor import Data
+from lucos.common.units import size_mib, without_unit
 from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.machine_state import cold
 from lucos.environments.vefile.recorded import NIC_KEYS, current_text, plain, rules_of, staying

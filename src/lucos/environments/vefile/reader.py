@@ -47,7 +47,6 @@ from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name,
 from lucos.model.ready import ready
 from lucos.model.safe_strings import LanName, Uuid
 from lucos.model.tags import Tags, checked_tags
-from lucos.model.topology.tuning import tuning_fault
 from lucos.model.ve.allow_rules import Allow
 from lucos.model.ve.backup import Schedule
 from lucos.model.ve.fleet import Fleet, Rollout
@@ -61,6 +60,7 @@ from lucos.model.vm.hardware import CD_DRIVES
 from lucos.model.vm.limits import Limits
 from lucos.model.vm.near import USERS, checked_near
 from lucos.model.vm.pools import PoolName
+from lucos.model.vm.tuning import tuning_fault
 from lucos.model.vm.workload import check_workload
 
 VMS_MAX = 20_000

@@ -9,8 +9,8 @@ from ipaddress import IPv4Address
 from itertools import groupby
 from typing import Any
 
-from lucos.common.spelling.units import SIZE_SUFFIXES, size_mib, without_unit
 from lucos.common.toml_editor import Data, TomlEditor
+from lucos.common.units import SIZE_SUFFIXES, size_mib, without_unit
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model import VirtualEnvironment

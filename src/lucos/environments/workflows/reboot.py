@@ -23,7 +23,7 @@ from lucos.environments.records.spans import SPANS, check_not_moving
 from lucos.environments.records.ves import amend
 from lucos.environments.vefile.pending import pending_changes
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
-from lucos.environments.workflows.devices.make_space import space_plan
+from lucos.environments.workflows.make_space import space_plan
 from lucos.environments.workflows.restart import Restarter
 from lucos.environments.workflows.suspend_resume import execute_plan
 from lucos.environments.workflows.terminate import check_ended, end_vms, has_ended

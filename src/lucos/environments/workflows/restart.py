@@ -18,7 +18,7 @@ from lucos.environments.placement import Posed, solution_of, wake_problem
 from lucos.environments.records.checkpoints import Origins, newest
 from lucos.environments.sleepers import POWER_SAVER, HostsAsleep
 from lucos.environments.vefile.pending import as_booted
-from lucos.environments.workflows.devices.make_space import make_space
+from lucos.environments.workflows.make_space import make_space
 from lucos.model import (
     Boot,
     Constraint,

@@ -32,8 +32,8 @@ from lucos.environments.publishing.ports import publish, unpublish
 from lucos.environments.records.disk_claims import claim, has_disks, let_go
 from lucos.environments.records.ves import amend, check_not_renaming, check_same_vms, overwrite, read
 from lucos.environments.vefile.diff import check_disks
-from lucos.environments.workflows.devices.make_space import make_space
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
+from lucos.environments.workflows.make_space import make_space
 from lucos.environments.workflows.remove import only, retire
 from lucos.environments.workflows.suspend_resume import switch
 from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState

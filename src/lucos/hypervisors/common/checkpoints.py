@@ -7,6 +7,8 @@ marker file in the folder of suspended VMs tells the next agent to resume it.
 from __future__ import annotations
 
 import asyncio
+import os
+import threading
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -22,7 +24,6 @@ from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.common.guest.agent import Guests
 from lucos.hypervisors.common.guest.fsfreeze import Freezes
 from lucos.hypervisors.common.machines import Call, Machines
-from lucos.hypervisors.common.pending_deletions import PendingDeletions
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.model import Pause, Unpause, VmState
 from lucos.model.vm.data_disk import OF_DISK
@@ -38,6 +39,8 @@ _ALONE = -1  # the hold number of a checkpoint of a single VM. It needs no timer
 _LAPSED = "it was released while it waited for the other VMs"
 _RETRY_S = 0.2
 _STEPS = 16  # VMs that are stopped or marked at once
+
+RETRY_S = 1.0
 
 
 class Kept(NamedTuple):
@@ -63,6 +66,49 @@ class _Held(msgspec.Struct):
     ending: bool = False
     unfrozen: str = ""
     turn: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
+
+
+class PendingDeletions:
+    """The files pending deletion. Only `reuse` may be called from other threads."""
+
+    def __init__(self) -> None:
+        self._files: set[Path] = set()
+        self._lock = threading.Lock()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __contains__(self, file: Path) -> bool:
+        return file in self._files
+
+    def delete(self, file: Path) -> None:
+        """Delete the file now, or as soon as its drive is writable. Never raises."""
+        with self._lock:
+            self._files.add(file)
+        self._sweep()
+
+    def reuse(self, file: Path) -> Path:
+        """Finish a pending deletion before the file is written again. Raises `OSError` if that fails."""
+        with self._lock:
+            if file in self._files:
+                self._unlink(file)
+        return file
+
+    def close(self) -> None:
+        if self._timer:
+            self._timer.cancel()
+
+    def _unlink(self, file: Path) -> None:
+        if os.path.lexists(file):  # a read-only drive refuses even to delete what is not there
+            file.unlink()
+        self._files.discard(file)
+
+    def _sweep(self) -> None:
+        self.close()
+        with self._lock:
+            for file in [*self._files]:
+                with suppress(OSError):
+                    self._unlink(file)
+            if self._files:
+                self._timer = asyncio.get_running_loop().call_later(RETRY_S, self._sweep)
 
 
 class Checkpoints:

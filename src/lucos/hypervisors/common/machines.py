@@ -21,7 +21,7 @@ from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.model import AnyAction, BootNode, Kill, ShutdownNode, VmSpec, VmState, after_vm_event
-from lucos.model.topology.numa import NumaNode
+from lucos.model.numa import NumaNode
 from lucos.model.vm.nics import kept_leases, with_nics_of
 
 SAVING, FETCHED = ".saving", ".partial"

@@ -5,9 +5,10 @@ No assignment is stored. A device belongs to the domain that has it, so a crash 
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -15,11 +16,13 @@ from typing import Protocol, TypeVar, runtime_checkable
 
 from lucos.api.requests.nodes import AddDevices, DeviceRow, RemoveDevices
 from lucos.common.backoff import Backoff
+from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.retries import Attempts, retry
-from lucos.hypervisors.devices import binding, classes, guest_volumes
+from lucos.hypervisors.devices import binding, classes
 from lucos.hypervisors.devices.classes import Member
-from lucos.hypervisors.devices.discovery import Device
+from lucos.hypervisors.devices.discovery import Device, read
+from lucos.hypervisors.devices.host_use import HostUse
 from lucos.hypervisors.devices.survey import BUSY, Holder, Survey
 from lucos.model import VmSpec
 from lucos.model.vm.counted import count_text, device_resource
@@ -31,6 +34,9 @@ _POLL = Backoff(0.2, 2.0)
 
 T = TypeVar("T")
 
+log = logging.getLogger(__name__)
+_STOP_S = 30.0
+
 
 @runtime_checkable
 class Passthrough(Protocol):
@@ -38,6 +44,49 @@ class Passthrough(Protocol):
 
     async def on_devices(self, call: Callable[[HostDevices, Holders], T]) -> T:
         """Run `call` in a thread."""
+
+
+# Deactivates the LVM volumes and RAID arrays that the host has found on drives for VMs.
+# The initramfs activates all that it finds, before any service can take the drives. No data is changed.
+def deactivate(root: Path, drives: Collection[str]) -> None:
+    """Leave alone every stack of volumes that the host uses, or that includes another drive."""
+    blocks, use = root / "sys/class/block", HostUse(root)
+    for drive in (it for it in drives if not (blocks / it / "partition").exists()):
+        volumes = _above(blocks, drive)
+        below = {it.name for name in volumes for it in blocks.glob(f"{name}/slaves/*")}
+        theirs = {*drives, *(name for it in drives for name in _above(blocks, it))}
+        if not volumes or not below <= theirs:
+            continue
+        if any(_is_foreign(blocks / it) or use.of_volume(it) for it in {*volumes, *below}):
+            continue
+        try:
+            for name in volumes:
+                _stop(blocks / name)
+        except LucError as error:
+            log.warning("the volumes on %s stay active: %s", drive, error.message)
+
+
+def _above(blocks: Path, name: str) -> list[str]:
+    """The partitions and volumes on a block device, each before those that it lies on."""
+    nearest = [it.parent.name for it in blocks.glob(f"{name}/*/partition")]
+    nearest += [it.name for it in blocks.glob(f"{name}/holders/*")]
+    return [*dict.fromkeys(it for near in nearest for it in (*_above(blocks, near), near))]
+
+
+def _is_foreign(block: Path) -> bool:
+    """Other mappings, such as dm-crypt, exist only if the administrator has set them up."""
+    return (block / "dm").exists() and not read(block / "dm/uuid").startswith("LVM-")
+
+
+def _stop(block: Path) -> None:
+    """The kernel refuses both commands for a volume that is open."""
+    if name := read(block / "dm/name"):
+        run_program("dmsetup", "remove", "--retry", "--", name, timeout_s=_STOP_S)
+    elif (block / "md").exists():
+        run_program("mdadm", "--stop", f"/dev/{block.name}", timeout_s=_STOP_S)
+    else:
+        return
+    log.warning("deactivated %s, which is on a drive for VMs", name or block.name)
 
 
 class HostDevices:
@@ -97,7 +146,7 @@ class HostDevices:
         if not (units := survey.claimable()):
             return survey
         if drives := [name for _, device in units for name in survey.drives(device)]:
-            guest_volumes.deactivate(self._root, drives)
+            deactivate(self._root, drives)
             survey = self._survey(holders)
         self._detach(survey, survey.claimable())
         return self._survey(holders)

@@ -27,9 +27,9 @@ from lucos.hypervisors.libvirt.xml.domain import spec_of_domain
 from lucos.hypervisors.libvirt.xml.numa import binding_of, host_nodes, numbers, on_nodes, pci_addresses
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.model import VmSpec
-from lucos.model.topology.numa import Allocator, Binding, NumaNode, dedicable
-from lucos.model.topology.tuning import CORES, PAGE_MIB, THREADS, pages_resource, pool_folder
+from lucos.model.numa import Allocator, Binding, NumaNode, dedicable
 from lucos.model.vm.counted import total
+from lucos.model.vm.tuning import CORES, PAGE_MIB, THREADS, pages_resource, pool_folder
 
 log = logging.getLogger(__name__)
 

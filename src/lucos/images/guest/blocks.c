@@ -1,6 +1,6 @@
 /* The workload `blocks`: twice a second, append a numbered block to every disk, flush it, and say so.
  *
- * Blocks carry a tag, which is new whenever the guest finds a disk. lab/campaign/ledger.py reads the blocks
+ * Blocks carry a tag, which is new whenever the guest finds a disk. lab/campaign/observer.py reads the blocks
  * and these lines, in which DISK is the name of a data disk, or - for the first disk:
  *
  *   found DISK TAG [EARLIER-TAG:LAST-NUMBER]...    flushed DISK TAG NUMBER    damaged DISK NUMBER

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+import tempfile
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Event, Lock
 from time import monotonic
-from typing import Protocol
+from typing import IO, Protocol
 
 from lucos.images.blobs.chunks import digest
 from lucos.images.peers.messages import News
-from lucos.images.peers.originals import Originals
-from lucos.images.peers.presence import Held
+from lucos.images.plain_file import write_all
+
+ROOM_BYTES = 64 * 1024 * 1024
+
+PAGE_BYTES = 64
+"""Changes are reported in pages of this size: 512 chunks."""
 
 
 class Holder(Protocol):
@@ -25,6 +31,46 @@ class Holder(Protocol):
 
     def fetch(self, chunk: int) -> None:
         """Return when this chunk is in the local file. Raises `OSError`."""
+
+
+class Held:
+    """A set of chunk numbers below `chunks`. Not thread-safe."""
+
+    def __init__(self, chunks: int) -> None:
+        self.bits = bytearray(-(-chunks // 8))
+        self.stamp = 0
+        """Counts changes."""
+        self._stamps = [0] * -(-len(self.bits) // PAGE_BYTES)
+
+    def __contains__(self, chunk: int) -> bool:
+        return bool(self.bits[chunk >> 3] >> (chunk & 7) & 1)
+
+    def add(self, chunk: int) -> None:
+        self._set(chunk, self.bits[chunk >> 3] | 1 << (chunk & 7))
+
+    def discard(self, chunk: int) -> None:
+        self._set(chunk, self.bits[chunk >> 3] & ~(1 << (chunk & 7)))
+
+    def news(self, since: int) -> dict[int, bytes]:
+        """Pages that changed after `stamp` was `since`, by number; 0 gives all that were ever touched."""
+        return {
+            page: bytes(self.bits[page * PAGE_BYTES : (page + 1) * PAGE_BYTES])
+            for page, stamp in enumerate(self._stamps)
+            if stamp > since
+        }
+
+    def learn(self, pages: Mapping[int, bytes]) -> None:
+        """Take over pages from another's `news`; what does not fit is ignored."""
+        for page, bits in pages.items():
+            at = page * PAGE_BYTES
+            if at >= 0 and at + len(bits) <= len(self.bits):
+                self.bits[at : at + len(bits)] = bits
+
+    def _set(self, chunk: int, bits: int) -> None:
+        if self.bits[chunk >> 3] != bits:
+            self.bits[chunk >> 3] = bits
+            self.stamp += 1
+            self._stamps[(chunk >> 3) // PAGE_BYTES] = self.stamp
 
 
 @dataclass
@@ -43,6 +89,52 @@ class Fetch:
     done: Event = field(default_factory=Event)
     asked: str = ""
     """The host that was asked for it and has not answered; "" when the store sends it, or it has arrived."""
+
+
+# Keeps the originals of chunks that local guests overwrote, for other hosts that boot the same image.
+# A boot writes to much of what it has just read, on every host within the same seconds. Without this the
+# store would have to send those chunks to each late reader.
+class Originals:
+    """Keeps chunks of one size in a file without a name, in `folder`; when it is full, the oldest go."""
+
+    def __init__(self, folder: Path | None, chunk_bytes: int) -> None:
+        self._folder = folder
+        self._chunk_bytes = chunk_bytes
+        self._file: IO[bytes] | None = None
+        self._slots: OrderedDict[int, int] = OrderedDict()
+        self._lock = Lock()
+
+    def __contains__(self, chunk: int) -> bool:
+        return chunk in self._slots
+
+    def keep(self, chunk: int, read_into: Callable[[memoryview, int], int]) -> None:
+        """Copy a chunk from a disk that is laid out like the image. Raises `OSError`."""
+        with self._lock:
+            if chunk in self._slots:
+                return
+            if self._file is None:
+                self._file = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 - see `close`
+            slot = len(self._slots)
+            if (slot + 1) * self._chunk_bytes > ROOM_BYTES:
+                _, slot = self._slots.popitem(last=False)
+            data = memoryview(bytearray(self._chunk_bytes))
+            size_bytes = read_into(data, chunk * self._chunk_bytes)
+            write_all(self._file.fileno(), slot * self._chunk_bytes, data[:size_bytes])
+            self._slots[chunk] = slot
+
+    def read(self, chunk: int, into: memoryview) -> int:
+        """Read a chunk. Returns its size, or 0 if it is not cached."""
+        with self._lock:
+            if self._file is None or chunk not in self._slots:
+                return 0
+            return os.preadv(self._file.fileno(), [into], self._slots[chunk] * self._chunk_bytes)
+
+    def close(self) -> None:
+        with self._lock:
+            self._slots.clear()
+            if self._file is not None:
+                self._file.close()
+                self._file = None
 
 
 class Image:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
 from lucos.common.errors import InputError
-from lucos.common.spelling.typos import did_you_mean
+from lucos.common.typos import did_you_mean
 
 HOUR_S, DAY_S = 3600.0, 86_400.0
 WEEK_S = 7 * DAY_S

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.model.topology.tuning import CORES, PAGE_MIB, THREADS, pages_resource
+from lucos.model.vm.tuning import CORES, PAGE_MIB, THREADS, pages_resource
 
 Counts = Mapping[str, int]
 """The number of units, by resource. An absent resource has none."""

@@ -10,8 +10,7 @@ import msgspec
 from lucos.api.alerts import Mail, ReceiverRow
 from lucos.common.errors import InputError
 from lucos.model.host_port import at_port, is_address
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Table
+from lucos.registry.table import Secret, Table
 
 RECEIVERS_MAX, ADDRESSES_MAX = 16, 20
 

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Collection, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
+import lucos
 from lucos.actors import Message, address
+from lucos.actors.boot import boot_id
 from lucos.actors.message import node_of
 from lucos.api.answers import Finding, Status
 from lucos.api.findings import Check
@@ -23,11 +28,12 @@ from lucos.cluster.member_plan import seats_wanted
 from lucos.cluster.renewal.status import examine_keys
 from lucos.common.errors import LucError
 from lucos.control.agent import AgentContext
-from lucos.control.config import REGISTRY_PEER_PORT, REGISTRY_PORT
+from lucos.control.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
 from lucos.control.queries.examination import (
     DOCTOR,
     EXAMINE_S,
     MEET_S,
+    About,
     Examine,
     Examined,
     Knock,
@@ -38,16 +44,18 @@ from lucos.control.queries.examination import (
 from lucos.control.queries.trackers import all_hosts, member_of
 from lucos.hosts.devices import DeviceMonitor
 from lucos.hosts.lans.sync import LanSync
+from lucos.hypervisors.libvirt.connection import libvirt
+from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.model.conditions import ConditionKind
 from lucos.monitoring.alerts.status import examine_alerts
 from lucos.monitoring.doctor.checks.conditions import judge_conditions
 from lucos.monitoring.doctor.checks.encryption import judge_encryption
+from lucos.monitoring.doctor.checks.policy import policy_of
 from lucos.monitoring.doctor.checks.power import examine_power
 from lucos.monitoring.doctor.checks.services import judge_vms
 from lucos.monitoring.doctor.checks.volumes import examine_volumes
 from lucos.monitoring.doctor.checks.witness import judge_witness
 from lucos.monitoring.doctor.host import examine_with
-from lucos.monitoring.doctor.host_facts import about_this_host
 from lucos.monitoring.doctor.host_pairs import (
     REFUSED,
     CheckedHost,
@@ -73,6 +81,49 @@ ROUNDS = 8
 OTHERS_MAX = 32
 # Packet lengths for probing the path's MTU. The link's own MTU is tried too.
 LENGTHS = (576, 1280, 1400)
+
+
+def about_this_host(config: AgentConfig) -> About:
+    """Collects the facts that a host reports when two hosts check each other."""
+    runs_vms = not config.agent.witness
+    text = Path("/proc/cpuinfo").read_text() if runs_vms else ""
+    # Query libvirt before reading the clock. Only libvirt refuses to migrate between equal SMBIOS UUIDs.
+    board = _board(config.hypervisor.uri) if runs_vms and config.hypervisor.driver == LIBVIRT_DRIVER else ""
+    return About(
+        lucos.__version__,
+        time.time(),
+        _first(r"vendor_id\s*: (.*)", text),
+        _first(r"model name\s*: (.*)", text),
+        _registry(config),
+        board,
+        policy_of(config.scheduler),
+    )
+
+
+def _board(uri: str) -> str:
+    with suppress(LucError):
+        module = libvirt()
+        with suppress(module.libvirtError), closing(module.open(uri)) as connection:
+            return ElementTree.fromstring(connection.getCapabilities()).findtext("host/uuid", "")
+    return ""
+
+
+def _first(pattern: str, text: str) -> str:
+    found = re.search(pattern, text)
+    return found[1].strip() if found else ""
+
+
+def _registry(config: AgentConfig) -> str:
+    if config.registry.etcd:
+        return ""
+    try:
+        if config.registry.managed:
+            return known(config).id
+        file = Path(config.registry.path).stat()
+    except (OSError, LucError):
+        return ""
+    # Identify the SQLite file: agents share it only on the same machine.
+    return f"{boot_id()} {file.st_dev} {file.st_ino}"
 
 
 class Doctor:

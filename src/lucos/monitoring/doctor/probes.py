@@ -9,28 +9,80 @@ import os
 import socket
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from threading import Thread
 from typing import Generic, TypeVar
 
-from lucos.cluster.disk_service import disks_dir
+from lucos.cluster.disk_service import disks_dir, shares_images
+from lucos.cluster.etcd.health import health, missing_members
 from lucos.cluster.etcd.member import keeps, service
+from lucos.common.errors import LucError
 from lucos.control.config import AgentConfig
 from lucos.control.controller import Controller
+from lucos.disks.service import control
 from lucos.hostnet.links import links_with
-from lucos.model.vm.redundancy import Redundancy
-from lucos.monitoring.doctor.redundancy import RedundancyProbe
+from lucos.model.vm.redundancy import Degradation, Redundancy
 from lucos.overlay import Member, Status
 from lucos.resources.host.symptoms import PROBE_S, Flush, Memory, Probed, Space, Unwritable
+from lucos.storage import protocol
 
 HUNG_S = 60.0
 _NO_WRITES = (errno.EROFS, errno.EIO, errno.EUCLEAN)
 _NET, _CGROUPS = Path("/sys/class/net"), Path("/sys/fs/cgroup")
 # The limit of a container, and what in `memory.stat` cannot be reclaimed: in cgroup v2, and in v1.
 _LIMITS = {"memory.max": ("anon", "shmem"), "memory/memory.limit_in_bytes": ("total_rss", "total_shmem")}
+
+ANSWER_S = 3.0
+REGISTRY_S = 20.0
+
+
+# Measures lost redundancy as seen from this host. `data_at_risk` merges the hosts' reports.
+class RedundancyProbe:
+    """Probes registry and image store redundancy. `measure` blocks; the event loop updates `members`."""
+
+    def __init__(self, config: AgentConfig) -> None:
+        self.members: Collection[Member] = ()
+        self._config = config
+        self._registry: tuple[Degradation, ...] = ()
+        self._registry_s = -inf
+
+    def measure(self) -> Redundancy:
+        if time.monotonic() >= self._registry_s:
+            self._registry, self._registry_s = self._measure_registry(), time.monotonic() + REGISTRY_S
+        store, alone = self._ask(protocol.StoreHealth()), sum(not host.witness for host in self.members) < 2
+        if store and alone and store.hosts < 2:  # a single host has no redundancy to lose
+            store = None
+        degraded, node = self._registry, self._config.agent.node
+        if damage := self._ask(protocol.ScrubTrouble()):
+            fix = (
+                f"check the drive of {node} (smartctl); luc image verify --repair repairs disks from backups"
+            )
+            degraded += (Degradation("store", f"image store on {node}", f"{node}: {damage}", fix),)
+        return Redundancy(degraded, store, expect_count=shares_images(self._config) and not alone)
+
+    def _ask(self, request: control.Request[T]) -> T | None:
+        try:
+            return control.ask(disks_dir(self._config), request, ANSWER_S)
+        except LucError:  # also a service of an earlier release
+            return None
+
+    def _measure_registry(self) -> tuple[Degradation, ...]:
+        """Problems of a registry that still has quorum. Another alert covers the loss of quorum."""
+        config = self._config
+        if not (keeps(config) if config.registry.managed else config.registry.etcd):
+            return ()
+        state = health(config, ANSWER_S)
+        problems = [*state.problems, *missing_members(config, self.members)] if state.works else []
+        if not problems:
+            return ()
+        return (
+            Degradation("registry", "registry", "; ".join(it.text for it in problems), problems[0].command),
+        )
+
 
 T = TypeVar("T")
 log = logging.getLogger("lucos.agent")

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from lucos.control.power_states import HostPower
 from lucos.hypervisors.simulated.energy import watts_at
-from lucos.model.power.energy import PowerDraw, WattsSource
+from lucos.model.energy import PowerDraw, WattsSource
 from lucos.model.ready import ready
 from lucos.registry.table import Table
 

@@ -8,8 +8,8 @@ from dataclasses import replace
 from functools import partial
 
 from lucos.actors import address
-from lucos.api.power.energy import HostHistory, PowerHistory
-from lucos.api.power.saving import SavingSettings
+from lucos.api.energy import HostHistory, PowerHistory
+from lucos.api.power_saving import SavingSettings
 from lucos.common.clock import unix_s
 from lucos.common.plain import amount, listed
 from lucos.control.components import AgentComponents

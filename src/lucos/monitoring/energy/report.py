@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from lucos.api.answers import NodeRow
-from lucos.api.power.energy import EnergyRow
+from lucos.api.energy import EnergyRow
 from lucos.common.clock import unix_s
 from lucos.control.power_states import HostPower, PowerState
-from lucos.model.power.energy import PowerDraw, WattsSource
+from lucos.model.energy import PowerDraw, WattsSource
 from lucos.monitoring.energy.accounts import ENERGY, JOULES_PER_KWH, EnergyAccount
 from lucos.registry.client import Caller
 

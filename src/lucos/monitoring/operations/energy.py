@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from lucos.api import requests
-from lucos.api.power.energy import EnergyRow, PowerHistory
-from lucos.api.power.saving import SavingSettings
+from lucos.api.energy import EnergyRow, PowerHistory
+from lucos.api.power_saving import SavingSettings
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import power_records
 from lucos.control.table import operation

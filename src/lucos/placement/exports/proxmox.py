@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from math import ceil
+from shlex import quote
 from typing import Any
 
 from lucos.common.errors import InputError
-from lucos.common.plain import amount, listed
-from lucos.model import VmState
-from lucos.placement.exports.inventory import GUESTS_MAX, HOSTS_MAX, Guest, Host, Inventory
+from lucos.common.plain import amount, listed, one_line
+from lucos.model import Boot, Migrate, Plan, Shutdown, VmState
+from lucos.placement.exports.inventory import GUESTS_MAX, HOSTS_MAX, Exported, Guest, Host, Inventory
 from lucos.placement.exports.proxmox_entries import (
     CONFIGS,
     EXPORT,
@@ -28,7 +29,6 @@ from lucos.placement.exports.proxmox_entries import (
 )
 from lucos.placement.exports.proxmox_ha import HaConfig
 from lucos.placement.exports.proxmox_storage import add_storage
-from lucos.placement.exports.pvesh import commands
 
 __all__ = ["BYTES_MAX", "commands", "entries_in", "read_proxmox"]
 
@@ -40,6 +40,54 @@ _IRRELEVANT = ("sdn", "network")
 _UNCHECKED = ("whether shared storage outlives the loss", "votes other than one for each node, and networks")
 # The memory that a node may use besides its guests: a share for itself, and more for ZFS's cache and Ceph.
 _OWN_MIN_BYTES, _OWN_SHARE, _STORAGE_SHARES = 8 * 2**30, 0.25, {"zfspool": 0.5, "rbd": 0.25}
+
+
+def commands(problem: Exported, plan: Plan) -> list[str]:
+    """The pvesh commands for a plan, to run on any host in a capacity-safe order. Empty for other exports."""
+    lines, where = [], {name: vm.node for name, vm in problem.cluster.vms.items()}
+    ha, maintained, moved = problem.ha, dict[str, None](), dict[str, str]()
+    for step in sorted(plan.actions, key=lambda step: (step.start_s, step.number)) if problem.proxmox else ():
+        action = step.action
+        if not action.vm:
+            continue
+        kind, number = problem.proxmox[action.vm]
+        home, text = where[action.vm], []
+        path = f"/nodes/{home}/{kind}/{number}"
+        group, wish = ha.together.get(action.vm, ""), ha.preferences.get(action.vm)
+        best = wish.best(ha.closed) if wish and wish.failback else ()
+        if isinstance(action, Migrate) and group and moved.get(group) == action.destination:
+            text = [f"# HA takes {number} along to {action.destination} ({group})"]
+        elif isinstance(action, Migrate) and best and action.destination not in best:
+            maintained |= dict.fromkeys(sorted(best, key=lambda node: node == home))
+            text = [f"# HA keeps {number} on {listed(best)} until the maintenance below, then selects a node"]
+        elif (
+            isinstance(action, Migrate)
+            and action.vm in ha.managed
+            and (home in ha.closed or (best and home not in best))
+        ):
+            text = [f"# HA moves {number} off {home} by itself, perhaps not to {action.destination}"]
+        elif isinstance(action, Migrate):
+            how = (
+                "--restart 1  # a container stops to move"
+                if kind == "lxc"
+                else "--online 1 --with-local-disks 1"
+            )
+            text = [f"pvesh create {quote(f'{path}/migrate')} --target {quote(action.destination)} {how}"]
+        elif isinstance(action, Boot) and home:
+            text = [f"pvesh create {quote(f'{path}/migrate')} --target {quote(action.node)}"] * (
+                home != action.node
+            )
+            text.append(f"pvesh create {quote(f'/nodes/{action.node}/{kind}/{number}/status/start')}")
+            where[action.vm] = action.node
+        elif isinstance(action, Boot):
+            text = [f"# {number} was on a node that is down: HA restarts it, or recover it on {action.node}"]
+        elif isinstance(action, Shutdown):
+            text = [f"pvesh create {quote(f'{path}/status/shutdown')}"]
+        if isinstance(action, Migrate):
+            where[action.vm] = moved[group] = action.destination
+        lines += text or [f"# by hand: {type(action).__name__.lower()} {number}"]
+    lines += [f"ha-manager crm-command node-maintenance enable {quote(node)}" for node in maintained]
+    return [one_line(line) for line in lines]
 
 
 def read_proxmox(entries: Sequence[dict[str, Any]]) -> Inventory:

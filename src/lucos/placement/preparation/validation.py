@@ -13,7 +13,7 @@ from itertools import islice
 
 from lucos.common.errors import InputError
 from lucos.common.plain import listed, one_line
-from lucos.common.spelling.typos import did_you_mean
+from lucos.common.typos import did_you_mean
 from lucos.model import Constraint, VmState
 from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Modes, Role, Signature

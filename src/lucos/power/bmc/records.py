@@ -13,8 +13,7 @@ import msgspec
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.model.host_port import is_address
 from lucos.model.ready import ready
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Table
+from lucos.registry.table import Secret, Table
 
 REDFISH, IPMI, WOL = "redfish", "ipmi", "wol"
 SECOND_TRY_S = 3600.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from lucos.actors import Message
-from lucos.api.power.saving import SavingSettings
+from lucos.api.power_saving import SavingSettings
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.control.components import AgentComponents
@@ -25,7 +26,6 @@ from lucos.environments.messages import ENVIRONMENTS, ForUser, Managed, MoveVm
 from lucos.environments.sleepers import POWER_SAVER, AskSleepers, ExpectSleepers
 from lucos.model import Resources
 from lucos.power.safety import Facts, lasting_reasons, reasons_to_stay
-from lucos.power.saving.peaks import Peaks
 from lucos.power.saving.settings import SAVING, SAVING_LEADER
 from lucos.power.saving.view import policy_of, refreshed, sleepers_of
 from lucos.power.workflow import WAKES_MAX, begin_off, begin_on, gather_facts
@@ -33,9 +33,35 @@ from lucos.power.workflow import WAKES_MAX, begin_off, begin_on, gather_facts
 if TYPE_CHECKING:
     from lucos.power.saving.policy import Policy
 
+
 PERIOD_S = 30.0
 CHECKS_MAX = 5
 """Safety checks per step. Each analyses the loss of every host."""
+
+
+class Peaks:
+    """The recent peak demand of each site."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, Mapping[str, Resources]]] = deque()
+
+    def add(
+        self, now_s: float, loads: Mapping[str, Resources], window_s: float
+    ) -> dict[str, Resources] | None:
+        """Record a sample. Returns the peaks in the window, or None until the samples cover it."""
+        samples = self._samples
+        if samples and now_s - samples[-1][0] > window_s:
+            samples.clear()
+        samples.append((now_s, loads))
+        while len(samples) > 1 and samples[1][0] <= now_s - window_s:
+            samples.popleft()
+        if samples[0][0] > now_s - window_s:
+            return None
+        seen = {site: [sample[site] for _, sample in samples if site in sample] for site in loads}
+        return {
+            site: Resources(max(load.cpu_pct for load in each), max(load.memory_mib for load in each))
+            for site, each in seen.items()
+        }
 
 
 class PowerSaver(Controller):

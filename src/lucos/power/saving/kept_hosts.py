@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.api.power.saving import SavingSettings
+from lucos.api.power_saving import SavingSettings
 from lucos.common.plain import listed
 from lucos.environments.messages import Surveyed
 

@@ -7,7 +7,7 @@ import asyncio
 from msgspec.structs import asdict, replace
 
 from lucos.api import requests
-from lucos.api.power.saving import SavingRow, SavingSettings, SavingStatus
+from lucos.api.power_saving import SavingRow, SavingSettings, SavingStatus
 from lucos.common.clock import unix_s
 from lucos.common.plain import lasted, listed
 from lucos.compat.host_records import refuse_older_hosts

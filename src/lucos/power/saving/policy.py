@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from lucos.api.power.saving import SavingSettings
+from lucos.api.power_saving import SavingSettings
 from lucos.common.plain import amount, lasted
 from lucos.control.power_states import HostPower
 from lucos.environments.messages import Surveyed

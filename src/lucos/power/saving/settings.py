@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.api.power.saving import SavingSettings
+from lucos.api.power_saving import SavingSettings
 from lucos.registry.table import Table
 
 SAVING = Table("power/saving", SavingSettings)

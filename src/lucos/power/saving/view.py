@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from lucos.api.power.saving import SavingSettings
+from lucos.api.power_saving import SavingSettings
 from lucos.control.agent import AgentContext
 from lucos.control.power_states import SAVER, HostPower, PowerState
 from lucos.environments.cluster_rules.record import CLUSTER_RULES

@@ -16,8 +16,8 @@ from lucos.common.plain import amount
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.model.conditions import Condition
 from lucos.model.migration_cost import MoveCost, move_cost, pool_shortage
+from lucos.model.numa import Allocator, Binding, NumaNode
 from lucos.model.rules.terms import Terms
-from lucos.model.topology.numa import Allocator, Binding, NumaNode
 from lucos.model.vm.counted import shortage, total
 from lucos.model.vm.features import lacked_feature
 from lucos.placement.live import CPU, judged, moment_of, overbooked

@@ -6,7 +6,7 @@ from msgspec import UNSET
 
 from lucos.actors import Message, Reminder
 from lucos.actors.ports import VmSample
-from lucos.model.power.energy import PowerDraw, WattsSource
+from lucos.model.energy import PowerDraw, WattsSource
 from lucos.model.vm.pools import PoolRow
 from lucos.resources.host.actions_in_flight import Flights
 from lucos.resources.host.boots import Boots

@@ -18,9 +18,9 @@ from lucos.actors import Calls, World
 from lucos.actors.policy import POLICY, AskPolicy, PolicyAnswered
 from lucos.common.plain import amount, lasted, listed
 from lucos.model import Constraint, Instance, Migrate, Node, Plan, Resources, Resume, Suspend, VmState
+from lucos.model.energy import PowerDraw
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import move_cost
-from lucos.model.power.energy import PowerDraw
 from lucos.placement.live import with_weaker_rules
 from lucos.placement.problem import UNNAMED, Problem
 from lucos.policies.settings import GRACE_S, OwnPolicySettings

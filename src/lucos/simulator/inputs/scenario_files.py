@@ -17,9 +17,9 @@ from msgspec.inspect import StructType
 
 from lucos.common.bad_values import field_info
 from lucos.common.errors import InputError
-from lucos.common.spelling.typos import did_you_mean
 from lucos.common.texts import suggestion
 from lucos.common.tomlfile import Document, read_value
+from lucos.common.typos import did_you_mean
 from lucos.policies.settings import file_of, is_policy
 from lucos.policies.source import with_copies
 from lucos.simulator.inputs.host_inventory import read_inventory

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterator
 
 from lucos.common.errors import InputError
-from lucos.common.spelling.typos import did_you_mean
 from lucos.common.texts import suggestion
+from lucos.common.typos import did_you_mean
 from lucos.model.signature import Role
 from lucos.networks.allotments import CELLS_MAX
 from lucos.placement.constraints import SIGNATURES

@@ -7,10 +7,10 @@ from math import ceil
 
 import msgspec
 
-from lucos.api.power.energy import HostHistory, PowerHistory
+from lucos.api.energy import HostHistory, PowerHistory
 from lucos.common.errors import OperationFailed, Refused
 from lucos.common.plain import counted, listed
-from lucos.model.power.energy import WattsSource, sources_text
+from lucos.model.energy import WattsSource, sources_text
 from lucos.simulator.platform import HostPlan, VmPlan
 from lucos.simulator.sleep.power_saving import Load, replay
 

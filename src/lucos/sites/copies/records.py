@@ -8,8 +8,7 @@ import msgspec
 
 from lucos.api.auth.signing import Proof
 from lucos.model import VirtualEnvironment
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Table
+from lucos.registry.table import Secret, Table
 
 
 class Offer(msgspec.Struct, frozen=True):

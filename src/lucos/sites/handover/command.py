@@ -15,8 +15,8 @@ from lucos.environments.records.spans import check_movable
 from lucos.model import Outcome, VmState
 from lucos.resources.messages import MigrateToSite
 from lucos.sites.handover.controller import ask_handover
+from lucos.sites.spans.coordinator import HandoverWait
 from lucos.sites.spans.members import add_member
-from lucos.sites.spans.waiting import HandoverWait
 
 SILENCE_S = 30.0
 _RUNNING_ONLY = "only a running VM migrates between sites"

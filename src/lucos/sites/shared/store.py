@@ -11,8 +11,7 @@ from lucos.actors.ports import RegistryGet
 from lucos.common.clock import now_s
 from lucos.common.errors import Refused
 from lucos.registry.client import Caller, ask
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Table
+from lucos.registry.table import Secret, Table
 from lucos.sites.shared.replica import Copy
 
 SHARED_COPY = Table("shared/copy", Copy, secrets=(Secret.OIDC_CLIENT, Secret.LOGINS))

@@ -15,7 +15,7 @@ import asyncio
 import dataclasses
 import secrets
 from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -24,19 +24,27 @@ from lucos.access.dispatch import answer
 from lucos.access.forwarding.calls import SILENCE_S, call_site
 from lucos.access.forwarding.origin import is_other_site
 from lucos.api.requests import GetPart, RecordPart, Request
+from lucos.common.clock import now_s
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.common.plain import listed
 from lucos.control.context import Context
+from lucos.control.orders import abort_moves
+from lucos.control.queries.trackers import survey_of
 from lucos.environments.records.spans import SPANS, Span, check_not_moving
 from lucos.environments.records.ves import VES
+from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
+from lucos.environments.waiting.queue import Occupied
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.ve.span import MEMBERS_MAX, PartState, SpanChange, SpanRef
-from lucos.sites.spans.waiting import HandoverWait
+from lucos.resources.vm_orders import Wait
 
 STATE_S = 30.0
 
 T = TypeVar("T")
 Parts = Mapping[str, PartState]
+
+SETTLING_S = 60.0
+"""The wait for a hand-over without a transfer. After that, it probably needs a host that is down."""
 
 
 async def span_of(context: Context, name: str) -> Span | None:
@@ -98,6 +106,44 @@ async def act_on_each(
         else:
             outcomes += [replace(each, node=each.node and f"{site}/{each.node}") for each in result]
     return outcomes
+
+
+class HandoverWait:
+    """One command's wait. If it `goes_first`, it aborts this site's automatic migrations."""
+
+    def __init__(self, context: Context, ve: str, *, goes_first: bool) -> None:
+        self._context, self._ve = context, ve
+        self._goes_first = goes_first and not context.caller.is_automatic
+        self._wait, self._active_s = Wait(now_s()), now_s()
+
+    async def pause(self, vm: str, *, in_handover: bool) -> bool:
+        """Pause if the VM is occupied. Returns False if waiting is of no use."""
+        survey = await survey_of(self._context.agent, self._ve)
+        reason = f"{vm} is migrating between sites"
+        try:
+            check_still(survey, self._ve, {vm})
+            check_no_checkpoint(survey, self._ve, {vm})
+        except Occupied as obstacle:
+            reason, self._active_s = obstacle.message, now_s()
+            if self._goes_first and vm in obstacle.yielding:
+                await abort_moves(self._context, obstacle.yielding[vm], [vm])
+        else:
+            if any(vm in (host.crossing_in or ()) for host in survey.snapshots.values()):
+                self._active_s = now_s()
+            if not in_handover or now_s() - self._active_s > SETTLING_S:
+                return False
+        await self._sleep(vm, reason)
+        return True
+
+    async def _sleep(self, vm: str, reason: str) -> None:
+        context = self._context
+        if text := self._wait.report(now_s(), reason):
+            await context.progress(vm, text)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._wait.pause_s(now_s())):
+                await context.cancellation.asked.wait()
+        if context.cancellation.why:
+            raise asyncio.CancelledError
 
 
 async def read_parts(

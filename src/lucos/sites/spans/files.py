@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from hashlib import sha256
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,11 +20,10 @@ from lucos.environments.records.spans import Span, check_divisible, unfinished
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.spec_diff import digest_of
 from lucos.environments.workflows.parts import LaidOut, LayOut
-from lucos.model import Interface, Outcome, Plan, VirtualEnvironment, VmSpec
+from lucos.model import Interface, Outcome, Plan, PlannedAction, VirtualEnvironment, VmSpec
 from lucos.model.ve.changes import Change
 from lucos.model.ve.proposal import Proposal
 from lucos.model.ve.span import SpanChange
-from lucos.sites.spans import plans
 from lucos.sites.spans.coordinator import (
     Parts,
     act_on_each,
@@ -91,13 +91,67 @@ async def run(context: Context, ve: VirtualEnvironment, timeout_s: float | None)
     return replace(row, owner=draft.whole.owner, tags=draft.whole.tags or ())
 
 
+# Merges the plans of the parts into one plan, whose hosts are named SITE/HOST, and divides it again.
+def merged(name: str, proposals: Mapping[str, Proposal], changes: Sequence[Change]) -> Proposal:
+    steps: list[PlannedAction] = []
+    for site, proposal in proposals.items():
+        steps += _renamed(proposal.plan.actions, len(steps), f"{site}/{{}}".format)
+
+    def joined(field: str) -> tuple[Any, ...]:
+        return tuple(dict.fromkeys(item for each in proposals.values() for item in getattr(each, field)))
+
+    revisions = " ".join(each.revision for each in proposals.values())
+    return replace(
+        min(proposals.values(), key=lambda each: each.status == "optimal"),
+        ve=name,
+        plan=Plan(tuple(steps)),
+        settings=(*map(str, changes), *joined("settings")),
+        diff=(*changes, *joined("diff")),
+        pending=joined("pending"),
+        renames=joined("renames"),
+        overloads=tuple(
+            replace(it, node=f"{site}/{it.node}") for site, each in proposals.items() for it in each.overloads
+        ),
+        disk_mib={vm: mib for each in proposals.values() for vm, mib in each.disk_mib.items()},
+        revision=sha256(revisions.encode()).hexdigest()[:12],
+        **{field: joined(field) for field in ("added", "removed", "kept", "rules_added", "rules_removed")},
+    )
+
+
+def divided(plan: Plan, sites: Iterable[str]) -> dict[str, Plan]:
+    steps: dict[str, list[PlannedAction]] = {site: [] for site in sites}
+    for step in plan.actions:
+        site = ",".join({node.rpartition("/")[0] for node in step.action.nodes})
+        if site not in steps:
+            raise Stale(f"the plan for {step.action.vm} names no site of its VE", hint="run luc plan again")
+        steps[site].append(step)
+    return {site: Plan(_renamed(own, 0, lambda node: node.rpartition("/")[2])) for site, own in steps.items()}
+
+
+def _renamed(
+    steps: Sequence[PlannedAction], first: int, rename: Callable[[str], str]
+) -> tuple[PlannedAction, ...]:
+    offset = first - min((step.number for step in steps), default=0)
+
+    def renamed(step: PlannedAction) -> PlannedAction:
+        hosts = {field: getattr(step.action, field, "") for field in ("source", "destination", "node")}
+        return replace(
+            step,
+            number=step.number + offset,
+            action=replace(step.action, **{field: rename(host) for field, host in hosts.items() if host}),
+            depends_on=tuple(number + offset for number in step.depends_on),
+        )
+
+    return tuple(map(renamed, steps))
+
+
 async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: float | None) -> list[Outcome]:
     whole = draft.whole
     requests = {
         site: ApplyPart(
             whole, own, timeout_s, draft.proposals[site].revision if draft.local else "", draft.keep_stopped
         )
-        for site, own in plans.divided(plan, draft.parts).items()
+        for site, own in divided(plan, draft.parts).items()
     }
     if draft.local:
         return await act_on_each(context, whole.name, requests)
@@ -157,9 +211,7 @@ async def _draft(
     settings += [
         Change(ve.name, f"image in {site}", "", image, note="the image is copied") for site, image in copies
     ]
-    return _Draft(
-        whole, parts, proposals, plans.merged(ve.name, proposals, settings), copies, local, keep_stopped
-    )
+    return _Draft(whole, parts, proposals, merged(ve.name, proposals, settings), copies, local, keep_stopped)
 
 
 def _check_local(span: Span, ve: VirtualEnvironment, named: Mapping[str, object]) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -21,9 +23,10 @@ from lucos.common.errors import Busy, Refused, Unauthenticated
 from lucos.web import limits
 from lucos.web.agent_link import AgentLink, ask_without_token
 from lucos.web.clients import address_of, client_of, credentials_of
-from lucos.web.logins.workers import Workers
 from lucos.web.origins import Origins
 from lucos.web.problems import Problem
+
+T = TypeVar("T")
 
 
 class LoginRoute(NamedTuple):
@@ -38,6 +41,23 @@ class LoginRoute(NamedTuple):
     @property
     def method(self) -> str:
         return "POST" if self.form else "GET"
+
+
+class Workers:
+    """Threads for the costly steps of logins, with a bounded queue."""
+
+    def __init__(self, count: int) -> None:
+        self._threads = ThreadPoolExecutor(count)
+        self._held = Counter[str]()
+
+    async def run(self, client: str, work: Callable[[], T]) -> T:
+        if self._held.total() >= limits.LOGINS_MAX or self._held[client] >= limits.LOGINS_OF_ONE_MAX:
+            raise Busy("too many logins are under way on this host", hint="try again, or ask another host")
+        self._held[client] += 1
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+        finally:
+            self._held -= Counter([client])
 
 
 class LoginRoutes:

@@ -17,7 +17,7 @@ from lucos.cluster import pki
 from lucos.common.errors import Unreachable
 from lucos.control.config import AgentConfig, Identity, Images, dump_config
 from lucos.model import Event
-from lucos.registry.secrets import Secret
+from lucos.registry.table import Secret
 
 PLANTED = {
     Secret.BACKUP_TARGETS: ["AKIAQ7ZXW3EXAMPLE0", "s3://AKIAQ7:wJalrXUtn@bucket/x", "QX7K-ZZ4M-9WQP-T2VV"],

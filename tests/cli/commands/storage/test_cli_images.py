@@ -25,7 +25,7 @@ from lucos.cli import image_client
 from lucos.cli.commands.storage import image
 from lucos.common.errors import Refused
 from lucos.control.config import AgentConfig, Identity, Images, RegistryConfig, dump_config
-from lucos.disks.fuse.shared_mirrors import SharedMirrors
+from lucos.disks.fuse.filesystem import SharedMirrors
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.images.stores import FileStore

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.hypervisors.libvirt.guest.boot_symptoms import has_booted, runs_no_system, symptoms
+from lucos.hypervisors.libvirt.guest.boot_watch import has_booted, runs_no_system, symptoms
 
 PANIC = "[ 1.2] ---[ end Kernel panic - not syncing: No working init found. ]---\r\n"
 

@@ -12,7 +12,7 @@ from lucos.resources.messages import HOST
 from lucos.resources.schedulers.dvms import DvmsSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import Invariants, SimulatedCluster
-from lucos.simulator.outputs.message_text import conversation
+from lucos.simulator.reports.replay import conversation
 from support.transcript import Transcript, check_transcript
 
 STORIES = Path(__file__).parents[2] / "stories"

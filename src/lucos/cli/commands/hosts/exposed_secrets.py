@@ -11,7 +11,7 @@ from lucos.api.client import Client
 from lucos.cli.output.render import say
 from lucos.common.errors import LucError
 from lucos.common.plain import one_line
-from lucos.registry.secrets import Secret
+from lucos.registry.table import Secret
 
 _HTTPS_KEY = "key of your own HTTPS certificate"
 _OTHER_SECRETS = (

@@ -156,7 +156,7 @@ def _gaps(problem: Problem) -> tuple[str, ...]:
 
 def _commands(problem: Problem, plan: Plan) -> list[str]:
     from lucos.placement.exports.inventory import Exported
-    from lucos.placement.exports.pvesh import commands
+    from lucos.placement.exports.proxmox import commands
 
     return commands(problem, plan) if isinstance(problem, Exported) else []
 
@@ -332,7 +332,7 @@ def _loaded(instance: Path, rules: Path | None, objective: str = "") -> Problem:
     """The problem in a file, with the rules of a script and other objectives, if any."""
     from lucos.placement.exports.inventory import Exported
     from lucos.placement.interchange import load
-    from lucos.placement.losses.outage import after_loss, victims
+    from lucos.placement.losses.survival import after_loss, victims
 
     if instance.suffix.lower() == ".luc":
         hint = f"luc plan {quote(str(instance))} checks it, and plans it for the hosts of a cluster"

@@ -8,12 +8,12 @@ import typer
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.api.power.energy import EnergyRow
+from lucos.api.energy import EnergyRow
 from lucos.cli.options import Format, Output, Socket, examples
 from lucos.cli.output.columns import state_style
 from lucos.cli.output.render import Column, fact_lines, rows_for_people, show
 from lucos.common.plain import lasted, listed
-from lucos.model.power.energy import sources_text
+from lucos.model.energy import sources_text
 
 app = typer.Typer()
 

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from lucos.api import Client, requests
-from lucos.api.power.saving import SavingSettings
+from lucos.api.power_saving import SavingSettings
 from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.render import Column, show, show_rows, working
 from lucos.model import Event

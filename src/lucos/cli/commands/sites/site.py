@@ -6,20 +6,55 @@ from collections.abc import Iterator, Sequence
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.api.answers import SiteRow, Verdict
 from lucos.api.client import Client
+from lucos.api.web import role_name
+from lucos.cli.commands.hosts.logins import read_secret, with_code
 from lucos.cli.commands.sites import settings, standby
-from lucos.cli.commands.sites.login import login, logout
 from lucos.cli.commands.sites.split import split
 from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.output.columns import moment
 from lucos.cli.output.render import Column, rows_for_people, show
+from lucos.common.errors import Refused
 from lucos.common.plain import lasted, listed, one_line
 
 app = typer.Typer()
 site = group("Sites, and the faults that each survives.", "luc site ls")
 app.add_typer(site, name="site")
+
+
+def login(
+    user: Annotated[str, typer.Option(help="Log in with this user's password.")] = "",
+    socket: Socket = "",
+) -> None:
+    """Let root on this host control other sites and change shared settings, for 12 hours.
+
+    Prompts for a token, or reads it from stdin.
+    """
+    from lucos.api.passwords import signing_seed
+
+    client = Client(socket)
+    if client.call(requests.WhoAmI()).token:
+        raise Refused("only root on a host needs luc site login", hint="luc login already covers all sites")
+    if user:
+        salt = client.call(requests.PasswordSalt(user))
+        request = requests.SiteLogin(name=user, seed=signing_seed(read_secret("password"), salt))
+    else:
+        request = requests.SiteLogin(read_secret("token").strip())
+    session = with_code(lambda code: client.call(replace(request, code=code)))
+    role, until = role_name(session.role), moment(session.expires_s)
+    print(one_line(f"logged in to all sites as {session.user}, with the role {role}, until {until}"))
+
+
+def logout(socket: Socket = "") -> None:
+    """End the session of luc site login. Root keeps control of this site."""
+    Client(socket).call(requests.SiteLogout())
+    print("logged out of other sites")
+
+
 site.command(epilog=examples("luc site login < token.txt", "luc site login --user anna"))(login)
 site.command(epilog=examples("luc site logout"))(logout)
 site.command(epilog=examples("luc site split nantes", "luc site split nantes --yes"))(split)

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 import typer
 
 from lucos.common.errors import InputError
-from lucos.model.topology.tuning import PAGE_MIB
 from lucos.model.vm.hardware import NUMA_NODES_MAX
+from lucos.model.vm.tuning import PAGE_MIB
 
 DedicatedCores = Annotated[
     bool | None,

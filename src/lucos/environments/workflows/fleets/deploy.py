@@ -27,8 +27,8 @@ from lucos.environments.records.checkpoints import FORGET_TIMEOUT_S
 from lucos.environments.records.disk_claims import claim
 from lucos.environments.records.ves import amend, create
 from lucos.environments.sleepers import as_awake
-from lucos.environments.workflows.devices.make_space import make_space
 from lucos.environments.workflows.fleets.rolling_start import INTERRUPTED, STRIKES, RollingStart
+from lucos.environments.workflows.make_space import make_space
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import new_volumes, undo
 from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec

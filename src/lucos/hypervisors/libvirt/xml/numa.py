@@ -7,8 +7,8 @@ from xml.etree import ElementTree
 from xml.etree.ElementTree import Element, SubElement
 
 from lucos.model import VmSpec
-from lucos.model.topology.numa import ANY_NODE, PLAIN, Binding, NumaNode
-from lucos.model.topology.tuning import PAGE_MIB, cell_sizes_mib
+from lucos.model.numa import ANY_NODE, PLAIN, Binding, NumaNode
+from lucos.model.vm.tuning import PAGE_MIB, cell_sizes_mib
 
 
 def with_memory_layout(xml: str, spec: VmSpec) -> str:

@@ -15,8 +15,7 @@ from lucos.common.errors import RegistryFailed
 from lucos.model import VjobRow
 from lucos.registry.client import ask, records
 from lucos.registry.encoding import write
-from lucos.registry.secrets import Secret
-from lucos.registry.table import Table
+from lucos.registry.table import Secret, Table
 from lucos.resources.schedulers.queue.vjob import Ended, Head, VjobRecord
 
 PREFIX = "queue/"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lucos.access.dispatch import check_permission
 from lucos.access.owners.stock import images_in
-from lucos.agent.storage.image_sources import stored_copy
+from lucos.agent.operations.image_sources import stored_copy
 from lucos.api import requests
 from lucos.common.errors import AlreadyExists
 from lucos.control.context import Context

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from lucos.model.entities import VmSpec
-from lucos.model.topology.tuning import cell_sizes_mib
+from lucos.model.vm.tuning import cell_sizes_mib
 
 ANY_NODE = -1
 PLAIN = ""

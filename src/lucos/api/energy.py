@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from lucos.api.overview import LoadSeries
-from lucos.api.power.saving import SavingSettings
+from lucos.api.power_saving import SavingSettings
 from lucos.model import Resources
-from lucos.model.power.energy import PowerDraw, WattsSource
+from lucos.model.energy import PowerDraw, WattsSource
 from lucos.model.ready import ready
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from lucos.common.spelling.units import UNITS
+from lucos.common.units import UNITS
 
 
 def corrections(word: str, known: Iterable[str]) -> list[str]:

@@ -1,1 +1,0 @@
-"""The agent's storage tasks: image sources and standby images."""

@@ -1,1 +1,0 @@
-"""How users spell keys and quantities: units, and the correction of typos."""

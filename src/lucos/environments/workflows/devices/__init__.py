@@ -1,1 +1,0 @@
-"""Workflows for VMs with host devices, which cannot migrate."""

@@ -1,1 +1,0 @@
-"""The power draw of hosts."""
