@@ -233,6 +233,7 @@ def run_on(servers: Servers, seeds: range, counts: Counter[str]) -> None:
     if not servers.client("h1").call(requests.Targets()):
         servers.luc("h1", f"lan add {LAN} --interface host0")
         servers.machines["h1"].sh(f"mkdir -p /mnt/nas; luc backup target add {TARGET} /mnt/nas/luc")
+    servers.luc("h1", "web enable")
     for seed in seeds:
         print(f"seed {seed}", flush=True)
         backend = ServersBackend(seed, servers, counts)
