@@ -150,7 +150,8 @@ def _at_any_host(login: SavedLogin, open_at: Callable[[SavedLogin, float], T]) -
             update_login(login, active=url)
         return opened
     failure = next((each for each in failures if isinstance(each, Untrusted)), failures[0])
-    failure.message += "; the cluster's other hosts failed too" * (len(urls) > 1)
+    if len(urls) > 1:
+        failure.message += "; the cluster's other hosts failed too"
     raise failure
 
 

@@ -111,7 +111,7 @@ def print_log(client: Client, row: VjobRow, *, titles: bool) -> None:
 
     def show(vm: str, output: bytes) -> None:
         if titles:
-            output = f"==> {vm} <==\n".encode() + output + b"\n" * (output[-1:] not in b"\n")
+            output = f"==> {vm} <==\n".encode() + output + (b"\n" if output[-1:] not in b"\n" else b"")
         if sys.stdout.isatty():
             print(plain(output.decode(errors="replace").replace("\r\n", "\n").replace("\r", "\n")), end="")
         else:

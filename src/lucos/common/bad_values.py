@@ -113,7 +113,8 @@ def allowed(info: Any) -> str:
         case inspect.IntType() | inspect.FloatType():
             return ("a whole number" if isinstance(info, inspect.IntType) else "a number") + _bounds(info)
         case inspect.StrType():
-            return "a text" + _length(info, "character") + " in the documented format" * bool(info.pattern)
+            form = " in the documented format" if info.pattern else ""
+            return "a text" + _length(info, "character") + form
         case inspect.CollectionType():
             return "a list" + _length(info, "item")
         case _:
@@ -139,5 +140,5 @@ def _bounds(info: inspect.IntType | inspect.FloatType) -> str:
 def _length(info: inspect.StrType | inspect.CollectionType, unit: str) -> str:
     least, most = info.min_length, info.max_length
     if most is None:
-        return f" of at least {least} {unit}{'s' * (least > 1)}" if least else ""
+        return f" of at least {least} {unit}{'s' if least > 1 else ''}" if least else ""
     return f" of {least or 'up'} to {most} {unit}s"

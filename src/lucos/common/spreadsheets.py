@@ -147,7 +147,7 @@ def table_in(
         )
         return Table(text, rows, above, numbers, [titles[n] if n >= 0 else "" for n in places], others)
     first = next((line.strip() for line in islice(_lines(text), TITLE_LINES_MAX) if line.strip()), "")
-    shown = first[:_SHOWN] + "…" * (len(first) > _SHOWN)
+    shown = first[:_SHOWN] + ("…" if len(first) > _SHOWN else "")
     hint = f"name the columns {', '.join(wanted)} in a line above them, separated by commas or semicolons"
     if len(lacking) < len(wanted):
         hint = f"no column is named {' or '.join(lacking)}: rename or add it; columns may be in any order"

@@ -275,7 +275,7 @@ def _addition(name: str, info: Any) -> str:
         return f"{name} = {_toml_value(examples[0]) if examples else '...'}"
     needed = [_addition(field.encode_name, field.type) for field in struct.fields if field.required]
     title = f"[{name}]" if items is None else f"[[{name}]]"
-    return f"a table {title}{' with ' * bool(needed)}{' and '.join(needed)}"
+    return f"a table {title} with {' and '.join(needed)}" if needed else f"a table {title}"
 
 
 def _size_field(name: str, value: object, fields: Container[str]) -> str:

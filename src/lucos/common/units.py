@@ -84,7 +84,8 @@ def unit_hint(key: str, value: object, written_as: str = "") -> str:
         bits = _amount(key, float(found[1]) * _AMBIGUOUS_RATES[found[2].lower()] / factors[suffix])
         return f"{key} is a number of {words}: if {found[1]} {found[2]} counts bits, write {key} = {bits}"
     if found is None or (factor := factor_to(key, found[2])) is None:
-        return f"{key} is a number of {words}" + ', or a size such as "4 GiB"' * key.endswith(SIZE_SUFFIXES)
+        or_size = ', or a size such as "4 GiB"' if key.endswith(SIZE_SUFFIXES) else ""
+        return f"{key} is a number of {words}{or_size}"
     return f"{key} is a number of {words}: write {key} = {_amount(key, float(found[1]) * factor)}"
 
 

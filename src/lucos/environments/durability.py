@@ -86,7 +86,7 @@ def copies_of(vm: VmSpec, lineages: Mapping[str, Lineage]) -> tuple[tuple[str, .
     """For each volume that depends on a host, the hosts with its newest data. One of them must be up."""
     volumes = (lineages[name].current for name in volumes_of([vm]) if name in lineages)
     return tuple(
-        (*volume.hosts, *[volume.replica] * bool(volume.replicated and volume.replica))
+        (*volume.hosts, volume.replica) if volume.replicated and volume.replica else tuple(volume.hosts)
         for volume in volumes
         if volume and volume.hosts and not (volume.fresh or volume.asleep)
     )

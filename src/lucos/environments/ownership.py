@@ -102,4 +102,4 @@ async def tag_disk(ctx: TrackerContext, request: TagDisk) -> tuple[Outcome, ...]
 
 
 def _format(tags: Sequence[str]) -> str:
-    return f"has the tag{'s' * (len(tags) > 1)} {', '.join(tags)}" if tags else "has no tags"
+    return f"has the tag{'s' if len(tags) > 1 else ''} {', '.join(tags)}" if tags else "has no tags"

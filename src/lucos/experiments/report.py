@@ -152,7 +152,7 @@ def _set_up(results: Results) -> Iterator[tuple[str, str]]:
     """The rows of the report's setup table, with `{{parameters}}` unexpanded."""
     settings = (results.runs or results.failures)[0].settings
     accels = sorted({_ACCELS.get(run.accel, run.accel) for run in results.runs} - {""})
-    yield "testbed", results.heading.testbed + f" with {' and '.join(accels)}" * bool(accels)
+    yield "testbed", results.heading.testbed + (f" with {' and '.join(accels)}" if accels else "")
     yield "luc", listed(sorted({run.luc for run in results.runs} - {""}))
     simulated = results.heading.testbed == Simulator.title
     if simulated or results.heading.testbed == Lab.title:
@@ -167,7 +167,7 @@ def _set_up(results: Results) -> Iterator[tuple[str, str]]:
         yield "VMs", label_of(vm)
     for n, step in enumerate(settings.get("step", ()), 1):
         fields = label_of({key: value for key, value in step.items() if key != "do"})
-        yield f"step {n}", step["do"] + f": {fields}" * bool(fields)
+        yield f"step {n}", step["do"] + (f": {fields}" if fields else "")
 
 
 def _table(rows: Iterable[Sequence[str]]) -> str:

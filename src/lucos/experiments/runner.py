@@ -68,7 +68,8 @@ class Experiment:
                 try:
                     testbed.check(run)
                 except Refused as error:
-                    raise Refused(f"with {label}: " * bool(label) + error.message, hint=error.hint) from None
+                    message = f"with {label}: {error.message}" if label else error.message
+                    raise Refused(message, hint=error.hint) from None
             for old in failed(directory):
                 if old.settings != settings:  # of a file that has been changed since, before any result
                     (directory / folder_of(old.keys, old.seed) / FAILURE).unlink(missing_ok=True)

@@ -118,10 +118,8 @@ async def drain_and_reboot(context: Context, request: requests.RestartHost) -> s
     if request.dry_run:
         if request.downtime:
             return f"VMs that cannot leave {node} are suspended, and others may pause until it is back"
-        return (
-            f"the VMs of {node} migrate to other hosts first"
-            + "; those with devices restart there" * request.restart_vms
-        )
+        restarts = "; those with devices restart there" if request.restart_vms else ""
+        return f"the VMs of {node} migrate to other hosts first{restarts}"
 
     async def lead(for_s: float) -> bool:
         holder = f"{agent.node} ({FOR_REBOOT} {node}, operation {context.id})"

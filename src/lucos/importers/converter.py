@@ -31,7 +31,7 @@ class Converted(NamedTuple):
 def network_boot(machine: Machine, on_lan: Sequence[bool], changed: list[str], left_out: list[str]) -> str:
     """The value of `network_boot`, or "". `on_lan` says for each NIC whether it has a LAN now."""
     has_system = machine.system_disk is not None
-    order = machine.boot or [DISK, *[NETWORK] * (not has_system)]
+    order = machine.boot or ([DISK] if has_system else [DISK, NETWORK])
     kinds = [DISK if isinstance(e, Disk) else NETWORK if isinstance(e, Card) else e for e in order]
     before = kinds[: kinds.index(DISK)] if DISK in kinds else kinds
     if has_system and DISK not in kinds:

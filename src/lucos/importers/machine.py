@@ -83,7 +83,7 @@ class Machine:
 
     def boot_from(self, order: Iterable[Boot], disks: Sequence[Disk] = ()) -> None:
         """Take this boot order, if it has entries other than "". `disks` are those that DISK stands for."""
-        entries: list[Boot] = [entry for entry in order if entry] or [DISK] * bool(disks)
+        entries: list[Boot] = [entry for entry in order if entry] or ([DISK] if disks else [])
         if not entries:
             return
         self.boot = []

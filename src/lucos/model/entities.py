@@ -71,7 +71,7 @@ class Constraint(msgspec.Struct, frozen=True, omit_defaults=True):
     def __str__(self) -> str:
         parts = [_braced(names) for names in (self.vms, self.nodes) if names]
         parts += [_braced([_braced(part) for part in many]) for many in (self.sets, self.groups) if many]
-        parts += [self.resource] * bool(self.resource) + [f"{self.amount:g}"] * bool(self.amount)
+        parts += ([self.resource] if self.resource else []) + ([f"{self.amount:g}"] if self.amount else [])
         soft = f"~{self.weight} " if self.weight else ""
         return f"{'' if self.continuous else '>> '}{soft}{self.kind}({', '.join(parts)})"
 

@@ -184,5 +184,5 @@ def _expected(terminals: set[str] | None) -> str:
     patterns = {t.name: repr(t.pattern.value) for t in parser().terminals if t.pattern.type == "str"}
     words = {word for name in wanted - _OPERATORS if (word := _WORDS.get(name, patterns.get(name, "")))}
     # Where an operand may stand, `-` and `#` may too: only after one are operators worth naming.
-    shown = sorted(words) + ["an operator"] * ("OPERATOR" in wanted)
+    shown = sorted(words) + (["an operator"] if "OPERATOR" in wanted else [])
     return f"; expected {' or '.join(shown)}" if shown else ""

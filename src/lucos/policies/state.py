@@ -126,7 +126,7 @@ def _value(cell: str, kind: type[str | int | float], numbers: Numbers) -> str | 
         raise TypeError(f"a column is str, int or float, not {kind!r}")
     number = numbers.read(cell)
     if not isfinite(number) or (kind is int and not number.is_integer()):
-        raise ValueError(f"{cell!r} is not a {'whole ' * (kind is int)}number")
+        raise ValueError(f"{cell!r} is not a {'whole ' if kind is int else ''}number")
     return kind(number)
 
 

@@ -74,7 +74,7 @@ class _Session:
         if isinstance(error, LucError):
             return error.in_full
         words = error.msg if isinstance(error, SyntaxError) else str(error)
-        return f"{type(error).__name__}{': ' * bool(words)}{words}".encode(errors="replace").decode()
+        return f"{type(error).__name__}{': ' if words else ''}{words}".encode(errors="replace").decode()
 
 
 def _load(source: Source, options: Mapping[str, object]) -> Callable[[State], object]:

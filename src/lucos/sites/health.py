@@ -54,7 +54,8 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
     port = agent.config.agent.transport_port + LINK_OFFSET
     for cell, since_s, error in ((one.cell, one.failed_s, one.error) for one in outages[:SHOWN_MAX]):
         text = f"the site {cell} has been unreachable for {lasted(unix_s() - since_s)}: {error}"
-        text += "; shared settings cannot change" * (cell == copy.primary)
+        if cell == copy.primary:
+            text += "; shared settings cannot change"
         fix = (
             f"check the uplinks and port {port}/tcp; if {cell} is permanently lost: "
             f"luc site recover {cell} in each site with its standby copies, then luc site rm {cell}"

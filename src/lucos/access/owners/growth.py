@@ -260,7 +260,7 @@ async def recover(scope: Scope, request: requests.Recover) -> Any:
 async def import_image(scope: Scope, request: requests.ImportImage) -> Any:
     numbered = enumerate(request.sizes_bytes, 1)
     return await _make_images(
-        scope, request, {request.image + f"-{n}" * (n > 1): size for n, size in numbered}
+        scope, request, {request.image + (f"-{n}" if n > 1 else ""): size for n, size in numbered}
     )
 
 

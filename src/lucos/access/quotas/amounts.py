@@ -128,7 +128,7 @@ def check_quota(account: Account, had: Amounts, wanted: Amounts, site: str = "")
     taken = devices_in(had)
     for name, count in devices_in(both).items():
         most = quota.devices.get(name, 0)
-        rows.append((taken[name], count, most, most, 1, f"{name} device{'s' * (most != 1)}"))
+        rows.append((taken[name], count, most, most, 1, f"{name} device{'s' if most != 1 else ''}"))
     for before, after, limit, whole, unit, what in rows:
         if limit is not None and after > max(before, limit * unit):
             has, more = (f"{round(each / unit, 2):.10g}" for each in (before, after - before))

@@ -281,7 +281,7 @@ USER_COLUMNS = (
     Column("NAME", lambda row: row.name),
     Column("ROLE", lambda row: role_name(row.role)),
     Column("TOKENS", lambda row: str(row.tokens)),
-    Column("LOGIN", lambda row: row.login + "+totp" * bool(row.totp)),
+    Column("LOGIN", lambda row: row.login + ("+totp" if row.totp else "")),
     Column("SESSIONS", lambda row: str(row.sessions)),
 )
 IDENTITY_COLUMNS = (

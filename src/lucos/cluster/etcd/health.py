@@ -115,7 +115,7 @@ def judge(kind: str, members: Sequence[MemberHealth], copy: str = "", witness: s
     if not works:
         text = "the registry has no quorum, so nothing can be changed"
         left = sorted({copy, *(member.host for member in voters if member.version)} - {"", witness})
-        problems.append(Problem(text, _recovery_advice(kind, left or ["another voter"] * bool(witness))))
+        problems.append(Problem(text, _recovery_advice(kind, left or (["another voter"] if witness else []))))
     return Health(kind, works, survival([member.host for member in voters]), tuple(members), tuple(problems))
 
 

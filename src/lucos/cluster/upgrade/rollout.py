@@ -75,7 +75,8 @@ class Rollout(Maintenance):
                 self._reboot(node)
                 return f"all hosts run luc {self.package.version}; {here} reboots, and then takes VMs again"
             self._step(node, names, self._reboot, REBOOT_S)
-        return f"all hosts run luc {self.package.version}" + ", and have rebooted with it" * self.reboot
+        rebooted = ", and have rebooted with it" if self.reboot else ""
+        return f"all hosts run luc {self.package.version}{rebooted}"
 
     def check(self) -> None:
         """Raise `Refused` if a host that answers cannot follow. Changes nothing."""
@@ -202,7 +203,7 @@ class Rollout(Maintenance):
     def _errors(self, findings: Iterable[Finding]) -> Trouble | None:
         for found in findings:
             if found.status is Status.ERROR and found.check not in self._ignored:
-                repair = f"to repair, on {found.node}: {found.fix}; " * bool(found.fix)
+                repair = f"to repair, on {found.node}: {found.fix}; " if found.fix else ""
                 hint = f"{repair}--ignore {found.check} continues in spite of it"
                 return Trouble(f"{found.node} fails the check {found.check}: {found.text}", hint)
         return None

@@ -123,7 +123,10 @@ class Seals:
             marked, entries = self._entry(seal), self._layers.chain.entries
             kept = [each for it in entries for each in it.bookmarks if each != name][1 - BOOKMARKS_MAX :]
             self._save(
-                replace(it, bookmarks=(*filter(kept.__contains__, it.bookmarks), *[name] * (it is marked)))
+                replace(
+                    it,
+                    bookmarks=(*filter(kept.__contains__, it.bookmarks), *([name] if it is marked else [])),
+                )
                 for it in entries
             )
 

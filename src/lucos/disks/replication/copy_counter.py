@@ -157,7 +157,7 @@ class CopyCounter:
         )
         return StoreCopies(
             "; ".join(problems),
-            fix * bool(problems),
+            fix if problems else "",
             named,
             others,
             len(self._storage_hosts.listed),

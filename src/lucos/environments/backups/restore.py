@@ -107,9 +107,11 @@ async def _checked(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment
             )
     except (UnknownObject, Refused) as error:
         rules = ve.constraints or any(vm.near_to for vm in ve.vms)
-        ways = ["--no-rules leaves its rules out"] * bool(rules)
-        ways += ["--no-rules uses the default pool"] * any(vm.pools for vm in ve.vms)
-        ways += ["--no-network leaves its LANs out"] * any(vm.lan_names for vm in ve.vms)
+        ways = ["--no-rules leaves its rules out"] if rules else []
+        if any(vm.pools for vm in ve.vms):
+            ways.append("--no-rules uses the default pool")
+        if any(vm.lan_names for vm in ve.vms):
+            ways.append("--no-network leaves its LANs out")
         error.hint = "; ".join(filter(None, (error.hint, *ways)))
         raise
     return ve

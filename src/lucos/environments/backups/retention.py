@@ -107,7 +107,8 @@ def choose(rows: Sequence[BackupRow], name: str, backup: str = "", *, salvage: b
     """The backup with the id prefix `backup`, or the newest of a VE that only one cluster has backed up."""
     if not (name or backup):
         raise InputError("no VE and no backup is named", hint="luc backup ls lists them")
-    rows, listing = of_name(rows, name), "luc backup ls" + f" {name}" * (name not in ("", OF_CLUSTER))
+    rows = of_name(rows, name)
+    listing = "luc backup ls" if name in ("", OF_CLUSTER) else f"luc backup ls {name}"
     if backup:
         found = [row for row in rows if len(backup) >= ID_MIN and row.id.startswith(backup.lower())]
         if len(found) != 1:

@@ -109,7 +109,7 @@ def _of_accounts(config: Mapping[Any, Any], cloud_init: CloudInit) -> Iterator[s
         yield f"{' and '.join(given)} open no account: root needs disable_root: false"
     if user or _has_default(config.get("users", "default")):
         return
-    if lost := ([] if opens_root else given) + ["password"] * bool(config.get("password")):
+    if lost := ([] if opens_root else given) + (["password"] if config.get("password") else []):
         yield (
             f"its users lack default, so there is no account for {' and '.join(lost)}; "
             "add - default to users, or name the account in cloud-init.user"

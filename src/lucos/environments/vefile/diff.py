@@ -175,13 +175,14 @@ def _settings(ve: VirtualEnvironment) -> Settings:
         **asdict(ve.reliability),
         **{field: value for field, value in asdict(ve).items() if field not in _UNLISTED},
         "backup": schedule_in(ve.source),
-        "network": ve.network and (ve.network.subnet or "a new subnet") + " with uplink" * ve.network.uplink,
+        "network": ve.network
+        and (ve.network.subnet or "a new subnet") + (" with uplink" if ve.network.uplink else ""),
         **{f"publish {port_name(each.port, each.protocol, each.address)}": each for each in ve.published},
     }
 
 
 def _summary(vm: VmSpec) -> str:
-    disk = f"a {'fresh ' * vm.fresh}disk{f' of {vm.disk_gib} GiB' * bool(vm.disk_gib)}"
+    disk = ("a fresh disk" if vm.fresh else "a disk") + (f" of {vm.disk_gib} GiB" if vm.disk_gib else "")
     return f"{counted(vm.cpu, 'CPU')}, {vm.memory_mib} MiB, {disk}{vm.image and f' from {vm.image}'}"
 
 
@@ -227,7 +228,8 @@ def _of_data_disk(change: Change, disks: Mapping[str, DataDisk], vm: VmSpec) -> 
             raise UnknownObject(f"there is no disk {disk.name}", hint=hint)
         return replace(change, note=f"a new disk from {disk.image}" if disk.image else "a new, empty disk")
     had_gib = disks[disk.name].size_gib
-    note = "" if change.old else f"the existing disk{f' of {had_gib} GiB' * bool(had_gib)} is attached"
+    size = f" of {had_gib} GiB" if had_gib else ""
+    note = "" if change.old else f"the existing disk{size} is attached"
     return replace(change, irreversible=disk.size_gib > had_gib, note=note)
 
 

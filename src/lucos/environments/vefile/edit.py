@@ -140,7 +140,7 @@ def _edit_vms(text: VeText, ve: VirtualEnvironment, vms: Sequence[VmSpec], edits
 def _edit_nics(table: Data, vm: VmSpec, edits: Sequence[NicEdit]) -> None:
     main = {key: table[key] for key in NIC_KEYS if key in table}
     has_main = "lan" in main
-    nics = dict(enumerate([*[main] * has_main, *table.get("card", ())], 1))
+    nics = dict(enumerate([*([main] if has_main else []), *table.get("card", ())], 1))
     added: list[Data] = []
     for edit in edits:
         keys = {key: None if v in ("", []) else v for key, v in plain(edit).items() if key in NIC_KEYS}

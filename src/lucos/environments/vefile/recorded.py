@@ -256,9 +256,9 @@ def _statement(rule: Constraint, ids: dict[str, None]) -> str:
     forms = [form for form in (signature.takes, signature.also) if form and all(map(arguments.get, form))]
     if not forms or (rule.members and ids.keys().isdisjoint(rule.members)):
         return ""
-    prefix = ">> " * (not rule.continuous) + f"~{rule.weight} " * bool(rule.weight)
+    prefix = ("" if rule.continuous else ">> ") + (f"~{rule.weight} " if rule.weight else "")
     listed = ", ".join(arguments[role] for role in max(forms, key=len))
-    return f"{prefix}{'relocatable ' * rule.relocate}{rule.kind}({listed});"
+    return f"{prefix}{'relocatable ' if rule.relocate else ''}{rule.kind}({listed});"
 
 
 def _braced(names: list[str]) -> str:

@@ -34,7 +34,7 @@ def check_buildable(spec: VmSpec, hardware: Hardware, program: Described) -> Non
 def features_in(program: Described) -> tuple[str, ...]:
     offered = ((name, values) for name, values in program.hardware.items() if name not in _LIBVIRT_ONLY)
     hardware = (hardware_feature(name, value) for name, values in offered for value in values)
-    return (*hardware, *[MIGRATION] * ("memory" in program.abilities))
+    return (*hardware, *([MIGRATION] if "memory" in program.abilities else []))
 
 
 def board_of(spec: VmSpec, disk: str, program: Described) -> Board:

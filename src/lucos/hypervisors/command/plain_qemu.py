@@ -198,15 +198,17 @@ def options(request: Json) -> Iterator[tuple[str, ...]]:
         source = {"driver": "nbd", "server": server, "export": disk["export"], "reconnect-delay": 300}
         node = {"node-name": f"disk{number}", "read-only": disk["read_only"], "discard": "unmap"}
         yield "-blockdev", json.dumps(source | node)
-        more = ",bootindex=1" * (number == 0) + (disk["serial"] and f",serial={text(disk['serial'])}")
+        more = ",bootindex=1" if number == 0 else ""
+        if disk["serial"]:
+            more += f",serial={text(disk['serial'])}"
         yield "-device", f"virtio-blk-pci,drive=disk{number},iothread=io,werror=stop,rerror=stop{more}"
     for number, nic in enumerate(vm["cards"]):
         virtio = hardware["card_model"] == "virtio"
         device = f"{'virtio-net-pci' if virtio else 'e1000e'},mac={nic['mac']},romfile="
         if nic["tap"]:
-            vhost = ",vhost=on" * (virtio and kvm and os.path.exists("/dev/vhost-net"))
+            vhost = ",vhost=on" if virtio and kvm and os.path.exists("/dev/vhost-net") else ""
             yield "-netdev", f"tap,id=net{number},ifname={nic['tap']},script=no,downscript=no{vhost}"
-            device += f",netdev=net{number}" + f",host_mtu={nic['mtu']}" * bool(virtio and nic["mtu"])
+            device += f",netdev=net{number}" + (f",host_mtu={nic['mtu']}" if virtio and nic["mtu"] else "")
         yield "-device", device
     if request["memory_from"]:
         yield "-incoming", "defer"

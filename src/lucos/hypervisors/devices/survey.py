@@ -157,7 +157,7 @@ class Survey:
     def _row(self, device: Device) -> DeviceRow:
         member, holder = self._member_at.get(device.address), self.holder(device)
         if member and member.vfs and member.address == device.address:
-            lack = f"has {device.vfs} of {member.vfs} virtual functions" * (device.vfs != member.vfs)
+            lack = f"has {device.vfs} of {member.vfs} virtual functions" if device.vfs != member.vfs else ""
             problem = lack and self._failures.get(device.address, lack)
         else:
             problem = self.problem(device, member)

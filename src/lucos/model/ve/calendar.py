@@ -40,7 +40,8 @@ class Period(NamedTuple):
         return self.number * _UNITS_S[self.unit]
 
     def __str__(self) -> str:
-        return f"{self.number} {self.unit}" + "s" * (self.number > 1 and self.unit in ("day", "month"))
+        plural = "s" if self.number > 1 and self.unit in ("day", "month") else ""
+        return f"{self.number} {self.unit}{plural}"
 
 
 class Start(NamedTuple):

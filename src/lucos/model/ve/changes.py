@@ -49,8 +49,9 @@ class Change(msgspec.Struct, frozen=True):
         if self.field == "vm":
             text = f"{self.subject} is {'created' if self.new else 'removed'}: {self.new or self.old}"
         else:
-            text = f"{self.field}{f' of {self.subject}' * ('.' in self.subject)}: {self.values}"
+            field = f"{self.field} of {self.subject}" if "." in self.subject else self.field
+            text = f"{field}: {self.values}"
         marks = "; ".join(
-            filter(None, (_MARKS[self.when], "cannot be undone" * self.irreversible, self.note))
+            filter(None, (_MARKS[self.when], "cannot be undone" if self.irreversible else "", self.note))
         )
         return f"{text} ({marks})" if marks else text

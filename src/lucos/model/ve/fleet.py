@@ -46,7 +46,8 @@ def check_memory(vms: Sequence[VmSpec], free_mib: Collection[float], hint: str) 
         places = [max(int(free // size_mib), 0) for free in free_mib]
         all_mib = sum(max(free, 0) for free in free_mib)
         if len(large) > sum(places) or sum(large) > all_mib:
-            room = f", room for {counted(sum(places), 'VM')} of {size_mib} MiB" * (len(large) > sum(places))
-            full = f"; full hosts: {places.count(0)} of {len(places)}" * (0 in places)
+            fitting = counted(sum(places), "VM")
+            room = f", room for {fitting} of {size_mib} MiB" if len(large) > sum(places) else ""
+            full = f"; full hosts: {places.count(0)} of {len(places)}" if 0 in places else ""
             need = f"{counted(len(large), 'VM')} would need {sum(large):,} MiB of memory"
             raise Refused(f"{need}, and the hosts have {all_mib:,.0f} MiB free{room}{full}", hint=hint)

@@ -45,7 +45,8 @@ UDP: Final = "udp"
 
 def port_name(port: int, protocol: str, address: str = "") -> str:
     """Format a port as `443`, `53/udp` or `443 of 192.0.2.50`."""
-    return f"{port}{'' if protocol == TCP else '/' + protocol}{' of ' * bool(address)}{address}"
+    name = str(port) if protocol == TCP else f"{port}/{protocol}"
+    return f"{name} of {address}" if address else name
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
@@ -152,7 +153,7 @@ class Publish(msgspec.Struct, frozen=True, omit_defaults=True):
         shown = listed((vm.partition(".")[2] for vm in self.vms), 3)
         turns = "" if self.nearest else " in turn"
         check = "" if self.check == self.protocol else f", checked by {self.check}"
-        return f"leads to port {self.at} of {shown}{turns}{check}{', also by IPv6' * self.ipv6}"
+        return f"leads to port {self.at} of {shown}{turns}{check}{', also by IPv6' if self.ipv6 else ''}"
 
 
 def of_protocol(entries: Iterable[Publish], protocol: Protocol) -> tuple[Publish, ...]:

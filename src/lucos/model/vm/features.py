@@ -39,5 +39,5 @@ def lacked_feature(platform: Platform, spec: VmSpec, *, moves: bool = False) -> 
     """The first feature that the VM needs and the host's hypervisor lacks; "" if there is none."""
     if platform.features is None:
         return ""
-    needed = (*features_of(spec), *[MIGRATION] * moves)
+    needed = (*features_of(spec), *([MIGRATION] if moves else []))
     return next((feature for feature in needed if feature not in platform.features), "")

@@ -64,6 +64,6 @@ def with_nic_numbers_of(recorded: VmSpec, spec: VmSpec, *, has_network: bool) ->
 
 
 def _numbered(spec: VmSpec, pinned: dict[str, int], *, has_network: bool) -> dict[str, int]:
-    keys = [VE_NIC] * has_network + [link.mac for link in spec.links]
+    keys = ([VE_NIC] if has_network else []) + [link.mac for link in spec.links]
     free = (number for number in count() if number not in map(pinned.get, keys))
     return {key: pinned[key] if key in pinned else next(free) for key in keys}

@@ -47,7 +47,7 @@ def conflict(problem: Problem, solution: Solution) -> list[str]:
         for room in core.capacities:
             own = problem.cluster.nodes[room.node].capacity.get(room.resource, 0.0)
             ratio = ratios.get((room.node, room.resource), 1.0)
-            sold = f", overbooked {ratio:.10g} times" * (ratio > 1)
+            sold = f", overbooked {ratio:.10g} times" if ratio > 1 else ""
             lines.append(f"  - {room.node} offers {amount_text(own * ratio, room.resource)}{sold}")
     return lines or ["no plan was found, and none was proved impossible; a larger --budget may find one"]
 

@@ -168,7 +168,8 @@ class Inventory:
         down = tuple(host.name for host in self.hosts if host.down)
         drained = tuple(host.name for host in self.hosts if host.maintenance and not host.down)
         for kind, hosts, why in (("offline", down, "down"), ("drain", drained, "in maintenance")):
-            rules += [Constraint(kind, nodes=hosts, continuous=False, label=why)] * bool(hosts)
+            if hosts:
+                rules.append(Constraint(kind, nodes=hosts, continuous=False, label=why))
         ratios, ratio_notes = self._ratios(clusters)
         running = sum(guest.state is not VmState.READY for guest in self.guests)
         counts = f"{counted(len(nodes), 'host')}, {counted(len(vms), 'VM')} ({len(vms) - running} off)"

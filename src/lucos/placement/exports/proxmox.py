@@ -74,9 +74,8 @@ def commands(problem: Exported, plan: Plan) -> list[str]:
             )
             text = [f"pvesh create {quote(f'{path}/migrate')} --target {quote(action.destination)} {how}"]
         elif isinstance(action, Boot) and home:
-            text = [f"pvesh create {quote(f'{path}/migrate')} --target {quote(action.node)}"] * (
-                home != action.node
-            )
+            migrate = f"pvesh create {quote(f'{path}/migrate')} --target {quote(action.node)}"
+            text = [] if home == action.node else [migrate]
             text.append(f"pvesh create {quote(f'/nodes/{action.node}/{kind}/{number}/status/start')}")
             where[action.vm] = action.node
         elif isinstance(action, Boot):
@@ -235,7 +234,7 @@ def _guest(guest: Resource, hosts: dict[str, Host], ha: HaConfig, found: Invento
         ] += 1
         found.uncounted.append(name)
         return None
-    sets = [f"tag.{tag}" for tag in words(str(guest.tags))] + [f"pool.{guest.pool}"] * bool(guest.pool)
+    sets = [f"tag.{tag}" for tag in words(str(guest.tags))] + ([f"pool.{guest.pool}"] if guest.pool else [])
     sets.append(f"type.{guest.type}")
     called = str(guest.name or f"vm{guest.vmid}")
     cpus = guest.maxcpu

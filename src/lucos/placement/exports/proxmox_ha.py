@@ -116,8 +116,8 @@ class HaConfig:
         up, busy = {host.name for host in found.hosts if not host.down}, dict[str, list[str]]()
         for guest in guests:
             state, request = states[guest.key], self._request(guest.key)
-            odd = [f"the HA state {state}"] * (state not in _STATES)
-            odd += [f"the requested HA state {request}"] * (request not in ("", *_REQUESTS))
+            odd = [f"the HA state {state}"] if state not in _STATES else []
+            odd += [f"the requested HA state {request}"] if request not in ("", *_REQUESTS) else []
             found.not_understood |= dict.fromkeys(odd)
             for what in (*odd, *(f"the HA field {key}" for key in self._unknown.get(guest.key, ()))):
                 found.doubt([guest.name], f"{what} is not understood")

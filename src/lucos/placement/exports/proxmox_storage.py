@@ -75,7 +75,7 @@ def add_storage(
     on_node, nodes_of = dict[str, list[Storage]](), dict[str, set[str]]()
     for each in storages:
         on_node.setdefault(each.node, []).append(each)
-        nodes_of.setdefault(each.storage, set()).update([each.node] * (each.status == "available"))
+        nodes_of.setdefault(each.storage, set()).update([each.node] if each.status == "available" else [])
         if each.status not in ("available", "unknown"):
             found.not_understood[f"the storage status {each.status}"] = None
     replicas: dict[str, set[str]] = {}

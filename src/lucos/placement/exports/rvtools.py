@@ -106,7 +106,7 @@ def read_rvtools(path: Path, *, guests: bool = True) -> Inventory:
         name for name, *_ in {(r["cluster"], r["datacenter"], r["vi_sdk_server"]) for r in host_rows}
     )
     for row in host_rows:
-        key = row.text("host").lower(), row["vi_sdk_server"] * (times[row["host"].lower()] > 1)
+        key = row.text("host").lower(), row["vi_sdk_server"] if times[row["host"].lower()] > 1 else ""
         if key[0] in TOTALS:
             raise row.wrong("host", f"{row['host']} is no host", "take the line of totals out")
         if key in hosts:
@@ -120,7 +120,7 @@ def read_rvtools(path: Path, *, guests: bool = True) -> Inventory:
         return found
 
     def host_of(name: str, server: str) -> Host | None:
-        return hosts.get((name.lower(), server * (times[name.lower()] > 1)))
+        return hosts.get((name.lower(), server if times[name.lower()] > 1 else ""))
 
     vm_rows, kept, seen = bounded(rows[VMS], GUESTS_MAX), [], dict[str, list[Row]]()
     for row in vm_rows:

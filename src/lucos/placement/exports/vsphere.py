@@ -66,8 +66,10 @@ def add_restrictions(
         if row["ha_restart_priority"].lower() == "disabled"
         or (guest.host in settings and settings[guest.host].denies("ha_enabled"))
     ]
-    found.unchecked += [f"who restarts the VMs without vSphere HA: {listed(manual, 5)}"] * bool(manual)
-    found.unchecked += [f"whether vSphere HA is on: add the sheet {CLUSTERS}"] * (not clusters)
+    if manual:
+        found.unchecked.append(f"who restarts the VMs without vSphere HA: {listed(manual, 5)}")
+    if not clusters:
+        found.unchecked.append(f"whether vSphere HA is on: add the sheet {CLUSTERS}")
 
 
 def _add_drs_rules(found: Inventory, guests: Guests, automatic: set[str]) -> None:

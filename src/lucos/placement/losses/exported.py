@@ -38,7 +38,7 @@ def exported_losses(problem: Exported, what: str) -> Iterator[Loss]:
     def no_quorum(nodes: tuple[str, ...]) -> str:
         if not (risks.quorum and 0 < 2 * (left := left_after(nodes)) <= total):
             return ""
-        unless = ", unless it has a QDevice, which no export shows" * (2 * left == total)
+        unless = ", unless it has a QDevice, which no export shows" if 2 * left == total else ""
         return f"with {left} of {total} nodes the cluster loses its quorum{unless}"
 
     def obstacles(nodes: tuple[str, ...]) -> dict[str, str]:

@@ -14,7 +14,7 @@ NO_RESTART = "its VE file has no restart, so it waits for its host"
 
 def unchecked(exposure: Exposure) -> list[str]:
     """Describe the risks that `live_losses` does not check."""
-    silent = [f"the VMs of hosts that do not answer ({listed(exposure.absent)})"] * bool(exposure.absent)
+    silent = [f"the VMs of hosts that do not answer ({listed(exposure.absent)})"] if exposure.absent else []
     return ["the store's images", *silent]
 
 

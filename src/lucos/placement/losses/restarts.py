@@ -164,7 +164,7 @@ class Restarts:
             alone = [rule for rule in own if isinstance(rule, Allow) and not (rule.nodes & left).any()]
             rules = {rule.rule: None for rule in alone or (*own, *state.totals) if rule.rule >= 0}
             names = [name_of(arrays.problem.constraints[rule]) for rule in rules]
-            return f"no host{' with room' * bool(allowed.any())} is allowed by {listed(names, 3)}"
+            return f"no host{' with room' if allowed.any() else ''} is allowed by {listed(names, 3)}"
         for r in np.flatnonzero(~room[allowed].any(axis=0)).tolist():
             free = np.where(allowed, (state.room - state.load)[:, r].clip(min=0), -1)
             needed = amount_text(arrays.shown(int(arrays.need[vm, r]), r), arrays.resources[r])

@@ -215,7 +215,7 @@ def _advised(
             loss, remark=f"no moves help: {solution.reasons[0]}" if solution.reasons else "no moves help"
         )
     if not solution.solved:
-        longer = f"; --lose {','.join(loss.nodes)} searches longer" * (budget.work == 0.0)
+        longer = f"; --lose {','.join(loss.nodes)} searches longer" if budget.work == 0.0 else ""
         return replace(loss, remark=f"no moves were found{longer}")
     steps = sorted(solution.plan.actions, key=lambda step: step.start_s)
     moves = tuple(Move(a.vm, a.source, a.destination) for s in steps if isinstance(a := s.action, Migrate))

@@ -196,7 +196,7 @@ def _suggestion(word: str, known: Collection[str]) -> str:
     return (
         f"; did you mean {close[0]}?"
         if close
-        else f"; there are {listed(islice(known, 8))}{', ...' * (len(known) > 8)}"
+        else f"; there are {listed(islice(known, 8))}{', ...' if len(known) > 8 else ''}"
         if known
         else ""
     )
@@ -274,7 +274,7 @@ class _Rules:
         for many, known, what in ((rule.sets, vms, "VM"), (rule.groups, nodes, "node")):
             if many and not self._is_sound(many, what):
                 faults = [fault for names in many for fault in self._each(names, known, what)]
-                faults += [f"a set of {what}s is empty"] * (() in many)
+                faults += [f"a set of {what}s is empty"] if () in many else []
                 yield from faults
                 self._remember(many, what, not faults)
         if rule.resource and rule.resource not in self._resources:

@@ -151,7 +151,8 @@ class _Orders:
                 if not self.precedes(i, j):
                     a, b = (self.steps[k].planned.number for k in (i, j))
                     text = f"actions {a} and {b} on {vm or node} do not wait for each other"
-                    yield Fault(self.steps[j].start_s, text, nodes=(node,) * bool(node), vms=(vm,) * bool(vm))
+                    nodes, vms = (node,) if node else (), (vm,) if vm else ()
+                    yield Fault(self.steps[j].start_s, text, nodes=nodes, vms=vms)
 
     def start_s(self, indexes: Iterable[int]) -> float:
         """The planned start of the first of some steps."""

@@ -212,7 +212,7 @@ def _action_faults(problem: Problem, step: PlannedAction) -> Iterator[Fault]:
     at_s = step.start_s if math.isfinite(step.start_s) else 0.0
     who = f"action {step.number} ({kind_of(action)})"
     for text in wrong:
-        yield Fault(at_s, f"{who}: {text}", vms=(action.vm,) * bool(action.vm))
+        yield Fault(at_s, f"{who}: {text}", vms=(action.vm,) if action.vm else ())
 
 
 def _dependency_faults(problem: Problem, plan: Plan, by_time: bool) -> list[Fault]:
@@ -275,8 +275,8 @@ def _replay(problem: Problem, due: list[Step], by_time: bool) -> tuple[list[Step
                 during, statuses[action.vm] = then
         if why:
             text = f"action {one.planned.number}: {why}"
-            fault = Fault(one.start_s, text, nodes=(node,) * bool(node), vms=(action.vm,) * bool(action.vm))
-            faults.append(fault)
+            vms = (action.vm,) if action.vm else ()
+            faults.append(Fault(one.start_s, text, nodes=(node,) if node else (), vms=vms))
             continue
         busy_until_s[action.vm, node] = one.end_s
         after = statuses.get(action.vm)

@@ -77,7 +77,7 @@ class Bmc(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def set_command(self) -> str:
-        return f"luc host bmc set {self.node} {self.address}" + f" --user {self.user}" * bool(self.user)
+        return f"luc host bmc set {self.node} {self.address}" + (f" --user {self.user}" if self.user else "")
 
     def may_log_in(self, now_s: float) -> bool:
         return not self.rejections or (self.rejections == 1 and now_s >= self.rejected_s + SECOND_TRY_S)

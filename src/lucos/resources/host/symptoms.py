@@ -169,7 +169,8 @@ def judge_memory(memory: Memory | None, now: Condition | None = None) -> Conditi
     if not closes and free >= marks.low_bytes * (RECOVERED if had else 1):
         return None
     text = f"only {amount(free)} of {amount(memory.size_bytes)} of memory are free"
-    text += f", and programs wait for memory {memory.stalled_pct:.0f} % of the time" * stalls
+    if stalls:
+        text += f", and programs wait for memory {memory.stalled_pct:.0f} % of the time"
     fix = "ps -eo rss,comm --sort=-rss shows what takes it; luc migrate moves a VM away"
     return Condition(ConditionKind.MEMORY, text, fix, closes, evicts)
 

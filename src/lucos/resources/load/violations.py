@@ -199,5 +199,5 @@ class Monitor:
     def _save(self) -> None:
         node = self._inventory.node
         draining = self._drained if self._closing else node.draining
-        first = " ".join(["draining"] * draining + ["standby"] * (not node.online))
+        first = " ".join((["draining"] if draining else []) + ([] if node.online else ["standby"]))
         self._world.save("\n".join((first, *sorted(self.parked))).encode())

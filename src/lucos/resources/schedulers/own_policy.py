@@ -141,7 +141,8 @@ class Adviser:
             hosts = _worth(vm, hosts, now_s - self._away_s[name])
             if not hosts or name in self._rests_s:
                 wishes.kept.setdefault((vm.node or "",), []).append(name)
-                large += [name] * (not hosts)
+                if not hosts:
+                    large.append(name)
             elif (moves := moves + 1) <= self._settings.moves_max:
                 wishes.due[name], self._offered_s[name] = hosts, now_s
         self._report_unmet(large, "disks", lambda name: _why_waits(vms[name]))

@@ -253,7 +253,7 @@ class HandoverExplorer:
         own = state.sites[site]
         for task, step in self._steps(state, site):
             if step.name != "accepted" or not any(t.name == "begin" for t in state.host_tasks(TARGET)):
-                text = f"{task.name}: {step.name}{' (late)' * task.late}"
+                text = f"{task.name}: {step.name}{' (late)' if task.late else ''}"
                 yield text, self._answered(task, *_attempt(state, site, step))
         if own.move and not state.host_tasks(site):
             yield "settles", state.with_task(_Task(site, "settle"))

@@ -99,7 +99,7 @@ def _exported(export: Inventory, path: Path, notes: list[str]) -> tuple[HostKind
     return tuple(
         HostKind(
             name=_word(host.name),
-            site=_word(host.site).replace(".", "-") or "none" * sited,
+            site=_word(host.site).replace(".", "-") or ("none" if sited else ""),
             cores=ceil(host.cpus / host.threads_per_core),
             speed=host.speed_mhz / top_mhz if host.speed_mhz else 1.0,
             memory_mib=int(host.memory_mib),

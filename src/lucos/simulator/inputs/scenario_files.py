@@ -198,7 +198,7 @@ def _resolved(document: Document, key: str, sweep: Mapping[str, Any], origin: st
         chosen = next((sweep[each] for each in ("strategy", "scheduler.strategy") if each in sweep), None)
         chosen = chosen or [table.get("strategy", "dvms") if isinstance(table, dict) else ""]
         own = any(is_policy(str(each)) for each in chosen)
-        if steps[1] not in (*chosen, "policy", *("entropy",) * own):
+        if steps[1] not in (*chosen, "policy", *(("entropy",) if own else ())):
             runs = ", ".join(map(str, chosen))
             words = f"{origin}: {key} concerns the strategy {steps[1]}, this scenario runs {runs}"
             raise InputError(words, hint=f"--set strategy={steps[1]} runs it")

@@ -325,7 +325,7 @@ class _Comparison:
         """Draw all plots. The facets of one figure share their y range."""
         each, view = iter(axes), self._view
         for value, rows in self._parts.items():
-            facet = f", minus {view.against}" * bool(view.against)
+            facet = f", minus {view.against}" if view.against else ""
             facet += f", {view.facets} {value}" if value else ""
             for name in view.figures:
                 _lines(axis := next(each), rows, name, view)

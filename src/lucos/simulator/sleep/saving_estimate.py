@@ -38,7 +38,7 @@ class Estimate(msgspec.Struct, frozen=True):
     def lines(self) -> Iterator[str]:
         share = f"{self.saved_kwh:.1f} of {self.always_on_kwh:.1f} kWh"
         yield f"power saving would save about {share} ({100 * self.saved_kwh / self.always_on_kwh:.0f} %)"
-        short = "; less than a week, so it may be untypical" * (self.hours < WEEK_H)
+        short = "; less than a week, so it may be untypical" if self.hours < WEEK_H else ""
         yield f"  history: {counted(self.hours, 'hour')} of {counted(self.hosts, 'host')}{short}"
         yield f"  watts from: {sources_text(self.sources)}"
         yield f"  asleep: {self.asleep_mean:.1f} hosts on average, {counted(self.shutdowns, 'shutdown')}"

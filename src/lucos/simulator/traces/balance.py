@@ -34,7 +34,9 @@ class Balance:
         counts, lines = self.left_vms + self.others, []
         for why in sorted({*counts, *_sizeable(self.left_core_s)}):
             core_s = self.left_core_s.get(why, 0.0)
-            parts = [f"{counts[why]:,}"] * bool(counts[why]) + [core_hours(core_s / 3600)] * bool(core_s)
+            parts = [f"{counts[why]:,}"] if counts[why] else []
+            if core_s:
+                parts.append(core_hours(core_s / 3600))
             lines.append(f"{why}: {', with '.join(parts)}")
         return lines
 

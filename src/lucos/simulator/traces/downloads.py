@@ -67,7 +67,7 @@ class Files:
             with _reading(path), path.open("rb") as data:
                 yield path, path.as_posix() if self._several else path.name, _unpacked(data)
             return
-        prefix = f"{path.as_posix()}/" * self._several
+        prefix = f"{path.as_posix()}/" if self._several else ""
         for file in sorted(path.rglob("*"), key=natural_order) if path.is_dir() else [path]:
             inside = file.relative_to(path).as_posix()
             if file == path or (file.is_file() and not is_clutter(inside)):

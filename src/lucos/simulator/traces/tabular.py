@@ -75,7 +75,7 @@ def table(paths: Sequence[Path], recorder: Recorder) -> None:
         words = f"columns without effect: {listed(sizes_unread)}; sizes are read from cpus and memory_mib"
         memories_unread = [title for title in sizes_unread if re.search("mem|ram", title.lower())]
         steps = conversions(["memory_mib"], memories_unread) if memories_unread else []
-        steps += ["cpus is a number of virtual CPUs"] * (memories_unread != sizes_unread)
+        steps += ["cpus is a number of virtual CPUs"] if memories_unread != sizes_unread else []
         recorder.balance.warnings.append("; ".join([words, *steps]))
 
 

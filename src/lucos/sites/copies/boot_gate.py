@@ -75,7 +75,7 @@ class BootGate(Controller):
             if is_signed_by(record.admin_keys, recovery.proof, signed):
                 return f"{record.site} has recovered it, with a credential that is no longer valid"
             patient = now_s() < self._asked_s + UNKNOWN_SIGNER_S
-            return f"{record.site} reports a recovery by an unknown admin" * patient
+            return f"{record.site} reports a recovery by an unknown admin" if patient else ""
         if not recovery.finished:
             return f"{record.site} has begun to recover it"
         if record.id not in self._stops or self._stops[record.id].done():

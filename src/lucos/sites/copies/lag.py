@@ -64,7 +64,8 @@ def _lag(ve: VirtualEnvironment, records: dict[str, Protected]) -> Lag:
     if record.progress:
         text += f" ({record.progress})"
     overdue = age_s > 2 * every_s + GRACE_S
-    return Lag(name, site, lag_s, text, f"check the bandwidth to {site}, or choose a longer period" * overdue)
+    fix = f"check the bandwidth to {site}, or choose a longer period" if overdue else ""
+    return Lag(name, site, lag_s, text, fix)
 
 
 def with_lags(
@@ -76,7 +77,7 @@ def with_lags(
     exposed = {ve.name for ve in ves if kept_volumes(ve) or any(vm.leased for vm in ve.on)}
     exposed -= {lag.ve for lag in lags}
     faults = [f"{lag.ve}: {lag.text}" for lag in lags if lag.fix or lag.lag_s is None]
-    faults += [f"no other site has a copy of {listed(sorted(exposed), 3)}"] * bool(exposed)
+    faults += [f"no other site has a copy of {listed(sorted(exposed), 3)}"] if exposed else []
     by_hand = f"needs luc site recover in {listed(sorted({lag.site for lag in lags}), 3)}"
     verdict = Verdict(not faults, faults[0] if faults else by_hand)
     lag_s = max((lag.lag_s for lag in lags if lag.lag_s is not None), default=None)

@@ -162,12 +162,16 @@ def _objection(host: Snapshot, spec: VmSpec, offer: Offer) -> str:
             spec.cpu_model, spec.machine, offer.machine.processor, spec.lan_names, spec.vendor
         )
         or lacked_feature(node.platform, spec, moves=True)
-        or "memory" * (free.memory_mib < spec.plain_mib)
+        or ("memory" if free.memory_mib < spec.plain_mib else "")
         or shortage(spec.counted, node.free_counted(host.instances))
         or pool_shortage(node, spec, {spec.pool_of(): offer.disk_mib})
-        or "drive space"
-        * (spec.pool_of() not in spec.pools and node.drive_room_mib < MoveCost(0.0, offer.disk_mib).drive_mib)
-        or "CPU" * bool(crowded and not offer.overbook)
+        or (
+            "drive space"
+            if spec.pool_of() not in spec.pools
+            and node.drive_room_mib < MoveCost(0.0, offer.disk_mib).drive_mib
+            else ""
+        )
+        or ("CPU" if crowded and not offer.overbook else "")
     )
     return lacking and f"{node.name} lacks {lacking}"
 

@@ -140,7 +140,9 @@ class Plan:
             free_mib[host] -= size_mib
             siblings[host] += 1
             commands.append(f"luc migrate {vm} {host}")
-        return " && ".join(commands + [f"luc site split {split.site}"] * (len(leaving) > COMMANDS_MAX))
+        if len(leaving) > COMMANDS_MAX:
+            commands.append(f"luc site split {split.site}")
+        return " && ".join(commands)
 
     def _stranded_addresses(self) -> Iterator[Obstacle]:
         networks = values_in(self._records, HOST_NETWORKS)

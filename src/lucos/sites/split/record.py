@@ -137,4 +137,4 @@ def waiting_for(split: Split, reports: dict[str, Report]) -> list[str]:
     silent = [
         host for host, report in reports.items() if report.done is not split.phase and not report.waiting
     ]
-    return [*texts[:NAMED_MAX], *[f"no report yet from {listed(silent, NAMED_MAX)}"] * bool(silent)]
+    return [*texts[:NAMED_MAX], *([f"no report yet from {listed(silent, NAMED_MAX)}"] if silent else [])]

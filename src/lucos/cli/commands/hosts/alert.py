@@ -97,7 +97,7 @@ def add(
         name, secret.strip() if webhook else secret, way, ca, tuple(skip or ()), test
     )
     row = act(request, f"adding {name}", False, socket)
-    say(one_line(f"{name} gets alerts at {row.where}" + ", and has got a test message" * test))
+    say(one_line(f"{name} gets alerts at {row.where}" + (", and has got a test message" if test else "")))
 
 
 def _mail(to: list[str], server: str, tls: Encryption | None, user: str, sender: str) -> Mail:

@@ -33,7 +33,7 @@ _LANS = (
 )
 _HOSTS = (
     Column("HOST", lambda r: r.host),
-    Column("INTERFACE", lambda r: r.interface + " (agent.toml)" * r.local),
+    Column("INTERFACE", lambda r: r.interface + (" (agent.toml)" if r.local else "")),
     Column("STATE", lambda r: r.state),
 )
 

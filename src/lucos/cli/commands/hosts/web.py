@@ -51,7 +51,7 @@ _TOKENS = (
     Column("ROLE", lambda r: role_name(r.role)),
     Column("USER", lambda r: r.user),
     Column("BY", lambda r: r.by),
-    Column("EXPIRES", lambda r: moment(r.expires_s) + " (expired)" * (r.expires_s <= time.time())),
+    Column("EXPIRES", lambda r: moment(r.expires_s) + (" (expired)" if r.expires_s <= time.time() else "")),
 )
 _AUDIT = (
     Column("TIME", lambda r: moment(r.time_s)),

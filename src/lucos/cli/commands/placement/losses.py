@@ -28,16 +28,15 @@ def lines_of(losses: Sequence[Loss]) -> list[str]:
     if len(bad) > LOSSES_SHOWN_MAX:
         lines.append(f"... {len(bad) - LOSSES_SHOWN_MAX} more (--format json has them all)")
     if good:
-        lines.append(
-            f"can be lost: {'; '.join(good[:LOSSES_SHOWN_MAX])}{'; ...' * (len(good) > LOSSES_SHOWN_MAX)}"
-        )
+        more = "; ..." if len(good) > LOSSES_SHOWN_MAX else ""
+        lines.append(f"can be lost: {'; '.join(good[:LOSSES_SHOWN_MAX])}{more}")
     unknown = sum(not (loss.stranded and loss.proved) for loss in bad)
     total = f"{len(losses)} {'loss' if len(losses) == 1 else 'losses'}"
     if bad and unknown == len(losses):
         return [*lines, f"not known whether the {total.removeprefix('1 ')} can be borne"]
     return [
         *lines,
-        f"{len(good)} of {total} can be borne" + f"; not known for {unknown} more" * bool(unknown),
+        f"{len(good)} of {total} can be borne" + (f"; not known for {unknown} more" if unknown else ""),
     ]
 
 
@@ -76,7 +75,8 @@ def examine_losses(client: Client, node: str) -> list[Finding]:
         return [Finding(node, "losses", Status.OK, text)]
     vm, why = next(iter(bad[0].stranded.items()))
     hosts = listed([loss.name for loss in bad], 3)
-    text = f"not all VMs could restart after the loss of {'one of ' * (len(bad) > 1)}{hosts}; {vm}: {why}"
+    lost = f"one of {hosts}" if len(bad) > 1 else hosts
+    text = f"not all VMs could restart after the loss of {lost}; {vm}: {why}"
     return [
         Finding(node, "losses", Status.WARNING, text, "luc check --lose 1 names the VMs, and moves that help")
     ]

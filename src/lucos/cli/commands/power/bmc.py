@@ -70,7 +70,7 @@ def set_bmc(
         f"not verified that it wakes {host}; while you can reach its power button, "
         f"try luc host power off {host}, then luc host power on {host}"
     )
-    show(row, output, lambda: [_reading(row), *[doubt] * (not row.verified)])
+    show(row, output, lambda: [_reading(row), *([] if row.verified else [doubt])])
 
 
 @bmc.command("ls", epilog=examples("luc host bmc ls"))

@@ -85,7 +85,7 @@ def run(
         raise Refused(
             f"{file} has a local step, which would run as root", hint="read it, then use a root shell"
         )
-    directory = directory or Path("results", loaded.runs[0].name + "-simulated" * simulated)
+    directory = directory or Path("results", loaded.runs[0].name + ("-simulated" if simulated else ""))
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         results = loaded.run(directory, simulated=simulated, socket=socket, say=say)
@@ -144,7 +144,7 @@ def _show(results: Results, output: Format) -> None:
     from lucos.experiments.report import missing_of
 
     missing = "\n  ".join(missing_of(results))
-    show(results.rows(), output, lambda: _lines(results) + ["", missing] * bool(missing))
+    show(results.rows(), output, lambda: _lines(results) + (["", missing] if missing else []))
     if missing and output is not Format.TABLE:
         say(missing)
 

@@ -338,7 +338,7 @@ def _facts(summary: dict[str, Any]) -> list[str]:
 
     title = (
         f"{summary['scenario']}: {summary['strategy']}, {summary['hosts']} hosts, {summary['vms']} VMs, "
-        f"seed {summary['seed']}{', a synthetic trace' * (summary.get('trace') == 'synthetic')}"
+        f"seed {summary['seed']}{', a synthetic trace' if summary.get('trace') == 'synthetic' else ''}"
     )
     rows: list[tuple[str, str]] = []
     for group_name, facts in _FACTS:

@@ -75,7 +75,7 @@ def list_sites(
 ) -> None:
     """List the sites, and whether each survives the loss of a host, its uplink or itself."""
     rows = Client(socket).call(requests.SiteLs(cached))
-    columns = COLUMNS + [LAG] * any(row.lag_s is not None for row in rows)
+    columns = COLUMNS + ([LAG] if any(row.lag_s is not None for row in rows) else [])
     show(rows, output, lambda: [*rows_for_people(rows, columns), "", *_reasons(rows)])
 
 
@@ -109,7 +109,7 @@ def _reasons(rows: Sequence[SiteRow]) -> Iterator[str]:
 LAG = Column("LAG", lambda row: "" if row.lag_s is None else lasted(row.lag_s), right=True, keep=True)
 COLUMNS = [
     Column("SITE", lambda row: row.name or NO_SITE, keep=True),
-    Column("REGISTRY", lambda row: row.registry + " (primary)" * row.primary),
+    Column("REGISTRY", lambda row: row.registry + (" (primary)" if row.primary else "")),
     Column("HOSTS", lambda row: "?" if row.age_s is None else f"{row.hosts_up}/{row.hosts}", right=True),
     Column("VMS", lambda row: str(row.vms) if row.hosts_up else "?", right=True),
     *(_verdict(field, title) for field, title in FAULTS.items()),

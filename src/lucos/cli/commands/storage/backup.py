@@ -52,15 +52,15 @@ _COLUMNS = (
             filter(
                 None,
                 (
-                    "damaged" * r.damaged,
-                    f"of the cluster {r.luc}" * r.foreign,
+                    "damaged" if r.damaged else "",
+                    f"of the cluster {r.luc}" if r.foreign else "",
                     f"host {r.host}" if r.foreign and r.host else "",
-                    f"of an earlier {r.name}" * r.earlier,
+                    f"of an earlier {r.name}" if r.earlier else "",
                     r.note,
                 ),
             )
         ),
-        lambda r: "red" * r.damaged,
+        lambda r: "red" if r.damaged else "",
     ),
 )
 _RETAINED = Column("STAYS", lambda r: ", ".join(r.kept) or "no", lambda r: "" if r.kept else "red", keep=True)

@@ -44,7 +44,7 @@ _TARGETS = (
     Column("ADDRESS", lambda r: r.address),
     Column("RUNNER", lambda r: r.runner or "none", lambda r: "" if r.runner else "red"),
     Column("SCRUB", lambda r: f"{r.scrub_days} d" if r.scrub_days else "off"),
-    Column("NOTE", lambda r: "append-only" * r.append_only),
+    Column("NOTE", lambda r: "append-only" if r.append_only else ""),
 )
 
 
@@ -64,7 +64,9 @@ _SCHEDULES = (
     Column("KEEPS", lambda r: r.schedule.keeps),
     Column("LAST", lambda r: moment(r.last_s) if r.last_s else "-", keep=True),
     Column("NEXT", _next),
-    Column("NOTE", lambda r: r.trouble if r.ve else "no VE has this tag", lambda r: "red" * bool(r.trouble)),
+    Column(
+        "NOTE", lambda r: r.trouble if r.ve else "no VE has this tag", lambda r: "red" if r.trouble else ""
+    ),
 )
 
 

@@ -34,7 +34,7 @@ def _state(row: PoolRow) -> str:
 _POOLS = (
     Column("NAME", lambda r: r.name),
     Column("HOST", lambda r: r.host),
-    Column("TYPE", lambda r: "shared" + ", reflink" * r.clones if r.shared else "local"),
+    Column("TYPE", lambda r: "shared" + (", reflink" if r.clones else "") if r.shared else "local"),
     Column("PATH", lambda r: r.path),
     Column("SIZE", lambda r: "" if r.problem else amount(r.size_bytes), right=True),
     Column("FREE", lambda r: "" if r.problem else amount(r.free_bytes), right=True),
@@ -44,7 +44,7 @@ _POOLS = (
 )
 _DISKS = (
     Column("HOST", lambda r: r[0]),
-    Column("DISK", lambda r: "replica " * r[1].replica + r[1].volume),
+    Column("DISK", lambda r: ("replica " if r[1].replica else "") + r[1].volume),
     Column("SIZE", lambda r: amount(r[1].size_bytes) if r[1].size_bytes else "", right=True),
     Column("STATE", lambda r: r[1].state),
     Column("MOVING TO", lambda r: r[1].moving_to),

@@ -249,7 +249,8 @@ def history(
     if name and len(rows) == 1 and output is Format.TABLE:
         (row,) = rows
         print()
-        for state, age_s in [("submitted", 0.0), *row.turns, *[(row.state, row.age_s)] * row.ended]:
+        end = [(row.state, row.age_s)] if row.ended else []
+        for state, age_s in [("submitted", 0.0), *row.turns, *end]:
             print(f"{_clock(row, age_s) or whole_seconds(age_s)}  {state_word(state)}")
         again = f", {counted(row.restarts, 'restart')}" if row.restarts else ""
         where = f" on {', '.join(row.nodes)}" if row.nodes else ""

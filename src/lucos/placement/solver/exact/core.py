@@ -293,12 +293,11 @@ def _shortage_text(arrays: Arrays, found: Shortage) -> str:
         wide = needs[0] <= offers.max()
         most = on_progress(int((_for_one(arrays)[found.nodes, found.resource] if wide else offers).max()))
         name, need = arrays.vms[found.vms[0]], on_progress(int(needs[0]))
-        return (
-            f"{name} of {need} must run, and {where} {have} {most} {'at most' * (len(offers) > 1)}".rstrip()
-        )
+        bound = " at most" if len(offers) > 1 else ""
+        return f"{name} of {need} must run, and {where} {have} {most}{bound}"
     if needs.sum() <= offers.sum() or (needs == needs[0]).all():
         needs = needs[needs > 0]
-        least = "at least " * bool((needs != needs[0]).any())
+        least = "at least " if (needs != needs[0]).any() else ""
         each = on_progress(int(needs.min()))
         room = int((offers // needs.min()).sum())
         return f"{len(needs)} VMs of {least}{each} must run, and {where} {have} room for {room}"
