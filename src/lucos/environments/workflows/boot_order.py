@@ -32,8 +32,8 @@ def checked_after(ve: VirtualEnvironment, known: Iterable[VirtualEnvironment]) -
     for typed in ve.after or ():
         if not (name := typed if typed in ves else spelled(typed, ves)):
             others = sorted(ves.keys() - {ve.name})
-            known = f"; there are: {listed(others)}" if others else ""
-            hint = f"run {typed} first, or take it out of after{known}"
+            choices = f"; there are: {listed(others)}" if others else ""
+            hint = f"run {typed} first, or take it out of after{choices}"
             raise InputError(f"{ve.name} is to start after {typed}, and no VE has that name", hint=hint)
         if way := _way(ves, name, ve.name):
             cycle = " after ".join((ve.name, *way))

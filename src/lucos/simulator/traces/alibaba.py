@@ -53,10 +53,11 @@ def alibaba(paths: Sequence[Path], recorder: Recorder) -> None:
             if state.lower() not in _STATES:
                 recorder.balance.others["states that are not allocated, started or stopped"] += 1
             container = known.setdefault(name, _Container(unit))
+            time_s = float(at_s)
             if state.lower() == "started":
-                container.started_s += (float(at_s),)
+                container.started_s += (time_s,)
             elif state.lower() == "stopped":
-                container.stopped_s += (float(at_s),)
+                container.stopped_s += (time_s,)
             container.cores = max(container.cores, size_in(cpu) / 100)
             container.memory_share = max(container.memory_share, size_in(memory) / 100)
     for name, container in known.items():

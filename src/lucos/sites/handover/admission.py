@@ -157,6 +157,7 @@ def _objection(host: Snapshot, spec: VmSpec, offer: Offer) -> str:
     if node.draining or not node.online:
         return f"{node.name} is {'draining' if node.draining else 'in standby'}"
     crowded = host.violation or free.cpu_pct - offer.cpu_pct < POLICY.packing * node.capacity.cpu_pct
+    drive_mib = MoveCost(0.0, offer.disk_mib).drive_mib
     lacking = (
         node.platform.lacks(
             spec.cpu_model, spec.machine, offer.machine.processor, spec.lan_names, spec.vendor
@@ -165,12 +166,7 @@ def _objection(host: Snapshot, spec: VmSpec, offer: Offer) -> str:
         or ("memory" if free.memory_mib < spec.plain_mib else "")
         or shortage(spec.counted, node.free_counted(host.instances))
         or pool_shortage(node, spec, {spec.pool_of(): offer.disk_mib})
-        or (
-            "drive space"
-            if spec.pool_of() not in spec.pools
-            and node.drive_room_mib < MoveCost(0.0, offer.disk_mib).drive_mib
-            else ""
-        )
+        or ("drive space" if spec.pool_of() not in spec.pools and node.drive_room_mib < drive_mib else "")
         or ("CPU" if crowded and not offer.overbook else "")
     )
     return lacking and f"{node.name} lacks {lacking}"
