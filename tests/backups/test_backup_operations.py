@@ -17,7 +17,7 @@ from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.api.web import Role
 from lucos.backups.control import cluster_backup, health, runner, service
-from lucos.backups.operations import restore, run, settings, snapshots, upkeep
+from lucos.backups.operations import restore, settings, snapshots, upkeep
 from lucos.cli.main import main
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.control import backup_targets as registry
@@ -329,18 +329,6 @@ def test_seals_end_with_a_failed_backup_or_after_its_agent_has_crashed(host, mon
     assert host.seals()
     host.run_schedules()
     assert not host.seals()
-
-
-def test_seals_and_pieces_wait_until_all_hosts_are_upgraded(host, monkeypatch):
-    asked = failing(monkeypatch)
-    with monkeypatch.context() as mixed:
-        for module in (run, snapshots):
-            mixed.setattr(module, "hosts_up_to_0_3", lambda _: ("h2",))
-        host.do(requests.RunBackup("shop"))
-    assert host.do(requests.Checkpoints("shop"))
-    host.do(requests.RunBackup("shop"))
-    assert [(it.piece_bytes, [*it.hosts]) for it in asked] == [(0, []), (65536, ["shop.db"])]
-    assert not host.do(requests.Checkpoints("shop"))
 
 
 def test_another_cluster_needs_the_key_and_gets_the_records(host):

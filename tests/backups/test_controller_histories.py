@@ -129,7 +129,6 @@ class History:
         assert new_key != old_key
         metered_s = sum(row.vm_hours for row in await agent.call(requests.Usage())) * 3600
         assert 100 < metered_s <= unix_s() - started_s + 5
-        assert {f"upgraded/{name}" for name in self.agents} <= self.luc.registry.records.keys()
 
 
 async def raise_once(controller):

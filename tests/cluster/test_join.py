@@ -614,7 +614,7 @@ def test_a_removed_host_learns_of_it_when_the_cluster_has_other_keys(
     asyncio.run(story())
 
 
-def test_one_witness_joins_and_never_beside_an_earlier_release(tmp_path, monkeypatch) -> None:
+def test_one_witness_joins_and_no_host_that_skips_a_release(tmp_path, monkeypatch) -> None:
     async def story() -> None:
         async with inviting(tmp_path) as h1:
             token = await h1.join_server.invite()
@@ -625,10 +625,6 @@ def test_one_witness_joins_and_never_beside_an_earlier_release(tmp_path, monkeyp
                     setup.enter, tmp_path / node, options, h1.place, read_token(token)
                 )
 
-            await h1.roster.claim("old", Named("key", "127.0.0.9"))
-            with pytest.raises(Refused, match="on old is too old"):
-                await witness("w", H2)
-            await h1.roster.report("old", Named("key", "127.0.0.9", witness=False))
             config = await witness("w", H2)
             assert (config.agent.witness, config.images.offer) == (True, False)
             assert await h1.roster.witnesses() == {"w"}
@@ -639,6 +635,12 @@ def test_one_witness_joins_and_never_beside_an_earlier_release(tmp_path, monkeyp
             monkeypatch.setattr(client, "Application", lambda *fields: application(*fields[:6]))
             with pytest.raises(Refused, match="on h5 is too old"):
                 await h1.enter(tmp_path / "h5", token, "h5", "127.0.0.5")
+            monkeypatch.setattr(client, "Application", lambda *fields: application(*fields[:8]))  # as 0.4.0
+            await h1.enter(tmp_path / "h5", token, "h5", "127.0.0.5")
+            assert await h1.roster.older_than("0.5.0") == ["h5"]
+            monkeypatch.setattr("lucos.__version__", "0.1.0+20261228")
+            with pytest.raises(Refused, match="on h1 is older than"):
+                await h1.enter(tmp_path / "h6", token, "h6", "127.0.0.6")
 
     asyncio.run(story())
     for options, text in ({"nat": True}, "relay"), ({"lans": ("a=eth1",)}, "no VMs"), ({}, "not a witness"):

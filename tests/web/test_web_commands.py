@@ -23,7 +23,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from lucos.agent.catalog import TABLE
-from lucos.agent.operations.access import settings
 from lucos.agent.web import service
 from lucos.api import Client, client, requests
 from lucos.api.answers import KeyState
@@ -100,11 +99,7 @@ def is_closed(port: int) -> bool:
 
 
 def test_the_life_of_a_server(fresh: WebLuc, typed: Typed, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def older_hosts(_: object) -> list[str]:
-        return ["h2"]
-
     monkeypatch.setattr(service, "RETRY_S", 0.0)
-    monkeypatch.setattr(settings, "older_hosts", older_hosts)
     here = f"--socket {fresh.root.path}"
     assert "is disabled" in typed(f"web status {here}")[1]
     assert fresh.web._server is None
@@ -113,7 +108,7 @@ def test_the_life_of_a_server(fresh: WebLuc, typed: Typed, monkeypatch: pytest.M
         code, said = typed(f"web enable --port {fresh.port} {here}")
     assert (code, "Address already in use" in said, "luc_" in said) == (6, True, False)
     code, said = typed(f"web enable --port {fresh.port} {here}")
-    assert (code, "runs an earlier release" in said, f"luc login {fresh.url}" in said) == (6, True, True)
+    assert (code, f"luc login {fresh.url}" in said) == (0, True)
     token = next(line for line in said.splitlines() if line.startswith("luc_"))
     first = {"user": "admin", "password": said.partition("password: ")[2].split()[0]}
     said = typed(f"web enable --port {fresh.port} {here}")[1]

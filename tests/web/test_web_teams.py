@@ -3,10 +3,8 @@
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from types import SimpleNamespace
 
 import pytest
-from msgspec import UNSET
 
 from lucos.agent.web import gate
 from lucos.api import requests as r
@@ -14,7 +12,7 @@ from lucos.api.auth import totp
 from lucos.api.login import SavedLogin
 from lucos.api.remote import open_remote
 from lucos.api.web import Role
-from lucos.common.errors import InputError, Refused
+from lucos.common.errors import InputError
 from lucos.common.jsonlines import encode_line
 from lucos.lab.processes import PATIENCE_S
 from support.web.oidc_provider import enabled_provider
@@ -63,21 +61,12 @@ def test_the_codes_are_those_of_rfc_6238():
     assert [totp.step_of(secret, "287 082", now_s) for now_s in (59, 89, 90)] == [1, 1, None]
 
 
-def test_older_hosts_block_the_features_and_a_code_opens_one_session(luc, monkeypatch):
-    async def with_older_host(*_):
-        return {"h2": SimpleNamespace(witness=UNSET)}
-
+def test_a_code_opens_one_session(luc):
     def log_in(code, **more):
         return luc.http("", "/auth/login", {"user": "tom", "password": "x" * 12, "code": code, **more})
 
     luc.user("tom", Role.OPERATE, "x" * 12)
     secret, before = totp.new_secret(), log_in("").body["result"]["secret"]
-    with monkeypatch.context() as patch:
-        patch.setattr(type(luc.roster), "hosts", with_older_host)
-        assert "too old" in log_in("1", new_totp=secret).body["error"]["message"]
-        for request in (r.AddGroup("ops"), r.SetQuota("tom", backups=1)):
-            with pytest.raises(Refused, match="h2 is too old"):
-                luc.root.call(request)
     assert log_in(totp.code_at(secret, time.time()), new_totp=secret).status == 200
     assert luc.http(before, "/v1/whoami").status == 401
     assert log_in(totp.code_at(other := totp.new_secret(), time.time()), new_totp=other).status == 409

@@ -13,6 +13,7 @@ from lucos.access.trail import audited
 from lucos.api.requests import CancelOperation, Request
 from lucos.common.errors import Forbidden
 from lucos.control.context import Context, Permission
+from lucos.control.outdated_hosts import refuse_beside_outdated
 from lucos.control.table import TABLE, Owners
 
 T = TypeVar("T")
@@ -47,6 +48,8 @@ async def answer(context: Context, request: Request[T]) -> T:
     """Carry out a request. Raises `Forbidden` if the caller lacks the permission."""
     check_permission(context, request)
     entry, context = TABLE[type(request)], await for_owner(context, request)
+    if entry.recorded and not entry.local:  # a host can always shut down, or leave
+        await refuse_beside_outdated(context.agent)
     result: T
     # The gate has already audited a request with a token.
     async with (

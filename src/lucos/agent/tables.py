@@ -9,7 +9,7 @@ from lucos.access.quotas.hours import METER, USAGE
 from lucos.access.records import ACCESS, SESSIONS, TOTP_USES
 from lucos.cluster.etcd.identity import IDENTITY
 from lucos.cluster.renewal.record import RENEWAL
-from lucos.compat.older_hosts import UPGRADED
+from lucos.compat.retired_tables import UPGRADED
 from lucos.control.federation.directory import DIRECTORY, ENTRIES
 from lucos.control.federation.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
 from lucos.control.journal import OPERATION_RECORDS

@@ -1,4 +1,4 @@
-"""Blocks garbage collection while the cluster has hosts on 0.2.0, whose saves it can damage.
+"""Blocks garbage collection while the cluster has outdated hosts. It can damage the saves of 0.2.0.
 
 Only the agent knows the hosts, so it leaves a file in the state directory for the collecting processes.
 """
@@ -27,5 +27,5 @@ def check_hold(state_dir: Path) -> None:
         return
     raise Refused(
         f"no space is freed while {hosts} may run an earlier release: that can delete data that they save",
-        hint="luc cluster upgrade FILE.deb upgrades all hosts; then they free the space automatically",
+        hint="install the package there, or luc host rm HOST; the space is then freed automatically",
     )

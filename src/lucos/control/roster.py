@@ -12,9 +12,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+import lucos
 from lucos.actors.ports import Record
 from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, Refused
+from lucos.common.releases import PREVIOUS_RELEASE, is_before
 from lucos.control.power_states import POWER
 from lucos.environments.publishing.ports import NUMBERS, Numbers
 from lucos.model.ready import ready
@@ -59,8 +61,8 @@ class Progress(msgspec.Struct, frozen=True):
 class Named(msgspec.Struct, frozen=True):
     """The owner of a host name: the SHA-256 of its public key, and its agent's address.
 
-    `serials` are the numbers (hexadecimal) of the certificates that it had under the name. A host of an
-    earlier release reports no `progress`. Releases up to 0.3.0 leave `witness` unset.
+    `serials` are the numbers (hexadecimal) of the certificates that it had under the name.
+    `release` is the version that its agent last reported. Read it with `release_of`.
     `admitted_s` is the Unix time of the join, until the host's agent first reports its `progress`.
     """
 
@@ -70,6 +72,7 @@ class Named(msgspec.Struct, frozen=True):
     progress: Progress | None = None
     witness: bool | msgspec.UnsetType = msgspec.UNSET
     admitted_s: float | msgspec.UnsetType = msgspec.UNSET
+    release: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_joining(self) -> bool:
@@ -83,7 +86,12 @@ NAMES = Table("member/", Named)
 def named(public: CertificatePublicKeyTypes, address: str, *certificates: x509.Certificate) -> Named:
     content = public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     serials = tuple(f"{certificate.serial_number:x}" for certificate in certificates)
-    return Named(sha256(content).hexdigest(), address, serials, witness=False)
+    return Named(sha256(content).hexdigest(), address, serials, witness=False, release=lucos.__version__)
+
+
+def release_of(release: str | msgspec.UnsetType, witness: bool | msgspec.UnsetType) -> str:
+    """A host's release, from the fields that it reports. 0.4.0 sets only `witness`, earlier ones neither."""
+    return release or ("0.3.0" if witness is msgspec.UNSET else "0.4.0")
 
 
 @ready
@@ -110,6 +118,8 @@ class Roster:
 
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
+        self.outdated: list[str] = []
+        """The last result of `read_outdated`."""
 
     async def invite(self, public: bytes, invitation: Invitation, now_s: float) -> None:
         """Record an invitation, and delete those that expired over `KEPT_S` ago."""
@@ -194,6 +204,16 @@ class Roster:
     async def hosts(self) -> dict[str, Named]:
         """The hosts that joined and were not removed."""
         return {NAMES.name(record.key): NAMES.value(record) for record in await NAMES.records(self._ask)}
+
+    async def older_than(self, release: str) -> list[str]:
+        """The hosts, running or not, that have not reached `release`."""
+        hosts = sorted((await self.hosts()).items())
+        return [node for node, host in hosts if is_before(release_of(host.release, host.witness), release)]
+
+    async def read_outdated(self) -> list[str]:
+        """The hosts whose release is too old to run beside this one."""
+        self.outdated = await self.older_than(PREVIOUS_RELEASE)
+        return self.outdated
 
     async def witnesses(self) -> set[str]:
         """The hosts that joined as witnesses. Unlike a gossip tag, this ignores their agent.toml."""

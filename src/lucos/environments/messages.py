@@ -299,13 +299,12 @@ class ListLosses(Message, frozen=True):
 class PlanVe(Message, frozen=True, omit_defaults=True):
     """Plan the changes that make `ve` match its file (None: end all violations); answered by `Planned`.
 
-    With `keep_stopped`, stopped VMs do not start. With `older_hosts`, no change may become pending.
+    With `keep_stopped`, stopped VMs do not start.
     """
 
     call_id: int
     ve: VirtualEnvironment | None
     keep_stopped: bool = False
-    older_hosts: tuple[str, ...] = ()
 
 
 class Planned(Message, frozen=True):
@@ -329,7 +328,6 @@ class ApplyVe(Message, frozen=True):
     plan: Plan
     revision: str = ""
     keep_stopped: bool = False
-    older_hosts: tuple[str, ...] = ()
 
 
 class RebootVms(Reminder, frozen=True):

@@ -11,8 +11,6 @@ from msgspec.structs import replace
 
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import OperationFailed, Refused, Unreachable
-from lucos.common.plain import listed
-from lucos.compat.host_records import hosts_up_to_0_3
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context
 from lucos.control.power_states import POWER, SAVER, HostPower, PowerState, check_awake, power_records
@@ -39,14 +37,13 @@ OUTAGE_S = 120.0
 async def gather_facts(agent: AgentComponents) -> Facts:
     # Records first: a host that is `on` here and stops later will itself see the caller's record.
     records, hosts = await power_records(agent), await agent.roster.hosts()
-    older = hosts_up_to_0_3(hosts)
     return Facts(
         await survey_of(agent),
         await lineages_of(agent),
         records,
         await agent.services[PowerControl].switches.fingerprints(),
         await agent.services[PowerControl].machine.duties(),
-        f"LUC OS on {listed(older, 3)} is too old" if older else await upkeep_reason(agent),
+        await upkeep_reason(agent),
         hosts.keys(),
     )
 

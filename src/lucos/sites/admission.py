@@ -21,7 +21,6 @@ from lucos.cluster.join.token import Token
 from lucos.cluster.site_entry import describe
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import listed
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import (
     NAME,
@@ -77,7 +76,6 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
             f"only the primary site, {sites.primary}, admits autonomous sites",
             hint=f"luc cluster invite on a host of {sites.primary} prints the address and token to use",
         )
-    await _check_upgraded(agent)
     await refuse_during_split(agent)
     copy = sites.directory if sites.federated else await _first_directory(agent)
     if site != copy.me and site in sites.entries and entry and _is_same_cell(sites.entries[site], entry):
@@ -158,7 +156,6 @@ async def join(
     check_name(site)
     if not (entry := sites.entries.get(site)):
         await _check_unused(agent)
-        await _check_upgraded(agent)
         number = (await propose(Proposal(site, await describe(agent, site, 0), dry_run=True))).number
         entry = await describe(agent, site, number)
         await sites.listen()
@@ -192,12 +189,6 @@ async def _check_unused(agent: AgentContext) -> None:
             )
 
 
-async def _check_upgraded(agent: AgentContext) -> None:
-    """Releases up to 0.3.0 would rotate the CA without an endorsement, and change shared settings locally."""
-    hosts = await agent.roster.hosts()
-    refuse_older_hosts(hosts, "autonomous sites")
-
-
 def send(place: client.Place, token: Token, proposal: Proposal) -> Welcome:
     """Send a proposal to the inviting host. Blocks."""
     return decode(client.join_site(place, token, msgspec.json.encode(proposal)), Welcome)
@@ -215,15 +206,12 @@ class Admissions:
             return msgspec.json.encode(await admit(self._agent, self._sites, decode(proposal, Proposal)))
 
     async def check_host(self, application: Application) -> str:
-        sites, node, site = self._sites, application.node, application.site
+        sites, site = self._sites, application.site
         await sites.refresh()
         if sites.federated and not application.renews:
             await refuse_during_split(self._agent)
         if not sites.federated or application.renews or application.witness:
             return ""
-        if site is None:
-            why = f"LUC OS on {node} is too old for a cluster with autonomous sites"
-            raise Refused(why, hint=f"install the newest package on {node}, then join again")
         with suppress(UnknownObject):
             if site and (cell := sites.cell_of(site)).name != sites.name:
                 hosts = listed((endpoint(address)[0] for address in cell.addresses), 3)

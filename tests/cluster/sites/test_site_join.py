@@ -15,7 +15,6 @@ from lucos.cluster.join import client, host_detection, setup
 from lucos.cluster.join.token import read_token
 from lucos.common.errors import AlreadyExists, InputError, Refused, Unreachable
 from lucos.control.federation.summary import SUMMARIES, last_known
-from lucos.control.roster import Named
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.records.ves import VES
 from lucos.model.vefile import VeFile
@@ -109,9 +108,6 @@ async def test_refused_joins_change_nothing(tmp_path, monkeypatch):
             await net.join("used")
         with pytest.raises(Refused, match="site of another cluster"):
             await net["lyON"].call(requests.SiteJoin(*await net.invite("used")))
-        await net["paris"].roster.hold("old", Named("", "127.0.0.1"))
-        with pytest.raises(Refused, match="old is too old"):
-            await net.join("metz")
         assert net["paris"].sites.others == ["lyon"]
 
 

@@ -10,7 +10,6 @@ import pytest
 
 from lucos.api.backups import BackupRow
 from lucos.common.errors import InputError
-from lucos.compat.file_syntax import newer_in_file
 from lucos.environments.backups.records import State
 from lucos.environments.backups.retention import plan_prune
 from lucos.environments.backups.schedules import Duty, schedule_in
@@ -127,9 +126,3 @@ def test_days_are_those_of_the_schedules_zone():
 def test_the_fields_of_the_last_release_keep_their_positions_and_spellings():
     schedule = Schedule(1, 2, 3, 4, 5, "nas", "weekly")
     assert (schedule.keep_daily, schedule.target, schedule.every) == (2, "nas", "7 days")
-
-
-def test_what_older_hosts_cannot_read_is_recognised():
-    assert not newer_in_file(FILE + 'every = "6 h"\nat = "2:30 UTC"\nkeep_last = 1')
-    for line in ('every = "6h"', 'at = "Sun 02:30 UTC"', "keep_hourly = 1", '[[vm]]\nmemory = "4g"'):
-        assert newer_in_file(FILE + line)

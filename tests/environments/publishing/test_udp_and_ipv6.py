@@ -10,7 +10,6 @@ from test_published_ports import Ports
 from lucos.actors import Message
 from lucos.actors.links import Check, Checked, Passing
 from lucos.common.errors import InputError
-from lucos.compat.older_hosts import lost_on_older_hosts
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import VirtualEnvironment, to_json
@@ -104,9 +103,3 @@ def test_a_file_is_told_what_cannot_work(ports: tuple[str, ...], network: str, s
 
 def test_an_older_host_never_takes_a_udp_port_for_tcp() -> None:
     assert msgspec.json.decode(to_json(dns(UDP)))["value"]["publish"] == []
-
-
-def test_they_wait_until_all_hosts_are_upgraded() -> None:
-    assert not lost_on_older_hosts(dns(""))
-    assert lost_on_older_hosts(dns(UDP)) == "dns cannot publish port 53/udp"
-    assert lost_on_older_hosts(dns(IPV6)) == "dns cannot publish port 53 by IPv6"

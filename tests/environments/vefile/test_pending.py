@@ -216,15 +216,6 @@ def test_the_plan_of_a_stopped_vm_hides_nothing_and_cites_no_fence(story):
 
 
 @slow
-def test_nothing_becomes_pending_beside_older_hosts(story):
-    edit(story, shop(256, 'cpu_max = 2\ncdrom = ""'))
-    edit(story, shop(), older_hosts=("h3",))
-    assert "h3 is too old" in ask(story, PlanVe, shop(512), older_hosts=("h3",)).error
-    does(story, ManageVms, "shutdown", "shop")
-    edit(story, shop(512), older_hosts=("h3",))
-
-
-@slow
 @pytest.mark.parametrize("vm", ["shop.a", "shop.b"])
 @pytest.mark.parametrize("lead_s", [0.0, 0.002, 0.5, 30.0])
 def test_an_apply_without_moves_survives_a_migration(story: Story, vm, lead_s):

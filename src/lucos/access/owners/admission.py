@@ -22,7 +22,6 @@ from lucos.access.owners.stock import amounts_of, read_stock
 from lucos.access.quotas.amounts import Amount, Amounts, check_quota, merged
 from lucos.common.errors import AlreadyExists, Busy, Forbidden, LucError, Refused, Unreachable
 from lucos.common.retries import Attempts
-from lucos.compat.older_hosts import check_upgraded
 from lucos.control.components import AgentComponents
 from lucos.environments.accounts import NAMES_MAX
 from lucos.model.vm.data_disk import OF_DISK
@@ -65,7 +64,6 @@ async def admitted(
     agent: AgentComponents, owner: str, names: Collection[str], amounts: Amounts, *, dry_run: bool = False
 ) -> AsyncIterator[None]:
     hold = Hold(secrets.token_hex(8), owner, tuple(names), dict(amounts), time.time() + HOLD_S)
-    await check_upgraded(agent, f"the quota of {owner} cannot be kept")
     await _check_admission(agent, hold, [])  # fail early, so that a hopeless request does not block others
     if dry_run:
         yield

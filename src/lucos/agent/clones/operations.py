@@ -25,7 +25,6 @@ from lucos.api import requests
 from lucos.common.clock import rng, unix_s
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, Stale, UnknownObject
 from lucos.common.plain import listed
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.control.queries.vjobs import check_name
@@ -133,7 +132,6 @@ async def create_template(context: Context, request: requests.CreateTemplate) ->
 
 async def _original(context: Context, target: str) -> VirtualEnvironment:
     """The VE of a target, with only the VMs that the target means."""
-    refuse_older_hosts(await context.agent.roster.hosts(), "clones and templates")
     await check_one_site(context, target)
     survey = await survey_of(context.agent)
     vms = resolve_target(survey, target)

@@ -14,7 +14,6 @@ from lucos.agent.operations.volumes import store
 from lucos.api import requests
 from lucos.common.errors import InputError
 from lucos.compat.disk_operations import current_request
-from lucos.compat.older_hosts import check_upgraded
 from lucos.control.context import Context, Permission
 from lucos.control.table import operation
 from lucos.environments.messages import ManageDisk, TagDisk
@@ -30,8 +29,6 @@ from lucos.model.vm.volume import seal_of
     owners=rule("disk size_gib tags", growth.size_disk, image=Scope.base_image),
 )
 async def create_disk(context: Context, request: requests.CreateDisk) -> Outcome:
-    if request.tags:
-        await check_upgraded(context.agent, f"{request.disk} cannot have tags")
     if request.image:
         await store(context, requests.Store(request.image))
         await context.agent.check_image(request.image)
@@ -83,8 +80,6 @@ async def delete_disk(context: Context, request: requests.DeleteDisk) -> Outcome
 
 @operation(requests.TagDisk, needs=Permission.OPERATE, owners=rule("add remove", disk=Scope.disk))
 async def tag_disk(context: Context, request: requests.TagDisk) -> Outcome:
-    if request.add:
-        await check_upgraded(context.agent, f"{request.disk} cannot have tags")
     question = partial(TagDisk, disk=request.disk, add=request.add, remove=request.remove)
     return (await managed(context, question, {request.disk}))[0]
 

@@ -11,7 +11,6 @@ from lucos.api import requests
 from lucos.api.requests.nodes import DeviceRow
 from lucos.common.errors import InputError, Refused, UnknownObject
 from lucos.common.plain import listed
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.agent import AgentContext
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import sleeping_hosts
@@ -39,7 +38,6 @@ async def devices(context: Context, request: requests.Devices) -> list[DeviceRow
 
 @operation(requests.AddDevices, needs=Permission.GOVERN, always_audited=True)
 async def add_devices(context: Context, request: requests.AddDevices) -> list[DeviceRow]:
-    refuse_older_hosts(await context.agent.roster.hosts(), "luc device add")
     return _rows(await _change(context, request, AskDevices(0, add=request)), request.name)
 
 

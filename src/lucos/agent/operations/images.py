@@ -9,9 +9,9 @@ from lucos.access.owners.rules import readable_images, rule, unless_in_use
 from lucos.access.owners.scope import Scope
 from lucos.api import answers, requests
 from lucos.common.errors import Unreachable
-from lucos.compat.older_hosts import hold_collections
 from lucos.control.context import Context, Permission
 from lucos.control.image_worker import in_worker
+from lucos.control.outdated_hosts import hold_collections
 from lucos.control.queries.trackers import documents_of
 from lucos.control.table import operation
 from lucos.environments.durability import volumes_of

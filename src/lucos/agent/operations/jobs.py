@@ -18,7 +18,6 @@ from lucos.access.owners.rules import own_job, own_job_file, rule
 from lucos.api import requests
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.common.plain import counted
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.arguments.ve_files import vjobs_from
 from lucos.control.context import Context, Permission
 from lucos.control.image_checks import check_images, with_hardware, with_memory
@@ -61,8 +60,6 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
         raise Refused(f"the queue is limited to {VJOBS_MAX} vjobs", hint="luc job ls lists the jobs")
     if not asked:
         return []
-    if any(vm.devices for vjob in asked for vm in vjob.vms):
-        refuse_older_hosts(await context.whole_agent.roster.hosts(), "devices")
     vjobs = await _completed(context, asked)
     arrays: set[str] = set()
     survey = as_awake(await survey_of(context.agent))
@@ -107,8 +104,6 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
 async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...]:
     """Fill in the jobs' memory, hardware, SMBIOS UUIDs, time and key. Raises if an image is missing."""
     asked = [vm for vjob in vjobs for vm in vjob.vms]
-    if key := next((key for vm in asked for key in vm.hardware.tuning), ""):
-        refuse_older_hosts(await context.whole_agent.roster.hosts(), key)
     await check_images(context.agent, asked)
     seed = secrets.randbits(64)
     sized = await with_memory(context.agent, asked)

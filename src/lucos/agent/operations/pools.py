@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from lucos.api import requests
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.common.plain import counted, listed
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.agent import AgentContext
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import sleeping_hosts
@@ -51,7 +50,6 @@ async def pools(context: Context, request: requests.Pools) -> list[PoolRow]:
 @operation(requests.AddPool, needs=Permission.GOVERN)
 async def add_pool(context: Context, request: requests.AddPool) -> list[PoolRow]:
     agent = context.agent
-    refuse_older_hosts(await agent.roster.hosts(), "luc pool add")
     hosts = await woken_hosts(context, request.hosts, _CAUSE)
     rows = _rows(await _change(agent, hosts, PoolChange("add", request.name, request.path)), request.name)
     if any(row.shared and not row.clones for row in rows):

@@ -17,7 +17,6 @@ from lucos.access.owners.scope import Scope
 from lucos.agent.operations.ves import checked, proposal_for
 from lucos.api import requests
 from lucos.common.errors import InputError, Refused, Stale
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.context import Context, Permission
 from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
@@ -86,7 +85,6 @@ async def record_part(context: Context, request: requests.RecordPart) -> list[st
     agent, ve, dry_run = context.whole_agent, request.ve, request.dry_run
     span = replace(_span_in(context, ve), pending=request.pending)
     if not await SPANS.record(agent, ve.name):
-        refuse_older_hosts(await agent.roster.hosts(), "VEs that span sites")
         await check_name(context, ve.name)
         if ve.network:
             spanning_mtu(agent.members())

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import re
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -20,9 +19,6 @@ from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
-from lucos.compat.file_syntax import newer_in_file
-from lucos.compat.host_records import hosts_up_to_0_3, refuse_older_hosts
-from lucos.compat.older_hosts import check_upgraded, lost_on_older_hosts, warn_of_older_hosts
 from lucos.control.arguments.selection import for_each
 from lucos.control.arguments.ve_files import fleet_from, launched, ve_from
 from lucos.control.context import Context, Permission
@@ -35,7 +31,6 @@ from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.backups.records import TARGETS
 from lucos.environments.backups.schedules import schedule_in
-from lucos.environments.cluster_rules.followers import follows
 from lucos.environments.durability import has_kept_disks
 from lucos.environments.messages import (
     ENVIRONMENTS,
@@ -59,7 +54,6 @@ from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.counted import has_devices
 from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.hardware import TUNING
 from lucos.model.vm.template import with_own_identity
 from lucos.monitoring.doctor.checks.replicas import examine_replicas
 from lucos.sites.copies.approval import approve_standby, check_standby
@@ -167,8 +161,7 @@ async def plan_checked(context: Context, ve: VirtualEnvironment | None, *, keep_
 async def proposal_for(
     context: Context, ve: VirtualEnvironment | None, *, keep_stopped: bool = False
 ) -> Proposal:
-    older = hosts_up_to_0_3(await context.agent.roster.hosts())
-    question = partial(PlanVe, ve=ve, keep_stopped=keep_stopped, older_hosts=older)
+    question = partial(PlanVe, ve=ve, keep_stopped=keep_stopped)
     answer = await ask_tracker(context, question, {ve.name} if ve else set())
     assert isinstance(answer, Planned)
     if answer.proposal is None:
@@ -202,10 +195,9 @@ async def apply_checked(
     if any(isinstance(step.action, Boot) for step in plan.actions):
         for likely in likely_renames(await VES.get(context.agent, ve.name), ve):
             await context.warn(ve.name, f"{likely}; luc trash restore ve {ve.name} brings {likely.old} back")
-    older = hosts_up_to_0_3(await context.agent.roster.hosts())
     outcomes = await placed(
         context,
-        lambda c: ApplyVe(c, ve, plan, request.revision, request.keep_stopped, older),
+        lambda c: ApplyVe(c, ve, plan, request.revision, request.keep_stopped),
         about,
         request.timeout_s,
     )
@@ -221,8 +213,6 @@ async def suspend(context: Context, request: requests.Suspend) -> list[Outcome]:
 
 @operation(requests.TagVe, needs=Permission.OPERATE, owners=rule("add remove", ve=Scope.ve))
 async def tag_ve(context: Context, request: requests.TagVe) -> Outcome:
-    if request.add:
-        await check_upgraded(context.agent, f"{request.ve} cannot have tags")
     await repeat_in_other_parts(context, request.ve, request)
     question = partial(TagVe, ve=request.ve, add=request.add, remove=request.remove)
     return (await managed(context, question, {request.ve}))[0]
@@ -275,31 +265,15 @@ async def checked(
 
     Raises if a referenced object is missing, or if a batch job has the VE's name.
     """
-    if lost := lost_on_older_hosts(ve):
-        await check_upgraded(context.agent, lost)
     await check_grants(context.whole_agent, ve)
-    if any(vm.pool or any(disk.pool for disk in vm.disks) for vm in ve.vms):
-        refuse_older_hosts(await context.whole_agent.roster.hosts(), "pools")
-    if any(vm.devices for vm in ve.vms) or re.search(r"(?m)^ *devices *=", ve.source):
-        refuse_older_hosts(await context.whole_agent.roster.hosts(), "devices")
     for vm in (vm for vm in ve.vms if vm.devices and ve.reliability.checkpoint_memory):
         raise InputError(has_devices(vm.id, "have its memory saved"), hint="take checkpoint_memory out")
-    for key in TUNING:
-        if any(key in vm.hardware.tuning for vm in ve.vms) or re.search(rf"\b{key} *=", ve.source):
-            refuse_older_hosts(await context.whole_agent.roster.hosts(), key)
-    if any(vm.notes or vm.protected for vm in ve.vms):
-        refuse_older_hosts(await context.whole_agent.roster.hosts(), "notes and protection")
-    if follows(ve) and re.search(r"\b(first|protected|notes) *=", ve.source):  # any host may parse this file
-        refuse_older_hosts(await context.whole_agent.roster.hosts(), "the keys first, notes and protected")
-    if newer := newer_in_file(ve.source):
-        refuse_older_hosts(await context.whole_agent.roster.hosts(), newer)
     await check_standby(context, ve)
     if warn:
         if not is_edit:
             await warn_of_cpus(context, ve)
         if why := await missing_backup_target(context, ve):
             await context.warn(ve.name, f"{ve.name} gets no backups: {why}; luc backup target add adds one")
-        await warn_of_older_hosts(context, ve)
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")
     if is_edit:  # it names no new image or VE, and the old ones may be gone

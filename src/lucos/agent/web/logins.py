@@ -24,7 +24,6 @@ from lucos.api.web import Credentials, WebSettings
 from lucos.common.errors import Forbidden, LucError, Refused, Unauthenticated, Unreachable
 from lucos.common.jsonlines import Failure, encode_line
 from lucos.common.plain import listed
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.components import AgentComponents
 from lucos.control.context import Caller
 from lucos.sites.shared.changes import change_own_password
@@ -133,12 +132,10 @@ class Logins(Api):
         return replace(session, warning=warning) if behind else session
 
     async def _check_code(self, user: User, proved: api.PasswordProved) -> None:
-        if proved.new_totp:
-            if user.has_totp:
-                raise Refused(
-                    f"{proved.user} already has a second factor", hint="luc user totp --remove removes it"
-                )
-            refuse_older_hosts(await self._agent.roster.hosts(), "a second factor")
+        if proved.new_totp and user.has_totp:
+            raise Refused(
+                f"{proved.user} already has a second factor", hint="luc user totp --remove removes it"
+            )
         if user.has_totp or proved.new_totp:
             secret = proved.new_totp or user.totp_secret or ""
             await use_code(self._agent, Signer(proved.seed, proved.user), secret, proved.code)

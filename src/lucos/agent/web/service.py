@@ -26,7 +26,6 @@ from lucos.api.web import Offer, ServerTask, WebHost, WebSettings, has_web_ui
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.jsonlines import encode_line
-from lucos.compat.older_hosts import older_hosts
 from lucos.control.agent import AgentContext
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
@@ -151,7 +150,7 @@ class WebService(Controller):
             with suppress(Unreachable):
                 self._is_spare = sum(host < agent.node for host in await logins.addresses()) < SPARES_MAX
                 if spreads:
-                    for host in (await logins.spares()).keys() - {agent.node, *await older_hosts(agent)}:
+                    for host in (await logins.spares()).keys() - {agent.node}:
                         agent.runtime.deliver(address(host, WEB), AccessChanged(), WEB)
                 await gate.known.fresh()
 

@@ -24,9 +24,6 @@ from lucos.backups.rows import target_of
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount, listed
 from lucos.common.retries import Attempts
-from lucos.compat.file_syntax import newer_in_file
-from lucos.compat.host_records import hosts_up_to_0_3
-from lucos.compat.older_hosts import older_hosts
 from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import documents_of
 from lucos.control.queries.vjobs import check_name
@@ -153,9 +150,6 @@ async def restore(
     admit: Admit | None = None,
 ) -> list[Outcome]:
     """Restore a backup as the VE `name`. All possible checks run before any data is copied."""
-    if (newer := newer_in_file(ve.source)) and (older := hosts_up_to_0_3(await context.agent.roster.hosts())):
-        text = f"backups may be missed: LUC OS on {listed(older, 3)} is too old for {newer}"
-        await context.warn(name, text)
     agent = context.agent
     volumes = {volume: volume for volume in contents.kept_volumes(ve) if volume in row.disks}
     if ve.span and name == ve.name:
@@ -175,7 +169,7 @@ async def restore(
             )
     await check_name(context, name)
     await managed(quiet(context), partial(CheckNewVe, ve=ve), {name})
-    lacking = await _hosts_unable_to_read(context, target, row)
+    lacking = [*await hosts_without(agent, target.name)]
     if lacking:
         text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
         await context.warn(name, text)
@@ -213,15 +207,6 @@ async def restore(
     for new, old in ((new.removesuffix(OF_DISK), old.removesuffix(OF_DISK)) for new, old in disks.items()):
         outcomes.append(Outcome(new, True, note=f"a copy of the disk {old}"))
     return outcomes
-
-
-async def _hosts_unable_to_read(context: Context, target: TargetRecord, row: BackupRow) -> list[str]:
-    agent = context.agent
-    if older := hosts_up_to_0_3(await agent.roster.hosts()):
-        backup = await in_repository(target.access, lambda it: it.backup(row.id))
-        if any(disk.pieces for disk in backup.disks.values()):
-            return [*older]
-    return await older_hosts(agent) or [*await hosts_without(agent, target.name)]
 
 
 async def _wait_for(target: TargetRecord) -> None:

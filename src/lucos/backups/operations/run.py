@@ -22,7 +22,6 @@ from lucos.backups.rows import ACCOUNT, BOARDS, CHARGE, HOST, LAST_RENAME, LUC, 
 from lucos.cluster.disk_service import storage_address
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount
-from lucos.compat.host_records import hosts_up_to_0_3
 from lucos.control import backup_targets as registry
 from lucos.control.arguments.selection import for_each
 from lucos.control.context import Caller, Context, Permission
@@ -96,7 +95,7 @@ async def _nearer_host(context: Context, target: TargetRecord, name: str) -> str
     ve, lineages = await _ve_called(context, name), await lineages_of(agent)
     volumes = (lineages[each].current for each in kept_volumes(ve) if each in lineages)
     homes = {sites.get(volume.hosts[-1]) for volume in volumes if volume and volume.hosts}
-    if sites.get(agent.node) in homes or await needs_checkpoint(context, ve):
+    if sites.get(agent.node) in homes or needs_checkpoint(ve):
         return ""
     for node in sorted(node for node, site in sites.items() if site in homes)[:PROBES_MAX]:
         if not await trouble_of(context.agent, node, target.name):
@@ -235,13 +234,11 @@ async def _send(
             marked,
             time_s,
             backup_id,
-            piece_bytes,
-            parent if piece_bytes else "",
+            PIECE_BYTES,
+            parent,
             hosts,
         )
 
-    # Any host must be able to restore the backup.
-    piece_bytes = 0 if hosts_up_to_0_3(await context.agent.roster.hosts()) else PIECE_BYTES
     time_s = checkpoint.time_s if checkpoint.ve.state is not VeState.SLEEPING else 0.0
     try:
         return await job(context.agent, ve.name, request)

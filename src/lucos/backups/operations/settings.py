@@ -8,8 +8,6 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import unquote
 
-import msgspec
-
 from lucos.access.orders import managed
 from lucos.access.owners.rules import rule
 from lucos.api import requests
@@ -23,8 +21,6 @@ from lucos.cluster.disk_service import TEMPORARY, UNIT_VARIABLE
 from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
 from lucos.common.plain import listed
-from lucos.compat.file_syntax import newer_in_schedule
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control import backup_targets as registry
 from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import documents_of
@@ -179,8 +175,6 @@ async def remove_target(context: Context, request: requests.RemoveTarget) -> Non
 async def add_schedule(context: Context, request: requests.AddSchedule) -> None:
     record = TagSchedule(request.tag, request.schedule)
     request.schedule.check()
-    if newer := newer_in_schedule(msgspec.to_builtins(request.schedule)):
-        refuse_older_hosts(await context.agent.roster.hosts(), newer)
     if request.schedule.target or not await registry.targets(context.agent):
         await registry.find_target(context.agent, request.schedule.target or "")
     if len({record.key, *(each.key for each in await registry.tag_schedules(context.agent))}) > SCHEDULES_MAX:

@@ -12,7 +12,6 @@ from lucos.actors import Message
 from lucos.backups.operations.relay import quiet
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused
-from lucos.compat.host_records import hosts_up_to_0_3
 from lucos.control import backup_targets as registry
 from lucos.control.context import Context
 from lucos.control.queries.trackers import documents_of, lineages_of
@@ -38,7 +37,7 @@ async def snapshot(context: Context, ve: VirtualEnvironment, target: str) -> Asy
     # A suspended VE does not change, and another checkpoint would store its memory again.
     if ve.state is VeState.SLEEPING and (same := [it for it in found if not it.void and of_sleep(it, ve)]):
         yield Snapshot(same[-1], {})
-    elif await needs_checkpoint(context, ve):
+    elif needs_checkpoint(ve):
         made = await _take(context, ve, mark, CheckpointVe)
         await _remove_checkpoints(context, ve, mark, found)
         yield made
@@ -51,13 +50,9 @@ async def snapshot(context: Context, ve: VirtualEnvironment, target: str) -> Asy
         await _remove_checkpoints(context, ve, mark, found)
 
 
-async def needs_checkpoint(context: Context, ve: VirtualEnvironment) -> bool:
+def needs_checkpoint(ve: VirtualEnvironment) -> bool:
     """A VM that fails over from the store would lose more data without the checkpoints of its backups."""
-    return (
-        ve.state is VeState.SLEEPING
-        or any(has_kept_disks(vm) and may_roll_back(ve, vm) for vm in ve.vms)
-        or bool(hosts_up_to_0_3(await context.agent.roster.hosts()))
-    )
+    return ve.state is VeState.SLEEPING or any(has_kept_disks(vm) and may_roll_back(ve, vm) for vm in ve.vms)
 
 
 async def forget_abandoned(context: Context) -> None:

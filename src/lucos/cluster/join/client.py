@@ -14,6 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
+import lucos
 from lucos.cluster.authorities import parse_authorities
 from lucos.cluster.etcd.releases import installed_release
 from lucos.cluster.join.protocol import (
@@ -32,6 +33,7 @@ from lucos.cluster.join.token import Token
 from lucos.cluster.pki import request_certificate
 from lucos.common.errors import InputError, Refused, Unreachable, from_wire
 from lucos.common.jsonlines import LineReader, LineTooLong, encode_line
+from lucos.common.releases import PREVIOUS_RELEASE, is_before, upgrade_paths
 from lucos.control.config import TRANSPORT_PORT
 
 CONNECT_S = 5.0
@@ -93,6 +95,8 @@ def meet(place: Place, token: Token) -> tuple[Greeting, str]:
             f"{greeting.node} at {place.host} belongs to another cluster than the token",
             hint="copy address and token from one line of luc cluster create or luc cluster invite",
         )
+    if is_before(greeting.version, PREVIOUS_RELEASE):
+        raise Refused(f"LUC OS on {greeting.node} is older than {PREVIOUS_RELEASE}", hint=upgrade_paths())
     _check_clocks(greeting, now_s)
     return greeting, source
 
@@ -111,14 +115,11 @@ def join(
     site: str = "",
 ) -> Membership:
     """Ask to join as `node`, reachable at `addresses`. Raises the inviting agent's errors."""
-    if witness and not greeting.witnesses:
-        raise Refused(
-            f"{greeting.node} runs luc {greeting.version}, which admits no witness",
-            hint="luc cluster upgrade FILE.deb there upgrades all hosts",
-        )
     request = request_certificate(node, key).decode()
     application = msgspec.json.encode(
-        Application(node, addresses, request, installed_release(), nat, renews, witness, site)
+        Application(
+            node, addresses, request, installed_release(), nat, renews, witness, site, lucos.__version__
+        )
     )
     membership = accepted(_apply(place, token, greeting, application))
     _check_certificate(membership, greeting, key)
@@ -128,11 +129,6 @@ def join(
 def join_site(place: Place, token: Token, proposal: bytes) -> bytes:
     """Send the proposal of an autonomous site. Raises the inviting agent's errors."""
     greeting, _ = meet(place, token)
-    if not greeting.sites:
-        raise Refused(
-            f"{greeting.node} runs a release that admits no autonomous site",
-            hint="luc cluster upgrade FILE.deb there upgrades all hosts",
-        )
     answer = _apply(place, token, greeting, proposal, autonomous=True)
     if not answer.welcome:
         raise from_wire(answer.kind, answer.error, answer.hint)

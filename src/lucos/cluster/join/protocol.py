@@ -28,8 +28,8 @@ WELCOME_BYTES_MAX = 16 * 2**20
 class Greeting(msgspec.Struct, frozen=True):
     """The server's first message. `time_s` is its Unix time, and `version` its version of LUC OS.
 
-    `former` is the id of the cluster from which this one was recreated. `relays`: hosts behind NAT can join.
-    `witnesses`: a witness can join. `sites`: an autonomous site can join.
+    `former` is the id of the cluster from which this one was recreated. `sites`: an autonomous site can join.
+    Hosts of 0.4.0 join behind NAT only with `relays`, and as a witness only with `witnesses`.
     """
 
     node: str
@@ -47,7 +47,7 @@ class Application(msgspec.Struct, frozen=True):
     """The new host's name, IP addresses (the agent's first), certificate request, and etcd version.
 
     `renews`: the host is already a member, and only needs a new certificate.
-    `witness`: the host joins as a witness. Releases up to 0.3.0 leave this field and `site` unset.
+    `witness`: the host joins as a witness. `release`: see `roster.release_of`.
     """
 
     node: str
@@ -57,7 +57,8 @@ class Application(msgspec.Struct, frozen=True):
     nat: bool = False
     renews: bool = False
     witness: bool | msgspec.UnsetType = msgspec.UNSET
-    site: str | None = None
+    site: str = ""
+    release: str | msgspec.UnsetType = msgspec.UNSET
 
 
 @ready

@@ -41,13 +41,12 @@ from lucos.cluster.join.protocol import (
 from lucos.cluster.join.token import make_token
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.common.jsonlines import encode_line
+from lucos.common.releases import PREVIOUS_RELEASE, is_before
 from lucos.common.retries import Attempts
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.config import AgentConfig, RegistryConfig
-from lucos.control.roster import Invitation, Roster, named, taken
+from lucos.control.roster import Invitation, Roster, named, release_of, taken
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
-from lucos.networks.encryption import ENCRYPT_TAG
 from lucos.overlay import Member, MembershipSettings
 
 VALID_S = 3600.0
@@ -223,6 +222,11 @@ class JoinServer:
         pki.check_name(node)
         public = pki.read_request(application.request.encode())
         _check_addresses(application)
+        if is_before(release_of(application.release, application.witness), PREVIOUS_RELEASE):
+            raise Refused(
+                f"LUC OS on {node} is too old for this cluster",
+                hint=f"install luc {lucos.__version__} on {node}, then join again",
+            )
         self._check_members(application)
         await self._check_witnesses(application)
         staying = releases_of(member for member in self._members() if member.status != "left")
@@ -238,7 +242,12 @@ class JoinServer:
             refuse_too_old(node, application.etcd, staying, sorted(known_voters(self._config)))
         # Claim the name before reading the key files: from here on, a key rotation waits for the new host.
         admitted_s = msgspec.UNSET if application.renews else time.time()
-        with_role = partial(msgspec.structs.replace, witness=application.witness, admitted_s=admitted_s)
+        with_role = partial(
+            msgspec.structs.replace,
+            witness=application.witness,
+            release=application.release,
+            admitted_s=admitted_s,
+        )
         await self._roster.claim(node, with_role(named(public, application.addresses[0])))
         removal = (await self._roster.removals()).get(node)
         after_s = removal.time_s if removal else 0.0
@@ -297,14 +306,9 @@ class JoinServer:
                 )
 
     async def _check_witnesses(self, application: Application) -> None:
-        """Allow one witness, and never beside an earlier release, which would send it the CA key."""
+        """Allow one witness, and only where it has a vote."""
         node, hosts = application.node, await self._roster.hosts()
         witness = next((name for name, host in hosts.items() if host.witness), "")
-        if witness and application.witness is msgspec.UNSET:
-            raise Refused(
-                f"LUC OS on {node} is too old for a cluster with a witness",
-                hint=f"install luc {lucos.__version__} on {node}, then join again",
-            )
         if witness and bool(application.witness) != (node == witness):
             raise Refused(
                 f"this cluster has the witness {witness} already",
@@ -317,7 +321,6 @@ class JoinServer:
                 "a witness would have no vote: this cluster uses an external etcd",
                 hint="add a member to that etcd instead",
             )
-        refuse_older_hosts(hosts, "a cluster with a witness")
 
     def _check_relaying(self) -> None:
         """Refuse a host behind NAT that some member could not reach."""
@@ -325,11 +328,6 @@ class JoinServer:
         if ":" in me.listen:
             raise Refused(
                 f"{me.node} cannot relay: its cluster has IPv6 addresses", hint="join without --nat"
-            )
-        if old := sorted(member.node for member in members if ENCRYPT_TAG not in member.tags):
-            raise Refused(
-                f"hosts of an earlier release cannot reach one behind NAT: {', '.join(old)}",
-                hint="install the newest package there, then type luc cluster join again",
             )
         if len(members) >= (most := MembershipSettings().view_max):
             raise Refused(

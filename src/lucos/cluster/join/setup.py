@@ -283,11 +283,6 @@ def enter_again(config: AgentConfig, place: client.Place, token: Token) -> None:
 
 def _relay(options: SetupOptions, place: client.Place, greeting: Greeting) -> Relay:
     """The inviting host, as the relay of a host behind NAT."""
-    if not greeting.relays:
-        raise Refused(
-            f"{greeting.node} runs an earlier release, which cannot relay",
-            hint="install the newest package there",
-        )
     if not options.site:
         raise InputError(
             "--nat: a host behind NAT needs a site", hint="add --site NAME, the same for all there"

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from lucos.actors import Message, perform
 from lucos.actors.ports import LEFT, SetSpec, SetWorkload
 from lucos.common.errors import AlreadyExists, LucError, Refused, Stale
-from lucos.common.plain import counted, listed
+from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import check_range, give_addresses, planned_addresses
 from lucos.environments.context import TrackerContext, check_answers, outcome_of
 from lucos.environments.durability import holder, volumes_of, with_durability
@@ -462,14 +462,6 @@ async def _checked_difference(
     if added:
         check_placeable(survey, replace(ve, vms=added))
     pending = [each for each in change.changes if each.when is When.REBOOT]
-    # Earlier releases, too, accept a file that only drops a line of hardware.
-    unknown = [each for each in pending if each.new or each.field in ("nics", "network", "network_boot")]
-    if unknown and request.older_hosts:
-        # Their checkpoints would pair the saved memory with the pending hardware.
-        raise Refused(
-            f"{unknown[0]}: LUC OS on {listed(request.older_hosts, 3)} is too old for pending changes",
-            hint=f"luc stop {unknown[0].subject} first, or upgrade all hosts: luc cluster upgrade FILE.deb",
-        )
     if later := {each.subject for each in pending} | {*change.off} & {
         each.subject for each in change.changes
     }:

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from lucos.actors import address
 from lucos.common.errors import Refused, Unreachable
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.agent import AgentContext
 from lucos.control.queries.trackers import member_of
 from lucos.environments.records.ves import VES
@@ -51,10 +50,9 @@ def trunks_of(*ves: VirtualEnvironment) -> set[tuple[str, str, tuple[str, ...]]]
 
 
 async def check_grants(agent: AgentContext, ve: VirtualEnvironment) -> None:
-    """Refuse grants that a host would lose, and new trunks that a host cannot carry."""
+    """Refuse new trunks that a host cannot carry."""
     if not any(link.granted for vm in ve.vms for link in vm.links):
         return
-    refuse_older_hosts(await agent.roster.hosts(), "a wider LAN filter")
     if (new := trunks_of(ve)) and (known := await VES.get(agent, ve.name)):
         new -= trunks_of(known)
     for host in await all_hosts(agent) if new else ():

@@ -17,7 +17,6 @@ from lucos.api import requests
 from lucos.api.requests.nodes import LanHost, LanRow
 from lucos.common.errors import AlreadyExists, InputError, Refused, Unreachable
 from lucos.common.plain import listed
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.agent import AgentContext
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import sleeping_hosts
@@ -74,7 +73,6 @@ def _vms_on(lan: str, ves: Sequence[VirtualEnvironment]) -> tuple[str, ...]:
 @operation(requests.AddLan, needs=Permission.GOVERN)
 async def add_lan(context: Context, request: requests.AddLan) -> LanRow:
     agent, lan = context.agent, _requested(request)
-    refuse_older_hosts(await agent.roster.hosts(), "luc lan add")
     if record := await LANS.record(agent, lan.name):
         lan = _merged(LANS.value(record), lan)
     elif not (lan.interface or any(lan.hosts.values())):

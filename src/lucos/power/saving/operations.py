@@ -10,7 +10,6 @@ from lucos.api import requests
 from lucos.api.power_saving import SavingRow, SavingSettings, SavingStatus
 from lucos.common.clock import unix_s
 from lucos.common.plain import lasted, listed
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import SAVER, HostPower, PowerState
 from lucos.control.table import operation
@@ -29,8 +28,6 @@ CHECKED_MAX = 10
 @operation(requests.SetPowerSaving, needs=Permission.GOVERN)
 async def set_power_saving(context: Context, request: requests.SetPowerSaving) -> None:
     hosts = await context.agent.roster.hosts()
-    if request.on:
-        refuse_older_hosts(hosts, "power saving")
     known = {*hosts, *context.agent.present()}
     if strangers := {*(request.keep or ())} - known:
         raise unknown("host", min(strangers), known)

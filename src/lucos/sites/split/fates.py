@@ -15,7 +15,7 @@ from lucos.access.records import ACCESS, SESSIONS, TOTP_USES
 from lucos.actors.ports import Record
 from lucos.cluster.etcd.identity import IDENTITY
 from lucos.cluster.renewal.record import RENEWAL
-from lucos.compat.older_hosts import UPGRADED
+from lucos.compat.retired_tables import UPGRADED
 from lucos.control.federation.directory import DIRECTORY, ENTRIES, Directory, Entry, record_name
 from lucos.control.federation.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
 from lucos.control.journal import OPERATION_RECORDS

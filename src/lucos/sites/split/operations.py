@@ -18,7 +18,6 @@ from lucos.cluster.etcd.state_file import known_voters
 from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, Busy, Refused, UnknownObject
 from lucos.common.plain import listed
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.federation.directory import check_name
@@ -152,10 +151,6 @@ def _host_obstacles(
 ) -> Iterator[Obstacle]:
     config, sites, hosts = agent.config, agent.sites, values_in(records, NAMES)
     rejoin = "luc cluster join --site NAME --autonomous makes a new site; backups move VEs there"
-    try:
-        refuse_older_hosts(hosts, "a split")
-    except Refused as error:
-        yield Obstacle(error.message, error.hint)
     if asleep := sorted(it.node.name for it in values_in(records, POWER).values() if it.sleeps):
         yield Obstacle(f"switched off: {listed(asleep, 5)}", "luc power-saving off; luc host power on HOST")
     if absent := sorted(hosts.keys() - {*asleep} - (survey.snapshots.keys() & split.hosts)):

@@ -12,7 +12,6 @@ from lucos.api import requests
 from lucos.api.web import GROUP, GroupRow, Role
 from lucos.common.errors import AlreadyExists, InputError
 from lucos.common.plain import listed
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.context import Context, Permission
 from lucos.control.table import operation
 from lucos.environments.name_lookup import unknown
@@ -28,7 +27,6 @@ async def groups(context: Context, _: requests.Groups) -> list[GroupRow]:
 @operation(requests.AddGroup, needs=Permission.GOVERN, always_audited=True)
 async def add_group(context: Context, request: requests.AddGroup) -> GroupRow:
     name, members = request.name, {*map(str.lower, request.members)}
-    refuse_older_hosts(await context.agent.roster.hosts(), "groups")
 
     def change(access: Access) -> Access:
         if name in access.groups:

@@ -26,8 +26,6 @@ from lucos.api import requests
 from lucos.api.web import GROUP
 from lucos.common.errors import InputError, Refused
 from lucos.common.plain import listed
-from lucos.compat.host_records import refuse_older_hosts
-from lucos.compat.older_hosts import check_upgraded
 from lucos.control.backup_targets import find_target
 from lucos.control.context import Context, Permission
 from lucos.control.federation.service import Sites
@@ -96,8 +94,6 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
     accounts, weights = await accounts_of(agent), await _weights(agent.sites, request)
     if owner not in accounts and len(accounts) >= ACCOUNTS_MAX:
         raise Refused(f"a cluster has at most {ACCOUNTS_MAX} quotas", hint="luc quota rm removes one")
-    if request.backups or request.backup_targets:
-        refuse_older_hosts(await agent.roster.hosts(), "backups by owners")
     for pool in request.pool_gib or ():
         if pool == DEFAULT_POOL:
             raise InputError(
@@ -108,7 +104,6 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
                 f"the pool {pool!r} has a limit, but is not granted", hint="name it in pools, too"
             )
     if request.pools:
-        refuse_older_hosts(await agent.roster.hosts(), "pools")
         hosts = (await survey_of(agent)).snapshots.values()
         known = {DEFAULT_POOL, *(pool for host in hosts for pool in host.node.pools or ())}
         for pool in sorted({*request.pools} - known):
@@ -150,7 +145,6 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
 
 
 async def _check_classes(context: Context, owner: str, classes: Iterable[str]) -> None:
-    refuse_older_hosts(await context.agent.roster.hosts(), "devices")
     hosts = (await survey_of(context.agent)).snapshots.values()
     for name in classes:
         if not any(device_resource(name) in (host.node.counted or ()) for host in hosts):
@@ -199,7 +193,6 @@ async def remove_quota(context: Context, request: requests.RemoveQuota) -> None:
 async def give(context: Context, request: requests.Give) -> None:
     """Transfer ownership. After an interruption, no owner can access the object until this is repeated."""
     agent, owner = context.agent, request.owner.lower()
-    await check_upgraded(agent, f"{request.name} cannot get an owner")
     account, stock = (await accounts_of(agent, owner)).get(owner), await read_stock(agent)
     if account is None and owner not in ("root", context.caller.name):
         raise Refused(f"{owner} has no quota", hint=f"luc quota set {owner} gives one")

@@ -22,7 +22,6 @@ from lucos.api.web import DOMAIN_PATTERN, AuditRow, WebHost, WebSettings, WebSta
 from lucos.cluster.renewal.exchange import request_web_ca
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.common.plain import listed
-from lucos.compat.older_hosts import older_hosts
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import sleeping_hosts
 from lucos.control.queries.trackers import all_hosts, warn_of_silent
@@ -92,10 +91,8 @@ async def web_hosts(context: Context, _: requests.WebHosts) -> list[WebHost]:
 @operation(requests.Audit, needs=Permission.GOVERN, reads=True)
 async def audit(context: Context, request: requests.Audit) -> list[AuditRow]:
     rows: list[AuditRow] = []
-    older, silent = await older_hosts(context.agent), []
-    async for host, reply in _ask_all(
-        context, partial(AskAudit, request=msgspec.json.encode(request)), older
-    ):
+    silent = []
+    async for host, reply in _ask_all(context, partial(AskAudit, request=msgspec.json.encode(request)), []):
         if reply.error:
             silent.append(host)
         else:
@@ -128,10 +125,9 @@ async def _set(context: Context, settings: WebSettings | None) -> WebState:
 
 
 async def _state(context: Context, settings: WebSettings | None) -> WebState:
-    older = await older_hosts(context.agent)
-    hosts = [WebHost(host, trouble="runs an earlier release" if settings else "") for host in older]
+    hosts = []
     asleep = await sleeping_hosts(context.agent)
-    async for host, reply in _ask_all(context, AskWeb, [*older, *asleep]):
+    async for host, reply in _ask_all(context, AskWeb, [*asleep]):
         hosts.append(
             WebHost(host, "", reply.error) if reply.error else msgspec.json.decode(reply.value, type=WebHost)
         )

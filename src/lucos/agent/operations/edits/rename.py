@@ -15,7 +15,6 @@ from lucos.access.owners.scope import Scope
 from lucos.api import requests
 from lucos.common.clock import unix_s
 from lucos.common.errors import Refused
-from lucos.compat.host_records import refuse_older_hosts
 from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import survey_of
 from lucos.control.queries.vjobs import check_name
@@ -39,7 +38,6 @@ async def rename(context: Context, request: requests.Rename) -> Renamed:
     ids, about = new_ids(ve, names), {each + vms for each in (ve.name, names.new_ve) for vms in ("", ".*")}
     references = (it.name for it in survey.ves if it is not ve and with_references(it, names) != it)
     result = Renamed(names.old, names.new, ids, tuple(vm for vm in ids if vm not in ve.off), (*references,))
-    refuse_older_hosts(await agent.roster.hosts(), "a rename")
     await refuse_during_split(agent)
     await check_name(context, names.new_ve)
     order = partial(RenameVe, names=names, restart=request.restart or request.dry_run, time_s=unix_s())

@@ -1,0 +1,83 @@
+"""A host that has missed an offline upgrade stops changes and garbage collection."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.api import requests
+from lucos.cluster.upgrade.installer import Installer
+from lucos.cluster.upgrade.messages import BeginInstall, PackagePiece, PlanReboot
+from lucos.common.errors import Refused
+from lucos.common.releases import PREVIOUS_RELEASE
+from lucos.control.outdated_hosts import ReleaseWatcher
+from lucos.control.roster import Named
+from lucos.simulator import SimulatedCluster
+from lucos.simulator.agent import SimulatedAgent
+from lucos.storage.library import Library
+
+
+def agent_of(luc: SimulatedCluster, node: str, state: Path) -> Any:
+    agent: Any = SimulatedAgent(luc, node)
+    agent.config = replace(agent.config, agent=replace(agent.config.agent, state_dir=str(state)))
+    return agent
+
+
+@pytest.fixture
+def luc() -> SimulatedCluster:
+    luc = SimulatedCluster.small(1, 3)
+    luc.settle()
+    return luc
+
+
+def test_an_outdated_host_stops_collections_and_while_it_runs_also_changes(
+    luc: SimulatedCluster, tmp_path: Path
+) -> None:
+    agent, images = agent_of(luc, "h1", tmp_path), Library(tmp_path)
+    watcher = ReleaseWatcher(agent)
+
+    async def story() -> None:
+        for node in ("h2", "offline"):
+            await agent.roster.hold(node, Named(node, node))
+        await watcher.step()
+        assert await agent.call(requests.Nodes())
+        with pytest.raises(Refused, match="on h2 is older than") as refusal:
+            await agent.call(requests.Undrain("h3"))
+        assert "offline upgrade" in refusal.value.hint
+
+        await agent.roster.report("h2", Named("h2", "h2", witness=False, release=PREVIOUS_RELEASE))
+        await agent.call(requests.Undrain("h3"))
+        await watcher.step()
+        with pytest.raises(Refused, match="no space is freed while offline may"):
+            images.collect()
+
+        await agent.roster.remove("offline", "h1", 0.0)
+        await watcher.step()
+        images.collect()
+
+    with closing(images):
+        agent.run(story())
+
+
+def test_an_agent_that_is_no_service_of_the_package_installs_and_reboots_nothing(
+    luc: SimulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lucos.cluster.upgrade.package.run", lambda *words: pytest.fail(f"it runs {words}"))
+    agent = agent_of(luc, "h1", tmp_path)
+
+    async def story() -> None:
+        answers: asyncio.Queue[Any] = asyncio.Queue()
+        agent.deliver = lambda _to, answer, _sender: answers.put_nowait(answer)
+        installer = Installer(agent)
+        for order in (PackagePiece(1, 0, b"x"), BeginInstall(2, ""), PlanReboot(3, now=True)):
+            installer.receive(order, "h2/api")
+            failure = (await asyncio.wait_for(answers.get(), 60)).failure
+            assert failure.message == "the agent of h1 does not run as a service of the package"
+
+    agent.run(story())
+    assert not [*tmp_path.iterdir()]
