@@ -7,9 +7,8 @@ import os
 import re
 import sys
 import textwrap
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -167,11 +166,11 @@ OVERRIDDEN: dict[str, dict[str, str]] = {
 }
 """By command: parameters that another one switches off."""
 
-_COMMANDS = re.compile(
+_TAKES_OWNER = re.compile(
     "launch|run|plan|apply|deploy|import|ps|start|stop|reboot|reset|kill|rm|pause|suspend|resume|exec|ve ls|"
     "job submit|disk (create|ls)|image (import|clone|pull|ls)|checkpoint create|backup (create|restore|ls|rm)"
 )
-_HELP = "Act for this owner: your name, or group:NAME."
+_OWNER_HELP = "Act for this owner: your name, or group:NAME."
 
 
 @contextmanager
@@ -187,11 +186,22 @@ def _showing_delays() -> Iterator[None]:
         Client.default_on_event = None
 
 
-def _declared(*group: str) -> dict[str, Callable[[], Any]]:
-    """A factory for each command that a request declares in this group, or at the top level."""
-    from lucos.cli.declared_commands import declared, make_command
+def _declared(*group: str) -> dict[str, Any]:
+    """The requests that declare a command in this group, or at the top level, by the command's name."""
+    from lucos.api.requests import REQUESTS
 
-    return {name: partial(make_command, name, kind) for name, kind in declared(*group).items()}
+    named = ((kind.command.words.split(), kind) for kind in REQUESTS.values() if kind.command)
+    return {words[-1]: kind for words, kind in named if tuple(words[:-1]) == group}
+
+
+def _add_declared(command: Any, *path: str) -> None:
+    if isinstance(command, HelpfulGroup):
+        for name, subcommand in command.commands.items():
+            _add_declared(subcommand, *path, name)
+        for name, kind in _declared(*path).items():
+            from lucos.cli.declared_commands import make_command
+
+            command.commands[name] = make_command(name, kind)
 
 
 def sections() -> dict[str, list[str]]:
@@ -258,7 +268,7 @@ def add_owner_choice(command: Any, path: str) -> None:
     """Gives `--owner` to the commands that create objects, or select objects by tag."""
     for name, subcommand in getattr(command, "commands", {}).items():
         add_owner_choice(subcommand, f"{path} {name}")
-    if not _COMMANDS.fullmatch(path):
+    if not _TAKES_OWNER.fullmatch(path):
         return
     invoke = command.invoke
 
@@ -278,7 +288,7 @@ def add_owner_choice(command: Any, path: str) -> None:
         finally:
             Client.default_owner = ""
 
-    command.params.append(TyperOption(param_decls=["--owner"], metavar="OWNER", help=_HELP))
+    command.params.append(TyperOption(param_decls=["--owner"], metavar="OWNER", help=_OWNER_HELP))
     command.invoke = invoke_for_owner
 
 
@@ -291,14 +301,15 @@ class LazyGroup(HelpfulGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002
         command: Any
         if cmd_name not in COMMANDS:
-            if not (make := _declared().get(cmd_name)):
+            from lucos.cli.declared_commands import make_command
+
+            if not (kind := _declared().get(cmd_name)):
                 return None
-            command = make()
+            command = make_command(cmd_name, kind)
         else:
             module = import_module(f"lucos.cli.commands.{COMMANDS[cmd_name]}")
             command = get_group(module.app).commands[cmd_name]
-        if isinstance(command, HelpfulGroup):
-            command.commands.update({name: make() for name, make in _declared(cmd_name).items()})
+        _add_declared(command, cmd_name)
         add_old_options(command, cmd_name)
         add_option_warnings(command, cmd_name)
         add_site_choice(command, cmd_name, _showing_delays)

@@ -8,11 +8,12 @@ from typing import Annotated
 
 import typer
 
-from lucos.api.client import Client
 from lucos.cli.commands.guests.exec import named
 from lucos.cli.guest_files import copy_from, copy_to, is_windows
-from lucos.cli.options import Socket, TimeoutS, examples
+from lucos.cli.invocation import PlainCli
+from lucos.cli.options import TimeoutS
 from lucos.cli.output.render import byte_bar, say
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, OperationFailed
 from lucos.common.plain import one_line
 
@@ -21,12 +22,12 @@ app = typer.Typer()
 _IN_GUEST = re.compile(r"([^/:]+):(.*)", re.DOTALL)
 
 
-@app.command(epilog=examples("luc cp site/ 'shop.web*:/var/www'", "luc cp shop:/var/log/syslog logs"))
+@command(app, "luc cp site/ 'shop.web*:/var/www'", "luc cp shop:/var/log/syslog logs")
 def cp(
-    source: Annotated[str, typer.Argument(help="A local file or folder, or VMS:PATH as for luc exec.")],
-    destination: Annotated[str, typer.Argument(help="Its new name, or a folder to put it in.")],
+    cli: PlainCli,
+    source: Annotated[str, "A local file or folder, or VMS:PATH as for luc exec."],
+    destination: Annotated[str, "Its new name, or a folder to put it in."],
     timeout_s: TimeoutS = 300.0,
-    socket: Socket = "",
 ) -> None:
     """Copy a file or folder to or from guests.
 
@@ -45,11 +46,11 @@ def cp(
     try:
         with byte_bar(source) as progress:
             if sent:
-                copied = copy_to(Client(socket), Path(source), target, path, timeout_s, progress)
+                copied = copy_to(cli.client, Path(source), target, path, timeout_s, progress)
             else:
                 if destination.endswith("/"):
                     Path(destination).mkdir(exist_ok=True)
-                copied = copy_from(Client(socket), target, path, Path(destination), timeout_s, progress)
+                copied = copy_from(cli.client, target, path, Path(destination), timeout_s, progress)
     except OSError as error:
         raise InputError(str(error.strerror), file=str(error.filename or "")) from None
     for special in copied.left_out:

@@ -18,8 +18,10 @@ from lucos.api import requests
 from lucos.api.answers import GuestRan
 from lucos.api.client import Client
 from lucos.cli.commands.guests.ssh_forward import ssh_command
-from lucos.cli.options import Format, Output, Socket, Tagged, TimeoutS, examples, tags_of
-from lucos.cli.output.render import say, show
+from lucos.cli.invocation import Cli
+from lucos.cli.options import Tagged, TimeoutS, tags_of
+from lucos.cli.output.render import say
+from lucos.cli.signatures import command
 from lucos.common.child_processes import ProgramTimedOut, run_program
 from lucos.common.errors import InputError, OperationFailed, UnknownObject
 from lucos.common.plain import one_line, plain
@@ -56,36 +58,25 @@ class _ExecCommand(TyperCommand):
         return super().parse_args(ctx, args)
 
 
-@app.command(
+@command(
+    app,
+    "luc exec web1 uptime",
+    "luc exec web1 --timeout 600 -- apt-get -y upgrade",
+    "luc exec 'shop.web*' 'df -h / | tail -1'",
+    "luc exec --tag prod -- uptime",
     name="exec",
     cls=_ExecCommand,
     context_settings={"allow_interspersed_args": False},
-    epilog=examples(
-        "luc exec web1 uptime",
-        "luc exec web1 --timeout 600 -- apt-get -y upgrade",
-        "luc exec 'shop.web*' 'df -h / | tail -1'",
-        "luc exec --tag prod -- uptime",
-    ),
 )
 def execute(
-    target: Annotated[
-        str,
-        typer.Argument(help="A VM, a VE for all its VMs, or a pattern such as 'shop.w*'. Not with --tag."),
-    ],
-    command: Annotated[
-        list[str], typer.Argument(help="The command to run. A single argument is run by the shell.")
-    ],
+    cli: Cli,
+    target: Annotated[str, "A VM, a VE for all its VMs, or a pattern such as 'shop.w*'. Not with --tag."],
+    command: Annotated[list[str], "The command to run. A single argument is run by the shell."],
     tag: Tagged = None,
     parallel: Annotated[int, typer.Option(min=0, help="Maximum number of VMs at a time; 0: no limit.")] = 0,
-    ssh: Annotated[
-        bool, typer.Option("--ssh", help="Log in as luc ssh does; USER@TARGET names the user.")
-    ] = False,
-    each: Annotated[
-        bool, typer.Option("--each", help="Prefix each line with its VM; do not merge equal output.")
-    ] = False,
+    ssh: Annotated[bool, "Log in as luc ssh does; USER@TARGET names the user."] = False,
+    each: Annotated[bool, "Prefix each line with its VM; do not merge equal output."] = False,
     timeout_s: TimeoutS = 60.0,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Run a command in guests, and print its output when it exits.
 
@@ -101,19 +92,19 @@ def execute(
     if target and tags:
         raise InputError(f"both {target} and --tag are given", hint="leave one of them out")
     if ssh:
-        results = _by_ssh(Client(socket), target, tags, line, timeout_s, parallel)
+        results = _by_ssh(cli.client, target, tags, line, timeout_s, parallel)
     else:
         # The timeout applies to each VM, and VMs may be queued.
         request = requests.Exec(target, line, timeout_s, parallel, shell="any", tags=tags)
         try:
-            results = Client(socket).call(request)
+            results = cli.call(request)
         except KeyboardInterrupt:
             say("the command continues in the guests where it has started")
             raise
-    if output is Format.TABLE and len(results) == 1 and not each:
+    if cli.for_people and len(results) == 1 and not each:
         _print(results[0])
     else:
-        show(results, output, lambda: _by_guest(results) if each else _folded(results), verbatim=True)
+        cli.show(results, lambda: _by_guest(results) if each else _folded(results), verbatim=True)
     failed = [ran for ran in results if ran.code != 0]
     if len(results) == 1 and failed and failed[0].code is not None:
         raise typer.Exit(failed[0].code if 0 < failed[0].code < 256 else 255)  # Windows has larger exit codes

@@ -15,8 +15,9 @@ from typing import Annotated
 import typer
 
 from lucos.api.client import Client
-from lucos.cli.options import Socket, examples
+from lucos.cli.invocation import PlainCli
 from lucos.cli.output.render import say
+from lucos.cli.signatures import command
 from lucos.cli.ve_files import user_of_sudo
 from lucos.common.errors import InputError, LucError, OperationFailed, Unreachable
 from lucos.common.plain import one_line
@@ -34,19 +35,19 @@ RETRY_S = 0.2
 VIEWER = "xtigervncviewer"
 
 
-@app.command(epilog=examples("luc screen web1", "luc screen web1 -o shot.png"))
+@command(app, "luc screen web1", "luc screen web1 -o shot.png")
 def screen(
-    vm: Annotated[str, typer.Argument(help="The VM.")],
+    cli: PlainCli,
+    vm: Annotated[str, "The VM."],
     file: Annotated[
         Path | None, typer.Option("-o", "--output", help="Write a PNG screenshot to this file; - is a pipe.")
     ] = None,
-    socket: Socket = "",
 ) -> None:
     """Open a VM's graphical console (VNC). The session survives live migrations.
 
     Without a desktop, luc prints an ssh command that forwards the console to your own machine.
     """
-    client = Client(socket)
+    client = cli.client
     if file is not None:
         _write_picture(client, vm, file)
         return

@@ -18,8 +18,9 @@ import typer
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.cli.options import Socket, examples
+from lucos.cli.invocation import PlainCli
 from lucos.cli.output.render import say
+from lucos.cli.signatures import command
 from lucos.cli.streams import READ_BYTES, pump, write_all
 from lucos.common.errors import EnvironmentMissing, InputError, LucError, Refused
 from lucos.common.plain import one_line
@@ -29,21 +30,24 @@ app = typer.Typer()
 _WORDS = {"ignore_unknown_options": True, "allow_interspersed_args": False}
 
 
-@app.command(
+@command(
+    app,
+    "luc ssh web1",
+    "luc ssh anna@shop.web1 uptime",
+    "luc ssh web1 journalctl -f",
     context_settings=_WORDS,
-    epilog=examples("luc ssh web1", "luc ssh anna@shop.web1 uptime", "luc ssh web1 journalctl -f"),
 )
 def ssh(
-    vm: Annotated[str, typer.Argument(help="The VM, or USER@VM.")],
+    cli: PlainCli,
+    vm: Annotated[str, "The VM, or USER@VM."],
     command: Annotated[list[str] | None, typer.Argument(help="The command to run in the VM.")] = None,
-    socket: Socket = "",
 ) -> None:
     """Log in to a VM with ssh, even if it has no uplink. The session survives migrations.
 
     USER defaults to cloud-init.user of the VE file.
     """
     user, _, name = vm.rpartition("@")
-    words = ssh_command(Client(socket), name, user)
+    words = ssh_command(cli.client, name, user)
     sys.stdout.flush()
     os.execvp("ssh", [*words, *(command or ())])
 
@@ -70,25 +74,18 @@ def ssh_command(client: Client, name: str, user: str, *more: str) -> list[str]:
     return ["ssh", *arguments, "--", login.vm]
 
 
-@app.command(
-    epilog=examples(
-        "luc forward 8080 web1:80", "luc forward 0.0.0.0:5432 shop.db:5432", "luc forward - web1:22"
-    )
-)
+@command(app, "luc forward 8080 web1:80", "luc forward 0.0.0.0:5432 shop.db:5432", "luc forward - web1:22")
 def forward(
-    here: Annotated[
-        str,
-        typer.Argument(help="A local PORT or ADDRESS:PORT, or - for one connection on stdin and stdout."),
-    ],
-    there: Annotated[str, typer.Argument(help="VM:PORT")],
-    socket: Socket = "",
+    cli: PlainCli,
+    here: Annotated[str, "A local PORT or ADDRESS:PORT, or - for one connection on stdin and stdout."],
+    there: Annotated[str, "VM:PORT"],
 ) -> None:
     """Connect a port of this machine with a port of a VM, until ctrl-C.
 
     With ProxyCommand luc forward - %h:%p in ~/.ssh/config, programs such as scp and rsync find VMs, too.
     """
     vm, port = _place(there, "VM:PORT")
-    client = Client(socket)
+    client = cli.client
     if here == "-":
         line, buffered = client.connect(vm, port)
         with line:

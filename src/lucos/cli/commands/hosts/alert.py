@@ -13,9 +13,10 @@ import typer
 
 from lucos.api import requests
 from lucos.api.alerts import AlertKind, Mail, ReceiverName, Tls
-from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Socket, examples, group
+from lucos.cli.invocation import PlainCli
+from lucos.cli.options import group
 from lucos.cli.output.render import say
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError
 from lucos.common.plain import one_line
 from lucos.common.texts import decoded, read_text
@@ -34,42 +35,33 @@ class Encryption(StrEnum):
     NONE = "none"
 
 
-@alert.command(
-    "add",
-    epilog=examples(
-        "luc alert add chat --webhook",
-        "luc alert add ops --mail ops@example.org --server smtp.example.org --user luc",
-    ),
+@command(
+    alert,
+    "luc alert add chat --webhook",
+    "luc alert add ops --mail ops@example.org --server smtp.example.org --user luc",
 )
 def add(
-    name: Annotated[str, typer.Argument(help="A name for the receiver.")],
-    webhook: Annotated[
-        bool, typer.Option("--webhook", help="Post JSON to a URL, which you type afterwards.")
-    ] = False,
-    mail: Annotated[
-        list[str] | None, typer.Option(help="Send mail to this address. May be repeated.", show_default=False)
-    ] = None,
-    server: Annotated[str, typer.Option(help="The mail server: HOST or HOST:PORT.", show_default=False)] = "",
+    cli: PlainCli,
+    name: Annotated[str, "A name for the receiver."],
+    webhook: Annotated[bool, "Post JSON to a URL, which you type afterwards."] = False,
+    mail: Annotated[list[str] | None, "Send mail to this address. May be repeated."] = None,
+    server: Annotated[str, "The mail server: HOST or HOST:PORT."] = "",
     tls: Annotated[
         Encryption | None,
         typer.Option(help="How mail is encrypted.", show_default="starttls; implicit at 465"),
     ] = None,
-    user: Annotated[str, typer.Option(help="The SMTP user. Needs a password.", show_default=False)] = "",
+    user: Annotated[str, "The SMTP user. Needs a password."] = "",
     sender: Annotated[
         str, typer.Option("--from", help="The mail's sender.", show_default="the first --mail")
     ] = "",
     secret_file: Annotated[
-        Path | None,
-        typer.Option(help="A file with the URL or the password. Default: a prompt, or stdin."),
+        Path | None, "A file with the URL or the password. Default: a prompt, or stdin."
     ] = None,
-    ca_file: Annotated[
-        Path | None, typer.Option(help="Trust only the certificates in this PEM file.")
-    ] = None,
+    ca_file: Annotated[Path | None, "Trust only the certificates in this PEM file."] = None,
     skip: Annotated[
         list[AlertKind] | None, typer.Option(metavar="KIND", help="Leave out this kind. May be repeated.")
     ] = None,
-    test: Annotated[bool, typer.Option(help="Add the receiver only if a test message is delivered.")] = True,
-    socket: Socket = "",
+    test: Annotated[bool, "Add the receiver only if a test message is delivered."] = True,
 ) -> None:
     """Add a receiver of alerts, or replace one.
 
@@ -96,7 +88,7 @@ def add(
     request = requests.AddReceiver(
         name, secret.strip() if webhook else secret, way, ca, tuple(skip or ()), test
     )
-    row = act(request, f"adding {name}", False, socket)
+    row = cli.act(request, f"adding {name}")
     say(one_line(f"{name} gets alerts at {row.where}" + (", and has got a test message" if test else "")))
 
 

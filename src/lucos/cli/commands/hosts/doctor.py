@@ -17,8 +17,10 @@ from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client, find_login
 from lucos.cli.commands.placement.losses import examine_losses
-from lucos.cli.options import CONFIG, Format, Output, Socket, examples
-from lucos.cli.output.render import paint, say, show
+from lucos.cli.invocation import Cli
+from lucos.cli.options import CONFIG
+from lucos.cli.output.render import paint, say
+from lucos.cli.signatures import command
 from lucos.common.errors import LucError, OperationFailed, UnknownObject
 from lucos.common.plain import counted, one_line
 
@@ -30,31 +32,23 @@ ANSWER_S = 60.0
 _STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
 
 
-@app.command(
-    epilog=examples("luc doctor", "luc doctor --all", "luc doctor --burn-in", "luc doctor --all --bundle")
-)
+@command(app, "luc doctor", "luc doctor --all", "luc doctor --burn-in", "luc doctor --all --bundle")
 def doctor(
+    cli: Cli,
     everyone: Annotated[bool, typer.Option("--all", help="Let every host check itself too.")] = False,
-    bundle: Annotated[
-        bool, typer.Option("--bundle", help="Also write a support archive, without secrets, to this folder.")
-    ] = False,
-    burn_in: Annotated[
-        bool,
-        typer.Option("--burn-in", help="Also migrate a test guest through all hosts, and measure speeds."),
-    ] = False,
-    config: Annotated[Path, typer.Option(help="The configuration of this host's agent.")] = CONFIG,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    bundle: Annotated[bool, "Also write a support archive, without secrets, to this folder."] = False,
+    burn_in: Annotated[bool, "Also migrate a test guest through all hosts, and measure speeds."] = False,
+    config: Annotated[Path, "The configuration of this host's agent."] = CONFIG,
 ) -> None:
     """Check this host and its connections to others, and name the command that repairs each fault.
 
     It needs neither an agent nor a registry. It exits with 6 if it finds an error.
     """
-    asked = Client(socket).path if Client.default_site else socket or find_login()
+    asked = cli.client.path if Client.default_site else cli.socket or find_login()
     findings = examine(config, asked, everyone=everyone)
     if burn_in:
         findings += _burn_in(asked or admin.agent_socket(config))
-    show(findings, output, lambda: [*lines(findings), "", summary(findings)])
+    cli.show(findings, lambda: [*lines(findings), "", summary(findings)])
     if bundle:
         from lucos.cli.support_bundle import write_bundle
 

@@ -8,7 +8,8 @@ from typing import Annotated
 
 import typer
 
-from lucos.cli.options import examples, group
+from lucos.cli.options import group
+from lucos.cli.signatures import command
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed
 from lucos.common.plain import counted, one_line
 
@@ -25,8 +26,8 @@ Driver = Annotated[
 Program = Annotated[str, typer.Option(help="The program that runs the guests. It implies --driver command.")]
 
 
-@driver_app.command(epilog=examples("luc driver example my-qemu"))
-def example(file: Annotated[Path, typer.Argument(help="The file to make.")]) -> None:
+@command(driver_app, "luc driver example my-qemu")
+def example(file: Annotated[Path, "The file to make."]) -> None:
     """Write an example program for --driver command, which runs guests with plain QEMU."""
     text = (files("lucos.hypervisors.command") / "plain_qemu.py").read_text()
     try:
@@ -39,8 +40,8 @@ def example(file: Annotated[Path, typer.Argument(help="The file to make.")]) -> 
     print(f"wrote {file}; try it with: luc driver test --program {file}")
 
 
-@driver_app.command(
-    "test", epilog=examples("luc driver test --program ./my-qemu", "luc driver test a_vm_moves --driver mine")
+@command(
+    driver_app, "luc driver test --program ./my-qemu", "luc driver test a_vm_moves --driver mine", name="test"
 )
 def run_suite(
     scenarios: Annotated[list[str] | None, typer.Argument(help="Only these scenarios.")] = None,

@@ -13,9 +13,11 @@ from lucos.api import requests
 from lucos.api.answers import KeyState
 from lucos.api.client import Client
 from lucos.api.login import read_login, save_login
-from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import Yes, confirm, group
 from lucos.cli.output.columns import moment
-from lucos.cli.output.render import fact_lines, say, show
+from lucos.cli.output.render import fact_lines, say
+from lucos.cli.signatures import command
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.plain import counted, listed, one_line
 
@@ -33,10 +35,10 @@ _CLIENT_STEPS = """\
   Prometheus, curl: copy /etc/luc/ca.pem again"""
 
 
-@keys.command("show", epilog=examples("luc keys show"))
-def show_keys(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(keys, "luc keys show", name="show")
+def show_keys(cli: Cli) -> None:
     """Show when the certificates expire, and which hosts a key rotation waits for."""
-    state = Client(socket).call(requests.Keys())
+    state = cli.call(requests.Keys())
     facts = {
         "this host's certificate": f"valid until {moment(state.certificate_until_s)}",
         "authority": f"valid until {moment(state.authority_until_s)}",
@@ -46,25 +48,23 @@ def show_keys(output: Output = Format.TABLE, socket: Socket = "") -> None:
         "waking": listed(state.waking),
         **{one.node: f"{one.why}: {one.fix}" for one in state.holdups},
     }
-    show(state, output, lambda: fact_lines(state.changing or "no change is under way", facts))
+    cli.show(state, lambda: fact_lines(state.changing or "no change is under way", facts))
 
 
-@keys.command(epilog=examples("luc keys renew", "luc keys renew --authority"))
+@command(keys, "luc keys renew", "luc keys renew --authority")
 def renew(
-    authority: Annotated[
-        bool, typer.Option("--authority", help="Also rotate the CA and the keys of all hosts.")
-    ] = False,
+    cli: PlainCli,
+    authority: Annotated[bool, "Also rotate the CA and the keys of all hosts."] = False,
     yes: Yes = False,
-    socket: Socket = "",
 ) -> None:
     """Rotate the gossip key now, on all hosts. VMs keep running."""
-    if authority and announce_ca_rotation(Client(socket)):
+    if authority and announce_ca_rotation(cli.client):
         confirm("rotate the CA?", yes or not sys.stdin.isatty())  # scripts have never needed --yes
-    Client(socket).call(requests.RenewKeys(authority))
-    follow_change(Client(socket))
+    cli.call(requests.RenewKeys(authority))
+    follow_change(cli.client)
     print("all hosts have the new keys, and none accepts the old ones")
     if authority:
-        print_client_steps(Client(socket))
+        print_client_steps(cli.client)
 
 
 def follow_change(client: Client) -> bool:

@@ -17,8 +17,10 @@ from lucos.api.client import Client, find_login
 from lucos.api.errors import UnknownArgument
 from lucos.api.login import SavedLogin, login_file, read_login, save_login
 from lucos.api.web import role_name
-from lucos.cli.options import Socket, examples, group
+from lucos.cli.invocation import PlainCli
+from lucos.cli.options import group
 from lucos.cli.output.render import say, warn
+from lucos.cli.signatures import command
 from lucos.common.errors import ErrorKind, InputError, LucError, Refused
 from lucos.common.plain import one_line
 from lucos.common.texts import read_text
@@ -30,23 +32,19 @@ users = group("Users of the web UI and the HTTPS API.", "luc user add anna --rol
 app.add_typer(users, name="user")
 
 
-@app.command(
-    epilog=examples(
-        "luc login https://192.0.2.1:7443",
-        "luc login h1.example.org < token.txt",
-        "luc login 192.0.2.1 --user anna --ca ca.pem",
-        "luc login --fingerprint 5f1c0a7be2d94c6688a3e07d41b9f2c5",
-    )
+@command(
+    app,
+    "luc login https://192.0.2.1:7443",
+    "luc login h1.example.org < token.txt",
+    "luc login 192.0.2.1 --user anna --ca ca.pem",
+    "luc login --fingerprint 5f1c0a7be2d94c6688a3e07d41b9f2c5",
 )
 def login(
     address: Annotated[str, typer.Argument(help="Any host of the cluster, as luc web show shows it.")] = "",
-    user: Annotated[str, typer.Option(help="Log in with this user's password, for 12 hours.")] = "",
-    ca: Annotated[Path | None, typer.Option(help="The CA of the host's certificate, as a PEM file.")] = None,
+    user: Annotated[str, "Log in with this user's password, for 12 hours."] = "",
+    ca: Annotated[Path | None, "The CA of the host's certificate, as a PEM file."] = None,
     fingerprint: Annotated[
-        str,
-        typer.Option(
-            help="Trust this cluster CA, from luc keys show. Without an address, keep the saved login."
-        ),
+        str, "Trust this cluster CA, from luc keys show. Without an address, keep the saved login."
     ] = "",
 ) -> None:
     """Log in to a remote cluster. Prompts for a token, or reads it from stdin.
@@ -80,7 +78,7 @@ def login(
         say(f"luc still asks an agent of this machine; export LUC_SOCKET={url} changes that")
 
 
-@app.command(epilog=examples("luc logout"))
+@command(app, "luc logout")
 def logout() -> None:
     """End the session of luc login. A token is only deleted locally: luc token rm revokes it."""
     from lucos.api.remote import end_session
@@ -99,16 +97,14 @@ def logout() -> None:
     print("logged out" if existed else "you were not logged in")
 
 
-@users.command(
-    epilog=examples("luc user password anna", "luc user password anna < password.txt", "luc user password")
-)
+@command(users, "luc user password anna", "luc user password anna < password.txt", "luc user password")
 def password(
+    cli: PlainCli,
     name: Annotated[str, typer.Argument(help="The user.", show_default="you, with your old password")] = "",
-    remove: Annotated[bool, typer.Option("--remove", help="Leave the user without a password.")] = False,
-    socket: Socket = "",
+    remove: Annotated[bool, "Leave the user without a password."] = False,
 ) -> None:
     """Set a password, and end the user's sessions. Prompts for the password, or reads it from stdin."""
-    client, saved = Client(socket), _saved()
+    client, saved = cli.client, _saved()
     me = client.call(requests.WhoAmI())
     is_own = not name or (name.lower() == me.name and "govern" not in me.permissions)
     if is_own and not remove and saved and saved.url == client.path and ":" not in me.name:
@@ -129,14 +125,14 @@ def password(
     )
 
 
-@users.command(epilog=examples("luc user totp", "luc user totp --remove", "luc user totp anna --remove"))
+@command(users, "luc user totp", "luc user totp --remove", "luc user totp anna --remove")
 def totp(
+    cli: PlainCli,
     name: Annotated[str, typer.Argument(help="The user, for an admin's --remove.", show_default="you")] = "",
-    remove: Annotated[bool, typer.Option("--remove", help="Remove the second factor.")] = False,
-    socket: Socket = "",
+    remove: Annotated[bool, "Remove the second factor."] = False,
 ) -> None:
     """Add a second factor to your password: the codes of an authenticator app. Needs luc login."""
-    client, saved = Client(socket), _saved()
+    client, saved = cli.client, _saved()
     me = client.call(requests.WhoAmI())
     is_own = name.lower() in ("", me.name)
     if name and remove and (not is_own or "govern" in me.permissions):

@@ -8,22 +8,21 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
-from lucos.api.client import Client
-from lucos.cli.options import Format, Socket, examples
+from lucos.cli.invocation import PlainCli
+from lucos.cli.options import Format
 from lucos.cli.output.render import show
+from lucos.cli.signatures import command
 
 app = typer.Typer()
 
 
-@app.command(epilog=examples("luc metrics", "luc metrics --targets"))
+@command(app, "luc metrics", "luc metrics --targets")
 def metrics(
-    targets: Annotated[
-        bool, typer.Option("--targets", help="List all hosts instead, for Prometheus's file_sd_configs.")
-    ] = False,
-    socket: Socket = "",
+    cli: PlainCli,
+    targets: Annotated[bool, "List all hosts instead, for Prometheus's file_sd_configs."] = False,
 ) -> None:
     """Print the metrics of this host and its VMs, as Prometheus reads them."""
     if targets:
-        show(Client(socket).call(requests.ScrapeTargets()), Format.JSON, list)
+        show(cli.call(requests.ScrapeTargets()), Format.JSON, list)
     else:
-        sys.stdout.buffer.write(Client(socket).call(requests.Metrics()).encode())
+        sys.stdout.buffer.write(cli.call(requests.Metrics()).encode())

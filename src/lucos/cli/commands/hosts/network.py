@@ -7,9 +7,10 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
-from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Output, Socket, examples, group
-from lucos.cli.output.render import Column, fact_lines, rows_for_people, show, show_rows
+from lucos.cli.invocation import Cli
+from lucos.cli.options import group
+from lucos.cli.output.render import Column, fact_lines, rows_for_people
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError
 from lucos.common.plain import listed
 from lucos.model.vm.lan_filter import VLAN_MAX
@@ -44,22 +45,19 @@ def _lines(row: requests.LanRow) -> list[str]:
     return [*fact_lines(f"lan {row.name}", facts), "", *rows_for_people(row.hosts, _HOSTS)]
 
 
-@lan.command(
-    epilog=examples(
-        "luc lan add office --interface bond0 --vlan 20",
-        "luc lan add dmz --interface eth1 --interface h3=eno2 --site paris",
-    )
+@command(
+    lan,
+    "luc lan add office --interface bond0 --vlan 20",
+    "luc lan add dmz --interface eth1 --interface h3=eno2 --site paris",
 )
 def add(
+    cli: Cli,
     name: Name,
     interface: Annotated[
-        list[str] | None,
-        typer.Option(help="A NIC, bond or bridge. HOST=NAME is for one host, and HOST= leaves it out."),
+        list[str] | None, "A NIC, bond or bridge. HOST=NAME is for one host, and HOST= leaves it out."
     ] = None,
     vlan: Annotated[int | None, typer.Option(min=1, max=VLAN_MAX, help="A VLAN on the interface.")] = None,
-    site: Annotated[str, typer.Option(help="Only for the hosts of this site.")] = "",
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    site: Annotated[str, "Only for the hosts of this site."] = "",
 ) -> None:
     """Add a LAN to the running hosts, and to those that join later.
 
@@ -69,28 +67,28 @@ def add(
     if len(hosts) < len(interface or ()):
         raise InputError("--interface gives a host two interfaces", hint="write HOST=NAME for each exception")
     request = requests.AddLan(name, hosts.pop("", ""), vlan or 0, site, hosts)
-    row = act(request, f"adding {name}", False, socket)
-    show(row, output, lambda: _lines(row))
+    row = cli.act(request, f"adding {name}")
+    cli.show(row, lambda: _lines(row))
 
 
-@lan.command(epilog=examples("luc lan ls"))
-def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(lan, "luc lan ls")
+def ls(cli: Cli) -> None:
     """List the LANs."""
-    rows = act(requests.Lans(), "asking the hosts", False, socket)
-    show_rows(rows, _LANS, output, empty="no LAN; luc lan add NAME --interface eth1 adds one")
+    rows = cli.act(requests.Lans(), "asking the hosts")
+    cli.show_rows(rows, _LANS, empty="no LAN; luc lan add NAME --interface eth1 adds one")
 
 
-@lan.command("show", epilog=examples("luc lan show office"))
-def show_lan(name: Name, output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(lan, "luc lan show office", name="show")
+def show_lan(cli: Cli, name: Name) -> None:
     """Show a LAN's VMs, and its state on each host."""
     if not name:
         raise InputError("the name of the LAN is missing", hint="luc lan ls lists the LANs")
-    (row,) = act(requests.Lans(name), "asking the hosts", False, socket)
-    show(row, output, lambda: _lines(row))
+    (row,) = cli.act(requests.Lans(name), "asking the hosts")
+    cli.show(row, lambda: _lines(row))
 
 
-@lan.command(epilog=examples("luc lan rm office"))
-def rm(name: Name, output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(lan, "luc lan rm office")
+def rm(cli: Cli, name: Name) -> None:
     """Remove a LAN that no VM uses."""
-    act(requests.RemoveLan(name), f"removing {name}", False, socket)
-    show({"removed": name}, output, lambda: [f"removed the LAN {name}"])
+    cli.act(requests.RemoveLan(name), f"removing {name}")
+    cli.show({"removed": name}, lambda: [f"removed the LAN {name}"])

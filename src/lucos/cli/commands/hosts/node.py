@@ -18,28 +18,26 @@ from lucos.cli.commands.hosts.rules import DryRun, change_rules
 from lucos.cli.commands.power.bmc import bmc
 from lucos.cli.commands.power.host_power import power
 from lucos.cli.commands.vms.device_options import RestartVms
-from lucos.cli.commands.vms.lifecycle import act, rm, run
+from lucos.cli.commands.vms.lifecycle import Selection, rm, run
 from lucos.cli.commands.vms.status import find_info, show_info
+from lucos.cli.invocation import Cli, PlainCli
 from lucos.cli.options import (
     CONFIG,
     AddedTags,
-    Format,
     Local,
-    Output,
     RemovedTags,
-    Socket,
     Tagged,
     WaitS,
     Watch,
     Yes,
     confirm,
-    examples,
     group,
     tags_of,
 )
 from lucos.cli.output.columns import NODE_COLUMNS, VE_COLUMNS, disks_copied
 from lucos.cli.output.other_sites import LAST_SEEN, rows_of_other_sites
-from lucos.cli.output.render import say, show, show_rows, warn
+from lucos.cli.output.render import say, warn
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, LucError, OperationFailed
 from lucos.common.plain import one_line
 from lucos.model.rules.script import RulesChange
@@ -57,91 +55,81 @@ Ve = Annotated[str, typer.Argument(help="The VE.")]
 Node = Annotated[str, typer.Argument(help="The host.")]
 
 
-@node.command("ls", epilog=examples("luc host ls", "luc host ls --format yaml"))
-def node_ls(local: Local = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(node, "luc host ls", "luc host ls --format yaml", name="ls")
+def node_ls(cli: Cli, local: Local = False) -> None:
     """List hosts: their state, their load, and what is wrong."""
-    rows = Client(socket).call(requests.Nodes(), on_event=warn)
+    rows = cli.call(requests.Nodes(), on_event=warn)
     if not local:
-        others = rows_of_other_sites(Client(socket), requests.SiteNodes(), warn)
+        others = rows_of_other_sites(cli.client, requests.SiteNodes(), warn)
         rows.extend(others)
-    show_rows(rows, (*NODE_COLUMNS, LAST_SEEN), output, empty="no host")
+    cli.show_rows(rows, (*NODE_COLUMNS, LAST_SEEN), empty="no host")
 
 
-@node.command("show", epilog=examples("luc host show h2"))
-def host_show(name: Node, output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(node, "luc host show h2", name="show")
+def host_show(cli: Cli, name: Node) -> None:
     """Show the details of a host, and its VMs."""
-    show_info("host", name, output, socket)
+    show_info(cli, "host", name)
 
 
-@ve.command("ls", epilog=examples("luc ve ls", "luc ve ls --tag prod"))
-def ve_ls(
-    tag: Tagged = None, local: Local = False, output: Output = Format.TABLE, socket: Socket = ""
-) -> None:
+@command(ve, "luc ve ls", "luc ve ls --tag prod", name="ls")
+def ve_ls(cli: Cli, tag: Tagged = None, local: Local = False) -> None:
     """List virtual environments, their running VMs, and the disk space of their stopped VMs."""
-    rows = Client(socket).call(requests.Ves(tags_of(tag)))
+    rows = cli.call(requests.Ves(tags_of(tag)))
     if not local:
-        others = rows_of_other_sites(Client(socket), requests.SiteVes(tags_of(tag)), warn)
+        others = rows_of_other_sites(cli.client, requests.SiteVes(tags_of(tag)), warn)
         rows.extend(others)
-    show_rows(rows, (*VE_COLUMNS, LAST_SEEN), output, empty="no VE; luc run FILE starts one")
+    cli.show_rows(rows, (*VE_COLUMNS, LAST_SEEN), empty="no VE; luc run FILE starts one")
 
 
-@ve.command("show", epilog=examples("luc ve show shop"))
-def ve_show(name: Ve, output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(ve, "luc ve show shop", name="show")
+def ve_show(cli: Cli, name: Ve) -> None:
     """Show the details of a VE, and its VMs."""
-    show_info("ve", name, output, socket)
+    show_info(cli, "ve", name)
 
 
-ve.command("create", epilog=examples("luc ve create shop.luc"))(run)
+command(ve, "luc ve create shop.luc", name="create")(run)
 
 
-@ve.command("rm", epilog=examples("luc ve rm shop"))
-def ve_rm(name: Ve, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(ve, "luc ve rm shop", name="rm")
+def ve_rm(cli: Cli, name: Ve, yes: Yes = False) -> None:
     """Delete a VE with its disks and checkpoints. luc rm has more options."""
-    rm(find_info("ve", name, socket).name, yes=yes, output=output, socket=socket)
+    rm(cli, Selection(find_info(cli, "ve", name).name), yes=yes)
 
 
-@ve.command("tag", epilog=examples("luc ve tag shop prod team=web", "luc ve tag shop --remove prod"))
-def ve_tag(
-    name: Ve,
-    tags: AddedTags = None,
-    remove: RemovedTags = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
-) -> None:
+@command(ve, "luc ve tag shop prod team=web", "luc ve tag shop --remove prod", name="tag")
+def ve_tag(cli: Cli, name: Ve, tags: AddedTags = None, remove: RemovedTags = None) -> None:
     """Add or remove tags of a VE. With --tag, commands such as luc ps and luc stop select by them."""
-    outcome = act(requests.TagVe(name, tags_of(tags), tags_of(remove)), f"tagging {name}", False, socket)
-    show(outcome, output, lambda: [f"{outcome.vm} {outcome.note}"])
+    outcome = cli.act(requests.TagVe(name, tags_of(tags), tags_of(remove)), f"tagging {name}")
+    cli.show(outcome, lambda: [f"{outcome.vm} {outcome.note}"])
 
 
-@node.command("tag", epilog=examples("luc host tag h2 gpu rack=r1", "luc host tag h2 --remove gpu"))
+@command(node, "luc host tag h2 gpu rack=r1", "luc host tag h2 --remove gpu", name="tag")
 def node_tag(
+    cli: Cli,
     name: Node,
     tags: AddedTags = None,
     remove: RemovedTags = None,
     yes: Yes = False,
     dry_run: DryRun = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Add or remove tags of a host, after showing the plan. In rules, $tag.gpu is the hosts tagged gpu."""
     change = RulesChange(host=name.lower(), add=tags_of(tags), remove=tags_of(remove))
-    change_rules(change, yes, dry_run, False, output, socket)
+    change_rules(cli, change, yes, dry_run, False)
 
 
-@node.command(epilog=examples("luc host drain h2", "luc host drain h2 --timeout 120 --watch"))
+@command(node, "luc host drain h2", "luc host drain h2 --timeout 120 --watch")
 def drain(
+    cli: Cli,
     name: Node,
-    wait: Annotated[bool, typer.Option(help="Wait until no VMs or disks are left on the host.")] = True,
+    wait: Annotated[bool, "Wait until no VMs or disks are left on the host."] = True,
     restart_vms: RestartVms = False,
     timeout_s: WaitS = None,
     watch: Watch = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Live-migrate all VMs off a host, and place no new VMs on it."""
     request = requests.Drain(name, wait, timeout_s, restart_vms)
-    report = act(request, f"draining {name}", watch, socket)
-    show(report, output, lambda: _drain_lines(report, waited=wait))
+    report = cli.act(request, f"draining {name}", watch)
+    cli.show(report, lambda: _drain_lines(report, waited=wait))
     if report.stuck:
         raise OperationFailed(
             f"could not leave {report.node}: {', '.join(report.stuck)}",
@@ -161,53 +149,46 @@ def _drain_lines(report: DrainReport, *, waited: bool) -> list[str]:
     return lines or [f"{report.node} is draining"]
 
 
-@node.command(epilog=examples("luc host undrain h2"))
-def undrain(name: Node, socket: Socket = "") -> None:
+@command(node, "luc host undrain h2")
+def undrain(cli: PlainCli, name: Node) -> None:
     """Let a drained host take VMs again."""
-    Client(socket).call(requests.Undrain(name))
+    cli.call(requests.Undrain(name))
     print(f"{name} takes VMs again")
 
 
-@node.command(epilog=examples("luc host reboot h2", "luc host reboot h1 --downtime --yes"))
+@command(node, "luc host reboot h2", "luc host reboot h1 --downtime --yes")
 def reboot(
+    cli: PlainCli,
     name: Node,
-    downtime: Annotated[
-        bool, typer.Option("--downtime", help="Reboot even if VMs or the registry must wait for the host.")
-    ] = False,
+    downtime: Annotated[bool, "Reboot even if VMs or the registry must wait for the host."] = False,
     restart_vms: RestartVms = False,
     ignore: Annotated[
         list[str] | None, typer.Option(metavar="CHECK", help="A check of luc doctor that may fail.")
     ] = None,
     yes: Yes = False,
-    socket: Socket = "",
 ) -> None:
     """Drain a host, reboot it, and let it take VMs again once it is healthy."""
-    client = Client(socket)
     request = partial(requests.RestartHost, name, tuple(ignore or ()), downtime, restart_vms=restart_vms)
-    say(one_line(client.call(request(dry_run=True))))
+    say(one_line(cli.call(request(dry_run=True))))
     confirm(f"reboot {name}?", yes)
-    print(one_line(act(request(), f"rebooting {name}", True, socket)))
+    print(one_line(cli.act(request(), f"rebooting {name}", watch=True)))
 
 
-@node.command(
-    epilog=examples(
-        "luc host readdress 192.0.2.7", "luc host readdress h1=192.0.2.7 h2=192.0.2.8 h3=192.0.2.9"
-    )
-)
+@command(node, "luc host readdress 192.0.2.7", "luc host readdress h1=192.0.2.7 h2=192.0.2.8 h3=192.0.2.9")
 def readdress(
     addresses: Annotated[
         list[str] | None,
         typer.Argument(help="This host's new IP address, or HOST=ADDRESS for each renumbered host."),
     ] = None,
     migration_address: Annotated[
-        str | None, typer.Option(help='The new address for incoming migrations; "" for the main address.')
+        str | None, 'The new address for incoming migrations; "" for the main address.'
     ] = None,
     storage_address: Annotated[
-        str | None, typer.Option(help='The new address for disks and images; "" for the main address.')
+        str | None, 'The new address for disks and images; "" for the main address.'
     ] = None,
-    cancel: Annotated[bool, typer.Option("--cancel", help="Withdraw a change that still waits.")] = False,
+    cancel: Annotated[bool, "Withdraw a change that still waits."] = False,
     yes: Yes = False,
-    config: Annotated[Path, typer.Option(help="The configuration of this host.")] = CONFIG,
+    config: Annotated[Path, "The configuration of this host."] = CONFIG,
 ) -> None:
     """Change this host's IP address in the cluster, before or after its network settings have changed.
 
@@ -223,10 +204,10 @@ def readdress(
         print(admin.cancel_readdress(config))
 
 
-@node.command("stop-agent", epilog=examples("luc host stop-agent --yes --socket /run/luc/agent.sock"))
-def leave(yes: Yes = False, socket: Socket = "") -> None:
+@command(node, "luc host stop-agent --yes --socket /run/luc/agent.sock", name="stop-agent")
+def leave(cli: PlainCli, yes: Yes = False) -> None:
     """Stop the agent. To remove its host from the cluster, use luc cluster leave."""
-    client = Client(socket)
+    client = cli.client
     confirm(f"take the host of {client.path} out of the cluster?", yes)
     client.call(requests.Leave())
     print("the host left")
@@ -242,22 +223,22 @@ def print_losses(client: Client, node: str, fate: str) -> bool:
     return bool(losses)
 
 
-@node.command("rm", epilog=examples("luc host rm h3 --yes"))
-def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
+@command(node, "luc host rm h3 --yes", name="rm")
+def remove(cli: PlainCli, name: Node, yes: Yes = False) -> None:
     """Remove a permanently lost host, and rotate all keys. If the host returns, it must join again."""
-    lost = print_losses(Client(socket), name, "goes with it, unless it joins again with its disks")
-    announce_ca_rotation(Client(socket))
+    lost = print_losses(cli.client, name, "goes with it, unless it joins again with its disks")
+    announce_ca_rotation(cli.client)
     confirm(
         f"is {name} permanently off{', and is that given up' if lost else ''}? all hosts then forget it", yes
     )
     # Another host may first have to replace it as a voter.
-    Client(socket).call(requests.Remove(name))
+    cli.call(requests.Remove(name))
     print(f"{name} is out of the cluster", flush=True)
     try:
-        if follow_change(Client(socket)):
+        if follow_change(cli.client):
             print(f"all keys have changed: {name} can no longer connect to the cluster as a host", flush=True)
-            print_client_steps(Client(socket))
+            print_client_steps(cli.client)
     except LucError as error:
         say(f"warning: {error.message}" + (f"\nhint: {error.hint}" if error.hint else ""))
     finally:
-        print_exposed_secrets(Client(socket), name)
+        print_exposed_secrets(cli.client, name)

@@ -9,12 +9,11 @@ import typer
 
 from lucos.api import requests
 from lucos.api.auth.sessions import OidcSettings
-from lucos.api.client import Client
 from lucos.api.web import ROLES, Role, role_name
 from lucos.cli.commands.hosts.alert import read_secret
-from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Output, Socket, examples, group
-from lucos.cli.output.render import show
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import group
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError
 from lucos.common.plain import listed, one_line
 from lucos.common.texts import read_text
@@ -23,19 +22,17 @@ _EXAMPLE = "luc web oidc enable https://id.example.org --client-id luc --group a
 oidc = group("Single sign-on to the web UI with OpenID Connect.", _EXAMPLE)
 
 
-@oidc.command(epilog=examples(_EXAMPLE))
+@command(oidc, _EXAMPLE)
 def enable(
-    issuer: Annotated[str, typer.Argument(help="The provider's exact issuer URL.")],
+    cli: PlainCli,
+    issuer: Annotated[str, "The provider's exact issuer URL."],
     client_id: Annotated[str, typer.Option(help="This cluster's client ID at the provider.")],
     groups: Annotated[list[str], typer.Option("--group", help="GROUP=ROLE. May be repeated.")],
-    groups_claim: Annotated[str, typer.Option(help="The claim that lists a user's groups.")] = "groups",
-    scope: Annotated[
-        list[str] | None, typer.Option(help="A scope besides openid and profile. May be repeated.")
-    ] = None,
-    public: Annotated[bool, typer.Option("--public", help="The client has no secret.")] = False,
-    secret_file: Annotated[Path | None, typer.Option(help="A file with the client's secret.")] = None,
-    ca_file: Annotated[Path | None, typer.Option(help="The CA of the provider's certificate.")] = None,
-    socket: Socket = "",
+    groups_claim: Annotated[str, "The claim that lists a user's groups."] = "groups",
+    scope: Annotated[list[str] | None, "A scope besides openid and profile. May be repeated."] = None,
+    public: Annotated[bool, "The client has no secret."] = False,
+    secret_file: Annotated[Path | None, "A file with the client's secret."] = None,
+    ca_file: Annotated[Path | None, "The CA of the provider's certificate."] = None,
 ) -> None:
     """Let members of the groups log in. Prompts for the client secret. Replaces all earlier settings."""
     roles, ca = _roles(groups), read_text(ca_file) if ca_file else ""
@@ -45,22 +42,22 @@ def enable(
     request = requests.EnableOidc(
         issuer, client_id, roles, secret, groups_claim, ("profile", *(scope or ())), ca
     )
-    print(*_lines(act(request, "asking the provider", False, socket), socket), sep="\n")
+    print(*_lines(cli, cli.act(request, "asking the provider")), sep="\n")
 
 
-@oidc.command(epilog=examples("luc web oidc disable"))
-def disable(socket: Socket = "") -> None:
+@command(oidc, "luc web oidc disable")
+def disable(cli: PlainCli) -> None:
     """Remove the provider, and end its users' sessions. The users keep their VEs and tokens."""
-    Client(socket).call(requests.DisableOidc())
+    cli.call(requests.DisableOidc())
     print("OpenID Connect is disabled")
 
 
-@oidc.command("show", epilog=examples("luc web oidc show"))
-def show_provider(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(oidc, "luc web oidc show", name="show")
+def show_provider(cli: Cli) -> None:
     """Show the provider, the roles of its groups, and the redirect URIs that it must allow."""
-    settings = Client(socket).call(requests.ShowOidc())
+    settings = cli.call(requests.ShowOidc())
     disabled = ["OpenID Connect is disabled; luc web oidc enable names a provider"]
-    show(settings, output, lambda: _lines(settings, socket) if settings else disabled)
+    cli.show(settings, lambda: _lines(cli, settings) if settings else disabled)
 
 
 def _roles(groups: list[str]) -> dict[str, Role]:
@@ -75,8 +72,8 @@ def _roles(groups: list[str]) -> dict[str, Role]:
     return roles
 
 
-def _lines(settings: OidcSettings, socket: str) -> list[str]:
-    uris = [f"{host.url.removesuffix(':443')}/" for host in Client(socket).call(requests.WebHosts())]
+def _lines(cli: PlainCli, settings: OidcSettings) -> list[str]:
+    uris = [f"{host.url.removesuffix(':443')}/" for host in cli.call(requests.WebHosts())]
     lines = [
         f"provider: {settings.issuer}",
         f"client: {settings.client_id}",

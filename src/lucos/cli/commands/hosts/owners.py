@@ -8,13 +8,14 @@ from typing import Annotated, Literal
 
 import typer
 
-from lucos.api import Client, requests
+from lucos.api import requests
 from lucos.api.web import NAME_PATTERN
 from lucos.cli.commands.vms.device_options import device_counts, device_option
-from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Local, Output, Socket, examples, group, memory_option
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import Local, group, memory_option
 from lucos.cli.output.columns import GROUP_COLUMNS
-from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, warn
+from lucos.cli.output.render import Column, rows_for_people, say, warn
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError
 from lucos.common.plain import one_line
 from lucos.model.ve.owners import QuotaRow
@@ -29,36 +30,34 @@ _MEMBER = "A user, or token:NAME. May be repeated."
 _OIDC = "A group of the OIDC provider, whose users are members. May be repeated."
 
 
-@groups.command("add", epilog=examples("luc group add web --member anna --oidc-group web-team"))
+@command(groups, "luc group add web --member anna --oidc-group web-team", name="add")
 def add_group(
-    name: Annotated[str, typer.Argument(help="The new group.")],
-    member: Annotated[list[str] | None, typer.Option(help=_MEMBER)] = None,
-    oidc_group: Annotated[list[str] | None, typer.Option(help=_OIDC)] = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    cli: Cli,
+    name: Annotated[str, "The new group."],
+    member: Annotated[list[str] | None, _MEMBER] = None,
+    oidc_group: Annotated[list[str] | None, _OIDC] = None,
 ) -> None:
     """Add a group. Its members share all that the owner group:NAME has."""
     if not re.match(NAME_PATTERN, name):
         hint = "use up to 32 lower-case letters, digits, dots and hyphens"
         raise InputError(f"{name!r} cannot be the name of a group", hint=hint)
-    row = act(requests.AddGroup(name, _given(member), _given(oidc_group)), f"adding {name}", False, socket)
-    show(row, output, lambda: rows_for_people([row], GROUP_COLUMNS))
+    row = cli.act(requests.AddGroup(name, _given(member), _given(oidc_group)), f"adding {name}")
+    cli.show(row, lambda: rows_for_people([row], GROUP_COLUMNS))
     say(f"the group needs a quota: luc quota set group:{name}")
 
 
-@groups.command("set", epilog=examples("luc group set web --add bob --remove anna"))
+@command(groups, "luc group set web --add bob --remove anna", name="set")
 def set_group(
-    name: Annotated[str, typer.Argument(help="The group.")],
-    add: Annotated[list[str] | None, typer.Option(help=_MEMBER)] = None,
-    remove: Annotated[list[str] | None, typer.Option(help="A member. May be repeated.")] = None,
-    oidc_group: Annotated[list[str] | None, typer.Option(help=f'{_OIDC} Replaces all; "" for none.')] = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    cli: Cli,
+    name: Annotated[str, "The group."],
+    add: Annotated[list[str] | None, _MEMBER] = None,
+    remove: Annotated[list[str] | None, "A member. May be repeated."] = None,
+    oidc_group: Annotated[list[str] | None, f'{_OIDC} Replaces all; "" for none.'] = None,
 ) -> None:
     """Change the members of a group. A removed member loses access at once."""
     request = requests.SetGroup(name, _given(add), _given(remove), _given(oidc_group) if oidc_group else None)
-    row = act(request, f"changing {name}", False, socket)
-    show(row, output, lambda: rows_for_people([row], GROUP_COLUMNS))
+    row = cli.act(request, f"changing {name}")
+    cli.show(row, lambda: rows_for_people([row], GROUP_COLUMNS))
 
 
 def _given(values: list[str] | None) -> tuple[str, ...]:
@@ -115,11 +114,11 @@ _USAGE = (
 )
 
 
-@quota.command("ls", epilog=examples("luc quota ls"))
-def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(quota, "luc quota ls")
+def ls(cli: Cli) -> None:
     """List each owner's usage and limits."""
-    rows = act(requests.Quotas(), "counting", False, socket)
-    show(rows, output, lambda: _quota_lines(rows) if rows else ["no quota; luc quota set OWNER gives one"])
+    rows = cli.act(requests.Quotas(), "counting")
+    cli.show(rows, lambda: _quota_lines(rows) if rows else ["no quota; luc quota set OWNER gives one"])
 
 
 def _quota_lines(rows: list[QuotaRow]) -> list[str]:
@@ -137,24 +136,17 @@ def _weight(text: str) -> tuple[str, int]:
     return found[1], int(found[2] or 1)
 
 
-@quota.command("set", epilog=examples("luc quota set anna --cpus 8 --memory 16384 --disk-gib 200 --uplink"))
+@command(quota, "luc quota set anna --cpus 8 --memory 16384 --disk-gib 200 --uplink", name="set")
 def set_quota(
-    owner: Annotated[str, typer.Argument(help="A user, group:NAME or token:NAME.")],
+    cli: PlainCli,
+    owner: Annotated[str, "A user, group:NAME or token:NAME."],
     cpus: Annotated[int | None, typer.Option(min=-1, help="Total vCPUs; -1 for no limit.")] = None,
     memory_mib: Annotated[int | None, memory_option("Total memory; -1 for no limit.", -1)] = None,
     disk_gib: Annotated[int | None, typer.Option(min=-1, help="Disks and images; -1 for no limit.")] = None,
-    lan: Annotated[
-        list[str] | None, typer.Option(help='A LAN to join; "" for none. May be repeated.')
-    ] = None,
-    port: Annotated[
-        list[str] | None, typer.Option(help='Ports to publish, as 8000-8099; "" for none. May be repeated.')
-    ] = None,
-    uplink: Annotated[
-        bool | None, typer.Option(help="Let the owner's VMs reach the networks that hosts reach.")
-    ] = None,
-    inherit: Annotated[
-        bool, typer.Option("--inherit", help="Take over the resources recorded under this owner.")
-    ] = False,
+    lan: Annotated[list[str] | None, 'A LAN to join; "" for none. May be repeated.'] = None,
+    port: Annotated[list[str] | None, 'Ports to publish, as 8000-8099; "" for none. May be repeated.'] = None,
+    uplink: Annotated[bool | None, "Let the owner's VMs reach the networks that hosts reach."] = None,
+    inherit: Annotated[bool, "Take over the resources recorded under this owner."] = False,
     share: Annotated[
         list[str] | None,
         typer.Option(
@@ -165,15 +157,11 @@ def set_quota(
     backups: Annotated[
         int | None, typer.Option(min=0, max=10_000, help="Backups to keep on each target; 0 for no access.")
     ] = None,
-    backup_target: Annotated[
-        list[str] | None, typer.Option(help='A backup target to use; "" for all. May be repeated.')
-    ] = None,
+    backup_target: Annotated[list[str] | None, 'A backup target to use; "" for all. May be repeated.'] = None,
     pool: Annotated[
-        list[str] | None,
-        typer.Option(help='A storage pool to use, or POOL=GIB with a limit; "" for none. May be repeated.'),
+        list[str] | None, 'A storage pool to use, or POOL=GIB with a limit; "" for none. May be repeated.'
     ] = None,
     device: Annotated[list[str] | None, device_option("A limit for a device class; 0 for none.")] = None,
-    socket: Socket = "",
 ) -> None:
     """Set or change an owner's quota. Omitted limits are unchanged."""
     lans, ports, targets, pools = (
@@ -198,40 +186,36 @@ def set_quota(
         pool_gib,
         device_counts(device),
     )
-    act(request, "setting the quota", False, socket)
+    cli.act(request, "setting the quota")
     say("the quota is set; luc quota ls shows it")
 
 
-@app.command(epilog=examples("luc give shop anna", "luc give data anna --kind disk"))
+@command(app, "luc give shop anna", "luc give data anna --kind disk")
 def give(
-    name: Annotated[str, typer.Argument(help="A VE, or a data disk.")],
-    owner: Annotated[str, typer.Argument(help="A user, group:NAME, token:NAME, or root.")],
-    kind: Annotated[Literal["ve", "disk"], typer.Option(help="Whether NAME is a VE or a data disk.")] = "ve",
-    inherit: Annotated[
-        bool, typer.Option("--inherit", help="Also transfer deleted disks of that name.")
-    ] = False,
-    socket: Socket = "",
+    cli: PlainCli,
+    name: Annotated[str, "A VE, or a data disk."],
+    owner: Annotated[str, "A user, group:NAME, token:NAME, or root."],
+    kind: Annotated[Literal["ve", "disk"], "Whether NAME is a VE or a data disk."] = "ve",
+    inherit: Annotated[bool, "Also transfer deleted disks of that name."] = False,
 ) -> None:
     """Transfer a VE to another owner, with its disks and checkpoints."""
-    act(requests.Give(name, owner, kind, inherit), f"giving {name}", False, socket)
+    cli.act(requests.Give(name, owner, kind, inherit), f"giving {name}")
     say(f"{name} belongs to {owner.lower()} now")
 
 
-@app.command(epilog=examples("luc usage", "luc usage --month 2026-01 --csv"))
+@command(app, "luc usage", "luc usage --month 2026-01 --csv")
 def usage(
-    month: Annotated[str, typer.Option(help="Only this month, as 2026-01.", show_default=False)] = "",
-    owner: Annotated[str, typer.Option(help="Only this owner.", show_default=False)] = "",
-    csv: Annotated[bool, typer.Option("--csv", help="Print CSV, for a spreadsheet.")] = False,
+    cli: Cli,
+    month: Annotated[str, "Only this month, as 2026-01."] = "",
+    owner: Annotated[str, "Only this owner."] = "",
+    csv: Annotated[bool, "Print CSV, for a spreadsheet."] = False,
     local: Local = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Show the hours that VMs have run, by month, owner and VE."""
-    client = Client(socket)
-    local = local or bool(client.site)
+    local = local or bool(cli.client.site)
     if csv:
-        sys.stdout.write(client.call(requests.UsageCsv(month, owner, local)))
+        sys.stdout.write(cli.call(requests.UsageCsv(month, owner, local)))
         return
-    rows = client.call(requests.Usage(month, owner, local), on_event=warn)
+    rows = cli.call(requests.Usage(month, owner, local), on_event=warn)
     columns = (*_USAGE, _DEVICE_HOURS) if any(row.device_hours for row in rows) else _USAGE
-    show_rows(rows, columns, output, empty="no hours; they are counted after luc web enable")
+    cli.show_rows(rows, columns, empty="no hours; they are counted after luc web enable")

@@ -8,18 +8,17 @@ from typing import Annotated
 import typer
 
 from lucos.agent import admin
-from lucos.cli.options import CONFIG, Yes, confirm, examples
+from lucos.cli.options import CONFIG, Yes, confirm
+from lucos.cli.signatures import command
 
 app = typer.Typer()
 
 
-@app.command(epilog=examples("luc cluster recover", "luc cluster recover --yes"))
+@command(app, "luc cluster recover", "luc cluster recover --yes")
 def recover(
     yes: Yes = False,
-    config: Annotated[Path, typer.Option(help="The configuration of this host.")] = CONFIG,
-    witness_retired: Annotated[
-        bool, typer.Option("--witness-retired", help="The witness has left the cluster, or was erased.")
-    ] = False,
+    config: Annotated[Path, "The configuration of this host."] = CONFIG,
+    witness_retired: Annotated[bool, "The witness has left the cluster, or was erased."] = False,
 ) -> None:
     """Make this host the registry's only voter, after a permanent loss of quorum.
 

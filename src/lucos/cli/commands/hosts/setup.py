@@ -16,9 +16,11 @@ from lucos.api.client import Client, find_login
 from lucos.cli.backup_access import KeyFile, access_to
 from lucos.cli.commands.hosts import recover, upgrade
 from lucos.cli.commands.hosts.driver import Driver, Program
-from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples, group
+from lucos.cli.invocation import Cli
+from lucos.cli.options import CONFIG, DIRECTORY, Yes, confirm, group
 from lucos.cli.output.columns import moment
-from lucos.cli.output.render import say, show
+from lucos.cli.output.render import say
+from lucos.cli.signatures import OptionGroup, command
 from lucos.common.errors import InputError, LucError, Refused
 from lucos.common.plain import listed, one_line, plain
 
@@ -49,33 +51,46 @@ Lan = Annotated[
 ]
 
 
-@app.command(epilog=examples("luc agent --config /etc/luc/agent.toml"))
-def agent(
-    config: Annotated[Path, typer.Option(help="The configuration that luc cluster create wrote.")] = CONFIG,
-) -> None:
+class _Host(OptionGroup):
+    def __init__(
+        self,
+        node: Node = "",
+        listen: Listen = "",
+        site: Site = "",
+        migration_address: MigrationAddress = "",
+        storage_address: StorageAddress = "",
+        lan: Lan = None,
+        driver: Driver = "",
+        program: Program = "",
+    ) -> None:
+        self.options = admin.HostOptions(
+            node=node,
+            listen=listen,
+            site=site,
+            migration_address=migration_address,
+            storage_address=storage_address,
+            lans=tuple(lan or ()),
+            driver=driver,
+            program=program,
+        )
+
+
+@command(app, "luc agent --config /etc/luc/agent.toml")
+def agent(config: Annotated[Path, "The configuration that luc cluster create wrote."] = CONFIG) -> None:
     """Run this host's agent until SIGTERM or ctrl-C."""
     admin.run_agent(config)
 
 
-@cluster.command(
-    "create",
-    epilog=examples(
-        "luc cluster create",
-        "luc cluster create --site paris --listen 192.0.2.1 --migration-address 198.51.100.1",
-    ),
+@command(
+    cluster,
+    "luc cluster create",
+    "luc cluster create --site paris --listen 192.0.2.1 --migration-address 198.51.100.1",
+    name="create",
 )
 def init(
-    node: Node = "",
-    listen: Listen = "",
-    site: Site = "",
-    migration_address: MigrationAddress = "",
-    storage_address: StorageAddress = "",
-    lan: Lan = None,
-    driver: Driver = "",
-    program: Program = "",
+    host: _Host,
     seed: Annotated[
-        list[str] | None,
-        typer.Option(help="ADDRESS:PORT of a member, for a host that has copies of ca.* and keyring."),
+        list[str] | None, "ADDRESS:PORT of a member, for a host that has copies of ca.* and keyring."
     ] = None,
     directory: Annotated[
         Path | None, typer.Option(help="Only write the files, into this folder.", show_default=str(DIRECTORY))
@@ -92,7 +107,7 @@ def init(
     On a host that is already a member, it only prints the join command again. Without systemd, or with --seed
     or --directory, it only writes keys and configuration.
     """
-    options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
+    options = host.options
     if (backup or key_file) and not from_backup:
         raise InputError("--backup and --key-file go with --from-backup", hint="add --from-backup ADDRESS")
     if from_backup and (seed or directory or not admin.has_systemd()):
@@ -113,37 +128,22 @@ def init(
         print(f"to add another host: {error.hint}")
 
 
-@cluster.command(
-    "join",
-    epilog=examples(
-        "luc cluster join 192.0.2.1 TOKEN",
-        "luc cluster join h1:7410 TOKEN --site paris --lan office=eth1",
-        "luc cluster join 192.0.2.1 TOKEN --site lyon --autonomous",
-    ),
+@command(
+    cluster,
+    "luc cluster join 192.0.2.1 TOKEN",
+    "luc cluster join h1:7410 TOKEN --site paris --lan office=eth1",
+    "luc cluster join 192.0.2.1 TOKEN --site lyon --autonomous",
 )
 def join(
-    address: Annotated[str, typer.Argument(help="The host that printed this line, with :PORT if not 7410.")],
-    token: Annotated[str, typer.Argument(help="The join token.")],
-    node: Node = "",
-    listen: Listen = "",
-    site: Site = "",
-    migration_address: MigrationAddress = "",
-    storage_address: StorageAddress = "",
-    lan: Lan = None,
-    driver: Driver = "",
-    program: Program = "",
-    nat: Annotated[
-        bool, typer.Option("--nat", help="This host is behind NAT: the host at ADDRESS relays for it.")
-    ] = False,
-    witness: Annotated[
-        bool, typer.Option("--witness", help="Only vote in the registry: no VMs, images or CA key.")
-    ] = False,
-    autonomous: Annotated[
-        bool, typer.Option("--autonomous", help="Start a new --site that keeps working without its uplink.")
-    ] = False,
+    address: Annotated[str, "The host that printed this line, with :PORT if not 7410."],
+    token: Annotated[str, "The join token."],
+    host: _Host,
+    nat: Annotated[bool, "This host is behind NAT: the host at ADDRESS relays for it."] = False,
+    witness: Annotated[bool, "Only vote in the registry: no VMs, images or CA key."] = False,
+    autonomous: Annotated[bool, "Start a new --site that keeps working without its uplink."] = False,
 ) -> None:
     """Join this host to a cluster. luc cluster invite on another host prints the full command."""
-    options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
+    options, site = host.options, host.options["site"]
     if autonomous and witness:
         hint = "join the site's first host with --autonomous, then invite the witness from that host"
         raise InputError("a witness cannot start an autonomous site", hint=hint)
@@ -181,27 +181,20 @@ def _explain_site(site: str) -> None:
             say("a new site that joins with --autonomous works alone; failover stays in that site")
 
 
-@cluster.command("invite", epilog=examples("luc cluster invite"))
-def invite(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(cluster, "luc cluster invite")
+def invite(cli: Cli) -> None:
     """Print the join command for new hosts. Its token is valid for an hour."""
-    if not (socket or os.environ.get("LUC_SOCKET") or find_login()):
+    if not (cli.socket or os.environ.get("LUC_SOCKET") or find_login()):
         admin.share(DIRECTORY, say)
-    invitation = _invite(socket)
-    show(invitation, output, lambda: [_line(invitation)])
+    invitation = _invite(cli.socket)
+    cli.show(invitation, lambda: [_line(invitation)])
 
 
-@cluster.command("leave", epilog=examples("luc cluster leave", "luc cluster leave --yes --images"))
+@command(cluster, "luc cluster leave", "luc cluster leave --yes --images")
 def leave(
     yes: Yes = False,
-    images: Annotated[
-        bool, typer.Option("--images", help="Delete the images that this host keeps, too.")
-    ] = False,
-    force: Annotated[
-        bool,
-        typer.Option(
-            "--force", help="Leave even if the cluster is unreachable, or needs this host's images."
-        ),
-    ] = False,
+    images: Annotated[bool, "Delete the images that this host keeps, too."] = False,
+    force: Annotated[bool, "Leave even if the cluster is unreachable, or needs this host's images."] = False,
 ) -> None:
     """Remove this host from its cluster: stop its services, delete its keys.
 
@@ -235,28 +228,6 @@ def _init_from_backup(address: str, backup: str, key_file: Path | None, options:
     if ves:
         print(one_line(f"it had the VEs {listed(ves, 50)}; luc backup restore VE brings each back"))
     return socket
-
-
-def _options(
-    node: str,
-    listen: str,
-    site: str,
-    migration: str,
-    storage: str,
-    lans: list[str] | None,
-    driver: str,
-    program: str,
-) -> admin.HostOptions:
-    return admin.HostOptions(
-        node=node,
-        listen=listen,
-        site=site,
-        migration_address=migration,
-        storage_address=storage,
-        lans=tuple(lans or ()),
-        driver=driver,
-        program=program,
-    )
 
 
 def _invite(socket: str) -> Invitation:

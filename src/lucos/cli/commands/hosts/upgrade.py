@@ -9,25 +9,23 @@ import typer
 
 from lucos.agent import admin
 from lucos.cli.commands.vms.device_options import RestartVms
-from lucos.cli.options import Socket, examples
+from lucos.cli.options import Socket
 from lucos.cli.output.render import say
+from lucos.cli.signatures import command
 from lucos.common.plain import one_line
 
 app = typer.Typer()
 
 
-@app.command(
-    epilog=examples(
-        "luc cluster upgrade ./luc_*.deb",
-        "luc cluster upgrade luc.deb --reboot",
-        "luc cluster upgrade luc.deb --ignore clock",
-    )
+@command(
+    app,
+    "luc cluster upgrade ./luc_*.deb",
+    "luc cluster upgrade luc.deb --reboot",
+    "luc cluster upgrade luc.deb --ignore clock",
 )
 def upgrade(
-    file: Annotated[
-        list[Path], typer.Argument(help="The .deb package of LUC OS. Of several, the newest is used.")
-    ],
-    reboot: Annotated[bool, typer.Option("--reboot", help="Afterwards drain and reboot each host.")] = False,
+    file: Annotated[list[Path], "The .deb package of LUC OS. Of several, the newest is used."],
+    reboot: Annotated[bool, "Afterwards drain and reboot each host."] = False,
     restart_vms: RestartVms = False,
     ignore: Annotated[
         list[str] | None,

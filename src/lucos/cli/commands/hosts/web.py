@@ -15,11 +15,12 @@ from lucos.api.client import Client
 from lucos.api.web import INSTALL_UI, NAME_PATTERN, WEB_PORT, Role, WebHost, WebState, role_name
 from lucos.cli.commands.hosts.logins import set_password
 from lucos.cli.commands.hosts.oidc import oidc
-from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.commands.vms.status import duration_s
-from lucos.cli.options import Format, Output, Socket, examples, group, role_of
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import Format, group, role_of
 from lucos.cli.output.columns import moment
-from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, warn
+from lucos.cli.output.render import Column, rows_for_people, say, show, warn
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, OperationFailed
 from lucos.common.plain import listed, one_line
 
@@ -64,46 +65,37 @@ _AUDIT = (
 )
 
 
-@web.command(
-    epilog=examples("luc web enable", "luc web enable --certificate /etc/ssl/luc.pem --key /etc/ssl/luc.key")
-)
+@command(web, "luc web enable", "luc web enable --certificate /etc/ssl/luc.pem --key /etc/ssl/luc.key")
 def enable(
+    cli: PlainCli,
     port: Annotated[int, typer.Option(min=1, max=65535, help="The TCP port.")] = WEB_PORT,
-    all_addresses: Annotated[
-        bool, typer.Option("--all-addresses", help="Listen on all addresses, not only the cluster address.")
-    ] = False,
-    certificate: Annotated[str, typer.Option(help="A PEM file that each host has at this path.")] = "",
-    key: Annotated[str, typer.Option(help="The PEM file of that certificate's key.")] = "",
+    all_addresses: Annotated[bool, "Listen on all addresses, not only the cluster address."] = False,
+    certificate: Annotated[str, "A PEM file that each host has at this path."] = "",
+    key: Annotated[str, "The PEM file of that certificate's key."] = "",
     domain: Annotated[
         str,
         typer.Option(help="Browsers reach each host at HOST.DOMAIN.", show_default="as in the certificate"),
     ] = "",
-    socket: Socket = "",
 ) -> None:
     """Serve the web UI and the HTTPS API on all hosts. Replaces all earlier settings.
 
     If the cluster has no user or no token yet, the command creates and prints one.
     """
     certificate, key = (path and os.path.abspath(path) for path in (certificate, key))
-    state = act(
-        requests.EnableWeb(port, all_addresses, certificate, key, domain),
-        "starting the servers",
-        False,
-        socket,
-    )
+    state = cli.act(requests.EnableWeb(port, all_addresses, certificate, key, domain), "starting the servers")
     _show_state(state, Format.TABLE)
     url = next((host.url for host in state.hosts if host.url), "")
     ui_url = next((host.url for host in state.hosts if host.url and host.has_ui), "")
     if api_only := [host.node for host in state.hosts if not host.has_ui]:
         say(one_line(f"warning: the web UI's libraries are missing on {listed(api_only)}: {INSTALL_UI}"))
-    if ui_url and not Client(socket).call(requests.Users()):
-        _add_first_user(ui_url, Client(socket))
+    if ui_url and not cli.call(requests.Users()):
+        _add_first_user(ui_url, cli.client)
     elif ui_url:
         print(f"\nIn a browser, open {ui_url}. luc user password NAME gives a user a password.")
     if ui_url and not certificate:
         print(_TRUST)
-    if url and not Client(socket).call(requests.Tokens()):
-        made = Client(socket).call(requests.CreateToken(FIRST, Role.GOVERN, valid_s=FIRST_DAYS * 86_400.0))
+    if url and not cli.call(requests.Tokens()):
+        made = cli.call(requests.CreateToken(FIRST, Role.GOVERN, valid_s=FIRST_DAYS * 86_400.0))
         print(f"\nOn your own machine, type:  luc login {url}")
         print(f"and give it the token {FIRST}, which has admin rights for {FIRST_DAYS} days:\n{made.secret}")
     if lacking := [host.node for host in state.hosts if not host.url]:
@@ -121,25 +113,25 @@ def _add_first_user(url: str, client: Client) -> None:
     print(f"It is shown only now. luc user password {FIRST_USER} sets another.")
 
 
-@web.command(epilog=examples("luc web disable"))
-def disable(socket: Socket = "") -> None:
+@command(web, "luc web disable")
+def disable(cli: PlainCli) -> None:
     """Stop the web UI and the HTTPS API on all hosts. Tokens do not work while the API is disabled."""
-    state = act(requests.DisableWeb(), "stopping the servers", False, socket)
+    state = cli.act(requests.DisableWeb(), "stopping the servers")
     print("the HTTPS API is disabled")
     if silent := [host.node for host in state.hosts if host.trouble]:
         say(one_line(f"no answer from {listed(silent)}: a host closes its port when it reaches the registry"))
 
 
-@web.command("show", epilog=examples("luc web show"))
-def status(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(web, "luc web show", name="show")
+def status(cli: Cli) -> None:
     """Show where each host serves the HTTPS API, or why it does not."""
-    _show_state(Client(socket).call(requests.WebStatus(), on_event=warn), output)
+    _show_state(cli.call(requests.WebStatus(), on_event=warn), cli.output)
 
 
-@web.command(epilog=examples("luc web ca > luc-web-ca.pem"))
-def ca(socket: Socket = "") -> None:
+@command(web, "luc web ca > luc-web-ca.pem")
+def ca(cli: PlainCli) -> None:
     """Print the CA certificate for browsers. It is valid only for the current hosts."""
-    print(Client(socket).call(requests.WebCa(), on_event=warn), end="")
+    print(cli.call(requests.WebCa(), on_event=warn), end="")
 
 
 def _show_state(state: WebState, output: Format) -> None:
@@ -147,13 +139,10 @@ def _show_state(state: WebState, output: Format) -> None:
     show(state, output, lambda: rows_for_people(state.hosts, _HOSTS) if state.settings else disabled)
 
 
-@token.command(
-    epilog=examples(
-        "luc token create grafana --role viewer", "luc token create laptop --user anna --expires 30d"
-    )
-)
+@command(token, "luc token create grafana --role viewer", "luc token create laptop --user anna --expires 30d")
 def create(
-    name: Annotated[str, typer.Argument(help="Up to 32 lower-case letters, digits, dots and hyphens.")],
+    cli: Cli,
+    name: Annotated[str, "Up to 32 lower-case letters, digits, dots and hyphens."],
     role: Annotated[
         Role | None,
         typer.Option(
@@ -164,10 +153,8 @@ def create(
             show_default="that of its user, or else viewer",
         ),
     ] = None,
-    user: Annotated[str, typer.Option(help="The user that the token acts as.")] = "",
-    expires: Annotated[str, typer.Option(help="The token's lifetime, up to 3650d.")] = "90d",
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    user: Annotated[str, "The user that the token acts as."] = "",
+    expires: Annotated[str, "The token's lifetime, up to 3650d."] = "90d",
 ) -> None:
     """Create a token, and print it. The cluster stores only its hash."""
     if not re.match(NAME_PATTERN, name := name.lower()):
@@ -175,28 +162,27 @@ def create(
     valid_s = duration_s(expires)
     if not expires[-1].isalpha() or not 0 < valid_s <= requests.VALID_MAX_S:
         raise InputError(f"a token cannot expire after {expires}", hint="write 12h or 30d, and at most 3650d")
-    made = Client(socket).call(requests.CreateToken(name, role, user, valid_s))
-    show(made, output, lambda: [made.secret])
+    made = cli.call(requests.CreateToken(name, role, user, valid_s))
+    cli.show(made, lambda: [made.secret])
     until = moment(made.token.expires_s)
     say(f"the {role_name(made.token.role)} token {made.token.name} is valid until {until}; copy it now")
 
 
-@token.command("ls", epilog=examples("luc token ls"))
-def list_tokens(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(token, "luc token ls", name="ls")
+def list_tokens(cli: Cli) -> None:
     """List the tokens."""
-    show_rows(Client(socket).call(requests.Tokens()), _TOKENS, output, empty="no tokens")
+    cli.show_rows(cli.call(requests.Tokens()), _TOKENS, empty="no tokens")
 
 
-@app.command(epilog=examples("luc audit", "luc audit --by anna --since 7d"))
+@command(app, "luc audit", "luc audit --by anna --since 7d")
 def audit(
-    by: Annotated[str, typer.Option(help="Only the requests of this user or token.")] = "",
-    since: Annotated[str, typer.Option(help="How far back to list, such as 2h or 7d.")] = "",
+    cli: Cli,
+    by: Annotated[str, "Only the requests of this user or token."] = "",
+    since: Annotated[str, "How far back to list, such as 2h or 7d."] = "",
     limit: Annotated[
         int, typer.Option(min=1, max=2000, help="Maximum number of entries; the newest are listed.")
     ] = 100,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Show the audit log: changes and refusals over HTTPS, and all changes of users and tokens."""
     request = requests.Audit(time.time() - duration_s(since) if since else 0.0, None, by.lower(), limit)
-    show_rows(Client(socket).call(request, on_event=warn), _AUDIT, output)
+    cli.show_rows(cli.call(request, on_event=warn), _AUDIT)

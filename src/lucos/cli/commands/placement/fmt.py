@@ -8,22 +8,18 @@ from typing import Annotated
 
 import typer
 
-from lucos.cli.options import examples
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import one_line, plain
 
 app = typer.Typer()
 
 
-@app.command(epilog=examples("luc fmt web.luc rules.plasma", "luc fmt --check *.luc"))
+@command(app, "luc fmt web.luc rules.plasma", "luc fmt --check *.luc")
 def fmt(
-    files: Annotated[
-        list[Path], typer.Argument(help="Plasma scripts, or .luc files for the script in them.")
-    ],
-    check: Annotated[
-        bool, typer.Option("--check", help="Write nothing; fail if a file would change.")
-    ] = False,
-    diff: Annotated[bool, typer.Option("--diff", help="Write nothing; print what would change.")] = False,
+    files: Annotated[list[Path], "Plasma scripts, or .luc files for the script in them."],
+    check: Annotated[bool, "Write nothing; fail if a file would change."] = False,
+    diff: Annotated[bool, "Write nothing; print what would change."] = False,
 ) -> None:
     """Format Plasma scripts. Meaning and comments stay."""
     changed, faults = 0, []

@@ -18,8 +18,9 @@ import typer
 from typer.core import TyperCommand
 
 from lucos.cli.hints import usage_message
-from lucos.cli.options import Socket, examples
+from lucos.cli.options import Socket
 from lucos.cli.output.render import Column, colours_on, rows_for_people, width_of, working
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, LucError
 from lucos.common.memory_usage import peak_rss_mb
 from lucos.common.plain import counted, listed, one_line
@@ -79,20 +80,17 @@ Rules = Annotated[
 ]
 
 
-@app.command(
+@command(
+    app,
+    "luc solve cluster.json -o plan.json",
+    "luc solve cluster.json.gz --objective migrations,makespan --budget 10 --format gantt",
+    "luc solve RVTools_export.xlsx --rules drain.plasma",
+    "luc solve cluster.json --rules site.plasma -o plan.svg --summary",
     cls=_Command,
-    epilog=examples(
-        "luc solve cluster.json -o plan.json",
-        "luc solve cluster.json.gz --objective migrations,makespan --budget 10 --format gantt",
-        "luc solve RVTools_export.xlsx --rules drain.plasma",
-        "luc solve cluster.json --rules site.plasma -o plan.svg --summary",
-    ),
 )
 def solve(
     instance: Instance,
-    objective: Annotated[
-        str, typer.Option(help="What to minimise, the most important first: NAME[,NAME].", show_default=False)
-    ] = "",
+    objective: Annotated[str, "What to minimise, the most important first: NAME[,NAME]."] = "",
     budget: Annotated[
         float | None,
         typer.Option(min=0.001, max=1e6, help="Seconds to search. Default: a fixed amount of work."),
@@ -106,7 +104,7 @@ def solve(
         typer.Option("-o", "--output", help="Write the plan here (.svg: as a picture).", show_default=False),
     ] = None,
     form: Annotated[Shown, typer.Option("--format", help="How to print the plan.")] = Shown.TABLE,
-    summary: Annotated[bool, typer.Option("--summary", help="Print one JSON summary instead.")] = False,
+    summary: Annotated[bool, "Print one JSON summary instead."] = False,
     rules: Rules = None,
 ) -> None:
     """Find the best plan after which a cluster satisfies its rules.
@@ -169,14 +167,13 @@ def _longer(instance: Path, rules: Path | None, objective: str, budget: float | 
     return " ".join(["luc solve", quote(str(instance)), *options, f"--budget {more_s:g}"])
 
 
-@app.command(
+@command(
+    app,
+    "luc check cluster.json",
+    "luc check cluster.json plan.json --orders",
+    "luc check cluster.json --lose 1",
+    "luc check --lose site",
     cls=_Command,
-    epilog=examples(
-        "luc check cluster.json",
-        "luc check cluster.json plan.json --orders",
-        "luc check cluster.json --lose 1",
-        "luc check --lose site",
-    ),
 )
 def check(
     instance: Annotated[
@@ -185,9 +182,7 @@ def check(
     plan: Annotated[
         Path | None, typer.Argument(help="The plan to check. Default: check the current placement.")
     ] = None,
-    orders: Annotated[
-        bool, typer.Option("--orders", help="Also check every order that the dependencies allow.")
-    ] = False,
+    orders: Annotated[bool, "Also check every order that the dependencies allow."] = False,
     form: Annotated[CheckFormat, typer.Option("--format", help="The output format.")] = CheckFormat.TABLE,
     json: Annotated[bool, typer.Option("--json", hidden=True)] = False,
     rules: Rules = None,
@@ -286,11 +281,11 @@ def _note(text: str) -> None:
     print(f"note: {one_line(text)}", file=sys.stderr)
 
 
-@app.command(cls=_Command, epilog=examples("luc explain cluster.json plan.json web1"))
+@command(app, "luc explain cluster.json plan.json web1", cls=_Command)
 def explain(
     instance: Instance,
-    plan: Annotated[Path, typer.Argument(help="The plan, as luc solve -o wrote it.")],
-    vm: Annotated[str, typer.Argument(help="The VM.")],
+    plan: Annotated[Path, "The plan, as luc solve -o wrote it."],
+    vm: Annotated[str, "The VM."],
     rules: Rules = None,
 ) -> None:
     """Explain why a plan moves a VM, or why not.

@@ -7,11 +7,11 @@ import time
 import typer
 
 from lucos.api import requests
-from lucos.api.client import Client
 from lucos.api.energy import EnergyRow
-from lucos.cli.options import Format, Output, Socket, examples
+from lucos.cli.invocation import Cli
 from lucos.cli.output.columns import state_style
-from lucos.cli.output.render import Column, fact_lines, rows_for_people, show
+from lucos.cli.output.render import Column, fact_lines, rows_for_people
+from lucos.cli.signatures import command
 from lucos.common.plain import lasted, listed
 from lucos.model.energy import sources_text
 
@@ -29,11 +29,11 @@ COLUMNS = (
 )
 
 
-@app.command(epilog=examples("luc energy", "luc energy --format json"))
-def energy(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(app, "luc energy", "luc energy --format json")
+def energy(cli: Cli) -> None:
     """Show each host's watts, and the kWh used and saved."""
-    rows = Client(socket).call(requests.Energy())
-    show(rows, output, lambda: [*rows_for_people(rows, COLUMNS), "", *fact_lines("total", _totals(rows))])
+    rows = cli.call(requests.Energy())
+    cli.show(rows, lambda: [*rows_for_people(rows, COLUMNS), "", *fact_lines("total", _totals(rows))])
 
 
 def _totals(rows: list[EnergyRow]) -> dict[str, str]:

@@ -9,10 +9,10 @@ import typer
 
 from lucos.api import requests
 from lucos.api.answers import PowerRow
-from lucos.api.client import Client
-from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group
-from lucos.cli.output.render import Column, show_rows
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import Yes, confirm, group
+from lucos.cli.output.render import Column
+from lucos.cli.signatures import command
 from lucos.common.plain import lasted, one_line
 
 power = group("Switch hosts off and on.", "luc host power status")
@@ -36,24 +36,20 @@ COLUMNS = [
 ]
 
 
-@power.command(epilog=examples("luc host power off h6"))
-def off(name: Host, yes: Yes = False, socket: Socket = "") -> None:
+@command(power, "luc host power off h6")
+def off(cli: PlainCli, name: Host, yes: Yes = False) -> None:
     """Move a host's VMs and data away, and shut it down. Refused if the cluster would lose redundancy."""
     confirm(f"switch {name} off?", yes)
-    _switch(socket, requests.HostPowerOff(name), f"switching {name} off")
+    print(one_line(cli.act(requests.HostPowerOff(name), f"switching {name} off", watch=True)))
 
 
-@power.command(epilog=examples("luc host power on h6"))
-def on(name: Host, socket: Socket = "") -> None:
+@command(power, "luc host power on h6")
+def on(cli: PlainCli, name: Host) -> None:
     """Have a neighbour wake a host, and wait until it is back."""
-    _switch(socket, requests.HostPowerOn(name), f"switching {name} on")
+    print(one_line(cli.act(requests.HostPowerOn(name), f"switching {name} on", watch=True)))
 
 
-def _switch(socket: str, request: requests.Request[str], doing: str) -> None:
-    print(one_line(act(request, doing, True, socket)))
-
-
-@power.command(epilog=examples("luc host power status", "luc host power status h6"))
-def status(name: Host = "", output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(power, "luc host power status", "luc host power status h6")
+def status(cli: Cli, name: Host = "") -> None:
     """Show which hosts sleep, and why the others stay on."""
-    show_rows(Client(socket).call(requests.HostPowerStatus(name)), COLUMNS, output)
+    cli.show_rows(cli.call(requests.HostPowerStatus(name)), COLUMNS)

@@ -6,10 +6,12 @@ from typing import Annotated
 
 import typer
 
-from lucos.api import Client, requests
+from lucos.api import requests
 from lucos.api.power_saving import SavingSettings
-from lucos.cli.options import Format, Output, Socket, examples, group
-from lucos.cli.output.render import Column, show, show_rows, working
+from lucos.cli.invocation import Cli
+from lucos.cli.options import group
+from lucos.cli.output.render import Column, working
+from lucos.cli.signatures import command
 from lucos.model import Event
 from lucos.model.events import EventKind
 
@@ -25,8 +27,9 @@ _COLUMNS = [
 ]
 
 
-@saving.command(epilog=examples("luc power-saving on", "luc power-saving on --idle 3600 --keep h7"))
+@command(saving, "luc power-saving on", "luc power-saving on --idle 3600 --keep h7")
 def on(
+    cli: Cli,
     idle: Annotated[
         int | None,
         typer.Option(
@@ -50,51 +53,48 @@ def on(
         list[str] | None,
         typer.Option(metavar="HOST", help="Never put this host to sleep; repeatable. '' clears the list."),
     ] = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Switch power saving on, or change its settings."""
     kept = tuple(filter(None, keep)) if keep else None
-    Client(socket).call(requests.SetPowerSaving(True, idle, cpu_pct, spare, copy_gib, kept))
-    status(output, socket)
+    cli.call(requests.SetPowerSaving(True, idle, cpu_pct, spare, copy_gib, kept))
+    status(cli)
 
 
-@saving.command(epilog=examples("luc power-saving off"))
-def off(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(saving, "luc power-saving off")
+def off(cli: Cli) -> None:
     """Switch power saving off. The hosts that it has switched off wake."""
-    Client(socket).call(requests.SetPowerSaving(False))
-    show(None, output, lambda: ["power saving is off; luc power-saving status shows the hosts as they wake"])
+    cli.call(requests.SetPowerSaving(False))
+    cli.show(None, lambda: ["power saving is off; luc power-saving status shows the hosts as they wake"])
 
 
-@saving.command(epilog=examples("luc power-saving status"))
-def status(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(saving, "luc power-saving status")
+def status(cli: Cli) -> None:
     """Show the settings, and why each host is on or off."""
-    found = Client(socket).call(requests.PowerSaving())
-    show(found, output, lambda: [_summary(found.settings), *(f"warning: {text}" for text in found.warnings)])
-    if output is Format.TABLE:
-        show_rows(found.hosts, _COLUMNS, output)
+    found = cli.call(requests.PowerSaving())
+    cli.show(found, lambda: [_summary(found.settings), *(f"warning: {text}" for text in found.warnings)])
+    if cli.for_people:
+        cli.show_rows(found.hosts, _COLUMNS)
 
 
-@saving.command(epilog=examples("luc power-saving estimate", "luc power-saving estimate --copy-gib 2000"))
+@command(saving, "luc power-saving estimate", "luc power-saving estimate --copy-gib 2000")
 def estimate(
+    cli: Cli,
     spare: Annotated[
         int | None, typer.Option(min=1, max=1000, help="Assume this many spare hosts in each site.")
     ] = None,
     copy_gib: Annotated[
         int | None, typer.Option(min=0, help="Assume this limit for the disk data of a host.")
     ] = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Simulate power saving on the cluster's load history."""
     from lucos.simulator.sleep import saving_estimate
 
-    history = Client(socket).call(requests.EnergyHistory(spare, copy_gib))
+    history = cli.call(requests.EnergyHistory(spare, copy_gib))
     with working("simulating") as tell:
         found = saving_estimate.estimate(
             history, lambda done: tell(Event(0.0, "", EventKind.VM_PROGRESS, "history", f"{done:.0%}"))
         )
-    show(found, output, lambda: [*found.lines()])
+    cli.show(found, lambda: [*found.lines()])
 
 
 def _summary(settings: SavingSettings) -> str:

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lucos.cli.options import Format, examples, group
+from lucos.cli.options import Format, Output, group
 from lucos.cli.output.render import Column, rows_for_people, say, show, working
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, Refused
 from lucos.common.plain import one_line
 
@@ -25,7 +26,6 @@ experiment = group(
 )
 app.add_typer(experiment, name="experiment")
 
-Shown = Annotated[Format, typer.Option("--format", help="The output format.")]
 _ERRORS = (
     Column("HELD OUT", lambda r: r.cases, keep=True),
     Column("COUNT", lambda r: str(r.count), right=True),
@@ -36,15 +36,14 @@ _ERRORS = (
 )
 
 
-@experiment.command(
-    epilog=examples(
-        "luc experiment run experiments/stress.toml --simulated",
-        "luc experiment run experiments/stress.toml --set at_once=4 --set repeat=1 -o results/four",
-    )
+@command(
+    experiment,
+    "luc experiment run experiments/stress.toml --simulated",
+    "luc experiment run experiments/stress.toml --set at_once=4 --set repeat=1 -o results/four",
 )
 def run(
-    file: Annotated[Path, typer.Argument(help="The experiment's file.")],
-    simulated: Annotated[bool, typer.Option("--simulated", help="Run it in the simulator.")] = False,
+    file: Annotated[Path, "The experiment's file."],
+    simulated: Annotated[bool, "Run it in the simulator."] = False,
     sets: Annotated[
         list[str] | None,
         typer.Option(
@@ -55,13 +54,9 @@ def run(
         Path | None,
         typer.Option("-o", help="Keep results here. Default: under results/.", show_default=False),
     ] = None,
-    model: Annotated[
-        Path | None, typer.Option(help="Simulate with this file of luc experiment fit.", show_default=False)
-    ] = None,
-    socket: Annotated[
-        str, typer.Option(help="Run on this agent's cluster, not in a lab.", show_default=False)
-    ] = "",
-    output: Shown = Format.TABLE,
+    model: Annotated[Path | None, "Simulate with this file of luc experiment fit."] = None,
+    socket: Annotated[str, "Run on this agent's cluster, not in a lab."] = "",
+    output: Output = Format.TABLE,
 ) -> None:
     """Run each combination of an experiment, and keep its results.
 
@@ -98,11 +93,11 @@ def run(
     say(f"luc experiment report {shlex.quote(str(directory))} writes plots and CSV files")
 
 
-@experiment.command(epilog=examples("luc experiment report results/stress --parquet"))
+@command(experiment, "luc experiment report results/stress --parquet")
 def report(
-    directory: Annotated[Path, typer.Argument(help="The folder of an experiment's results.")],
-    parquet: Annotated[bool, typer.Option("--parquet", help="Write runs.parquet too.")] = False,
-    output: Shown = Format.TABLE,
+    directory: Annotated[Path, "The folder of an experiment's results."],
+    parquet: Annotated[bool, "Write runs.parquet too."] = False,
+    output: Output = Format.TABLE,
 ) -> None:
     """Show means with confidence intervals, and write them as HTML with plots and as CSV."""
     from lucos.experiments import Results, write_report
@@ -114,13 +109,13 @@ def report(
     say(f"wrote {', '.join(map(str, written))}")
 
 
-@experiment.command(epilog=examples("luc experiment fit results/migrations -o model.toml"))
+@command(experiment, "luc experiment fit results/migrations -o model.toml")
 def fit(
-    directories: Annotated[list[Path], typer.Argument(help="Folders with results of experiments.")],
+    directories: Annotated[list[Path], "Folders with results of experiments."],
     model: Annotated[
         Path | None, typer.Option("-o", help="Write the model here.", show_default=False)
     ] = None,
-    output: Shown = Format.TABLE,
+    output: Output = Format.TABLE,
 ) -> None:
     """Fit the simulator's migrations and boots to results, and show its errors on held-out runs."""
     from lucos import experiments

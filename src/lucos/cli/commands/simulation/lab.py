@@ -12,9 +12,10 @@ import typer
 
 from lucos.cli.commands.hosts.driver import Driver, Program
 from lucos.cli.commands.simulation.sim import Port, report_link
-from lucos.cli.options import Format, Output, examples, group, memory_option
+from lucos.cli.options import Format, Output, group, memory_option
 from lucos.cli.output.columns import mib, state_style
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError
 
 if TYPE_CHECKING:
@@ -70,28 +71,24 @@ def _show(state: LabState, output: Format) -> None:
     show(state, output, lambda: [head, "", *rows_for_people(state.hosts, _HOST_COLUMNS)])
 
 
-@lab.command(epilog=examples("luc lab up --hosts 4 --sites 2 --rtt-ms 10", "luc lab up --scheduler queue"))
+@command(lab, "luc lab up --hosts 4 --sites 2 --rtt-ms 10", "luc lab up --scheduler queue")
 def up(
     nodes: Annotated[int, typer.Option("--hosts", help="The number of hosts.")] = 4,
-    sites: Annotated[int, typer.Option(help="The number of sites.")] = 1,
-    rtt_ms: Annotated[float, typer.Option(help="Round trip between two sites, in milliseconds.")] = 0.0,
-    cpus: Annotated[float, typer.Option(help="Cores that the VMs of one host share.")] = 0.5,
+    sites: Annotated[int, "The number of sites."] = 1,
+    rtt_ms: Annotated[float, "Round trip between two sites, in milliseconds."] = 0.0,
+    cpus: Annotated[float, "Cores that the VMs of one host share."] = 0.5,
     memory_mib: Annotated[int, memory_option("Memory that the VMs of one host share.")] = 1024,
     registry: Annotated[
-        Registry, typer.Option(help="Records in one SQLite file, or in etcd on the first three hosts.")
+        Registry, "Records in one SQLite file, or in etcd on the first three hosts."
     ] = Registry.SQLITE,
-    scheduler: Annotated[str, typer.Option(help="The scheduler, as scheduler.strategy names it.")] = "dvms",
+    scheduler: Annotated[str, "The scheduler, as scheduler.strategy names it."] = "dvms",
     queue_policy: Annotated[
-        str, typer.Option(help="The queue scheduler's policy, such as fcfs or mine.py:Policy.")
+        str, "The queue scheduler's policy, such as fcfs or mine.py:Policy."
     ] = "consolidation",
-    table: Annotated[
-        str, typer.Option(help="The CSV file of a policy of your own.", show_default=False)
-    ] = "",
+    table: Annotated[str, "The CSV file of a policy of your own."] = "",
     driver: Driver = "",
     program: Program = "",
-    nat: Annotated[
-        bool, typer.Option("--nat", help="Put the last site behind NAT, with h1 as its relay.")
-    ] = False,
+    nat: Annotated[bool, "Put the last site behind NAT, with h1 as its relay."] = False,
     autonomous: Annotated[
         list[str] | None,
         typer.Option(metavar="SITE", help="An autonomous site, such as s2; may be repeated. Implies etcd."),
@@ -145,7 +142,7 @@ def _scheduler(strategy: str, queue_policy: str, table: str) -> SchedulerSetting
     return settings
 
 
-@lab.command("ls", epilog=examples("luc lab ls", "luc lab ls mylab --format json"))
+@command(lab, "luc lab ls", "luc lab ls mylab --format json", name="ls")
 def lab_ls(
     name: Annotated[str, typer.Argument(help="Show the hosts of this lab.", show_default=False)] = "",
     output: Output = Format.TABLE,
@@ -160,7 +157,7 @@ def lab_ls(
     show_rows(lab_list(), columns, output, empty="no lab; luc lab up starts one")
 
 
-@lab.command(epilog=examples("luc lab web"))
+@command(lab, "luc lab web")
 def web(port: Port = 0, name: Name = "lab") -> None:
     """Serve the lab's web UI to a local browser, until ctrl-C."""
     from lucos.lab.page import serve_page
@@ -168,7 +165,7 @@ def web(port: Port = 0, name: Name = "lab") -> None:
     serve_page(name, port, report_link)
 
 
-@lab.command(epilog=examples("luc lab shell h1"))
+@command(lab, "luc lab shell h1")
 def shell(host: Host, name: Name = "lab") -> None:
     """Open a shell inside a host."""
     from lucos.lab import lab_shell_argv
@@ -178,21 +175,20 @@ def shell(host: Host, name: Name = "lab") -> None:
     os.execvp(argv[0], argv)
 
 
-@lab.command(
-    epilog=examples(
-        "luc lab cut h3",
-        "luc lab cut s2",
-        "luc lab cut h1 h2 --from-site s2",
-        "luc lab cut h1 --from h2 --oneway",
-    )
+@command(
+    lab,
+    "luc lab cut h3",
+    "luc lab cut s2",
+    "luc lab cut h1 h2 --from-site s2",
+    "luc lab cut h1 --from h2 --oneway",
 )
 def cut(
-    hosts: Annotated[list[str], typer.Argument(help="The hosts or sites to cut off.")],
+    hosts: Annotated[list[str], "The hosts or sites to cut off."],
     peers: Annotated[
         list[str] | None, typer.Option("--from", help="Only from this host; may be repeated.")
     ] = None,
-    from_site: Annotated[str, typer.Option(help="Only from the hosts of this site.")] = "",
-    oneway: Annotated[bool, typer.Option("--oneway", help="Drop only what the hosts send.")] = False,
+    from_site: Annotated[str, "Only from the hosts of this site."] = "",
+    oneway: Annotated[bool, "Drop only what the hosts send."] = False,
     name: Name = "lab",
 ) -> None:
     """Cut hosts or sites off the network, from all others or from some."""
@@ -202,7 +198,7 @@ def cut(
     print(f"{', '.join(hosts)} cut; luc lab heal{_same(name)} ends it")
 
 
-@lab.command(epilog=examples("luc lab heal"))
+@command(lab, "luc lab heal")
 def heal(name: Name = "lab") -> None:
     """Heal all network partitions."""
     from lucos.lab import lab_heal
@@ -211,11 +207,9 @@ def heal(name: Name = "lab") -> None:
     print("all cuts are healed")
 
 
-@lab.command(epilog=examples("luc lab kill h2", "luc lab kill h1 --only etcd"))
+@command(lab, "luc lab kill h2", "luc lab kill h1 --only etcd")
 def kill(
-    host: Host,
-    only: Annotated[Part | None, typer.Option(help="Kill only this process.", show_default=False)] = None,
-    name: Name = "lab",
+    host: Host, only: Annotated[Part | None, "Kill only this process."] = None, name: Name = "lab"
 ) -> None:
     """Kill a host as a power cut would: its agent, libvirtd and guests, or one part of it."""
     from lucos.lab import kill_agent, kill_etcd, kill_libvirtd, lab_kill
@@ -228,7 +222,7 @@ def kill(
         print(f"{only.value} of {host} is dead; luc lab revive {host}{_same(name)} starts it again")
 
 
-@lab.command(epilog=examples("luc lab revive h2"))
+@command(lab, "luc lab revive h2")
 def revive(host: Host, name: Name = "lab") -> None:
     """Restart a killed host, or its killed processes."""
     from lucos.lab import lab_revive, lab_seen
@@ -237,36 +231,28 @@ def revive(host: Host, name: Name = "lab") -> None:
     print(f"{host} is back" if lab_seen(name, host) else f"{host} runs, but no other host sees it")
 
 
-@lab.command(epilog=examples("luc lab down"))
-def down(
-    name: Annotated[str, typer.Argument(envvar="LUC_LAB", help="The lab to remove.")] = "lab",
-) -> None:
+@command(lab, "luc lab down")
+def down(name: Annotated[str, typer.Argument(envvar="LUC_LAB", help="The lab to remove.")] = "lab") -> None:
     """Remove a lab with its hosts and VMs. Its images and stored disks stay in the image store."""
     from lucos.lab import lab_down
 
     lab_down(name, say=say)
 
 
-@lab.command(
-    epilog=examples("luc lab campaign --faults 12", "luc lab campaign --seed 7 --report campaign.json")
-)
+@command(lab, "luc lab campaign --faults 12", "luc lab campaign --seed 7 --report campaign.json")
 def campaign(
     faults: Annotated[int, typer.Option(help="The number of faults to inject.", min=1)] = 60,
-    seed: Annotated[int, typer.Option(help="The random seed for the order of the faults.")] = 1,
-    report: Annotated[
-        Path | None, typer.Option(help="Write what happened as JSON.", show_default=False)
-    ] = None,
+    seed: Annotated[int, "The random seed for the order of the faults."] = 1,
+    report: Annotated[Path | None, "Write what happened as JSON."] = None,
 ) -> None:
     """Inject faults into a new lab while VEs run, and check that nothing is lost. Takes 30 s per fault."""
     import_module("lucos.lab.campaign").run_campaign(seed, faults, report, say)
 
 
-@app.command(epilog=examples("luc demo", "luc demo --simulated --report demo-report.json"))
+@command(app, "luc demo", "luc demo --simulated --report demo-report.json")
 def demo(
-    simulated: Annotated[bool, typer.Option("--simulated", help="Without root or QEMU.")] = False,
-    report: Annotated[
-        Path | None, typer.Option(help="Also write the report as JSON.", show_default=False)
-    ] = None,
+    simulated: Annotated[bool, "Without root or QEMU."] = False,
+    report: Annotated[Path | None, "Also write the report as JSON."] = None,
 ) -> None:
     """Show an overload, a drain, a failover and a cut-off site, in a lab that is removed afterwards."""
     import_module("lucos.lab.demo").run_demo(simulated=simulated, report=report)

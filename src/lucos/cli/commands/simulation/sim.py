@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
-from lucos.cli.options import Format, examples, group
+from lucos.cli.options import Format, Output, group
 from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, table, width_of, working
+from lucos.cli.signatures import command
 from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed
 from lucos.common.plain import one_line
 
@@ -38,18 +39,17 @@ sim = group("The simulator: scenarios of whole clusters on this one machine.", "
 app.add_typer(sim, name="sim")
 
 
-@sim.command(
-    epilog=examples(
-        "luc sim run demo",
-        "luc sim run demo --web",
-        "luc sim run seed-10k --seed 7 -o results/seed-10k",
-        "luc sim run vmplaces --set hosts=512 --set strategy=entropy -o results/512",
-        "luc sim run mine.toml --set load.mean_pct=80 --jobs 4 -o results/mine",
-        "luc sim run vmplaces --dask tcp://head:8786 -o results/vmplaces",
-    )
+@command(
+    sim,
+    "luc sim run demo",
+    "luc sim run demo --web",
+    "luc sim run seed-10k --seed 7 -o results/seed-10k",
+    "luc sim run vmplaces --set hosts=512 --set strategy=entropy -o results/512",
+    "luc sim run mine.toml --set load.mean_pct=80 --jobs 4 -o results/mine",
+    "luc sim run vmplaces --dask tcp://head:8786 -o results/vmplaces",
 )
 def run(
-    scenario: Annotated[str, typer.Argument(help="A scenario's file, or the name of one that is shipped.")],
+    scenario: Annotated[str, "A scenario's file, or the name of one that is shipped."],
     sets: Annotated[
         list[str] | None,
         typer.Option("--set", help="key=value: change the scenario; may be repeated.", show_default=False),
@@ -61,9 +61,7 @@ def run(
         int | None,
         typer.Option(min=1, help="Runs at a time. Default: the number of cores.", show_default=False),
     ] = None,
-    dask: Annotated[
-        str, typer.Option(help="Run on the Dask cluster with this scheduler.", show_default=False)
-    ] = "",
+    dask: Annotated[str, "Run on the Dask cluster with this scheduler."] = "",
     laws: Annotated[
         bool,
         typer.Option(
@@ -73,11 +71,9 @@ def run(
     directory: Annotated[
         Path | None, typer.Option("-o", help="Write summary and traces here.", show_default=False)
     ] = None,
-    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TABLE,
-    web: Annotated[
-        bool, typer.Option("--web", help="Watch and steer it in a browser, until ctrl-C.")
-    ] = False,
-    speed: Annotated[float, typer.Option(help="With --web: simulated seconds in a second.")] = 1.0,
+    output: Output = Format.TABLE,
+    web: Annotated[bool, "Watch and steer it in a browser, until ctrl-C."] = False,
+    speed: Annotated[float, "With --web: simulated seconds in a second."] = 1.0,
     port: Port = 0,
 ) -> None:
     """Run a scenario, or all runs of its sweep.
@@ -424,9 +420,9 @@ class Shown(StrEnum):
     JSON = "json"
 
 
-@sim.command(epilog=examples("luc sim report results/vmplaces", "luc sim report run -o report.html"))
+@command(sim, "luc sim report results/vmplaces", "luc sim report run -o report.html")
 def report(
-    directory: Annotated[Path, typer.Argument(help="The folder of a run or of a sweep.")],
+    directory: Annotated[Path, "The folder of a run or of a sweep."],
     output: Annotated[
         Path | None,
         typer.Option("-o", "--output", help="Write it here. Default: report.html in it.", show_default=False),
@@ -440,26 +436,18 @@ def report(
     print(written[0])
 
 
-@sim.command(
-    epilog=examples(
-        "luc sim compare results/vmplaces",
-        "luc sim compare a b c --plot violations.svg --format json",
-        "luc sim compare results/small --against dvms",
-        "luc sim compare results/small --plot load.pdf --x mean_pct --figure energy_kwh --facets hosts",
-    )
+@command(
+    sim,
+    "luc sim compare results/vmplaces",
+    "luc sim compare a b c --plot violations.svg --format json",
+    "luc sim compare results/small --against dvms",
+    "luc sim compare results/small --plot load.pdf --x mean_pct --figure energy_kwh --facets hosts",
 )
 def compare(
-    directories: Annotated[list[Path], typer.Argument(help="Folders of runs and sweeps.")],
-    plot: Annotated[
-        Path | None,
-        typer.Option(help="Draw figures against a setting here (.svg, .png or .pdf).", show_default=False),
-    ] = None,
+    directories: Annotated[list[Path], "Folders of runs and sweeps."],
+    plot: Annotated[Path | None, "Draw figures against a setting here (.svg, .png or .pdf)."] = None,
     x: Annotated[
-        str,
-        typer.Option(
-            help="The setting along the x axis. Default: hosts, or strategy if all runs have as many.",
-            show_default=False,
-        ),
+        str, "The setting along the x axis. Default: hosts, or strategy if all runs have as many."
     ] = "",
     figures: Annotated[
         list[str] | None,
@@ -469,15 +457,8 @@ def compare(
             show_default=False,
         ),
     ] = None,
-    facets: Annotated[
-        str, typer.Option(help="Draw separate plots for each value of this setting.", show_default=False)
-    ] = "",
-    against: Annotated[
-        str,
-        typer.Option(
-            help="Show differences to this strategy, or to KEY=VALUE, seed by seed.", show_default=False
-        ),
-    ] = "",
+    facets: Annotated[str, "Draw separate plots for each value of this setting."] = "",
+    against: Annotated[str, "Show differences to this strategy, or to KEY=VALUE, seed by seed."] = "",
     output: Annotated[Shown, typer.Option("--format", help="The output format.")] = Shown.TABLE,
 ) -> None:
     """Compare configurations, one row each: means over seeds, ± one standard deviation."""
@@ -499,14 +480,13 @@ def compare(
     print("\n".join(_table(rows, _DIFFERENCES) if against else _compared_lines(rows)))
 
 
-@sim.command(
-    epilog=examples(
-        "luc sim replay results/demo --at 120",
-        "luc sim replay results/vmplaces/hosts=128,strategy=dvms --seed 2 --at 300 --for 4 --host h7",
-    )
+@command(
+    sim,
+    "luc sim replay results/demo --at 120",
+    "luc sim replay results/vmplaces/hosts=128,strategy=dvms --seed 2 --at 300 --for 4 --host h7",
 )
 def replay(
-    directory: Annotated[Path, typer.Argument(help="The folder of a run, or of a sweep with one such run.")],
+    directory: Annotated[Path, "The folder of a run, or of a sweep with one such run."],
     at: Annotated[float, typer.Option(min=0, help="The instant, in seconds as in the trace.")],
     seed: Annotated[int | None, typer.Option(min=0, help="The run's seed.", show_default=False)] = None,
     span: Annotated[

@@ -7,22 +7,22 @@ from typing import Annotated
 
 import typer
 
-from lucos.cli.options import Format, examples, group, memory_option
+from lucos.cli.options import Format, Output, group, memory_option
 from lucos.cli.output.render import show
+from lucos.cli.signatures import command
 
 app = typer.Typer()
 trace = group("Recorded VMs and their loads, for the simulator.", "luc trace import azure-2017 downloads")
 app.add_typer(trace, name="trace")
 
 
-@trace.command(
-    "import",
-    epilog=examples(
-        "luc trace import planetlab 20110303.tar.gz -o planetlab.npz",
-        "luc trace import azure-2017 downloads --vms 2400 --duration-s 86400 -o azure.npz",
-        "luc trace import csv load.csv --memory 4096 -o mine.npz",
-        "luc trace import swf KTH-SP2-1996-2.1-cln.swf.gz --cpus 4 -o kth.npz",
-    ),
+@command(
+    trace,
+    "luc trace import planetlab 20110303.tar.gz -o planetlab.npz",
+    "luc trace import azure-2017 downloads --vms 2400 --duration-s 86400 -o azure.npz",
+    "luc trace import csv load.csv --memory 4096 -o mine.npz",
+    "luc trace import swf KTH-SP2-1996-2.1-cln.swf.gz --cpus 4 -o kth.npz",
+    name="import",
 )
 def import_(
     form: Annotated[
@@ -33,10 +33,7 @@ def import_(
             "csv: a table of your own.",
         ),
     ],
-    source: Annotated[
-        list[Path],
-        typer.Argument(help="Folders, archives or files. Name a file of VMs before files of samples."),
-    ],
+    source: Annotated[list[Path], "Folders, archives or files. Name a file of VMs before files of samples."],
     file: Annotated[Path, typer.Option("-o", help="Write the trace here.")] = Path("trace.npz"),
     begin_s: Annotated[
         float, typer.Option(min=0, help="Skip this much time at the start of the trace.")
@@ -65,10 +62,8 @@ def import_(
             name="--machine-memory",
         ),
     ] = 262144.0,
-    idle_ends: Annotated[
-        bool, typer.Option("--idle-ends", help="Stop VMs after two idle samples in a row, as CloudSim does.")
-    ] = False,
-    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TABLE,
+    idle_ends: Annotated[bool, "Stop VMs after two idle samples in a row, as CloudSim does."] = False,
+    output: Output = Format.TABLE,
 ) -> None:
     """Convert a downloaded public trace, or your own table, into a trace for the simulator."""
     from lucos.simulator.traces.balance import core_hours

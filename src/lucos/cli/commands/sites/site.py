@@ -10,14 +10,15 @@ from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.api.answers import SiteRow, Verdict
-from lucos.api.client import Client
 from lucos.api.web import role_name
 from lucos.cli.commands.hosts.logins import read_secret, with_code
 from lucos.cli.commands.sites import settings, standby
 from lucos.cli.commands.sites.split import split
-from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import group
 from lucos.cli.output.columns import moment
-from lucos.cli.output.render import Column, rows_for_people, show
+from lucos.cli.output.render import Column, rows_for_people
+from lucos.cli.signatures import command
 from lucos.common.errors import Refused
 from lucos.common.plain import lasted, listed, one_line
 
@@ -26,38 +27,34 @@ site = group("Sites, and the faults that each survives.", "luc site ls")
 app.add_typer(site, name="site")
 
 
-def login(
-    user: Annotated[str, typer.Option(help="Log in with this user's password.")] = "",
-    socket: Socket = "",
-) -> None:
+def login(cli: PlainCli, user: Annotated[str, "Log in with this user's password."] = "") -> None:
     """Let root on this host control other sites and change shared settings, for 12 hours.
 
     Prompts for a token, or reads it from stdin.
     """
     from lucos.api.passwords import signing_seed
 
-    client = Client(socket)
-    if client.call(requests.WhoAmI()).token:
+    if cli.call(requests.WhoAmI()).token:
         raise Refused("only root on a host needs luc site login", hint="luc login already covers all sites")
     if user:
-        salt = client.call(requests.PasswordSalt(user))
+        salt = cli.call(requests.PasswordSalt(user))
         request = requests.SiteLogin(name=user, seed=signing_seed(read_secret("password"), salt))
     else:
         request = requests.SiteLogin(read_secret("token").strip())
-    session = with_code(lambda code: client.call(replace(request, code=code)))
+    session = with_code(lambda code: cli.call(replace(request, code=code)))
     role, until = role_name(session.role), moment(session.expires_s)
     print(one_line(f"logged in to all sites as {session.user}, with the role {role}, until {until}"))
 
 
-def logout(socket: Socket = "") -> None:
+def logout(cli: PlainCli) -> None:
     """End the session of luc site login. Root keeps control of this site."""
-    Client(socket).call(requests.SiteLogout())
+    cli.call(requests.SiteLogout())
     print("logged out of other sites")
 
 
-site.command(epilog=examples("luc site login < token.txt", "luc site login --user anna"))(login)
-site.command(epilog=examples("luc site logout"))(logout)
-site.command(epilog=examples("luc site split nantes", "luc site split nantes --yes"))(split)
+command(site, "luc site login < token.txt", "luc site login --user anna")(login)
+command(site, "luc site logout")(logout)
+command(site, "luc site split nantes", "luc site split nantes --yes")(split)
 site.registered_commands += settings.app.registered_commands + standby.app.registered_commands
 
 CURRENT_S = 15.0
@@ -65,18 +62,14 @@ NO_SITE = "(none)"
 FAULTS = {"host_loss": "host loss", "uplink_loss": "uplink loss", "site_loss": "site loss"}
 
 
-@site.command("ls", epilog=examples("luc site ls", "luc site ls --cached"))
+@command(site, "luc site ls", "luc site ls --cached", name="ls")
 def list_sites(
-    cached: Annotated[
-        bool, typer.Option("--cached", help="Show the last known state of other sites without asking them.")
-    ] = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    cli: Cli, cached: Annotated[bool, "Show the last known state of other sites without asking them."] = False
 ) -> None:
     """List the sites, and whether each survives the loss of a host, its uplink or itself."""
-    rows = Client(socket).call(requests.SiteLs(cached))
+    rows = cli.call(requests.SiteLs(cached))
     columns = COLUMNS + ([LAG] if any(row.lag_s is not None for row in rows) else [])
-    show(rows, output, lambda: [*rows_for_people(rows, columns), "", *_reasons(rows)])
+    cli.show(rows, lambda: [*rows_for_people(rows, columns), "", *_reasons(rows)])
 
 
 def _state(row: SiteRow) -> str:

@@ -13,8 +13,8 @@ from lucos.api import requests
 from lucos.api.answers import SplitPlan, SplitStatus
 from lucos.api.client import Client
 from lucos.cli.commands.hosts.keys import announce_ca_rotation, follow_change, print_client_steps
-from lucos.cli.options import Format, Output, Socket
-from lucos.cli.output.render import say, show
+from lucos.cli.invocation import Cli
+from lucos.cli.output.render import say
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Unreachable
 from lucos.common.plain import counted, listed, one_line
 
@@ -36,22 +36,21 @@ ENDED = ("done", "aborted")
 
 
 def split(
-    site: Annotated[str, typer.Argument(help="A site that shares this host's registry.")],
+    cli: Cli,
+    site: Annotated[str, "A site that shares this host's registry."],
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Split, or wait for a split under way.")] = False,
-    abort: Annotated[bool, typer.Option("--abort", help="Roll back a split before its commit.")] = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    abort: Annotated[bool, "Roll back a split before its commit."] = False,
 ) -> None:
     """Make a site autonomous while its VMs run. Without --yes, show the plan."""
-    client, site = Client(socket), site.lower()
+    client, site = cli.client, site.lower()
     status = client.call(requests.ShowSplit())
     if abort:
         client.call(requests.AbortSplit(site))
-        show(_follow(client, site), output, lambda: [f"{site} shares its registry as before"])
+        cli.show(_follow(client, site), lambda: [f"{site} shares its registry as before"])
         return
     if plan := _plan(client, site, status):
         if plan.obstacles or not yes:
-            show(plan, output, lambda: [*map(one_line, _plan_lines(plan))])
+            cli.show(plan, lambda: [*map(one_line, _plan_lines(plan))])
             if plan.obstacles:
                 why = f"{site} cannot be split yet: {counted(len(plan.obstacles), 'obstacle')}"
                 raise Refused(why, hint="nothing has changed")
@@ -60,14 +59,14 @@ def split(
         if text := client.call(requests.SplitSite(site)):
             say(text)
     elif not yes:
-        show(status, output, lambda: [*map(one_line, (STEPS[status.phase], *status.waiting))])
+        cli.show(status, lambda: [*map(one_line, (STEPS[status.phase], *status.waiting))])
         return
     if (status := _follow(client, site)).phase == "aborted":
         why = f"the split of {site} was rolled back: {one_line(status.why)}"
         raise OperationFailed(why, hint=f"luc site split {site} --yes starts again")
     follow_change(client)
     print_client_steps(client)
-    show(status, output, lambda: [f"{site} is autonomous"])
+    cli.show(status, lambda: [f"{site} is autonomous"])
 
 
 def _plan(client: Client, site: str, last: SplitStatus) -> SplitPlan | None:

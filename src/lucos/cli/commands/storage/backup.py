@@ -15,10 +15,12 @@ from lucos.api.client import Client
 from lucos.cli.backup_access import KeyFile, access_to, is_address
 from lucos.cli.commands.storage import backup_settings as settings
 from lucos.cli.commands.storage.salvage import Salvage, fail_if_unreadable
-from lucos.cli.commands.vms.lifecycle import act, report, selection
-from lucos.cli.options import Format, Output, Socket, Tagged, Watch, Yes, confirm, examples, group
+from lucos.cli.commands.vms.lifecycle import Selection
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import Tagged, Watch, Yes, confirm, group, tags_of
 from lucos.cli.output.columns import OUTCOME_COLUMNS, moment, seconds, size
-from lucos.cli.output.render import Column, byte_bar, rows_for_people, say, show, show_rows
+from lucos.cli.output.render import Column, byte_bar, rows_for_people, say
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, OperationFailed
 from lucos.common.plain import counted, listed, one_line
 from lucos.model.ve.backup import Keep
@@ -79,14 +81,14 @@ _MADE = (
 
 
 @contextmanager
-def _opened(target: str, key_file: Path | None, socket: str = "") -> Iterator[Repository]:
+def _opened(cli: PlainCli, target: str, key_file: Path | None) -> Iterator[Repository]:
     from lucos.backups.rows import target_of
     from lucos.storage.repository import Repository
 
     given = is_address(target)
     if site := Client.default_site:
         raise InputError("this command opens the backup target itself", hint=f"type it on a host of {site}")
-    access = access_to(target, key_file) if given else Client(socket).call(requests.ShowTargetKey(target))
+    access = access_to(target, key_file) if given else cli.call(requests.ShowTargetKey(target))
     with Repository.open(target_of(access)) as repository:
         yield repository
 
@@ -105,9 +107,9 @@ def _chosen(rows: Sequence[BackupRow], ve: str, backup_id: str) -> BackupRow:
 
 
 def _with_disk(
+    cli: PlainCli,
     repository: Repository | None,
     target: str,
-    socket: str,
     disk: str,
     backup_id: str,
     *,
@@ -118,11 +120,7 @@ def _with_disk(
 
     # Only the cluster knows the new names of renamed VEs.
     request = requests.Backups(target=target)
-    rows = (
-        _rows(repository)
-        if repository and is_address(target)
-        else act(request, "listing backups", False, socket)
-    )
+    rows = _rows(repository) if repository and is_address(target) else cli.act(request, "listing backups")
     rows = [_chosen(rows, "", backup_id)] if backup_id else rows
     known = sorted({name for row in rows for name in row.disks})
     if not (name := next((each for each in (disk, disk + OF_DISK) if each in known), "")):
@@ -139,19 +137,19 @@ def _with_disk(
 
 
 @contextmanager
-def _chunks(disk: str, backup_id: str, target: str, key_file: Path | None, socket: str) -> Iterator[Chunks]:
+def _chunks(cli: PlainCli, disk: str, backup_id: str, target: str, key_file: Path | None) -> Iterator[Chunks]:
     """For an owner, the agent reads the target. libguestfs always runs on the user's machine."""
     from lucos.backups.files import chunks_of
     from lucos.cli.commands.storage.backup_chunks import remote_chunks
 
-    is_remote = not is_address(target) and "govern" not in Client(socket).call(requests.WhoAmI()).permissions
-    with nullcontext() if is_remote else _opened(target, key_file, socket) as repository:
-        row, name = _with_disk(repository, target, socket, disk, backup_id)
+    is_remote = not is_address(target) and "govern" not in cli.call(requests.WhoAmI()).permissions
+    with nullcontext() if is_remote else _opened(cli, target, key_file) as repository:
+        row, name = _with_disk(cli, repository, target, disk, backup_id)
         say(one_line(f"opening {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
         if repository:
             yield chunks_of(repository.pages, repository.backup(row.id).disks[row.stored_as(name)])
         else:
-            with remote_chunks(Client(socket), requests.ReadBackup(row.id, name, target)) as chunks:
+            with remote_chunks(cli.client, requests.ReadBackup(row.id, name, target)) as chunks:
                 yield chunks
 
 
@@ -161,92 +159,76 @@ def _name(target: str) -> str:
     return target
 
 
-@backup.command(
-    "create", epilog=examples("luc backup create shop", 'luc backup create --tag prod --note "last of 2026"')
+@command(
+    backup, "luc backup create shop", 'luc backup create --tag prod --note "last of 2026"', name="create"
 )
 def run(
+    cli: Cli,
     ve: Ve = "",
     tag: Tagged = None,
     luc: Annotated[
         bool, typer.Option("--cluster", help="Back up the cluster's configuration, not a VE.")
     ] = False,
-    note: Annotated[str, typer.Option(help="A note. Backups with a note are never pruned.")] = "",
+    note: Annotated[str, "A note. Backups with a note are never pruned."] = "",
     target: Named = "",
     watch: Watch = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Make a point-in-time backup of a VE. Backups are incremental and deduplicated."""
     if luc and (ve or tag):
         raise InputError("--cluster backs up no VE", hint="give one of them")
-    tags, what = ((), "the cluster") if luc else selection(ve, tag)
-    request = requests.RunBackup(OF_CLUSTER if luc else ve, _name(target), note, tags)
-    outcomes = act(request, f"backing up {what}", watch, socket)
-    show_rows(outcomes, _MADE, output)
+    what = "the cluster" if luc else Selection(ve, tag)
+    request = requests.RunBackup(OF_CLUSTER if luc else ve, _name(target), note, tags_of(tag))
+    outcomes = cli.act(request, f"backing up {what}", watch)
+    cli.show_rows(outcomes, _MADE)
     if failed := [each.vm for each in outcomes if not each.ok]:
         raise OperationFailed(f"no backup was made of {listed(failed)}")
 
 
-@backup.command("ls", epilog=examples("luc backup ls shop", "luc backup ls --target /mnt/nas/luc"))
-def ls(
-    ve: Ve = "",
-    target: Target = "",
-    key_file: KeyFile = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
-) -> None:
+@command(backup, "luc backup ls shop", "luc backup ls --target /mnt/nas/luc")
+def ls(cli: Cli, ve: Ve = "", target: Target = "", key_file: KeyFile = None) -> None:
     """List the backups that a target has, the newest last."""
     if is_address(target):
-        with _opened(target, key_file) as repository:
+        with _opened(cli, target, key_file) as repository:
             rows = _rows(repository, ve)
     else:
-        rows = act(requests.Backups(ve, target), "asking the target", False, socket)
-    show_rows(rows, _COLUMNS, output, empty="no backup; luc backup create VE makes one")
+        rows = cli.act(requests.Backups(ve, target), "asking the target")
+    cli.show_rows(rows, _COLUMNS, empty="no backup; luc backup create VE makes one")
 
 
-@backup.command(
-    "restore", epilog=examples("luc backup restore shop", "luc backup restore shop --as shop-test")
-)
+@command(backup, "luc backup restore shop", "luc backup restore shop --as shop-test")
 def restore(
+    cli: Cli,
     ve: Ve = "",
     backup_id: Id = "",
     name: Annotated[
         str, typer.Option("--as", metavar="NAME", help="Make a copy, without ports, LANs and tags.")
     ] = "",
-    no_network: Annotated[
-        bool, typer.Option("--no-network", help="Isolate the VE: its VMs reach only each other.")
-    ] = False,
-    no_rules: Annotated[bool, typer.Option("--no-rules", help="Omit placement rules and pools.")] = False,
-    force: Annotated[
-        bool, typer.Option("--force", help="Restore even if the image store may lack free space.")
-    ] = False,
+    no_network: Annotated[bool, "Isolate the VE: its VMs reach only each other."] = False,
+    no_rules: Annotated[bool, "Omit placement rules and pools."] = False,
+    force: Annotated[bool, "Restore even if the image store may lack free space."] = False,
     target: Named = "",
     watch: Watch = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Restore a backup as a new VE; by default the newest backup. Nothing is overwritten."""
     request = requests.RestoreBackup(ve, _name(target), backup_id, name, not no_network, not no_rules, force)
-    report(act(request, f"restoring {request.subject}", watch, socket), output)
+    cli.report(cli.act(request, f"restoring {request.subject}", watch))
 
 
-@backup.command("export", epilog=examples("luc backup export shop.db db.qcow2 --target /mnt/nas/luc"))
+@command(backup, "luc backup export shop.db db.qcow2 --target /mnt/nas/luc")
 def export(
+    cli: PlainCli,
     disk: Disk,
-    file: Annotated[
-        Path, typer.Argument(help="The new file. Its extension sets the format, as in db.qcow2.")
-    ],
+    file: Annotated[Path, "The new file. Its extension sets the format, as in db.qcow2."],
     backup_id: Id = "",
     format: Annotated[str, typer.Option(help="Such as raw or qcow2.", show_default="by the extension")] = "",
-    force: Annotated[bool, typer.Option("--force", help="Replace the file, or write to a device.")] = False,
+    force: Annotated[bool, "Replace the file, or write to a device."] = False,
     salvage: Salvage = False,
     target: Target = "",
     key_file: KeyFile = None,
-    socket: Socket = "",
 ) -> None:
     """Export a disk from a backup to a file; by default from the newest backup that has the disk."""
-    with _opened(target, key_file, socket) as repository:
-        row, name = _with_disk(repository, target, socket, disk, backup_id, salvage=salvage)
+    with _opened(cli, target, key_file) as repository:
+        row, name = _with_disk(cli, repository, target, disk, backup_id, salvage=salvage)
         with byte_bar(disk) as progress:
             unreadable = repository.export(
                 repository.backup(row.id),
@@ -261,22 +243,18 @@ def export(
     fail_if_unreadable(file, unreadable)
 
 
-@backup.command(
-    "files",
-    epilog=examples("luc backup files shop.db /etc", "luc backup files shop.db /etc/hosts --to hosts"),
-)
+@command(backup, "luc backup files shop.db /etc", "luc backup files shop.db /etc/hosts --to hosts")
 def files(
+    cli: Cli,
     disk: Disk,
     path: Annotated[str, typer.Argument(help="The path of a file or folder in the guest.")] = "/",
-    to: Annotated[Path | None, typer.Option(help="Copy it to this new file or folder.")] = None,
+    to: Annotated[Path | None, "Copy it to this new file or folder."] = None,
     volume: Annotated[
         str, typer.Option(metavar="NAME", help="Only this file system, such as sda2 or vg/home.")
     ] = "",
     backup_id: Id = "",
     target: Target = "",
     key_file: KeyFile = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """List or copy single files of a disk, from the newest backup that has it unless you name one.
 
@@ -288,7 +266,7 @@ def files(
     if to:
         check_new(to)
     with (
-        _chunks(disk, backup_id, target, key_file, socket) as chunks,
+        _chunks(cli, disk, backup_id, target, key_file) as chunks,
         open_files(chunks, volume, kvm=kvm_works()) as found,
     ):
         if others := [str(each) for each in found.volumes if each.name not in found.mounted.values()]:
@@ -297,36 +275,33 @@ def files(
             found.copy(path, to)
             say(one_line(f"wrote {to}"))
         else:
-            show_rows(found.entries(path), _FILES, output, empty="an empty folder")
+            cli.show_rows(found.entries(path), _FILES, empty="an empty folder")
 
 
-@backup.command("verify", epilog=examples("luc backup verify", "luc backup verify shop --boot"))
+@command(backup, "luc backup verify", "luc backup verify shop --boot")
 def verify(
+    cli: Cli,
     ve: Ve = "",
     backup_id: Id = "",
-    boot: Annotated[
-        bool, typer.Option("--boot", help="Verify the newest backup, and boot it in an isolated network.")
-    ] = False,
+    boot: Annotated[bool, "Verify the newest backup, and boot it in an isolated network."] = False,
     timeout_s: Annotated[
         float, typer.Option("--boot-timeout", min=1, help="Boot timeout in seconds, for --boot.")
     ] = 300.0,
     target: Target = "",
     key_file: KeyFile = None,
     watch: Watch = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Read backups back, check every byte, and repair damage: all, those of a VE, or one."""
     if is_address(target) and not boot:
         from lucos.backups.rows import verification_of
 
-        with _opened(target, key_file) as repository, byte_bar("backups") as progress:
+        with _opened(cli, target, key_file) as repository, byte_bar("backups") as progress:
             rows = _rows(repository, ve) if ve or backup_id else []
             rows = [_chosen(rows, ve, backup_id)] if backup_id else rows
             found = verification_of(repository.verify([row.id for row in rows], progress))
     else:
-        found = act(
-            requests.VerifyBackups(ve, _name(target), backup_id, boot, timeout_s), "verifying", watch, socket
+        found = cli.act(
+            requests.VerifyBackups(ve, _name(target), backup_id, boot, timeout_s), "verifying", watch
         )
     damaged = len(found.damaged) or "none"
     lines = [
@@ -335,7 +310,7 @@ def verify(
         *(one_line(f"{each}: {why}") for each, why in found.damaged.items()),
         *(rows_for_people(found.booted, OUTCOME_COLUMNS) if found.booted else ()),
     ]
-    show(found, output, lambda: lines)
+    cli.show(found, lambda: lines)
     if found.damaged:
         raise OperationFailed(
             f"damaged: {listed(found.damaged)}", hint="luc backup create makes an intact backup"
@@ -345,10 +320,9 @@ def verify(
         raise OperationFailed(f"{listed(silent)} did not come up", hint=hint)
 
 
-@backup.command(
-    "prune", epilog=examples("luc backup prune --dry-run", "luc backup prune shop --keep-daily 7")
-)
+@command(backup, "luc backup prune --dry-run", "luc backup prune shop --keep-daily 7")
 def prune(
+    cli: Cli,
     ve: Ve = "",
     keep_last: settings.KeepLast = 0,
     keep_hourly: settings.KeepHourly = 0,
@@ -356,15 +330,13 @@ def prune(
     keep_weekly: settings.KeepWeekly = 0,
     keep_monthly: settings.KeepMonthly = 0,
     keep_yearly: settings.KeepYearly = 0,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show which backups would stay.")] = False,
+    dry_run: Annotated[bool, "Only show which backups would stay."] = False,
     abandon: Annotated[
         list[str] | None, typer.Option(metavar="ID", help="Abandon this session of a permanently lost host.")
     ] = None,
     target: Target = "",
     key_file: KeyFile = None,
     yes: Yes = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Delete backups beyond the retention, and free their space. Without --keep-*, the schedules decide.
 
@@ -373,8 +345,8 @@ def prune(
     keep = Keep(keep_last, keep_daily, keep_weekly, keep_monthly, keep_yearly, keep_hourly=keep_hourly)
 
     def going(plan: list[BackupRow]) -> tuple[str, ...] | None:
-        if dry_run or output is Format.TABLE:
-            show_rows(plan, (*_COLUMNS[:-1], _RETAINED, _COLUMNS[-1]), output, empty="no backup")
+        if dry_run or cli.for_people:
+            cli.show_rows(plan, (*_COLUMNS[:-1], _RETAINED, _COLUMNS[-1]), empty="no backup")
         ids = tuple(row.id for row in plan if not row.kept)
         if ids and not dry_run:
             confirm(f"permanently delete {counted(len(ids), 'backup')}?", yes)
@@ -383,25 +355,22 @@ def prune(
     if is_address(target):
         from lucos.environments.backups.retention import plan_prune
 
-        with _opened(target, key_file) as repository:
+        with _opened(cli, target, key_file) as repository:
             if (ids := going(plan_prune(_rows(repository, ve), lambda _: [keep]))) is not None:
-                _delete(repository, requests.PruneBackups(target, ids, tuple(abandon or ())), output, socket)
+                _delete(cli, repository, requests.PruneBackups(target, ids, tuple(abandon or ())))
         return
-    plan = act(
-        requests.PlanPrune(ve, target, keep if keep.counts else None), "asking the target", False, socket
-    )
+    plan = cli.act(requests.PlanPrune(ve, target, keep if keep.counts else None), "asking the target")
     if (ids := going(plan)) is not None:
-        _delete(None, requests.PruneBackups(target, ids, tuple(abandon or ())), output, socket)
+        _delete(cli, None, requests.PruneBackups(target, ids, tuple(abandon or ())))
 
 
-@backup.command("rm", epilog=examples("luc backup rm 3f9c01d27ab4"))
+@command(backup, "luc backup rm 3f9c01d27ab4")
 def rm(
-    ids: Annotated[list[str], typer.Argument(help="The backups, from luc backup ls.")],
+    cli: Cli,
+    ids: Annotated[list[str], "The backups, from luc backup ls."],
     target: Target = "",
     key_file: KeyFile = None,
     yes: Yes = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Permanently delete backups, and free their space."""
 
@@ -414,18 +383,16 @@ def rm(
         return requests.PruneBackups(target, tuple({row.id: None for row in going}))
 
     if is_address(target):
-        with _opened(target, key_file) as repository:
-            _delete(repository, request(_rows(repository)), output, socket)
+        with _opened(cli, target, key_file) as repository:
+            _delete(cli, repository, request(_rows(repository)))
     else:
-        rows = act(requests.Backups("", target), "asking the target", False, socket)
-        _delete(None, request(rows), output, socket)
+        rows = cli.act(requests.Backups("", target), "asking the target")
+        _delete(cli, None, request(rows))
 
 
-def _delete(
-    repository: Repository | None, request: requests.PruneBackups, output: Format, socket: str
-) -> None:
+def _delete(cli: Cli, repository: Repository | None, request: requests.PruneBackups) -> None:
     if repository is None:
-        pruned = act(request, "pruning", False, socket)
+        pruned = cli.act(request, "pruning")
     else:
         from lucos.backups.rows import pruned_of
 
@@ -443,7 +410,7 @@ def _delete(
         for session, what in pruned.restores.items()
     ]
     done = f"deleted {counted(len(pruned.removed), 'backup')}, and freed {size(pruned.freed_bytes)}"
-    show(pruned, output, lambda: [done, *waits])
+    cli.show(pruned, lambda: [done, *waits])
 
 
 backup.add_typer(settings.target, name="target")

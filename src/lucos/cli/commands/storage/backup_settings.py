@@ -11,12 +11,12 @@ import typer
 
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER, ScheduleRow
-from lucos.api.client import Client
 from lucos.cli.backup_access import KeyFile, credentials_for, full_address, key_from
-from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group, tags_of
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import Yes, confirm, group, tags_of
 from lucos.cli.output.columns import moment
-from lucos.cli.output.render import Column, say, show_rows
+from lucos.cli.output.render import Column, say
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, UnknownObject
 from lucos.common.plain import one_line
 from lucos.model.ve.backup import OVERLAP, At, Every, Schedule, TargetName
@@ -80,27 +80,25 @@ def _checked(value: str, kind: Any, what: str) -> str:
     return value
 
 
-@target.command(
-    "add",
-    epilog=examples(
-        "luc backup target add nas /mnt/nas/luc", "luc backup target add far s3://bucket/luc --key"
-    ),
+@command(
+    target,
+    "luc backup target add nas /mnt/nas/luc",
+    "luc backup target add far s3://bucket/luc --key",
+    name="add",
 )
 def target_add(
-    name: Annotated[str, typer.Argument(help="A name for the target.")],
-    address: Annotated[str, typer.Argument(help="A folder, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME.")],
-    key: Annotated[bool, typer.Option("--key", help="Prompt for the key of an existing target.")] = False,
+    cli: PlainCli,
+    name: Annotated[str, "A name for the target."],
+    address: Annotated[str, "A folder, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME."],
+    key: Annotated[bool, "Prompt for the key of an existing target."] = False,
     key_file: KeyFile = None,
-    append_only: Annotated[
-        bool, typer.Option("--append-only", help="The credentials cannot delete: do not prune each day.")
-    ] = False,
+    append_only: Annotated[bool, "The credentials cannot delete: do not prune each day."] = False,
     scrub_days: Annotated[
         int | None,
         typer.Option(
             min=0, max=3650, help="Length of a scrub cycle in days; 0 disables it.", show_default="30"
         ),
     ] = None,
-    socket: Socket = "",
 ) -> None:
     """Add a place for backups, and print its key.
 
@@ -110,67 +108,63 @@ def target_add(
     name, credentials = _checked(name.lower(), TargetName, "the name"), credentials_for(address)
     given = key_from(key_file) if key or key_file else ""
     request = requests.AddTarget(
-        name, _target_address(name, address, socket), given, credentials, append_only, scrub_days
+        name, _target_address(cli, name, address), given, credentials, append_only, scrub_days
     )
-    new_key = act(request, f"adding {name}", False, socket)
+    new_key = cli.act(request, f"adding {name}")
     say(one_line(f"{name} is a target at {request.address}"))
     if new_key:
         say("This is its key. Keep it away from these hosts: without it, nobody can read the backups.")
         print(new_key)
 
 
-def _target_address(name: str, typed: str, socket: str) -> str:
+def _target_address(cli: PlainCli, name: str, typed: str) -> str:
     """A repeated command means the same target, whichever AWS variables are set now."""
     if typed.startswith("s3:"):
-        for known in Client(socket).call(requests.Targets()):
+        for known in cli.call(requests.Targets()):
             if known.name == name and re.match(rf"{re.escape(typed.rstrip('/'))}($|[?&])", known.address):
                 return known.address
     return full_address(typed)
 
 
-@target.command("ls", epilog=examples("luc backup target ls"))
-def target_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(target, "luc backup target ls", name="ls")
+def target_ls(cli: Cli) -> None:
     """List the targets, each with the host that makes its scheduled backups."""
     empty = "no target; luc backup target add makes one"
-    show_rows(Client(socket).call(requests.Targets()), _TARGETS, output, empty=empty)
+    cli.show_rows(cli.call(requests.Targets()), _TARGETS, empty=empty)
 
 
-@target.command("key", epilog=examples("luc backup target key nas"))
-def target_key(name: Name, socket: Socket = "") -> None:
+@command(target, "luc backup target key nas", name="key")
+def target_key(cli: PlainCli, name: Name) -> None:
     """Print the key of a target again."""
-    print(Client(socket).call(requests.ShowTargetKey(name)).key)
+    print(cli.call(requests.ShowTargetKey(name)).key)
 
 
-@target.command("rm", epilog=examples("luc backup target rm nas"))
-def target_rm(name: Name, yes: Yes = False, socket: Socket = "") -> None:
+@command(target, "luc backup target rm nas", name="rm")
+def target_rm(cli: PlainCli, name: Name, yes: Yes = False) -> None:
     """Remove a target and its key from the cluster. The backups in the target are not deleted."""
     confirm(one_line(f"forget {name} and its key? only a copy of the key opens its backups then"), yes)
-    Client(socket).call(requests.RemoveTarget(name))
+    cli.call(requests.RemoveTarget(name))
     say(one_line(f"{name} is no target any more"))
 
 
-@schedule.command(
-    "add",
-    epilog=examples(
-        "luc backup schedule add prod --every 6h --keep-hourly 8 --keep-daily 7",
-        'luc backup schedule add archive --at "Sun 02:30 Europe/Paris" --keep-weekly 8',
-    ),
+@command(
+    schedule,
+    "luc backup schedule add prod --every 6h --keep-hourly 8 --keep-daily 7",
+    'luc backup schedule add archive --at "Sun 02:30 Europe/Paris" --keep-weekly 8',
+    name="add",
 )
 def schedule_add(
+    cli: PlainCli,
     tag: Tag,
     to: Annotated[str, typer.Option("--target", help="The backup target.", show_default="every target")] = "",
-    every: Annotated[str, typer.Option(help="The interval, such as 30min, 6h, daily or weekly.")] = "1 day",
-    at: Annotated[
-        str,
-        typer.Option(help='The start, such as "02:30 UTC" or "Sun 02:30 Europe/Paris".', show_default=False),
-    ] = "",
+    every: Annotated[str, "The interval, such as 30min, 6h, daily or weekly."] = "1 day",
+    at: Annotated[str, 'The start, such as "02:30 UTC" or "Sun 02:30 Europe/Paris".'] = "",
     keep_last: KeepLast = 0,
     keep_hourly: KeepHourly = 0,
     keep_daily: KeepDaily = 0,
     keep_weekly: KeepWeekly = 0,
     keep_monthly: KeepMonthly = 0,
     keep_yearly: KeepYearly = 0,
-    socket: Socket = "",
 ) -> None:
     """Back up all VEs that have a tag, now and in future. Without a --keep option, all backups stay.
 
@@ -184,31 +178,31 @@ def schedule_add(
         at=_checked(at, At, "--at") if at else None,
     )
     asked.check()
-    Client(socket).call(requests.AddSchedule(tags_of([tag])[0], asked))
+    cli.call(requests.AddSchedule(tags_of([tag])[0], asked))
     say(f"VEs with the tag {tag} get a backup {asked}")
     if len(asked.counts) > 1:
         say(OVERLAP)
     try:
-        Client(socket).call(requests.Ves(tags_of([tag])))
+        cli.call(requests.Ves(tags_of([tag])))
     except UnknownObject:
         say(f"warning: no VE has the tag {tag}, so this schedule backs up nothing yet: luc ve tag VE {tag}")
 
 
-@schedule.command("ls", epilog=examples("luc backup schedule ls"))
-def schedule_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(schedule, "luc backup schedule ls", name="ls")
+def schedule_ls(cli: Cli) -> None:
     """List the schedules, with the last backup and the next."""
     empty = "no schedule; luc backup target add comes first"
-    show_rows(Client(socket).call(requests.Schedules()), _SCHEDULES, output, empty=empty)
+    cli.show_rows(cli.call(requests.Schedules()), _SCHEDULES, empty=empty)
 
 
-@schedule.command("rm", epilog=examples("luc backup schedule rm prod"))
+@command(schedule, "luc backup schedule rm prod", name="rm")
 def schedule_rm(
+    cli: PlainCli,
     tag: Tag,
     to: Annotated[
         str, typer.Option("--target", help="Only the schedule for this target.", show_default=False)
     ] = "",
-    socket: Socket = "",
 ) -> None:
     """Remove the schedules of a tag. The backups stay."""
-    Client(socket).call(requests.RemoveSchedule(tags_of([tag])[0], to.lower()))
+    cli.call(requests.RemoveSchedule(tags_of([tag])[0], to.lower()))
     say(f"removed the schedule of the tag {tag}")

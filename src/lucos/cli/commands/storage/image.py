@@ -18,9 +18,10 @@ from lucos.cli.commands.storage.image_sites import remove_in_all_sites, warn_of_
 from lucos.cli.commands.storage.image_sources import fetch, source
 from lucos.cli.commands.storage.salvage import Salvage, fail_if_unreadable
 from lucos.cli.image_client import ImageClient
-from lucos.cli.options import Format, Local, Output, Yes, confirm, examples, group
+from lucos.cli.options import Format, Local, Output, Yes, confirm, group
 from lucos.cli.output.columns import moment, size
 from lucos.cli.output.render import Column, byte_bar, fact_lines, say, show, show_rows
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, OperationFailed, UnknownObject
 from lucos.common.plain import counted, one_line
 from lucos.model.tags import checked_tags
@@ -92,10 +93,8 @@ def _boots(about: dict[str, str]) -> list[str]:
     return [mark for mark, found in marks.items() if found]
 
 
-@image.command(epilog=examples("luc image build mini"))
-def build(
-    name: Annotated[str, typer.Argument(help="What to build: mini, a tiny Linux for labs and tests.")],
-) -> None:
+@command(image, "luc image build mini")
+def build(name: Annotated[str, "What to build: mini, a tiny Linux for labs and tests."]) -> None:
     """Build an image from Debian's own packages, if it is not there or its sources have changed."""
     if name != "mini":
         raise InputError(f"luc cannot build an image named {name!r}", hint="luc image build mini")
@@ -119,32 +118,24 @@ def build_mini(images: ImageClient) -> int:
         return images.import_disks(request, [disk])[0].version
 
 
-@image.command(
-    "import",
-    epilog=examples(
-        "luc image import debian-12.qcow2 --name debian",
-        "luc image import https://cloud.example.org/debian-12.qcow2 --checksums SHA512SUMS",
-        "luc image import appliance.ova --codec zstd",
-        "luc image import /backup/disk.img --name old --format raw",
-    ),
+@command(
+    image,
+    "luc image import debian-12.qcow2 --name debian",
+    "luc image import https://cloud.example.org/debian-12.qcow2 --checksums SHA512SUMS",
+    "luc image import appliance.ova --codec zstd",
+    "luc image import /backup/disk.img --name old --format raw",
+    name="import",
 )
 def import_(
     file: Annotated[
-        str,
-        typer.Argument(
-            help="A raw, qcow2, vmdk, vdi, vhdx, VHD, OVA, VMA or ISO file (also compressed), URL or device."
-        ),
+        str, "A raw, qcow2, vmdk, vdi, vhdx, VHD, OVA, VMA or ISO file (also compressed), URL or device."
     ],
-    name: Annotated[str, typer.Option(help="The image's name. Default: the file's name.")] = "",
-    format: Annotated[
-        str, typer.Option(help="raw, qcow2, vmdk, vdi or vhdx. Default: detect the format.")
-    ] = "",
-    codec: Annotated[str, typer.Option(help="How to compress it: none, lz4 or zstd.")] = "none",
-    as_version: Annotated[
-        bool, typer.Option("--as-version", help="Make it the next version of the image of that name.")
-    ] = False,
+    name: Annotated[str, "The image's name. Default: the file's name."] = "",
+    format: Annotated[str, "raw, qcow2, vmdk, vdi or vhdx. Default: detect the format."] = "",
+    codec: Annotated[str, "How to compress it: none, lz4 or zstd."] = "none",
+    as_version: Annotated[bool, "Make it the next version of the image of that name."] = False,
     checksums: Annotated[
-        str, typer.Option(help="The checksum, or a list such as SHA256SUMS: a path, or a name beside FILE.")
+        str, "The checksum, or a list such as SHA256SUMS: a path, or a name beside FILE."
     ] = "",
     tags: NewTags = None,
 ) -> None:
@@ -187,24 +178,18 @@ def _name_of(file: Path) -> str:
     return Path(file.stem).stem if packed else file.stem
 
 
-@image.command(
-    epilog=examples(
-        "luc image export debian debian.qcow2",
-        "luc image export debian@2 disk.img",
-        "luc image export debian /dev/vg/web --force",
-        "luc image export debian - | ssh h7 'cat > debian.img'",
-    )
+@command(
+    image,
+    "luc image export debian debian.qcow2",
+    "luc image export debian@2 disk.img",
+    "luc image export debian /dev/vg/web --force",
+    "luc image export debian - | ssh h7 'cat > debian.img'",
 )
 def export(
     reference: Reference,
-    file: Annotated[
-        Path,
-        typer.Argument(
-            help="The file to write; its extension sets the format. Or a device, or - for a pipe."
-        ),
-    ],
-    format: Annotated[str, typer.Option(help="raw, qcow2, vmdk, vdi or vhdx.")] = "",
-    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file or a device.")] = False,
+    file: Annotated[Path, "The file to write; its extension sets the format. Or a device, or - for a pipe."],
+    format: Annotated[str, "raw, qcow2, vmdk, vdi or vhdx."] = "",
+    force: Annotated[bool, "Overwrite an existing file or a device."] = False,
     salvage: Salvage = False,
 ) -> None:
     """Write a version as a disk file that any hypervisor boots."""
@@ -233,11 +218,13 @@ def export(
     print(f"wrote {one_line(str(file))}, {size(taken_bytes)} on disk")
 
 
-@image.command(
-    "ls",
-    epilog=examples(
-        "luc image ls", "luc image ls --all --usage", "luc image ls --tag prod", "luc image ls --format json"
-    ),
+@command(
+    image,
+    "luc image ls",
+    "luc image ls --all --usage",
+    "luc image ls --tag prod",
+    "luc image ls --format json",
+    name="ls",
 )
 def image_ls(
     everything: Annotated[
@@ -267,7 +254,7 @@ def image_ls(
         say(f"not shown: {found.hidden} more, for the disks and saved memory of VMs; see luc image ls --all")
 
 
-@image.command("show", epilog=examples("luc image show debian", "luc image show debian@2 --format json"))
+@command(image, "luc image show debian", "luc image show debian@2 --format json", name="show")
 def info(reference: Reference, output: Output = Format.TABLE) -> None:
     """Show the details of an image or of one version."""
     with ImageClient() as images:
@@ -292,12 +279,8 @@ def _disk_lines(found: ImageDetails) -> list[str]:
     return fact_lines(f"{found.name}@{found.version}", pairs)
 
 
-@image.command(epilog=examples("luc image clone debian web", "luc image clone debian@2 web"))
-def clone(
-    source: Reference,
-    name: Annotated[str, typer.Argument(help="The new image's name.")],
-    tags: NewTags = None,
-) -> None:
+@command(image, "luc image clone debian web", "luc image clone debian@2 web")
+def clone(source: Reference, name: Annotated[str, "The new image's name."], tags: NewTags = None) -> None:
     """Copy an image instantly, without using more space."""
     with ImageClient() as images:
         found = images.call(requests.CloneImage(source, name, checked_tags(tags or ())))
@@ -305,7 +288,7 @@ def clone(
     print(f"cloned {found.name}@{found.version} as {name}")
 
 
-@image.command("restore", epilog=examples("luc image restore web@3", "luc image restore web"))
+@command(image, "luc image restore web@3", "luc image restore web", name="restore")
 def revert(reference: Reference, yes: Yes = False) -> None:
     """Make a version the latest again, and discard changes that were not committed.
 
@@ -320,18 +303,15 @@ def revert(reference: Reference, yes: Yes = False) -> None:
     print(f"{latest.name}@{latest.version} is the latest version")
 
 
-@image.command(epilog=examples("luc image log debian", "luc image log debian --format json"))
-def log(
-    name: Annotated[str, typer.Argument(help="The image.")],
-    output: Output = Format.TABLE,
-) -> None:
+@command(image, "luc image log debian", "luc image log debian --format json")
+def log(name: Annotated[str, "The image."], output: Output = Format.TABLE) -> None:
     """List an image's versions, the latest first."""
     with ImageClient() as images:
         rows = images.call(requests.ImageVersions(name))
     show_rows(rows, _VERSION_COLUMNS, output)
 
 
-@image.command(epilog=examples("luc image diff debian@1 debian@2", "luc image diff debian web --format json"))
+@command(image, "luc image diff debian@1 debian@2", "luc image diff debian web --format json")
 def diff(
     before: Reference,
     after: Reference,
@@ -349,18 +329,14 @@ def diff(
         print(f"\n{size(sum(row.size_bytes for row in rows))} in all")
 
 
-@image.command(
-    epilog=examples(
-        "luc image tag debian@2 stable", "luc image tag debian --add prod --add team=web --remove test"
-    )
+@command(
+    image, "luc image tag debian@2 stable", "luc image tag debian --add prod --add team=web --remove test"
 )
 def tag(
     reference: Reference,
     tag: Annotated[str, typer.Argument(help="The version's new name; NAME@TAG stands for it.")] = "",
-    add: Annotated[
-        list[str] | None, typer.Option(help="A tag for the image, for luc image ls --tag.")
-    ] = None,
-    remove: Annotated[list[str] | None, typer.Option(help="A tag to remove from the image.")] = None,
+    add: Annotated[list[str] | None, "A tag for the image, for luc image ls --tag."] = None,
+    remove: Annotated[list[str] | None, "A tag to remove from the image."] = None,
 ) -> None:
     """Give a version a name, or change the tags of an image.
 
@@ -381,13 +357,11 @@ def tag(
             print(f"{name} has the tags {', '.join(tags)}" if tags else f"{name} has no tags")
 
 
-@image.command(epilog=examples("luc image rm web", "luc image rm web@3 --yes", "luc image rm web@stable"))
+@command(image, "luc image rm web", "luc image rm web@3 --yes", "luc image rm web@stable")
 def rm(
     reference: Reference,
     yes: Yes = False,
-    all_sites: Annotated[
-        bool, typer.Option("--all-sites", help="Remove the image of this name in every autonomous site.")
-    ] = False,
+    all_sites: Annotated[bool, "Remove the image of this name in every autonomous site."] = False,
 ) -> None:
     """Remove an image, one of its versions, or a tag.
 
@@ -410,11 +384,9 @@ def rm(
         say("luc image gc frees its space")
 
 
-@image.command(epilog=examples("luc image gc", "luc image gc --orphans"))
+@command(image, "luc image gc", "luc image gc --orphans")
 def gc(
-    orphans: Annotated[
-        bool, typer.Option("--orphans", help="Also free data that only disks of removed hosts need.")
-    ] = False,
+    orphans: Annotated[bool, "Also free data that only disks of removed hosts need."] = False,
     yes: Yes = False,
 ) -> None:
     """Free the space of removed images. Other images can stay in use."""
@@ -432,12 +404,9 @@ def gc(
         say("disks of an earlier release keep data: once all hosts are upgraded, run luc image gc --orphans")
 
 
-@image.command(epilog=examples("luc image verify", "luc image verify --repair"))
+@command(image, "luc image verify", "luc image verify --repair")
 def verify(
-    repair: Annotated[
-        bool,
-        typer.Option("--repair", help="Replace damaged chunks with good copies from other hosts or backups."),
-    ] = False,
+    repair: Annotated[bool, "Replace damaged chunks with good copies from other hosts or backups."] = False,
     output: Output = Format.TABLE,
 ) -> None:
     """Read back all images and list what is damaged.
@@ -459,7 +428,7 @@ def verify(
         )
 
 
-image.command(epilog=examples("luc image pull debian --from paris"))(pull)
-image.command(epilog=examples("luc image fetch debian:13 --update"))(fetch)
+command(image, "luc image pull debian --from paris")(pull)
+command(image, "luc image fetch debian:13 --update")(fetch)
 image.add_typer(source, name="source")
 add_to(image)

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from lucos.cli.image_client import ImageClient
-from lucos.cli.options import examples
 from lucos.cli.output.columns import size
 from lucos.cli.output.render import byte_bar, say
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError
 
 if TYPE_CHECKING:
@@ -32,22 +32,21 @@ def library(reference: str) -> Iterator[Library]:
 
 
 def add_to(image: typer.Typer) -> None:
-    image.command(
-        epilog=examples(
-            "luc image serve web --nbd unix:/run/web.sock",
-            "luc image serve web --nbd tcp:127.0.0.1:10809 --read-only",
-            "luc image serve web --fuse /mnt/images",
-        )
+    command(
+        image,
+        "luc image serve web --nbd unix:/run/web.sock",
+        "luc image serve web --nbd tcp:127.0.0.1:10809 --read-only",
+        "luc image serve web --fuse /mnt/images",
     )(serve)
-    image.command(epilog=examples("luc image commit web", 'luc image commit web --note "with nginx"'))(commit)
-    image.command(epilog=examples("luc image prefetch web"))(prefetch)
+    command(image, "luc image commit web", 'luc image commit web --note "with nginx"')(commit)
+    command(image, "luc image prefetch web")(prefetch)
 
 
 def serve(
     reference: Reference,
-    nbd: Annotated[str, typer.Option(help="Where to listen: unix:PATH or tcp:HOST:PORT.")] = "",
-    fuse: Annotated[Path | None, typer.Option(help="Serve it as a file in this folder.")] = None,
-    read_only: Annotated[bool, typer.Option("--read-only", help="Refuse writes.")] = False,
+    nbd: Annotated[str, "Where to listen: unix:PATH or tcp:HOST:PORT."] = "",
+    fuse: Annotated[Path | None, "Serve it as a file in this folder."] = None,
+    read_only: Annotated[bool, "Refuse writes."] = False,
 ) -> None:
     """Serve an image as an NBD disk or as a file, until ctrl-C.
 
@@ -102,8 +101,8 @@ def _print_served(name: str, where: str) -> None:
 
 
 def commit(
-    name: Annotated[str, typer.Argument(help="The image.")],
-    note: Annotated[str, typer.Option(help="A few words on what is new, for luc image log.")] = "",
+    name: Annotated[str, "The image."],
+    note: Annotated[str, "A few words on what is new, for luc image log."] = "",
 ) -> None:
     """Publish the changes to an image's disk as its next version.
 

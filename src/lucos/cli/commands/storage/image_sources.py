@@ -7,9 +7,10 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
-from lucos.api.client import Client
-from lucos.cli.options import Format, Output, Socket, examples, group
-from lucos.cli.output.render import Column, show_rows, working
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import group
+from lucos.cli.output.render import Column, working
+from lucos.cli.signatures import command
 
 source = group("The catalogue of images that hosts download by name.", "luc image source ls")
 
@@ -22,15 +23,13 @@ _COLUMNS = (
 
 
 def fetch(
+    cli: PlainCli,
     name: Name,
-    update: Annotated[
-        bool, typer.Option("--update", help="Store the publisher's latest build as the next version.")
-    ] = False,
-    socket: Socket = "",
+    update: Annotated[bool, "Store the publisher's latest build as the next version."] = False,
 ) -> None:
     """Download and verify an image of the catalogue. Repeat the command to resume."""
     with working(f"fetching {name}") as tell:
-        image = Client(socket).call(requests.FetchImage(name, update), on_event=tell)
+        image = cli.call(requests.FetchImage(name, update), on_event=tell)
     stored = f"{image.image}@{image.version}"
     if image.changed:
         print(f"downloaded and verified {stored}")
@@ -40,32 +39,26 @@ def fetch(
         )
 
 
-@source.command(epilog=examples("luc image source ls"))
-def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(source, "luc image source ls")
+def ls(cli: Cli) -> None:
     """List the catalogue."""
-    show_rows(Client(socket).call(requests.Sources()), _COLUMNS, output)
+    cli.show_rows(cli.call(requests.Sources()), _COLUMNS)
 
 
-@source.command(
-    epilog=examples(
-        "luc image source add base:2 https://images.example.org/base.qcow2 --checksums SHA256SUMS"
-    )
-)
+@command(source, "luc image source add base:2 https://images.example.org/base.qcow2 --checksums SHA256SUMS")
 def add(
+    cli: PlainCli,
     name: Name,
     url: Annotated[str, typer.Argument(help="The image's URL. Default: the built-in URL.")] = "",
-    checksums: Annotated[
-        str, typer.Option(help="A checksum list (an https URL, or a name beside URL), or the checksum.")
-    ] = "",
-    socket: Socket = "",
+    checksums: Annotated[str, "A checksum list (an https URL, or a name beside URL), or the checksum."] = "",
 ) -> None:
     """Add a source, or change its URL. All users can start VMs from a source."""
-    added = Client(socket).call(requests.AddSource(name, url, checksums))
+    added = cli.call(requests.AddSource(name, url, checksums))
     print(f"added {added.name}; luc image fetch {added.name} --update downloads it now")
 
 
-@source.command(epilog=examples("luc image source rm rocky:9"))
-def rm(name: Name, socket: Socket = "") -> None:
+@command(source, "luc image source rm rocky:9")
+def rm(cli: PlainCli, name: Name) -> None:
     """Remove a source from the catalogue. A downloaded image stays."""
-    Client(socket).call(requests.RemoveSource(name))
+    cli.call(requests.RemoveSource(name))
     print(f"removed {name.lower()}")

@@ -7,9 +7,10 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
-from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group
-from lucos.cli.output.render import Column, rows_for_people, show, show_rows
+from lucos.cli.invocation import Cli
+from lucos.cli.options import Yes, confirm, group
+from lucos.cli.output.render import Column, rows_for_people
+from lucos.cli.signatures import command
 from lucos.common.bad_values import converted
 from lucos.common.plain import amount, listed
 from lucos.model.vm.pools import DEFAULT_POOL, PoolRow
@@ -52,71 +53,68 @@ _DISKS = (
 )
 
 
-@pool.command(epilog=examples("luc pool add fast /mnt/nvme", "luc pool add bulk /srv/hdd --host h1"))
+@command(pool, "luc pool add fast /mnt/nvme", "luc pool add bulk /srv/hdd --host h1")
 def add(
+    cli: Cli,
     name: Name,
-    path: Annotated[str, typer.Argument(help="A folder on a mounted drive, NFS export or CephFS.")],
+    path: Annotated[str, "A folder on a mounted drive, NFS export or CephFS."],
     hosts: Hosts = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Add a pool on all hosts. Repeat the command for a host that joins later."""
     request = converted({"name": name, "path": path, "hosts": hosts or ()}, requests.AddPool)
-    show_rows(act(request, f"adding {name}", False, socket), _POOLS, output)
+    cli.show_rows(cli.act(request, f"adding {name}"), _POOLS)
 
 
-@pool.command(epilog=examples("luc pool ls"))
-def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(pool, "luc pool ls")
+def ls(cli: Cli) -> None:
     """List the pools of each host."""
-    show_rows(act(requests.Pools(), "asking the hosts", False, socket), _POOLS, output)
+    cli.show_rows(cli.act(requests.Pools(), "asking the hosts"), _POOLS)
 
 
-@pool.command("show", epilog=examples("luc pool show fast"))
-def show_pool(name: Name, output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(pool, "luc pool show fast", name="show")
+def show_pool(cli: Cli, name: Name) -> None:
     """Show a pool's disks, and the progress of those that move out."""
-    rows = act(requests.Pools(name), "asking the hosts", False, socket)
+    rows = cli.act(requests.Pools(name), "asking the hosts")
     disks = [(row.host, disk) for row in rows for disk in row.disks]
     below = ["", *rows_for_people(disks, _DISKS)] if disks else []
-    show(rows, output, lambda: [*rows_for_people(rows, _POOLS), *below])
+    cli.show(rows, lambda: [*rows_for_people(rows, _POOLS), *below])
 
 
-@pool.command(epilog=examples("luc pool drain fast --host h1 --to bulk"))
+@command(pool, "luc pool drain fast --host h1 --to bulk")
 def drain(
+    cli: Cli,
     name: Name,
     hosts: Hosts = None,
-    to: Annotated[str, typer.Option(help="The pool that takes the disks.")] = DEFAULT_POOL,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    to: Annotated[str, "The pool that takes the disks."] = DEFAULT_POOL,
 ) -> None:
     """Move a pool's disks and replicas to another pool of the same host. VMs keep running.
 
     The drain continues after Ctrl-C or a reboot.
     """
     request = converted({"name": name, "hosts": hosts or (), "to": to}, requests.DrainPool)
-    show_rows(act(request, f"draining {name}", False, socket), _POOLS, output)
+    cli.show_rows(cli.act(request, f"draining {name}"), _POOLS)
 
 
-@pool.command(epilog=examples("luc pool undrain fast"))
-def undrain(name: Name, hosts: Hosts = None, output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(pool, "luc pool undrain fast")
+def undrain(cli: Cli, name: Name, hosts: Hosts = None) -> None:
     """End a drain. The pool's disks move back."""
     request = converted({"name": name, "hosts": hosts or ()}, requests.UndrainPool)
-    show_rows(act(request, f"undraining {name}", False, socket), _POOLS, output)
+    cli.show_rows(cli.act(request, f"undraining {name}"), _POOLS)
 
 
-@pool.command(epilog=examples("luc pool rm fast", "luc pool rm fast --host h1 --force"))
+@command(pool, "luc pool rm fast", "luc pool rm fast --host h1 --force")
 def rm(
+    cli: Cli,
     name: Name,
     hosts: Hosts = None,
-    force: Annotated[bool, typer.Option("--force", help="Give up the data of a failed drive.")] = False,
+    force: Annotated[bool, "Give up the data of a failed drive."] = False,
     yes: Yes = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Remove an empty pool."""
     request = converted({"name": name, "hosts": hosts or (), "force": force}, requests.RemovePool)
     if force and hosts:
-        rows = act(requests.Pools(name), "asking the hosts", False, socket)
+        rows = cli.act(requests.Pools(name), "asking the hosts")
         if lost := [it.volume for row in rows if row.host in hosts for it in row.disks if not it.replica]:
             confirm(f"give up the copies of {listed(lost, 20)} in {name}?", yes)
-    act(request, f"removing {name}", False, socket)
-    show({"removed": name}, output, lambda: [f"removed the pool {name}"])
+    cli.act(request, f"removing {name}")
+    cli.show({"removed": name}, lambda: [f"removed the pool {name}"])

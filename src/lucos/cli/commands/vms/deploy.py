@@ -8,10 +8,11 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
-from lucos.api.client import Client
 from lucos.cli.commands.guests.exec import named
-from lucos.cli.options import ForAll, Format, Output, Socket, Watch, examples, memory_option
-from lucos.cli.output.render import say, show, working
+from lucos.cli.invocation import Cli
+from lucos.cli.options import ForAll, Watch, memory_option
+from lucos.cli.output.render import say, working
+from lucos.cli.signatures import command
 from lucos.cli.ve_files import packed
 from lucos.common.errors import InputError, OperationFailed
 from lucos.common.plain import counted, one_line
@@ -21,16 +22,13 @@ from lucos.model import Outcome
 app = typer.Typer()
 
 
-@app.command(
-    epilog=examples(
-        "luc deploy storm.luc --watch", "luc deploy storm.luc --simulated --count 10000 --hosts 500"
-    )
-)
+@command(app, "luc deploy storm.luc --watch", "luc deploy storm.luc --simulated --count 10000 --hosts 500")
 def deploy(
-    file: Annotated[Path, typer.Argument(help="The VE file (.luc).")],
+    cli: Cli,
+    file: Annotated[Path, "The VE file (.luc)."],
     watch: Watch = False,
     count: Annotated[int | None, typer.Option(min=1, help="Override each count in the file.")] = None,
-    simulated: Annotated[bool, typer.Option("--simulated", help="Deploy on simulated hosts.")] = False,
+    simulated: Annotated[bool, "Deploy on simulated hosts."] = False,
     hosts: Annotated[
         int | None,
         typer.Option(min=1, max=2000, help="The number of simulated hosts.", show_default="1 for 20 VMs"),
@@ -43,8 +41,6 @@ def deploy(
         int | None, memory_option("Memory per simulated host; 32g by default.", 1, 2**24)
     ] = None,
     for_all: ForAll = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Start many VMs, a few at a time on each host, and wait until their guests answer.
 
@@ -69,11 +65,11 @@ def deploy(
         else:
             request = requests.Deploy(file=described, count=count or 0)
             try:
-                outcomes = Client(socket).call(request, on_event=tell)
+                outcomes = cli.call(request, on_event=tell)
             except KeyboardInterrupt:
                 say(f"no more VMs start; if some are up, they stay until luc rm {name}")
                 raise
-    show(outcomes, output, lambda: _summary(name, outcomes, "simulated host" if simulated else "host"))
+    cli.show(outcomes, lambda: _summary(name, outcomes, "simulated host" if simulated else "host"))
     if failed := sum(not outcome.ok for outcome in outcomes):
         hint = f"luc start {name} tries them again"
         raise OperationFailed(f"{failed:,} of {len(outcomes):,} VMs did not start", hint=hint)

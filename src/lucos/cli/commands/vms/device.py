@@ -9,9 +9,10 @@ import typer
 from lucos.api import requests
 from lucos.api.requests.nodes import DeviceRow
 from lucos.cli.commands.storage.pool import Hosts
-from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Output, Socket, examples, group
-from lucos.cli.output.render import Column, show, show_rows
+from lucos.cli.invocation import Cli
+from lucos.cli.options import group
+from lucos.cli.output.render import Column
+from lucos.cli.signatures import command
 from lucos.common.bad_values import converted
 
 app = typer.Typer()
@@ -41,54 +42,45 @@ _COLUMNS = (
 )
 
 
-@device.command(epilog=examples("luc device ls", "luc device ls a100"))
+@command(device, "luc device ls", "luc device ls a100")
 def ls(
+    cli: Cli,
     name: Annotated[str, typer.Argument(help="Only this class.")] = "",
     hosts: Hosts = None,
     everything: Annotated[bool, typer.Option("--all", help="Also parts of chipsets and CPUs.")] = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """List the devices of each host, with their IOMMU groups, classes and VMs."""
-    rows = act(requests.Devices(name, tuple(hosts or ())), "asking the hosts", False, socket)
+    rows = cli.act(requests.Devices(name, tuple(hosts or ())), "asking the hosts")
     rows = [row for row in rows if everything or row.device_class or row.kind not in ("chipset", "system")]
-    show_rows(rows, _COLUMNS, output, empty="no devices")
+    cli.show_rows(rows, _COLUMNS, empty="no devices")
 
 
-@device.command(
-    epilog=examples("luc device add a100 10de:20b5", "luc device add vf 3b:00.1 --host h1 --vfs 8")
-)
+@command(device, "luc device add a100 10de:20b5", "luc device add vf 3b:00.1 --host h1 --vfs 8")
 def add(
+    cli: Cli,
     name: Name,
-    devices: Annotated[list[str], typer.Argument(help="Models or addresses from luc device ls.")],
+    devices: Annotated[list[str], "Models or addresses from luc device ls."],
     hosts: Hosts = None,
-    vfs: Annotated[
-        int, typer.Option(help="Create and add so many SR-IOV virtual functions of each device instead.")
-    ] = 0,
-    allow_no_reset: Annotated[
-        bool, typer.Option("--allow-no-reset", help="Accept that a VM may read what the previous VM left.")
-    ] = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    vfs: Annotated[int, "Create and add so many SR-IOV virtual functions of each device instead."] = 0,
+    allow_no_reset: Annotated[bool, "Accept that a VM may read what the previous VM left."] = False,
 ) -> None:
     """Add devices to a class that VMs can request. Repeat the command for new devices and hosts."""
     fields = {"name": name, "devices": devices, "hosts": hosts or (), "vfs": vfs}
     request = converted({**fields, "allow_no_reset": allow_no_reset}, requests.AddDevices)
-    show_rows(act(request, f"adding devices to {name}", False, socket), _COLUMNS, output)
+    cli.show_rows(cli.act(request, f"adding devices to {name}"), _COLUMNS)
 
 
-@device.command(epilog=examples("luc device rm a100", "luc device rm a100 41:00.0 --host h1"))
+@command(device, "luc device rm a100", "luc device rm a100 41:00.0 --host h1")
 def rm(
+    cli: Cli,
     name: Name,
     devices: Annotated[list[str] | None, typer.Argument(help="Models or addresses. Default: all.")] = None,
     hosts: Hosts = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Return the devices of a class to their hosts."""
     request = converted(
         {"name": name, "devices": devices or (), "hosts": hosts or ()}, requests.RemoveDevices
     )
-    act(request, f"removing devices from {name}", False, socket)
+    cli.act(request, f"removing devices from {name}")
     what = ", ".join(devices or ["the devices"])
-    show({"removed": name}, output, lambda: [f"removed {what} from the class {name}"])
+    cli.show({"removed": name}, lambda: [f"removed {what} from the class {name}"])

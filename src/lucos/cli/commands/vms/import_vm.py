@@ -14,10 +14,11 @@ import typer
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.image_client import ImageClient
-from lucos.cli.options import Yes, confirm, examples
+from lucos.cli.options import Yes, confirm
 from lucos.cli.output.columns import size
 from lucos.cli.output.render import byte_bar
 from lucos.cli.restart_option import RestartCommand, Restarts
+from lucos.cli.signatures import command
 from lucos.cli.site_choice import with_site
 from lucos.common.atomic_files import replacing
 from lucos.common.errors import AlreadyExists, InputError, LucError
@@ -40,35 +41,30 @@ class _Format(NamedTuple):
     was_raw: bool = False
 
 
-@app.command(
-    "import",
+@command(
+    app,
+    "luc import appliance.ova",
+    "luc import mail/mail.vmx --lan office --restart",
+    "luc import web.xml --dry-run",
+    "luc import vzdump-qemu-100.vma.zst --lan office",
+    "luc import 100.conf --lan vmbr0=office --disk vm-100-disk-0=/dev/fast/vm-100-disk-0",
+    name="import",
     cls=RestartCommand,
-    epilog=examples(
-        "luc import appliance.ova",
-        "luc import mail/mail.vmx --lan office --restart",
-        "luc import web.xml --dry-run",
-        "luc import vzdump-qemu-100.vma.zst --lan office",
-        "luc import 100.conf --lan vmbr0=office --disk vm-100-disk-0=/dev/fast/vm-100-disk-0",
-    ),
 )
 def import_(
     file: Annotated[
-        Path,
-        typer.Argument(
-            help="An OVA, OVF, .vmx, libvirt XML or Proxmox VE .conf file, its folder, or a vzdump backup."
-        ),
+        Path, "An OVA, OVF, .vmx, libvirt XML or Proxmox VE .conf file, its folder, or a vzdump backup."
     ],
-    name: Annotated[str, typer.Option(help="The name of the VE and its images. Default: the VM's.")] = "",
+    name: Annotated[str, "The name of the VE and its images. Default: the VM's."] = "",
     lan: Annotated[
-        list[str] | None,
-        typer.Option(help="LAN puts all NICs on a LAN of the hosts, NETWORK=LAN those of one network."),
+        list[str] | None, "LAN puts all NICs on a LAN of the hosts, NETWORK=LAN those of one network."
     ] = None,
-    disk: Annotated[list[str] | None, typer.Option(help="NAME=FILE: where a disk is now.")] = None,
+    disk: Annotated[list[str] | None, "NAME=FILE: where a disk is now."] = None,
     filtered: Annotated[
         bool, typer.Option("--filter", help="Turn on anti-spoofing on LANs, for a guest that uses DHCP.")
     ] = False,
     restart: Restarts = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the VE file.")] = False,
+    dry_run: Annotated[bool, "Only print the VE file."] = False,
     yes: Yes = False,
 ) -> None:
     """Make images and a VE file of a VM from VMware, VirtualBox, libvirt or Proxmox VE.

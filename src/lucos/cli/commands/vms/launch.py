@@ -11,9 +11,11 @@ from lucos.api import requests
 from lucos.cli.commands.vms.device_options import device_counts, device_option
 from lucos.cli.commands.vms.lifecycle import begin
 from lucos.cli.commands.vms.tuning_options import DedicatedCores, HugePages, NumaNodes, tuning_keys
-from lucos.cli.options import Format, NewTags, Output, Socket, WaitS, Watch, examples, mib_of, tags_of
+from lucos.cli.invocation import Cli
+from lucos.cli.options import NewTags, WaitS, Watch, mib_of, tags_of
 from lucos.cli.output.render import say
 from lucos.cli.restart_option import RestartCommand, Restarts
+from lucos.cli.signatures import command
 from lucos.cli.ve_files import read_as_typed
 from lucos.common.errors import AlreadyExists, InputError
 
@@ -22,30 +24,29 @@ app = typer.Typer()
 _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
 
 
-@app.command(
+@command(
+    app,
+    "luc launch debian:13 web --cpus 2 --memory 2g --disk 20g --publish 443:8443",
+    "luc launch debian:13 dns --publish 53 --publish 53/udp --ipv6",
+    "luc launch debian:13 files --lan office --restart",
+    "luc launch mini try --tag test",
     cls=RestartCommand,
-    epilog=examples(
-        "luc launch debian:13 web --cpus 2 --memory 2g --disk 20g --publish 443:8443",
-        "luc launch debian:13 dns --publish 53 --publish 53/udp --ipv6",
-        "luc launch debian:13 files --lan office --restart",
-        "luc launch mini try --tag test",
-    ),
 )
 def launch(
-    image: Annotated[str, typer.Argument(help="From luc image ls, or luc image source ls.")],
-    name: Annotated[str, typer.Argument(help="The VM's name.")],
+    cli: Cli,
+    image: Annotated[str, "From luc image ls, or luc image source ls."],
+    name: Annotated[str, "The VM's name."],
     cpu: Annotated[
         int | None, typer.Option("--cpus", min=1, help="Virtual CPUs. Default: 1, or as the template.")
     ] = None,
-    memory: Annotated[str, typer.Option(help="Such as 512m or 2g. Default: as suits the image.")] = "",
-    disk: Annotated[str, typer.Option(help="Such as 20g. Default: the size of the image.")] = "",
+    memory: Annotated[str, "Such as 512m or 2g. Default: as suits the image."] = "",
+    disk: Annotated[str, "Such as 20g. Default: the size of the image."] = "",
     publish: Annotated[
-        list[str] | None,
-        typer.Option(help="Forward a port of all hosts to the VM: 443, 80:8080 or 53/udp. May be repeated."),
+        list[str] | None, "Forward a port of all hosts to the VM: 443, 80:8080 or 53/udp. May be repeated."
     ] = None,
-    ipv6: Annotated[bool, typer.Option("--ipv6", help="The published ports also take IPv6.")] = False,
-    lan: Annotated[str, typer.Option(help="Put it on this LAN of the hosts.")] = "",
-    pool: Annotated[str, typer.Option(help="The storage pool for its disk.")] = "",
+    ipv6: Annotated[bool, "The published ports also take IPv6."] = False,
+    lan: Annotated[str, "Put it on this LAN of the hosts."] = "",
+    pool: Annotated[str, "The storage pool for its disk."] = "",
     device: Annotated[list[str] | None, device_option("Give it host devices, such as a100=2.")] = None,
     dedicated_cores: DedicatedCores = None,
     huge_pages: HugePages = None,
@@ -54,8 +55,6 @@ def launch(
     tag: NewTags = None,
     watch: Watch = False,
     timeout_s: WaitS = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Start one VM. If its image has cloud-init, your ssh keys are installed.
 
@@ -80,7 +79,7 @@ def launch(
         **tuning_keys(dedicated_cores, huge_pages, numa_nodes),
     )
     try:
-        begin(request, name, watch, output, socket)
+        begin(cli, request, name, watch)
     except AlreadyExists as error:
         hint = f"choose another name; luc info {name} shows that one"
         raise AlreadyExists(error.message, hint=hint) from None

@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
-from lucos.api.client import Client
-from lucos.cli.options import Format, Output, Socket, examples
-from lucos.cli.output.render import Column, rows_for_people, show
+from lucos.cli.invocation import Cli
+from lucos.cli.output.render import Column, rows_for_people
+from lucos.cli.signatures import command
 from lucos.common.plain import one_line
 from lucos.model.ve.nearness import Nearness
 
@@ -37,15 +37,11 @@ _SIGHTINGS = (
 )
 
 
-@app.command(epilog=examples("luc near shop", "luc near shop --format json"))
-def near(
-    ve: Annotated[str, typer.Argument(help="A VE whose VMs have the rule near.")],
-    output: Output = Format.TABLE,
-    socket: Socket = "",
-) -> None:
+@command(app, "luc near shop", "luc near shop --format json")
+def near(cli: Cli, ve: Annotated[str, "A VE whose VMs have the rule near."]) -> None:
     """Show where the users of a VE are, and why its VMs move or stay."""
-    found = Client(socket).call(requests.Near(ve))
-    show(found, output, lambda: _lines(found))
+    found = cli.call(requests.Near(ve))
+    cli.show(found, lambda: _lines(found))
 
 
 def _lines(found: Nearness) -> list[str]:

@@ -13,11 +13,12 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import Proposal
 from lucos.api.client import Client
-from lucos.cli.commands.vms.lifecycle import act, report
 from lucos.cli.commands.vms.rename import Renames, rename_first
-from lucos.cli.options import ForAll, Format, Output, Socket, WaitS, Watch, Yes, confirm, examples
+from lucos.cli.invocation import Cli
+from lucos.cli.options import ForAll, Format, WaitS, Watch, Yes, confirm
 from lucos.cli.output.columns import disks_copied, seconds
 from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, width_of, working
+from lucos.cli.signatures import command
 from lucos.cli.ve_files import Packed, client_for, packed
 from lucos.common.errors import OperationFailed, Refused
 from lucos.common.plain import counted, listed, one_line
@@ -35,55 +36,54 @@ KeepStopped = Annotated[
 Svg = Annotated[Path | None, typer.Option("--svg", help="Draw the plan over time into this file.")]
 
 
-@app.command(epilog=examples("luc plan web.luc", "luc plan web.luc --svg plan.svg", "luc plan"))
+@command(app, "luc plan web.luc", "luc plan web.luc --svg plan.svg", "luc plan")
 def plan(
+    cli: Cli,
     file: Annotated[
         Path | None, typer.Argument(help="The VE file (.luc). Without it: a plan that fixes all violations.")
     ] = None,
     keep_stopped: KeepStopped = False,
     svg: Svg = None,
     for_all: ForAll = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Show what luc apply would do: what changes, where VMs boot, what must move and why."""
     described = packed(file, for_all=for_all) if file else None
-    proposal = _proposed(client_for(described.file if described else None, socket), described, keep_stopped)
-    _show(proposal, output, svg)
-    if output is Format.TABLE and proposal.changes and proposal.revision:
+    proposal = _proposed(
+        client_for(described.file if described else None, cli.socket), described, keep_stopped
+    )
+    _show(proposal, cli.output, svg)
+    if cli.for_people and proposal.changes and proposal.revision:
         say(f"with --revision {proposal.revision}, luc apply refuses if somebody changes {proposal.ve} first")
 
 
-@app.command(epilog=examples("luc apply web.luc", "luc apply web.luc --yes --watch"))
+@command(app, "luc apply web.luc", "luc apply web.luc --yes --watch")
 def apply(
-    file: Annotated[Path, typer.Argument(help="The VE file (.luc).")],
+    cli: Cli,
+    file: Annotated[Path, "The VE file (.luc)."],
     yes: Yes = False,
-    revision: Annotated[
-        str, typer.Option(help="Refuse unless the VE is as luc plan saw it.", show_default=False)
-    ] = "",
+    revision: Annotated[str, "Refuse unless the VE is as luc plan saw it."] = "",
     renames: Renames = None,
     keep_stopped: KeepStopped = False,
     watch: Watch = False,
     timeout_s: WaitS = None,
     svg: Svg = None,
     for_all: ForAll = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Update a virtual environment to match its file: show the plan, ask, then carry it out."""
     described = packed(file, for_all=for_all)
-    client, name = client_for(described.file, socket), described.name
+    client = cli.client = client_for(described.file, cli.socket)
+    name = described.name
     for attempt in range(PLANS_MAX):
         proposal = _proposed(client, described, keep_stopped)
         if revision not in ("", proposal.revision):
             why = f"it has the revision {proposal.revision}, not {revision}"
             hint = "luc events shows who changed it, and luc plan what would be done now"
             raise Refused(f"{name} has changed since the plan was made: {why}", hint=hint)
-        if not attempt and rename_first(client, proposal, renames or (), yes=yes):
+        if not attempt and rename_first(cli, proposal, renames or (), yes=yes):
             proposal = _proposed(client, described, keep_stopped)
             revision = revision and proposal.revision
-        if output is Format.TABLE:
-            _show(proposal, output, svg)
+        if cli.for_people:
+            _show(proposal, cli.output, svg)
         if not proposal.changes:
             break
         confirm(f"do this to {name}?", yes)
@@ -91,21 +91,21 @@ def apply(
             request = requests.Apply(
                 None, proposal.plan, timeout_s, described.file, proposal.revision, keep_stopped
             )
-            outcomes = act(request, f"changing {name}", watch, client.path)
+            outcomes = cli.act(request, f"changing {name}", watch)
         except Refused as refusal:
             if attempt + 1 == PLANS_MAX:
                 raise
             say(f"{refusal.message}; planning again")
             continue
-        if outcomes or output is not Format.TABLE:
-            report(outcomes, output)
+        if outcomes or not cli.for_people:
+            cli.report(outcomes)
         elif not reboot_advice(proposal):
             print(f"{name} is now as its file says")
-        if output is Format.TABLE and (advice := reboot_advice(proposal)):
+        if cli.for_people and (advice := reboot_advice(proposal)):
             print(advice)
         return
-    if output is not Format.TABLE:
-        show([], output, list)
+    if not cli.for_people:
+        cli.show([])
 
 
 def _proposed(client: Client, described: Packed | None, keep_stopped: bool) -> Proposal:

@@ -19,9 +19,11 @@ from lucos.api.answers import VjobRow
 from lucos.api.client import Client
 from lucos.cli.commands.vms.status import duration_s
 from lucos.cli.guest_files import file_name
-from lucos.cli.options import ForAll, Format, Output, Socket, Yes, confirm, examples, group
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import ForAll, Yes, confirm, group
 from lucos.cli.output.columns import VJOB_COLUMNS, mib, state_word, whole_seconds
-from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, working
+from lucos.cli.output.render import Column, rows_for_people, say, working
+from lucos.cli.signatures import command
 from lucos.cli.ve_files import packed, user_of_sudo
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.common.plain import counted, one_line
@@ -65,31 +67,24 @@ _HISTORY_COLUMNS = (
 )
 
 
-@queue.command(
-    epilog=examples(
-        "luc job submit crunch.luc", "luc job submit crunch.luc --name night --priority 2 --deadline 8h"
-    )
+@command(
+    queue, "luc job submit crunch.luc", "luc job submit crunch.luc --name night --priority 2 --deadline 8h"
 )
 def submit(
-    files: Annotated[list[Path], typer.Argument(help="VE files (.luc), one job each.")],
-    name: Annotated[
-        str, typer.Option(help="Use this name instead of the one in the file.", show_default=False)
-    ] = "",
+    cli: Cli,
+    files: Annotated[list[Path], "VE files (.luc), one job each."],
+    name: Annotated[str, "Use this name instead of the one in the file."] = "",
     priority: Annotated[
         int | None,
         typer.Option(min=-1000, max=1000, help="Jobs with a higher priority run first.", show_default="0"),
     ] = None,
-    duration: Annotated[
-        str, typer.Option(help="The longest run time: 90s, 10m, 2h.", show_default=False)
-    ] = "",
-    deadline: Annotated[str, typer.Option(help="Deadline, from now: 10m, 2h, 1d.", show_default=False)] = "",
-    only: Annotated[str, typer.Option(help="Only these jobs of an array: 3,7-9.", show_default=False)] = "",
+    duration: Annotated[str, "The longest run time: 90s, 10m, 2h."] = "",
+    deadline: Annotated[str, "Deadline, from now: 10m, 2h, 1d."] = "",
+    only: Annotated[str, "Only these jobs of an array: 3,7-9."] = "",
     user: Annotated[
         str, typer.Option(help="The user whose fair share is charged.", show_default="the current user")
     ] = "",
     for_all: ForAll = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Add jobs to the queue, all or none. Options replace the job tables of the files."""
     if name and len(files) > 1:
@@ -100,7 +95,7 @@ def submit(
     if not re.fullmatch(r"[\w.@$\\-]{1,64}", user):
         raise InputError(f"{user!r} is not a user's name", hint="give --user up to 64 letters and digits")
     indexes, described = tuple(_indexes(only)), [packed(file, for_all=for_all) for file in files]
-    client, jobs = Client(socket), []
+    client, jobs = cli.client, []
     for file, each in zip(files, described, strict=True):
         stored = ""
         if each.inputs:
@@ -110,7 +105,7 @@ def submit(
         jobs.append(requests.JobFile(each.file, name, indexes, stored, user, priority, duration_max_s, due_s))
     with working("submitting", goes_on=True) as tell:
         rows = client.call(requests.Submit(files=tuple(jobs)), on_event=tell)
-    show(rows, output, lambda: _table(rows))
+    cli.show(rows, lambda: _table(rows))
 
 
 def _indexes(text: str) -> list[int]:
@@ -136,75 +131,69 @@ def _table(rows: Sequence[VjobRow]) -> list[str]:
     return rows_for_people(lines, (*VJOB_COLUMNS[:2], *users, *VJOB_COLUMNS[2:])) if rows else [_EMPTY]
 
 
-@queue.command("ls", epilog=examples("luc job ls", "luc job ls --watch", "luc job ls --format json"))
+@command(queue, "luc job ls", "luc job ls --watch", "luc job ls --format json", name="ls")
 def queue_ls(
+    cli: Cli,
     watch: Annotated[
         bool, typer.Option("--watch", "-w", help="Refresh the list; q or ctrl-C quits.")
     ] = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """List jobs in order of submission, with their state, and why a job does not run."""
-    client = Client(socket)
+    client = cli.client
 
     def rows() -> list[VjobRow]:
         return client.call(requests.Queue())
 
-    if watch and output is Format.TABLE and sys.stdout.isatty():
+    if watch and cli.for_people and sys.stdout.isatty():
         from lucos.cli.output import live_view
 
         live_view.watch(lambda: _table(rows()))
     else:
         found = rows()
-        show(found, output, lambda: _table(found))
+        cli.show(found, lambda: _table(found))
 
 
-@queue.command(epilog=examples("luc job cancel crunch --yes"))
-def cancel(
-    name: Job,
-    yes: Yes = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
-) -> None:
+@command(queue, "luc job cancel crunch --yes")
+def cancel(cli: Cli, name: Job, yes: Yes = False) -> None:
     """Remove a job from the queue, and power its VMs off."""
     confirm(f"cancel {name} and cut the power of its VMs?", yes)
-    show_rows([Client(socket).call(requests.Cancel(name))], VJOB_COLUMNS, output)
+    cli.show_rows([cli.call(requests.Cancel(name))], VJOB_COLUMNS)
 
 
-@queue.command(
-    epilog=examples("luc job priority night 5", "luc job priority sweep -1"),
+@command(
+    queue,
+    "luc job priority night 5",
+    "luc job priority sweep -1",
     context_settings={"ignore_unknown_options": True},
 )
 def priority(
+    cli: Cli,
     name: Job,
     value: Annotated[int, typer.Argument(min=-1000, max=1000, help="Jobs with a higher priority run first.")],
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Change the priority of a job in the queue."""
-    rows = Client(socket).call(requests.Prioritize(name, value))
-    show(rows, output, lambda: _table(rows))
+    rows = cli.call(requests.Prioritize(name, value))
+    cli.show(rows, lambda: _table(rows))
 
 
-@queue.command(epilog=examples("luc job wait night && luc job results night", "luc job wait --timeout 2h"))
+@command(queue, "luc job wait night && luc job results night", "luc job wait --timeout 2h")
 def wait(
+    cli: Cli,
     names: Annotated[
         list[str] | None, typer.Argument(help="Jobs or arrays.", show_default="all in the queue")
     ] = None,
-    timeout: Annotated[str, typer.Option(help="Give up after this time: 90s, 2h.", show_default=False)] = "",
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    timeout: Annotated[str, "Give up after this time: 90s, 2h."] = "",
 ) -> None:
     """Wait until jobs have ended. Exits with 6 if one failed or was cancelled, and with 4 at the timeout."""
     until_s = time.monotonic() + (duration_s(timeout) if timeout else float("inf"))
-    client = Client(socket)
+    client = cli.client
     rows = [row for name in names or () for row in client.call(requests.History(name))]
     numbers = {row.number for row in rows or client.call(requests.Queue())}
     heard_s = time.monotonic()
     with working(f"waiting for {counted(len(numbers), 'job')}", goes_on=True) as tell:
         for _ in Attempts(POLL_S, until_s - time.monotonic()):
             try:
-                client = Client(socket)
+                client = Client(cli.socket)
                 if not (left := [row for row in client.call(requests.Queue()) if row.number in numbers]):
                     rows = [row for row in client.call(requests.History()) if row.number in numbers]
                     break
@@ -217,7 +206,7 @@ def wait(
             raise Unreachable(
                 f"not all jobs have ended within {timeout}", hint="the jobs continue: luc job ls"
             )
-    show(rows, output, lambda: [_states(rows) or _EMPTY])
+    cli.show(rows, lambda: [_states(rows) or _EMPTY])
     _check_finished(rows)
     if len(rows) < len(numbers):
         raise OperationFailed(f"the history has dropped {counted(len(numbers) - len(rows), 'job')} meanwhile")
@@ -237,16 +226,14 @@ def _check_finished(rows: Sequence[VjobRow]) -> None:
         raise OperationFailed("\n".join(lines), hint=f"luc job {command} {bad[0].name} shows more")
 
 
-@queue.command(epilog=examples("luc job history", "luc job history night --format json"))
+@command(queue, "luc job history", "luc job history night --format json")
 def history(
-    name: Annotated[str, typer.Argument(help="A job or an array.", show_default="all")] = "",
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    cli: Cli, name: Annotated[str, typer.Argument(help="A job or an array.", show_default="all")] = ""
 ) -> None:
     """Show when jobs waited, ran and were suspended, what they used, and how they ended."""
-    rows = Client(socket).call(requests.History(name))
-    show_rows(rows, _HISTORY_COLUMNS, output, empty="no job yet; luc job submit FILE adds one")
-    if name and len(rows) == 1 and output is Format.TABLE:
+    rows = cli.call(requests.History(name))
+    cli.show_rows(rows, _HISTORY_COLUMNS, empty="no job yet; luc job submit FILE adds one")
+    if name and len(rows) == 1 and cli.for_people:
         (row,) = rows
         print()
         end = [(row.state, row.age_s)] if row.ended else []
@@ -262,10 +249,10 @@ def history(
             print(f"kept until {time.strftime('%Y-%m-%d %H:%M', time.localtime(time.time() + row.keep_s))}")
 
 
-@queue.command("show", epilog=examples("luc job show night"))
-def job_show(name: Job, output: Output = Format.TABLE, socket: Socket = "") -> None:
+@command(queue, "luc job show night", name="show")
+def job_show(cli: Cli, name: Job) -> None:
     """Show the state and the history of a job."""
-    history(name, output, socket)
+    history(cli, name)
 
 
 def _with_command(client: Client, name: str) -> list[VjobRow]:
@@ -275,32 +262,31 @@ def _with_command(client: Client, name: str) -> list[VjobRow]:
     return rows
 
 
-@queue.command(epilog=examples("luc job log night", "luc job log sweep-7"))
-def log(name: Job, socket: Socket = "") -> None:
+@command(queue, "luc job log night", "luc job log sweep-7")
+def log(cli: PlainCli, name: Job) -> None:
     """Print what a job's command wrote to standard output and error; while it runs, the last 64 KiB."""
     from lucos.cli.job_files import print_log
 
-    client = Client(socket)
-    rows = _with_command(client, name)
+    rows = _with_command(cli.client, name)
     for row in rows:
-        print_log(client, row, titles=len(rows) > 1 or row.vms > 1)
+        print_log(cli.client, row, titles=len(rows) > 1 or row.vms > 1)
     if silent := [row for row in rows if row.state != "running" and not row.exits]:
         say(f"jobs without output: {_states(silent)}; luc job history {name} says why")
 
 
-@queue.command(epilog=examples("luc job results night -o out"))
+@command(queue, "luc job results night -o out")
 def results(
+    cli: PlainCli,
     name: Job,
     folder: Annotated[
         Path | None, typer.Option("--output", "-o", help="The folder to write to.", show_default="its name")
     ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Write into a folder that has files.")] = False,
-    socket: Socket = "",
+    force: Annotated[bool, "Write into a folder that has files."] = False,
 ) -> None:
     """Copy the results of a job here. Each job of an array, and each of several VMs, gets a folder."""
     from lucos.cli.job_files import download
 
-    client, folder = Client(socket), folder or Path(name)
+    client, folder = cli.client, folder or Path(name)
     rows = _with_command(client, name)
     if not force and folder.is_dir() and any(folder.iterdir()):
         raise Refused(f"{folder} is not empty", hint="choose another with -o, or overwrite with --force")
@@ -322,9 +308,9 @@ def results(
         raise Refused(f"{name} names no results", hint=f"luc job log {name} shows its output")
 
 
-@queue.command("rm", epilog=examples("luc job rm night --yes"))
-def queue_rm(name: Job, yes: Yes = False, socket: Socket = "") -> None:
+@command(queue, "luc job rm night --yes", name="rm")
+def queue_rm(cli: PlainCli, name: Job, yes: Yes = False) -> None:
     """Delete a job that has ended from the history, with its output and results."""
     confirm(f"delete the output and results of {name}?", yes)
-    rows = Client(socket).call(requests.Purge(name))
+    rows = cli.call(requests.Purge(name))
     print(f"deleted {counted(len(rows), 'job')}")

@@ -10,10 +10,10 @@ import typer
 
 from lucos.api import requests
 from lucos.api.answers import Proposal
-from lucos.api.client import Client
-from lucos.cli.commands.vms.lifecycle import act, report
-from lucos.cli.options import Format, Output, Socket, Watch, Yes, confirm, examples
-from lucos.cli.output.render import say, show
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import Watch, Yes, confirm
+from lucos.cli.output.render import say
+from lucos.cli.signatures import command
 from lucos.common.errors import InputError, OperationFailed
 from lucos.common.plain import listed, one_line
 from lucos.model.ve.rename import Renamed
@@ -26,30 +26,29 @@ Renames = Annotated[
 ]
 
 
-@app.command(epilog=examples("luc rename wiki-test staging", "luc rename shop.db postgres --yes"))
+@command(app, "luc rename wiki-test staging", "luc rename shop.db postgres --yes")
 def rename(
-    target: Annotated[str, typer.Argument(help="A VM or a VE.")],
-    name: Annotated[str, typer.Argument(help="Its new name.")],
+    cli: Cli,
+    target: Annotated[str, "A VM or a VE."],
+    name: Annotated[str, "Its new name."],
     yes: Yes = False,
     watch: Watch = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Rename a VM or a VE with its disks, checkpoints and backups. Running VMs restart."""
-    done = _rename(target, name, socket, yes=yes, watch=watch)
-    if output is Format.TABLE:
+    done = _rename(cli, target, name, yes=yes, watch=watch)
+    if cli.for_people:
         say("use the new name in your own copy of the VE file, too")
-        report([*done.outcomes], output)
+        cli.report([*done.outcomes])
     else:
-        show(done, output, list)
+        cli.show(done)
         _check_started(done)
 
 
-def _rename(target: str, name: str, socket: str, *, yes: bool, watch: bool = False) -> Renamed:
-    plan = act(requests.Rename(target, name, dry_run=True), "checking", False, socket)
+def _rename(cli: PlainCli, target: str, name: str, *, yes: bool, watch: bool = False) -> Renamed:
+    plan = cli.act(requests.Rename(target, name, dry_run=True), "checking")
     if plan.restarts:
         confirm(one_line(f"shut down {listed(plan.restarts, 3)}, rename, and start again?"), yes)
-    done = act(requests.Rename(target, name, bool(plan.restarts)), f"renaming {plan.old}", watch, socket)
+    done = cli.act(requests.Rename(target, name, bool(plan.restarts)), f"renaming {plan.old}", watch)
     also = f", also in the files of {listed(done.references)}" if done.references else ""
     say(one_line(f"{done.old} is now {done.new}{also}"))
     return done
@@ -60,7 +59,7 @@ def _check_started(done: Renamed) -> None:
         raise OperationFailed(f"{outcome.vm}: {outcome.error}", hint=f"luc info {outcome.vm} says more")
 
 
-def rename_first(client: Client, proposal: Proposal, given: Sequence[str], *, yes: bool) -> bool:
+def rename_first(cli: PlainCli, proposal: Proposal, given: Sequence[str], *, yes: bool) -> bool:
     """Make the renames that a VE file means. Returns whether there were any, which outdates the plan."""
     pairs = {}
     for text in given:
@@ -80,5 +79,5 @@ def rename_first(client: Client, proposal: Proposal, given: Sequence[str], *, ye
         if not yes and sys.stdin.isatty() and typer.confirm(one_line(question), default=None, err=True):
             pairs[likely.old] = likely.new
     for old, new in pairs.items():
-        _check_started(_rename(old, new, client.path, yes=yes))
+        _check_started(_rename(cli, old, new, yes=yes))
     return bool(pairs)

@@ -13,13 +13,14 @@ from msgspec.structs import replace
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.commands.vms.device_options import device_counts, device_option
-from lucos.cli.commands.vms.lifecycle import act, report
 from lucos.cli.commands.vms.plan_apply import proposal_lines
 from lucos.cli.commands.vms.status import pending_text
 from lucos.cli.commands.vms.tuning_options import DedicatedCores, HugePages, NumaNodes, tuning_keys
-from lucos.cli.options import Format, Output, Socket, WaitS, Yes, confirm, examples, gib_of, mib_of
-from lucos.cli.output.render import say, show, working
+from lucos.cli.invocation import Cli
+from lucos.cli.options import WaitS, Yes, confirm, gib_of, mib_of
+from lucos.cli.output.render import say, working
 from lucos.cli.restart_option import RestartCommand, Restarts
+from lucos.cli.signatures import command
 from lucos.common.bad_values import converted
 from lucos.common.errors import InputError, Stale
 from lucos.common.plain import one_line
@@ -43,18 +44,18 @@ def _option(metavar: str, text: str, *names: str) -> Any:
     return typer.Option(*names, metavar=metavar, help=text, show_default=False)
 
 
-@app.command(
-    "set",
+@command(
+    app,
+    "luc set wiki --memory 8g --cpus 4 --disk 100g --reboot",
+    "luc set wiki --disk data=500g --publish 443:8443",
+    "luc set wiki --add-nic office,address=192.0.2.50/24,gateway=192.0.2.1",
+    "luc set wiki --backup every=6h,keep_daily=7 --protect",
+    name="set",
     cls=RestartCommand,
-    epilog=examples(
-        "luc set wiki --memory 8g --cpus 4 --disk 100g --reboot",
-        "luc set wiki --disk data=500g --publish 443:8443",
-        "luc set wiki --add-nic office,address=192.0.2.50/24,gateway=192.0.2.1",
-        "luc set wiki --backup every=6h,keep_daily=7 --protect",
-    ),
 )
 def set_(
-    target: Annotated[str, typer.Argument(help="A VM, or a VE for all its VMs.")],
+    cli: Cli,
+    target: Annotated[str, "A VM, or a VE for all its VMs."],
     cpu: Annotated[int | None, _option("N", "Virtual CPUs.", "--cpus", "--cpu", "--cores")] = None,
     memory: Annotated[str | None, _option("SIZE", "Such as 512m or 8g.")] = None,
     disk: Annotated[Many, _option("[NAME=]SIZE", "Grow the boot disk, or add or grow a data disk.")] = None,
@@ -75,7 +76,7 @@ def set_(
     unpublish: Annotated[Many, _option("PORT", "Close a published port.")] = None,
     allow: Annotated[Many, _option("RULE", "Add a firewall rule. The first one blocks all else.")] = None,
     disallow: Annotated[Many, _option("RULE", "Remove a firewall rule.")] = None,
-    no_firewall: Annotated[bool, typer.Option("--no-firewall", help="Remove the VM's own firewall.")] = False,
+    no_firewall: Annotated[bool, "Remove the VM's own firewall."] = False,
     restart: Restarts = None,
     backup: Annotated[
         str | None, _option("KEY=VALUE,...", "The VE's schedule: every, at, target, keep_daily...; or off.")
@@ -84,12 +85,10 @@ def set_(
     protect: Annotated[
         bool | None, typer.Option("--protect/--no-protect", help="Refuse to delete the VM or its disks.")
     ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
-    reboot: Annotated[bool, typer.Option("--reboot", help="Reboot the VMs with pending changes.")] = False,
+    dry_run: Annotated[bool, "Only show the plan."] = False,
+    reboot: Annotated[bool, "Reboot the VMs with pending changes."] = False,
     yes: Yes = False,
     timeout_s: WaitS = None,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Change the settings of a VM, or show them. A stopped VM stays stopped."""
     sizes = {name: gib_of(size, "--disk") for name, _, size in (it.rpartition("=") for it in disk or ())}
@@ -124,29 +123,28 @@ def set_(
     given = {key: value for key, value in given.items() if value not in (None, [])}
     given |= {"allow": None} if no_firewall else {}
     given |= tuning_keys(dedicated_cores, huge_pages, numa_nodes)
-    client = Client(socket)
     for attempt in range(1, ATTEMPTS_MAX + 1):
-        settings = client.call(requests.GetSettings(target))
+        settings = cli.call(requests.GetSettings(target))
         if backup is not None:
             given["backup"] = _schedule(backup, settings)
         if not (given or reboot):
-            show(settings, output, partial(_lines, client, settings))
+            cli.show(settings, partial(_lines, cli.client, settings))
             return
         edits = _edits(given)
         try:
             request = requests.Edit(target, edits, dry_run, settings.revision, timeout_s)
-            result = _edit(client, request, yes, output)
+            result = _edit(cli, request, yes)
             break
         except Stale as error:
             if attempt == ATTEMPTS_MAX or nic or remove_nic:  # the numbers may mean other NICs now
                 raise
             say(f"{error.message}; planning again")
     if not dry_run:
-        result = _finish(client, result, settings, reboot, output)
+        result = _finish(cli, result, settings, reboot)
     if not all(outcome.ok for outcome in result.outcomes):
-        report([*result.outcomes], output)
-    elif output is not Format.TABLE:
-        show(result, output, list)
+        cli.report([*result.outcomes])
+    elif not cli.for_people:
+        cli.show(result)
 
 
 def _edits(given: dict[str, Any]) -> Edits:
@@ -157,10 +155,10 @@ def _edits(given: dict[str, Any]) -> Edits:
         raise InputError(f"{_OPTION_OF.get(field, field)} {fault}", hint=error.hint) from None
 
 
-def _edit(client: Client, request: requests.Edit, yes: bool, output: Format) -> Edited:
+def _edit(cli: Cli, request: requests.Edit, yes: bool) -> Edited:
     with working("planning") as tell:
-        draft = client.call(replace(request, dry_run=True), on_event=tell)
-    if output is Format.TABLE:
+        draft = cli.call(replace(request, dry_run=True), on_event=tell)
+    if cli.for_people:
         print("\n".join(proposal_lines(draft.proposal)))
     if request.dry_run or not draft.proposal.changes:
         return draft
@@ -173,10 +171,10 @@ def _edit(client: Client, request: requests.Edit, yes: bool, output: Format) -> 
     }
     if found := [risk for risk, applies in risks.items() if applies]:
         confirm(f"this {' and '.join(found)}; change {request.target}?", yes)
-    return act(request, f"changing {request.target}", False, client.path)
+    return cli.act(request, f"changing {request.target}")
 
 
-def _finish(client: Client, result: Edited, settings: VeSettings, reboot: bool, output: Format) -> Edited:
+def _finish(cli: Cli, result: Edited, settings: VeSettings, reboot: bool) -> Edited:
     proposal, outcomes = result.proposal, [*result.outcomes]
     pending = {change.subject for change in (*proposal.diff, *proposal.pending) if change.when is When.REBOOT}
     for declined in (outcome for outcome in outcomes if outcome.note.startswith(NICS_PENDING)):
@@ -185,10 +183,10 @@ def _finish(client: Client, result: Edited, settings: VeSettings, reboot: bool, 
     vms = [row.vm for row in settings.vms if row.vm in pending]
     for vm in vms if reboot else ():
         if all(outcome.ok for outcome in outcomes):
-            outcomes += act(requests.Reboot(vm), f"rebooting {vm}", False, client.path)
+            outcomes += cli.act(requests.Reboot(vm), f"rebooting {vm}")
             if note := outcomes[-1].note:
                 say(f"{vm}: {note}")
-    if output is Format.TABLE and all(outcome.ok for outcome in outcomes) and (proposal.changes or vms):
+    if cli.for_people and all(outcome.ok for outcome in outcomes) and (proposal.changes or vms):
         name = settings.vms[0].vm if len(settings.vms) == 1 else settings.ve
         rest = " and rebooted" if reboot else f"; luc reboot {name} applies the pending changes"
         print(f"{name} is changed{rest if vms else ''}")

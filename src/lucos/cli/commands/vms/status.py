@@ -13,12 +13,13 @@ import typer
 
 from lucos.api import requests
 from lucos.api.answers import Info, VmRow
-from lucos.api.client import Client
 from lucos.cli.commands.guests.exec import named
-from lucos.cli.options import Format, Local, Output, Socket, Tagged, examples, tags_of
+from lucos.cli.invocation import Cli, PlainCli
+from lucos.cli.options import Format, Local, Tagged, tags_of
 from lucos.cli.output.columns import COLUMNS, VM_COLUMNS, workload_word
 from lucos.cli.output.other_sites import LAST_SEEN, rows_of_other_sites
-from lucos.cli.output.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
+from lucos.cli.output.render import event_line, fact_lines, rows_for_people, warn
+from lucos.cli.signatures import command
 from lucos.cli.site_choice import with_site
 from lucos.common.errors import InputError, UnknownObject
 from lucos.common.plain import one_line, plain
@@ -60,17 +61,16 @@ def _no_vm(ve: str, tags: tuple[str, ...], *, everything: bool) -> str:
     return text if which else f"{text}; luc run FILE starts a virtual environment"
 
 
-@app.command(epilog=examples("luc ps", "luc ps shop --format json", "luc ps -a --tag prod"))
+@command(app, "luc ps", "luc ps shop --format json", "luc ps -a --tag prod")
 def ps(
+    cli: Cli,
     ve: Annotated[str, typer.Argument(help="Only the VMs of this VE.", show_default=False)] = "",
     everything: Annotated[bool, typer.Option("--all", "-a", help="Also list stopped VMs.")] = False,
     tag: Tagged = None,
     local: Local = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """List VMs with their hosts, states, and CPU demand and use."""
-    tags, client, warnings = tags_of(tag), Client(socket), list[Event]()
+    tags, client, warnings = tags_of(tag), cli.client, list[Event]()
 
     def ask(quick: bool) -> list[VmRow]:
         return client.call(
@@ -92,13 +92,13 @@ def ps(
     empty = _no_vm(ve, tags, everything=everything)
     if any(warning.subject in ("hosts", "registry", "sites") for warning in warnings):
         empty = "no VM found on the hosts that answer"
-    show_rows(rows, (*VM_COLUMNS, LAST_SEEN), output, empty=empty)
+    cli.show_rows(rows, (*VM_COLUMNS, LAST_SEEN), empty=empty)
     rows = [_with_site_in_notes(row) for row in rows]
-    if output is Format.TABLE and (troubled := [row for row in rows if row.trouble]):
+    if cli.for_people and (troubled := [row for row in rows if row.trouble]):
         print("", *(one_line(f"{row.id}: {row.trouble}") for row in troubled), sep="\n")
         if stuck := [row for row in troubled if row.state == "stuck"]:
             print(with_site(f"luc screen {stuck[0].id} -o shot.png writes a picture of its screen"))
-    if output is Format.TABLE:
+    if cli.for_people:
         for why in sorted({row.no_heartbeat for row in rows} - {""}):
             print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
         for why in sorted({row.at_risk for row in rows} - {""}):
@@ -109,19 +109,14 @@ def ps(
             print(one_line(f"{name}: {why}"))
 
 
-@app.command(
-    epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 --format yaml")
-)
+@command(app, "luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 --format yaml")
 def info(
-    name: Annotated[str, typer.Argument(help="A VM, VE, vjob, host or data disk; @h1 is always a host.")],
-    file: Annotated[
-        bool, typer.Option("--file", help="Print a VE's stored file, with all later changes.")
-    ] = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
+    cli: Cli,
+    name: Annotated[str, "A VM, VE, vjob, host or data disk; @h1 is always a host."],
+    file: Annotated[bool, "Print a VE's stored file, with all later changes."] = False,
 ) -> None:
     """Show the details of a VM, VE, batch job, host or data disk."""
-    found = Client(socket).call(requests.Info(name))
+    found = cli.call(requests.Info(name))
     if file:
         if not found.file:
             raise InputError(
@@ -130,26 +125,26 @@ def info(
         print(plain(found.file.rstrip("\n")))
         return
     only_vm = f"{found.name}.{found.name}"  # as luc launch names it
-    if output is Format.TABLE and found.kind == "ve" and [vm.id for vm in found.vms] == [only_vm]:
-        vm = Client(socket).call(requests.Info(only_vm))
+    if cli.for_people and found.kind == "ve" and [vm.id for vm in found.vms] == [only_vm]:
+        vm = cli.call(requests.Info(only_vm))
         ve = msgspec.structs.replace(found, vms=(), drops=msgspec.UNSET)
-        show(found, output, lambda: [*_info_lines(ve), "", *_info_lines(vm)])
+        cli.show(found, lambda: [*_info_lines(ve), "", *_info_lines(vm)])
     else:
-        show(found, output, lambda: _info_lines(found))
+        cli.show(found, lambda: _info_lines(found))
 
 
-def find_info(noun: str, name: str, socket: str) -> Info:
+def find_info(cli: PlainCli, noun: str, name: str) -> Info:
     """The details of an object that `luc NOUN ls` lists. Objects of other kinds do not match."""
     kind, label, pattern = _NOUNS[noun]
     with suppress(UnknownObject):
-        if (found := Client(socket).call(requests.Info(pattern.format(name)))).kind == kind:
+        if (found := cli.call(requests.Info(pattern.format(name)))).kind == kind:
             return found
     raise UnknownObject(f"there is no {label} {name!r}", hint=f"luc {noun} ls lists them")
 
 
-def show_info(noun: str, name: str, output: Format, socket: str) -> None:
-    found = find_info(noun, name, socket)
-    show(found, output, lambda: _info_lines(found))
+def show_info(cli: Cli, noun: str, name: str) -> None:
+    found = find_info(cli, noun, name)
+    cli.show(found, lambda: _info_lines(found))
 
 
 def _setting(value: str | int) -> str:
@@ -225,13 +220,12 @@ def fact(value: object) -> str:
     return "" if value is None else str(value)
 
 
-@app.command(epilog=examples("luc events --since 10m", "luc events --follow --format json"))
+@command(app, "luc events --since 10m", "luc events --follow --format json")
 def events(
+    cli: Cli,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
-    since: Annotated[str, typer.Option(help="How far back: 30s, 10m, 2h, 1d.")] = "1h",
+    since: Annotated[str, "How far back: 30s, 10m, 2h, 1d."] = "1h",
     limit: Annotated[int, typer.Option(min=1, max=10_000, help="Print at most this many past events.")] = 100,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
 ) -> None:
     """Print events, one per line.
 
@@ -244,9 +238,9 @@ def events(
         if event.kind == EventKind.WARNING:
             warn(event)
             return
-        if output is Format.JSON:
+        if cli.output is Format.JSON:
             line = msgspec.json.encode(event).decode()
-        elif output is Format.YAML:
+        elif cli.output is Format.YAML:
             import yaml
 
             line = "---\n" + yaml.safe_dump(msgspec.to_builtins(event), sort_keys=False).rstrip()
@@ -254,7 +248,7 @@ def events(
             line = event_line(event, sys.stdout)
         print(line, flush=True)
 
-    Client(socket).call(requests.Events(since_s, limit, follow), on_event=tell)
+    cli.call(requests.Events(since_s, limit, follow), on_event=tell)
 
 
 def duration_s(text: str) -> float:
@@ -265,16 +259,16 @@ def duration_s(text: str) -> float:
     return float(int(number) * _SECONDS[unit])
 
 
-@app.command(epilog=examples("luc top", "luc top --once"))
+@command(app, "luc top", "luc top --once")
 def top(
-    once: Annotated[bool, typer.Option("--once", help="Print once and exit.")] = False,
+    cli: PlainCli,
+    once: Annotated[bool, "Print once and exit."] = False,
     interval: Annotated[float, typer.Option(min=0.2, max=60, help="Seconds between two updates.")] = 1.0,
-    socket: Socket = "",
 ) -> None:
     """Watch hosts, VMs and events live; q or ctrl-C quits."""
     from lucos.cli.output import live_view
 
-    draw = partial(live_view.picture, Client(socket))
+    draw = partial(live_view.picture, cli.client)
     if once or not sys.stdout.isatty():
         print("\n".join(draw()))
     else:
