@@ -66,7 +66,7 @@ class User(msgspec.Struct, frozen=True):
         has_totp = bool(argon2_hash and (self.has_totp if totp_secret is None else totp_secret))
         return msgspec.structs.replace(
             self,
-            password_hash=_WITH_TOTP * has_totp + argon2_hash,
+            password_hash=_WITH_TOTP + argon2_hash if has_totp else argon2_hash,
             public_key=public_key,
             stamp=new_stamp(),
             totp_secret=(totp_secret or self.totp_secret) if has_totp else msgspec.UNSET,

@@ -202,9 +202,8 @@ class KeyExchange(Controller):
         self.keys.learn(self._members(), self._in_use, now_s())
         self.keys.revoke(self._removals() or {})
         plan = self.keys.plan()
-        if (plan != Plan() or self._guarded != Plan()) and (
-            state := msgspec.json.encode(self.keys)
-        ) != self._saved:
+        in_use = plan != Plan() or self._guarded != Plan()
+        if in_use and (state := msgspec.json.encode(self.keys)) != self._saved:
             try:
                 write_durably(self._file, state)
             except OSError as error:

@@ -53,7 +53,9 @@ def create_authority(directory: Path) -> tuple[Path, Path]:
     certificate_path, key_path = directory / "ca.pem", directory / "ca.key"
     _refuse_existing(certificate_path, key_path)
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    _write_pair(certificate_path, key_path, *_authority("LUC authority", _validity(AUTHORITY_DAYS)))
+    certificate, key = _authority("LUC authority", _validity(AUTHORITY_DAYS))
+    _write_new(key_path, key_text(key))
+    _write_new(certificate_path, certificate.public_bytes(serialization.Encoding.PEM))
     return certificate_path, key_path
 
 
@@ -84,9 +86,10 @@ def issue_certificate(directory: Path, node: str, addresses: Iterable[str]) -> t
     certificate_path, key_path = directory / f"{node}.pem", directory / f"{node}.key"
     _refuse_existing(certificate_path, key_path)
     authority = read_authority(directory)
-    key = ec.generate_private_key(ec.SECP256R1())
-    certificate = _certify(authority, names, node, key.public_key(), _validity(HOST_DAYS))
-    _write_pair(certificate_path, key_path, certificate, key)
+    key, text = create_key()
+    issued = _certify(authority, names, node, key.public_key(), _validity(HOST_DAYS))
+    _write_new(key_path, text)
+    _write_new(certificate_path, issued)
     return certificate_path, key_path
 
 
@@ -127,10 +130,7 @@ def sign_request(
     Raises as `issue_certificate`.
     """
     names = _alternatives(node, addresses)
-    certificate = _certify(
-        read_authority(directory), names, node, public, _validity(HOST_DAYS, after_s + 1.0)
-    )
-    return certificate.public_bytes(serialization.Encoding.PEM)
+    return _certify(read_authority(directory), names, node, public, _validity(HOST_DAYS, after_s + 1.0))
 
 
 def renew_certificate(
@@ -140,8 +140,7 @@ def renew_certificate(
 
     `issued_s` stays the same, so removing the host revokes both certificates.
     """
-    certificate = _certify(authority, _alternatives_of(old), name_of(old), public, _prolonged(old, HOST_DAYS))
-    return certificate.public_bytes(serialization.Encoding.PEM)
+    return _certify(authority, _alternatives_of(old), name_of(old), public, _prolonged(old, HOST_DAYS))
 
 
 def readdress_certificate(authority: Authority, old: x509.Certificate, addresses: Iterable[str]) -> bytes:
@@ -149,10 +148,7 @@ def readdress_certificate(authority: Authority, old: x509.Certificate, addresses
     node, public = name_of(old), old.public_key()
     if not isinstance(public, ec.EllipticCurvePublicKey):
         raise InputError(f"the certificate of {node} has no EC key", hint="issue the new certificate by hand")
-    certificate = _certify(
-        authority, _alternatives(node, addresses), node, public, _prolonged(old, HOST_DAYS)
-    )
-    return certificate.public_bytes(serialization.Encoding.PEM)
+    return _certify(authority, _alternatives(node, addresses), node, public, _prolonged(old, HOST_DAYS))
 
 
 def proxy_certificate(
@@ -160,17 +156,13 @@ def proxy_certificate(
 ) -> bytes:
     """A server-only certificate for one day, as PEM text."""
     name, uses = "proxy.invalid", [ExtendedKeyUsageOID.SERVER_AUTH]
-    certificate = _certify(authority, _alternatives(name, addresses), name, public, _validity(1), uses)
-    return certificate.public_bytes(serialization.Encoding.PEM)
+    return _certify(authority, _alternatives(name, addresses), name, public, _validity(1), uses)
 
 
 def web_certificate(authority: Authority, host: x509.Certificate, public: ec.EllipticCurvePublicKey) -> bytes:
     """A server-only certificate with the names of a host certificate, as PEM text."""
     uses = [ExtendedKeyUsageOID.SERVER_AUTH]
-    certificate = _certify(
-        authority, _alternatives_of(host), name_of(host), public, _validity(WEB_DAYS), uses
-    )
-    return certificate.public_bytes(serialization.Encoding.PEM)
+    return _certify(authority, _alternatives_of(host), name_of(host), public, _validity(WEB_DAYS), uses)
 
 
 def web_authority(authority: Authority, names: Iterable[str]) -> bytes:
@@ -251,7 +243,7 @@ def _certify(
         ExtendedKeyUsageOID.SERVER_AUTH,
         ExtendedKeyUsageOID.CLIENT_AUTH,
     ),
-) -> x509.Certificate:
+) -> bytes:
     builder = _builder(_name(node), authority.certificate.subject, public, validity)
     builder = builder.add_extension(names, critical=False)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -259,7 +251,7 @@ def _certify(
     builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
     issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
     builder = builder.add_extension(issuer, critical=False)
-    return builder.sign(authority.key, hashes.SHA256())
+    return builder.sign(authority.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 def create_keyring(path: Path) -> Path:
@@ -369,13 +361,6 @@ def _refuse_existing(*paths: Path) -> None:
     for path in paths:
         if path.exists():
             raise AlreadyExists(f"{path} exists", hint="move it away first; it is never overwritten")
-
-
-def _write_pair(
-    certificate_path: Path, key_path: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey
-) -> None:
-    _write_new(key_path, key_text(key))
-    _write_new(certificate_path, certificate.public_bytes(serialization.Encoding.PEM))
 
 
 def key_text(key: ec.EllipticCurvePrivateKey) -> bytes:

@@ -50,10 +50,8 @@ def _signed(agent: AgentContext, cell: Cell, old: Entry | None) -> Entry:
     files = KeyFiles(agent.config.security)
     key = pki.read_authority(Path(agent.config.security.ca).parent).key
     ca = b"".join(one.public_bytes(Encoding.PEM) for one in files.authorities().certificates.values())
-    cell, keys = (
-        replace(cell, ca=ca.decode(), version=old.cell.version if old else 0),
-        old.keys if old else (),
-    )
+    cell = replace(cell, ca=ca.decode(), version=old.cell.version if old else 0)
+    keys = old.keys if old else ()
     # If the active key is already retired, this host is a step behind in a rotation.
     if old and (cell == old.cell or any(earlier.public == public_of(key) for earlier in keys[:-1])):
         return old

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
@@ -11,7 +12,7 @@ from typing import TypeVar
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.actors import Calls, Message, Reply, World, address
+from lucos.actors import Calls, Message, Reply, World, address, perform
 from lucos.actors.attribution import By, on_behalf
 from lucos.actors.conversation import together
 from lucos.common.errors import ErrorKind, OperationFailed, RegistryFailed, UnknownObject
@@ -111,6 +112,26 @@ class TrackerContext:
     def members(self) -> tuple[Member, ...]:
         """The live hosts in this host's membership view."""
         return tuple(m for m in self.surveyor.members.values() if m.present)
+
+    def progress(self, subject: str, text: str) -> None:
+        self.world.emit(EventKind.VM_PROGRESS, subject, text)
+
+    @contextmanager
+    def repeating(self, period_s: float, action: Callable[[], Awaitable[None]]) -> Iterator[None]:
+        """Run `action` after each `period_s`, until the block ends."""
+        active = True
+
+        async def repeat() -> None:
+            await self.calls.pause(period_s)
+            while active:
+                await action()
+                await self.calls.pause(period_s)
+
+        perform(repeat())
+        try:
+            yield
+        finally:
+            active = False
 
     def members_changed(self, message: MembersChanged) -> None:
         members = message.members
@@ -346,7 +367,7 @@ class TrackerContext:
                     moved = delivery.node != where[vm]
                     return replace(answer, moved_to=delivery.node) if answer and moved else answer
                 if answer.busy and (text := delivery.report(self.world.now_s(), answer.error)):
-                    self.world.emit(EventKind.VM_PROGRESS, vm, text)
+                    self.progress(vm, text)
                 await self.calls.pause(delivery.pause_s(self.world.now_s()))
                 if answer.busy and self.ticket and self.ticket.withdrawn:
                     return answer

@@ -21,7 +21,6 @@ from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import favours_replica, move_cost, pool_obstacle
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair_problem import why_not
 
 PAUSE_S = 20.0
 """Delay after a migration, until the drive reports the freed space."""
@@ -76,10 +75,8 @@ class DriveRelief:
             began_s, cause = ctx.world.now_s(), f"the drive of {me} is almost full"
             answer = (await ctx.act({move.vm: move}, {move.vm: me}, cause, overbook=True))[move.vm]
             if not (answer and answer.ok):
-                now_s, why = (
-                    ctx.world.now_s(),
-                    answer.error if answer else "the migration request got no answer",
-                )
+                now_s = ctx.world.now_s()
+                why = answer.error if answer else "the migration request got no answer"
                 self._spared[move.vm] = now_s + max(FAILED_S, now_s - began_s), why
             return
         if vms:
@@ -92,12 +89,10 @@ class DriveRelief:
         needed = {*hosts, *(each.node or "" for each in instances_of(survey, ve.name).values())}
         part = replace(survey, snapshots={n: s for n, s in survey.snapshots.items() if n in needed})
         pose = partial(move_problem, ve=ve, vm=vm.spec.id, hosts=tuple(hosts))
-        answer = (
-            await ask_solver(self._ctx.calls, part, pose, None, 0.0, partial(pose, overload=True))
-        ).answer
-        actions = [step.action for step in answer.solution.plan.actions] if answer and answer.solution else []
-        if why_not(answer) or len(actions) != 1 or not isinstance(actions[0], Migrate):
-            raise Refused(why_not(answer) or "no single migration takes the VM off this host")
+        posed = await ask_solver(self._ctx.calls, part, pose, None, 0.0, partial(pose, overload=True))
+        actions = posed.actions
+        if posed.failure or len(actions) != 1 or not isinstance(actions[0], Migrate):
+            raise Refused(posed.failure or "no single migration takes the VM off this host")
         return actions[0]
 
 

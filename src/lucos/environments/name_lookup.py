@@ -29,6 +29,7 @@ from lucos.model.vm.counted import DEVICE, count_text, has_devices
 from lucos.model.vm.features import lacked_feature
 from lucos.model.vm.near import site_in
 from lucos.model.vm.tuning import TUNING_HINTS
+from lucos.resources.messages import VmView
 from lucos.resources.ownership import HOSTS, read_note
 
 
@@ -41,6 +42,10 @@ def instances_of(survey: Surveyed, ve: str = "") -> dict[str, Instance]:
     """The VMs that hosts have reported, by id: all, or those of one VE."""
     found = (instance for snapshot in survey.snapshots.values() for instance in snapshot.instances)
     return {instance.spec.id: instance for instance in found if ve in ("", instance.spec.ve)}
+
+
+def views_of(survey: Surveyed) -> list[VmView]:
+    return [view for snapshot in survey.snapshots.values() for view in snapshot.vms]
 
 
 def locations(survey: Surveyed) -> dict[str, str]:
@@ -127,18 +132,17 @@ def unknown(what: str, name: str, known: Iterable[str]) -> UnknownObject:
     return UnknownObject(f"no {what} is called {name}", hint=hint)
 
 
-def check_seen(silent: Sequence[str], missing: Iterable[str], then: str = "try again") -> None:
+def check_seen(silent: Sequence[str], missing: Iterable[str]) -> None:
     """Raise `Refused` when one of the `missing` VMs may be on one of the hosts that do not answer."""
     if silent and (vm := min(missing, default="")):
         remove = " and ".join(f"luc host rm {node}" for node in silent)
-        hint = f"wait until it is back; if it is off permanently: {remove}, then {then}"
+        hint = f"wait until it is back; if it is off permanently: {remove}, then try again"
         raise Refused(f"{vm} may run on {' or '.join(silent)}, which does not answer", hint=hint)
 
 
 def once_each(survey: Surveyed) -> Surveyed:
     """Move frozen copies of VMs that run on another host from the snapshots to `dropped`."""
-    views = [view for snapshot in survey.snapshots.values() for view in snapshot.vms]
-    run = {view.instance.spec.id for view in views if not view.frozen}
+    run = {view.instance.spec.id for view in views_of(survey) if not view.frozen}
     dropped = {
         node: frozenset(v.instance.spec.id for v in snapshot.vms if v.frozen) & run
         for node, snapshot in survey.snapshots.items()
@@ -162,7 +166,7 @@ def without(survey: Surveyed, vms: Container[str]) -> Surveyed:
 
 def doing(survey: Surveyed, ve: str, *actions: str) -> list[str]:
     """The VMs of the VE on which one of these actions is in progress."""
-    views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
+    views = views_of(survey)
     return [view.instance.spec.id for view in views if view.instance.spec.ve == ve and view.doing in actions]
 
 

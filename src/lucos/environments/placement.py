@@ -20,6 +20,7 @@ from lucos.environments.near.first_placement import wished_sites, wishes
 from lucos.environments.own_rules import by_vm
 from lucos.environments.sleepers import HostsAsleep, as_awake
 from lucos.model import (
+    AnyAction,
     Boot,
     Configuration,
     Constraint,
@@ -38,7 +39,7 @@ from lucos.placement.problem import Budget, Objective, Problem, Solution
 from lucos.placement.verification.instants import broken
 from lucos.resources.load.demand import expected_cpu_pct
 from lucos.resources.plan_execution import nodes_of
-from lucos.resources.repair_problem import ANSWER_MARGIN_S, POLICY, STARVED_SOLVE_S, holding, why_not
+from lucos.resources.repair_problem import ANSWER_MARGIN_S, POLICY, STARVED_SOLVE_S, holding, plan_of, why_not
 
 SOLVE_TIMEOUT_S = STARVED_SOLVE_S
 SOLVE_WORK = 1.0
@@ -60,6 +61,15 @@ class Posed(NamedTuple):
 
     answer: Solved | None
     problem: Problem
+
+    @property
+    def failure(self) -> str:
+        """Why there is no plan; empty if there is one."""
+        return why_not(self.answer)
+
+    @property
+    def actions(self) -> list[AnyAction]:
+        return [step.action for step in plan_of(self.answer).actions]
 
 
 async def ask_solver(
@@ -99,7 +109,7 @@ async def sleepers_needed(
 
     async def used(hosts: Sequence[str]) -> list[str]:
         answer = (await _ask(calls, as_awake(survey, hosts), pose, ve, 0.0)).answer if hosts else None
-        steps = answer.solution.plan.actions if answer and answer.solution and not why_not(answer) else ()
+        steps = () if why_not(answer) else plan_of(answer).actions
         nodes = {node for step in steps for node in nodes_of(step)}
         return [host for host in hosts if host in nodes]
 
@@ -246,10 +256,8 @@ class Placer:
         ves = {ve.name: ve for _, _, ve in self._begun.values()} | {ve.name: ve for ve in survey.ves}
         known = replace(survey, coming=coming, ves=tuple(ves.values()))
         posed = await solve_or_wake(self._calls, known, pose, ve, overload)
-        if posed.answer and posed.answer.solution:
-            actions = (step.action for step in posed.answer.solution.plan.actions)
-            starts = (action for action in actions if isinstance(action, Boot | Resume))
-            self._begun |= {start.vm: (start.node, self._world.now_s(), ve) for start in starts}
+        starts = (action for action in posed.actions if isinstance(action, Boot | Resume))
+        self._begun |= {start.vm: (start.node, self._world.now_s(), ve) for start in starts}
         return posed
 
 
@@ -391,12 +399,8 @@ def nodes_left_out(problem: Problem) -> str:
         rule.label for rule in problem.constraints if LACKS in rule.label and NO_DRIVE not in rule.label
     )
     shut = [node for rule in problem.constraints if rule.label == _IN_TROUBLE for node in rule.nodes]
-    trouble = (
-        f"not considered, as something is wrong there: {', '.join(shut)}; luc host ls says what"
-        if shut
-        else ""
-    )
-    return "; ".join(filter(None, (*unfit, trouble)))
+    trouble = f"not considered, as something is wrong there: {', '.join(shut)}; luc host ls says what"
+    return "; ".join((*unfit, trouble) if shut else unfit)
 
 
 def _known(

@@ -457,9 +457,8 @@ class Reconciler(Actor):
             self._poll_in(POLL_S)
             waits = (o for o in answer.outcomes if o.state in (WAITING, UNCONFIRMED)) if answer else ()
             why = answer.error if answer else f"{node} did not answer"
-            if not (
-                why := why or next((f"{o.vm}: {o.error}".removeprefix(f"{ve.name}: ") for o in waits), "")
-            ):
+            why = why or next((f"{o.vm}: {o.error}".removeprefix(f"{ve.name}: ") for o in waits), "")
+            if not why:
                 self._reported.pop(task, None)
             elif self._reported.get(task) != why:
                 self._reported[task] = why

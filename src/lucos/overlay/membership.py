@@ -13,6 +13,7 @@ view, `outbox` builds the datagrams, `vivaldi` computes this host's coordinate.
 from __future__ import annotations
 
 from lucos.actors import Actor, Calls, Message, World, address, node_of
+from lucos.common.recent import put_recent
 from lucos.model.events import EventKind
 from lucos.overlay.members import Member, Status, supersedes
 from lucos.overlay.messages import (
@@ -320,10 +321,7 @@ class Membership(Actor):
 
     def _acquaint(self, member: Member) -> None:
         if member.node not in self.members:
-            self._acquaintances.pop(member.node, None)
-            if len(self._acquaintances) >= ACQUAINTANCES_MAX:
-                del self._acquaintances[next(iter(self._acquaintances))]
-            self._acquaintances[member.node] = member
+            put_recent(self._acquaintances, member.node, member, ACQUAINTANCES_MAX)
 
     # --- For others on this node --------------------------------------------------------------------
 

@@ -124,10 +124,6 @@ class Leases:
         """Whether a leased VM that is here may run."""
         return self.lasts and vm in self._held
 
-    @property
-    def _has_leased(self) -> bool:
-        return bool(self._inventory.traits.leased)
-
     # --- calls from the host actor ------------------------------------------------------------------------
 
     def prepare(self, vm: str) -> None:
@@ -177,7 +173,7 @@ class Leases:
     def poll(self) -> None:
         """Start the beats if leased VMs are here. Called after each reading of the inventory."""
         self._seen = True
-        if not self._beating and self._has_leased:
+        if not self._beating and self._inventory.traits.leased:
             self.beat()
 
     def beat(self) -> None:
@@ -186,7 +182,7 @@ class Leases:
             self._lost = True
             text = f"{len(self._held)} VMs are frozen: the registry does not answer"
             self._world.emit(EventKind.LEASE_LOST, self._world.node, text)
-        self._beating = bool(self._has_leased or self._held or self._leaving or self._fenced)
+        self._beating = bool(self._inventory.traits.leased or self._held or self._leaving or self._fenced)
         if self._beating:
             self._world.after(self._settings.ttl_s / 4, Beat())
             self._renew(lambda error: self._reconcile() if self._seen and not error else None)
@@ -211,7 +207,7 @@ class Leases:
         def noted(written: bool) -> None:
             if written:
                 perform(self._index.host_rewritten())
-            if self._has_leased or self._held:
+            if self._inventory.traits.leased or self._held:
                 # All later renewals are long too. The registry gets the new deadline before the hypervisor.
                 self._ttl_s = max(self._ttl_s, self._settings.stopped_s)
                 self._renew(renewed)
@@ -297,7 +293,7 @@ class Leases:
                 self._index.host_created()
                 then(None)
             elif record is None or record.holder != here:
-                curbed(None)
+                curbed()
             else:
                 curb = partial(Curb, until_s=self._world.now_s() + self._settings.safe_s)
                 self._calls.ask(HYPERVISOR, curb, TIMEOUT_S, on_done)
@@ -306,9 +302,9 @@ class Leases:
             if done is None or not done.ok:
                 then(Refused(done.error if done else "the hypervisor did not answer in time"))
             else:
-                curbed(done)
+                curbed()
 
-        def curbed(_done: Performed | None) -> None:
+        def curbed() -> None:
             self._curbed = True
             leave_note(self._calls, here, {}, lambda written: perform(noted(written)))
 
@@ -359,7 +355,10 @@ class Leases:
         self, vm: str, change: Callable[[Claim | None], Claim], then: Claimed, *, likely_new: bool = False
     ) -> None:
         def done(error: LucError | None) -> None:
-            then(error.message, error.kind) if error else then("", ErrorKind.NONE)
+            if error:
+                then(error.message, error.kind)
+            else:
+                then("", ErrorKind.NONE)
 
         self._have_lease(lambda error: done(error) if error else self._write(vm, change, done, likely_new))
 

@@ -62,7 +62,9 @@ def leave_note(calls: Calls, node: str, vms: Mapping[str, str], then: Callable[[
     """Write a stopping agent's VMs and their states to its host's record. `then` gets whether it wrote."""
 
     def noted(before: bytes | None) -> bytes | None:
-        return None if before is None and not vms else msgspec.json.encode(vms) if vms else b""
+        if vms:
+            return msgspec.json.encode(vms)
+        return None if before is None else b""
 
     HOSTS.update_then(calls, node, noted, lambda _error, note: then(note is not None))
 

@@ -9,7 +9,7 @@ import msgspec
 
 from lucos.actors import World
 from lucos.actors.ports import Solved
-from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmState
+from lucos.model import Configuration, Constraint, Instance, Node, Plan, Resources, VmState
 from lucos.model.conditions import NO_NEW_VMS, ConditionKind
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import HOLDING
@@ -94,9 +94,8 @@ def repair_problem(
             nodes[name] = msgspec.structs.replace(nodes[name], capacity=room)
     elif anchored:
         for vm in [vm for vm in anchored if instances[vm].tethered and instances[vm].replica in nodes]:
-            known[Constraint("fence", (vm,), (anchored.pop(vm), instances[vm].replica), label=ANCHORED)] = (
-                None
-            )
+            hosts = anchored.pop(vm), instances[vm].replica
+            known[Constraint("fence", (vm,), hosts, label=ANCHORED)] = None
         if anchored:
             known[Constraint("root", tuple(anchored), label=ANCHORED)] = None
     for vm, instance in instances.items():
@@ -151,6 +150,10 @@ def parked(snapshots: Mapping[str, Snapshot]) -> list[str]:
     """The VMs that a plan has left suspended on hosts that can resume them."""
     views = (view for _, s in sorted(snapshots.items()) if not s.node.draining for view in s.vms)
     return [v.instance.spec.id for v in views if v.parked and v.instance.state is VmState.SLEEPING]
+
+
+def needs_repair(snapshots: Mapping[str, Snapshot]) -> bool:
+    return any(s.violation or any(view.parked for view in s.vms) for s in snapshots.values())
 
 
 def may_overload(snapshots: Mapping[str, Snapshot]) -> bool:
@@ -276,7 +279,7 @@ def _spare_pct(snapshot: Snapshot, policy: RepairPolicy = POLICY) -> float:
     load_pct = sum(
         max(min(instance.demand.cpu_pct, least_pct) - 0.1, 0.0)
         for instance in snapshot.instances
-        if instance.state in (VmState.RUNNING, VmState.PAUSED)
+        if instance.state in HOLDING
     )
     return room_pct - load_pct if load_pct > room_pct else max(least_pct - load_pct, 0.0)
 
@@ -288,7 +291,7 @@ def overloaded(snapshot: Snapshot) -> bool:
 
 def holding(instances: Iterable[Instance]) -> Resources:
     """The total demand of the running and paused instances."""
-    demands = (i.demand for i in instances if i.state in (VmState.RUNNING, VmState.PAUSED))
+    demands = (i.demand for i in instances if i.state in HOLDING)
     return sum(demands, Resources())
 
 
@@ -310,6 +313,11 @@ def disk_causes(rules: Iterable[Constraint]) -> list[str]:
         each for each in labels if NO_DRIVE in each or NO_NEW_VMS in each or each == ANCHORED
     )
     return [*causes][:CAUSES_MAX]
+
+
+def plan_of(answer: Solved | None) -> Plan:
+    """The solver's plan; empty if it has none."""
+    return answer.solution.plan if answer and answer.solution else Plan()
 
 
 def why_not(answer: Solved | None) -> str:

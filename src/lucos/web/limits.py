@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from ipaddress import IPv6Address, ip_address
 
+from lucos.common.recent import put_recent
+
 CONNECTIONS_MAX = 512
 CONNECTIONS_OF_ONE_MAX = 128
 HEAD_S = 10.0
@@ -49,10 +51,7 @@ class Rates:
 
     def charge(self, client: str, now_s: float, cost: float) -> None:
         left = self._left(client, now_s) - cost
-        self._buckets.pop(client, None)
-        self._buckets[client] = left, now_s
-        if len(self._buckets) > CLIENTS_MAX:
-            del self._buckets[next(iter(self._buckets))]
+        put_recent(self._buckets, client, (left, now_s), CLIENTS_MAX)
 
     def _left(self, client: str, now_s: float) -> float:
         per_s, burst = self._own or (REQUESTS_PER_S, BURST)

@@ -35,6 +35,7 @@ from lucos.actors.message import Datagram, Message, Stamp, WireError, decode_dat
 from lucos.actors.real.limits import PeerStatistics
 from lucos.actors.real.stamps import OLD, SENDERS_MAX, ReplayWindows, begin_session
 from lucos.common.errors import InputError, Refused
+from lucos.common.recent import put_recent
 
 PAYLOAD_BYTES_MAX = 1200
 """Without the stamp, which takes up to 26 bytes."""
@@ -100,9 +101,7 @@ class Keyring:
         cipher = self._others.get(header) or self._made_for(header)
         payload = cipher.decrypt(_nonce(sealed[:_NUMBER_BYTES]), sealed[_NUMBER_BYTES:], header)
         if header not in self._others:  # cache only after the packet has proved authentic
-            self._others[header] = cipher
-            if len(self._others) > SALTS_MAX:
-                del self._others[next(iter(self._others))]
+            put_recent(self._others, header, cipher, SALTS_MAX)
         return payload
 
     def _renew(self) -> None:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from lucos.actors.message import Stamp
 from lucos.common.atomic_files import write_durably
+from lucos.common.recent import put_recent
 
 WINDOW = 1024
 """How many datagrams of a sender may overtake another one."""
@@ -56,10 +57,7 @@ class ReplayWindows:
         return {sender: by_s for sender, (by_s, at_s) in self._clocks.items() if now_s - at_s < CLOCK_S}
 
     def _compare(self, sender: str, by_s: float, now_s: float) -> None:
-        self._clocks.pop(sender, None)
-        self._clocks[sender] = by_s, now_s
-        if len(self._clocks) > CLOCKS_MAX:
-            del self._clocks[next(iter(self._clocks))]
+        put_recent(self._clocks, sender, (by_s, now_s), CLOCKS_MAX)
 
     def objection(self, sender: str, stamp: Stamp | None, now_s: float, time_s: float) -> str:
         """Why a datagram is refused, or "" for a new one, which is then recorded as seen.
@@ -87,13 +85,6 @@ class ReplayWindows:
         else:
             seen = (newest.seen << ahead | 1) & ((1 << WINDOW) - 1) if ahead < WINDOW else 1
             number = stamp.number
-        self._keep(sender, _Newest(stamp.session, number, seen, now_s))
+        put_recent(self._newest, sender, _Newest(stamp.session, number, seen, now_s), SENDERS_MAX)
         self._compare(sender, time_s - stamp.time_s, now_s)
         return ""
-
-    def _keep(self, sender: str, newest: _Newest) -> None:
-        """Store a sender's window. Beyond `SENDERS_MAX`, drop the sender that was silent longest."""
-        self._newest.pop(sender, None)
-        self._newest[sender] = newest
-        if len(self._newest) > SENDERS_MAX:
-            del self._newest[next(iter(self._newest))]

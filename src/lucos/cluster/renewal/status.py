@@ -83,13 +83,10 @@ async def examine_keys(agent: AgentContext) -> list[Finding]:
         text = f"the CA rotates in {days:.0f} days, and HTTPS clients must then trust the new CA"
         fix = "luc keys renew --authority rotates it at a time of your choice"
         return [Finding(agent.node, "keys", Status.WARNING, text, fix)]
-    return [
-        Finding(
-            agent.node,
-            "keys",
-            Status.WARNING,
-            f"{state.changing}; {one.node} holds that up: {one.why}",
-            one.fix,
-        )
-        for one in state.holdups
-    ] or ([Finding(agent.node, "keys", Status.OK, state.changing)] if state.changing else [])
+    findings = []
+    for holdup in state.holdups:
+        text = f"{state.changing}; {holdup.node} holds that up: {holdup.why}"
+        findings.append(Finding(agent.node, "keys", Status.WARNING, text, holdup.fix))
+    if state.changing and not findings:
+        return [Finding(agent.node, "keys", Status.OK, state.changing)]
+    return findings

@@ -81,11 +81,11 @@ class SubnetPool:
 
 
 async def read_pool(ctx: TrackerContext, ves: Iterable[VirtualEnvironment]) -> SubnetPool:
-    record = await NETWORK_SETTINGS.record(ctx.calls)
+    settings = await NETWORK_SETTINGS.get(ctx.calls)
     hosts = await HOST_NETWORKS.values(ctx.calls)
     jobs = [each.vjob for each in (await queue.read(ctx.calls)).vjobs.values()]
     return SubnetPool(
-        NETWORK_SETTINGS.value(record) if record else NetworkSettings(),
+        settings or NetworkSettings(),
         [*hosts, HostNetworks(tuple(member.address for member in ctx.members))],
         [*ves, *(VirtualEnvironment(job.name, job.vms, network=job.network) for job in jobs)],
         await OTHER_SITES.get(ctx.calls),

@@ -288,9 +288,7 @@ async def keep_network(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnviron
 async def check_range(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> None:
     """Raise `Refused` if hosts route the VE's subnet and it overlaps a host or another routed VE."""
     if ve.network and is_routed(ve) and ve.network.subnet:
-        ves = survey.ves
-        if survey.partial:
-            ves = tuple(VES.value(record) for record in await VES.records(ctx.calls))
+        ves = await VES.values(ctx.calls) if survey.partial else survey.ves
         others = [other for other in ves if other.name != ve.name and is_routed(other)]
         check_apart([IPv4Network(ve.network.subnet)], _ranges_in_use(ctx, others))
         if not ((known := find_ve(survey, ve.name)) and known.network):
@@ -340,18 +338,11 @@ def check_subnet6(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
 
 def _ranges_in_use(ctx: TrackerContext, ves: Iterable[VirtualEnvironment]) -> dict[str, IPv4Network]:
     """Each host's address, and the subnets of these VEs."""
-    here = (member for member in ctx.members if _is_ipv4(member.address))
-    hosts = {m.node: IPv4Network(m.address) for m in here}
+    hosts = {}
+    for member in ctx.members:
+        with suppress(ValueError):  # it has an IPv6 address, or a name
+            hosts[member.node] = IPv4Network(IPv4Address(member.address))
     return hosts | {ve.name: IPv4Network(ve.network.subnet) for ve in ves if ve.network}
-
-
-def _is_ipv4(address: str) -> bool:
-    """Addresses come from other hosts, so they may be malformed."""
-    try:
-        IPv4Address(address)
-    except ValueError:
-        return False
-    return True
 
 
 def _check_network(network: Network | None) -> None:

@@ -72,7 +72,7 @@ def with_new_names(rows: Sequence[BackupRow], log: Iterable[FormerName]) -> list
                     old.pop(row.id),
                     name=names.new_ve,
                     disks={names.vm(disk): size_bytes for disk, size_bytes in row.disks.items()},
-                    number=row.number + offset * names.of_ve,
+                    number=row.number + offset if names.of_ve else row.number,
                     renames=(*row.renames, names),
                 )
     return in_order(row for named in by_name.values() for row in named.values())

@@ -165,13 +165,8 @@ async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ..
             f"{ve.name} is {'cloned' if request.clone_of else 'restored'}, but does not run: {error.message}"
         )
         raise OperationFailed(why, hint=f"luc start {ve.name} tries again") from None
-    return (
-        *started,
-        *(
-            Outcome(vm, True, VmState.READY, note="" if request.clone_of else "it was stopped")
-            for vm in ve.off
-        ),
-    )
+    note = "" if request.clone_of else "it was stopped"
+    return (*started, *(Outcome(vm, True, VmState.READY, note=note) for vm in ve.off))
 
 
 async def _fill(ctx: TrackerContext, ve: VirtualEnvironment, request: CreateVe, made: list[str]) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator
+from functools import partial
 from typing import NamedTuple
 
 from msgspec import UNSET
@@ -32,6 +33,7 @@ from lucos.model.rules.terms import EARLIER_RELEASE, word_of
 from lucos.model.tags import changed_tags
 from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
+from lucos.placement.problem import Problem
 from lucos.placement.verification.checker import check
 from lucos.registry.client import TIMEOUT_S
 from lucos.resources.messages import RULES, ReadRules
@@ -185,13 +187,10 @@ def _refusal(against: dict[str, str], hint: str = _CONFLICT_HINT) -> Refused:
 
 
 async def _solve(ctx: TrackerContext, survey: Surveyed, standing: Standing, ves: Collection[str]) -> Posed:
-    return await ask_solver(
-        ctx.calls,
-        survey,
-        lambda _: standing.problem(ves),
-        None,
-        overload=lambda _: standing.problem(ves, overload=True),
-    )
+    def pose(_survey: Surveyed, *, overload: bool = False) -> Problem:
+        return standing.problem(ves, overload=overload)
+
+    return await ask_solver(ctx.calls, survey, pose, None, overload=partial(pose, overload=True))
 
 
 async def _solved(ctx: TrackerContext, survey: Surveyed, standing: Standing) -> Posed:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -88,8 +87,8 @@ async def catch_up(ctx: TrackerContext, _request: CatchUp) -> tuple[Outcome, ...
     failures = []
     for name in sorted({spec.ve for spec in mine.values()}):
         try:
-            record = await ves.VES.record(ctx.calls, name)
-            vms = ves.VES.value(record).vms if record else ()
+            ve = await ves.VES.get(ctx.calls, name)
+            vms = ve.vms if ve else ()
             if any(mine.get(vm.id, vm).constraints != vm.constraints for vm in vms):
                 with suppress(ves.Gone, InputError):
                     await _rebind(ctx, name)
@@ -142,9 +141,9 @@ async def _rebind(ctx: TrackerContext, name: str) -> None:
         if (before := find_ve(survey, name)) is None:
             return
         ve, running, where = rebound(before, names), instances_of(survey, name), locations(survey)
-        _check_seen(
-            [vm.id for vm in ve.on if vm.id not in running and (survey.silent or vm.id in survey.away)]
-        )
+        for vm in ve.on:
+            if vm.id not in running and (survey.silent or vm.id in survey.away):
+                raise Unreachable(f"the host of {vm.id} does not answer")
         orders = {
             vm.id: partial(SetSpec, spec=replace(running[vm.id].spec, constraints=vm.constraints))
             for vm in ve.vms
@@ -154,8 +153,3 @@ async def _rebind(ctx: TrackerContext, name: str) -> None:
         answers = await ctx.ask_hosts(orders, where, ORDER_TIMEOUT_S)
         check_answers(answers, where, "{vm} was not given its rules: {why}", "")
         await ves.amend(ctx.calls, name, partial(rebound, names=names))
-
-
-def _check_seen(unseen: Sequence[str]) -> None:
-    if unseen:
-        raise Unreachable(f"the host of {unseen[0]} does not answer")

@@ -12,6 +12,7 @@ from lucos.actors import address
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError
 from lucos.common.plain import lasted
+from lucos.common.recent import put_recent
 from lucos.environments.context import TrackerContext, outcome_of
 from lucos.environments.messages import Managed
 from lucos.environments.near.distances import Sites, round_trips_s
@@ -102,10 +103,7 @@ class Follower:
         self._vms = {}
 
     def take(self, seen: UsersSeen) -> None:
-        self._entries.pop(seen.entry.node, None)
-        self._entries[seen.entry.node] = seen, self._ctx.world.now_s()
-        if len(self._entries) > ENTRIES_MAX:
-            del self._entries[next(iter(self._entries))]
+        put_recent(self._entries, seen.entry.node, (seen, self._ctx.world.now_s()), ENTRIES_MAX)
         self._count(seen.entry.site.lower(), seen.uses)
 
     def _count(self, site: str, uses: Iterable[PortUse], factor: float = 1.0) -> None:

@@ -68,12 +68,14 @@ class Account:
         """Account for the last interval of `span_s`. `waits` is None if nothing was measured."""
         for lead in self.leads.values():
             lead.gain_s = 0.0
-        for site, there_s in waits.at_s.items() if waits else ():
-            assert waits is not None
+        if waits is None:
+            return
+        for site, there_s in waits.at_s.items():
             gain_s = (1 - MARGIN) * waits.now_s - there_s
             lead = self.leads.pop(site, Lead())
             if lead.saved_s + gain_s > 0:
-                self.leads[site] = Lead(lead.saved_s + gain_s, lead.lasted_s + span_s * (gain_s > 0), gain_s)
+                lasted_s = lead.lasted_s + span_s if gain_s > 0 else lead.lasted_s
+                self.leads[site] = Lead(lead.saved_s + gain_s, lasted_s, gain_s)
 
     def moved(self, now_s: float) -> None:
         self._moves_s = [*(at_s for at_s in self._moves_s if at_s > now_s - RECENT_S), now_s]

@@ -16,7 +16,7 @@ from lucos.environments.placement import ask_solver, move_problem
 from lucos.model import Instance, Migrate, VirtualEnvironment
 from lucos.model.migration_cost import pool_obstacle
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair_problem import POLICY, holding, why_not
+from lucos.resources.repair_problem import POLICY, holding
 
 HOSTS_MAX = 16
 BUSY_MAX = 2
@@ -60,10 +60,10 @@ async def _plan(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, v
     needed = {*hosts, *(where[each] for each in instances)}
     survey = replace(survey, snapshots={node: survey.snapshots[node] for node in sorted(needed)})
     pose = partial(move_problem, ve=ve, vm=vm, hosts=tuple(hosts))
-    answer = (await ask_solver(ctx.calls, survey, pose, None, 0.0)).answer
-    if why := why_not(answer):
-        raise Refused(why)
-    actions = [step.action for step in answer.solution.plan.actions] if answer and answer.solution else []
+    posed = await ask_solver(ctx.calls, survey, pose, None, 0.0)
+    if posed.failure:
+        raise Refused(posed.failure)
+    actions = posed.actions
     if len(actions) != 1 or not isinstance(actions[0], Migrate):
         raise Refused("no single migration brings it there")
     for node in (actions[0].source, actions[0].destination):

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from math import inf
 
 from lucos.actors import Actor, Calls, Message, Reminder, World, address, perform
+from lucos.common.recent import put_recent
 from lucos.environments.context import TrackerContext
 from lucos.environments.near.distances import Sites
 from lucos.environments.near.follower import Follower
@@ -73,15 +73,11 @@ class Observer:
     def rtt_s(self, addresses: Sequence[str]) -> dict[str, float]:
         """The shortest round trip to each address or range that this host knows one for."""
         since_s, found = self._world.now_s() - REMEMBERED_S, {}
+        recent = [(peer, rtt_s) for peer, rtt_s, at_s in self._peers.values() if at_s > since_s]
         for each in addresses:
             asked = range_in(each)
-            known_s = (
-                s
-                for peer, s, at_s in self._peers.values()
-                if asked and at_s > since_s and asked.overlaps(peer)
-            )
-            if (shortest_s := min(known_s, default=inf)) < inf:
-                found[each] = shortest_s
+            if known_s := [rtt_s for peer, rtt_s in recent if asked and asked.overlaps(peer)]:
+                found[each] = min(known_s)
         return found
 
     def _remember(self, flow: Flow, now_s: float) -> None:
@@ -91,9 +87,7 @@ class Observer:
             rtt_s = min(flow.rtt_s, rtt_s + RISE * (flow.rtt_s - rtt_s)) if flow.rtt_s else rtt_s
             self._peers[flow.peer] = peer, rtt_s, now_s
         elif flow.rtt_s and (new := range_in(flow.peer)):
-            self._peers[flow.peer] = new, flow.rtt_s, now_s
-            if len(self._peers) > PEERS_MAX:
-                del self._peers[next(iter(self._peers))]
+            put_recent(self._peers, flow.peer, (new, flow.rtt_s, now_s), PEERS_MAX)
 
     def _use(self, port: int, flows: Sequence[Flow], span_s: float) -> PortUse:
         trips = timed = timed_s = 0.0

@@ -34,8 +34,7 @@ _CLONES_MAX = 8
 
 async def read(calls: Calls, ve: str) -> tuple[VeCheckpoint, ...]:
     """The VE's checkpoint records, oldest first."""
-    found = await CHECKPOINTS.records(calls, f"{ve}/")
-    return tuple(CHECKPOINTS.value(record) for record in found)
+    return tuple(await CHECKPOINTS.values(calls, f"{ve}/"))
 
 
 async def write(calls: Calls, checkpoint: VeCheckpoint) -> bool:
@@ -75,9 +74,9 @@ def locate(checkpoint: VeCheckpoint, lineages: Mapping[str, Lineage]) -> dict[st
     for name, version in checkpoint.disks.items():
         if name not in checkpoint.volumes:
             found[name] = version
-        elif (
-            volume := lineages[name].find(checkpoint.volumes[name]) if name in lineages else None
-        ) and volume.state is not VolumeState.DELETED:
+            continue
+        volume = lineages[name].find(checkpoint.volumes[name]) if name in lineages else None
+        if volume and volume.state is not VolumeState.DELETED:
             found[name] = f"{lineages[name].image_of(volume)}@{version.partition('@')[2]}"
     return found
 
@@ -109,7 +108,7 @@ def fill_ids(ids: Mapping[str, str], checkpoint: VeCheckpoint) -> VeCheckpoint:
 
 
 async def needed_volumes(calls: Calls) -> dict[str, VeCheckpoint]:
-    return naming(CHECKPOINTS.value(record) for record in await CHECKPOINTS.records(calls))
+    return naming(await CHECKPOINTS.values(calls))
 
 
 def naming(found: Iterable[VeCheckpoint]) -> dict[str, VeCheckpoint]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
-from types import TracebackType
 from typing import Self, TypeVar
 
 from lucos.actors import Calls, Reminder, Reply, World, perform
@@ -142,17 +141,14 @@ class Lock:
         self._held = False
 
     async def __aenter__(self) -> Self:
-        await (
-            self._locks.create(self._new)
-            if self._new
-            else self._locks.take(self._ve, self._patience_s, renaming=self._renaming)
-        )
+        if self._new:
+            await self._locks.create(self._new)
+        else:
+            await self._locks.take(self._ve, self._patience_s, renaming=self._renaming)
         self._held = True
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         # Python closes the coroutines of an actor that was restarted. These must send nothing.
         if kind is not GeneratorExit:
             self._release()

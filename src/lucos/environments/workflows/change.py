@@ -178,7 +178,7 @@ def _to_place(ve: VirtualEnvironment, change: Difference) -> VirtualEnvironment:
 
 
 def copied_mib(survey: Surveyed, plan: Plan) -> dict[str, int]:
-    vms = {i.spec.id: i for snapshot in survey.snapshots.values() for i in snapshot.instances}
+    vms = instances_of(survey)
     moves = (step.action for step in plan.actions if isinstance(step.action, Migrate))
     return {m.vm: mib for m in moves if m.vm in vms and (mib := move_cost(vms[m.vm], m.destination).disk_mib)}
 
@@ -358,9 +358,8 @@ async def _check_moves(ctx: TrackerContext, request: ApplyVe) -> None:
     def moves(of: Plan) -> int:
         return sum(isinstance(it.action, Migrate | Shutdown) and it.action.vm in staying for it in of.actions)
 
-    if (asked := moves(request.plan)) and asked > moves(
-        (await plan(ctx, PlanVe(0, request.ve, request.keep_stopped))).plan
-    ):
+    asked, question = moves(request.plan), PlanVe(0, request.ve, request.keep_stopped)
+    if asked and asked > moves((await plan(ctx, question)).plan):
         raise Refused(
             f"this plan has migrations that the file of {request.ve.name} does not need",
             hint="luc plan shows what would be done now; only an admin can migrate VMs by hand",
@@ -462,9 +461,8 @@ async def _checked_difference(
     if added:
         check_placeable(survey, replace(ve, vms=added))
     pending = [each for each in change.changes if each.when is When.REBOOT]
-    if later := {each.subject for each in pending} | {*change.off} & {
-        each.subject for each in change.changes
-    }:
+    stopped = {each.subject for each in change.changes}.intersection(change.off)
+    if later := {each.subject for each in pending} | stopped:
         booting = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id in later), constraints=())
         check_placeable(without(await ctx.survey() if survey.partial else survey, later), booting)
     return change

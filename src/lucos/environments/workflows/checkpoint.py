@@ -15,7 +15,7 @@ from typing import TypeVar
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.actors import Message, Reminder, address, perform
+from lucos.actors import Message, Reminder, address
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.actors.ports import Checkpoint, Hold, LetGo, RenewHold
 from lucos.common.errors import LucError, OperationFailed, Refused, from_wire
@@ -137,8 +137,7 @@ async def _make(
         number, hold = next_number(found), ctx.calls.number()
         survey = await ctx.survey(name)
         if waiting := _pending_disks(survey, resolve_ve(survey, name)):
-            tell = partial(ctx.world.emit, EventKind.VM_PROGRESS)
-            await lock.during_copy(wait_stored(ctx.calls, waiting, tell, ctx.gone))
+            await lock.during_copy(wait_stored(ctx.calls, waiting, ctx.progress, ctx.gone))
             survey = await ctx.survey(name)
         ve = resolve_ve(survey, name)
         if only:
@@ -198,17 +197,11 @@ async def _make(
             ctx.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
             await forget(ctx.calls, surplus((*found, checkpoint), current))
-    kept = (Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items())
-    stopped = (
-        Outcome(
-            vm.id,
-            True,
-            image=disks.get(vm.id, ""),
-            note="stopped" if vm.id in disks or vm.fresh else _NOT_KEPT,
-        )
-        for vm in off
-    )
-    return (*kept, *stopped)
+    outcomes = [Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items()]
+    for vm in off:
+        note = "stopped" if vm.id in disks or vm.fresh else _NOT_KEPT
+        outcomes.append(Outcome(vm.id, True, image=disks.get(vm.id, ""), note=note))
+    return tuple(outcomes)
 
 
 def _pending_disks(survey: Surveyed, ve: VirtualEnvironment) -> list[str]:
@@ -284,20 +277,13 @@ async def _keep(
 
 async def with_renewals(ctx: TrackerContext, where: Mapping[str, str], hold: int, work: Awaitable[T]) -> T:
     """Await `work`, and renew the hold on these VMs meanwhile."""
-    working = True
 
     async def renew() -> None:
-        await ctx.calls.pause(RENEW_S)
-        while working:
-            for vm, node in where.items():
-                ctx.world.send(address(node, HOST), RenewHold(vm, hold))
-            await ctx.calls.pause(RENEW_S)
+        for vm, node in where.items():
+            ctx.world.send(address(node, HOST), RenewHold(vm, hold))
 
-    perform(renew())
-    try:
+    with ctx.repeating(RENEW_S, renew):
         return await work
-    finally:
-        working = False
 
 
 async def _record(ctx: TrackerContext, checkpoint: VeCheckpoint) -> None:

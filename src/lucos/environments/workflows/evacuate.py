@@ -34,7 +34,7 @@ from lucos.placement.problem import Problem
 from lucos.resources import ownership
 from lucos.resources.messages import HOST, KEEPER, Execute, SetDraining
 from lucos.resources.plan_execution import RESEND_S
-from lucos.resources.repair_problem import drain_problem
+from lucos.resources.repair_problem import drain_problem, plan_of
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.resources.schedulers.queue.vjob import VjobRecord
 from lucos.volumes.lineage import Lineage, said
@@ -60,9 +60,8 @@ async def empty_host(ctx: TrackerContext, request: EmptyHost) -> tuple[Outcome, 
 
 async def list_losses(ctx: TrackerContext, request: ListLosses) -> tuple[Outcome, ...]:
     survey, lineages = await ctx.poll(), await read_lineages(ctx.calls)
-    silent = {
-        host for it in lineages.values() for v in it.volumes for host in v.hosts
-    } - survey.snapshots.keys()
+    holders = {host for lineage in lineages.values() for volume in lineage.volumes for host in volume.hosts}
+    silent = holders - survey.snapshots.keys()
     lineages = await with_replicas(ctx.calls, lineages, {*silent, request.node})
     found = losses(lineages.values(), request.node, ctx.absent(survey))
     try:
@@ -202,8 +201,7 @@ async def _moves(ctx: TrackerContext, survey: Surveyed, movable: set[str]) -> li
     here = survey.snapshots[ctx.world.node].instances
     leaving = VirtualEnvironment("", tuple(instance.spec for instance in here))
     posed = await ctx.placer.place(survey, _leave_problem, leaving)
-    solution = posed.answer.solution if posed.answer else None
-    ready = [step.action for step in solution.plan.actions if not step.depends_on] if solution else []
+    ready = [step.action for step in plan_of(posed.answer).actions if not step.depends_on]
     moves = [action for action in ready if isinstance(action, Migrate) and action.vm in movable]
     return [move for move in moves if move.source == ctx.world.node]
 

@@ -27,6 +27,7 @@ from lucos.environments.name_lookup import (
     resolve_target,
     resolve_vm,
     ve_of,
+    views_of,
 )
 from lucos.environments.ownership import check_own
 from lucos.environments.protection import check_unprotected
@@ -278,8 +279,7 @@ async def _end_adopted(
 
 async def _cut_power(ctx: TrackerContext, survey: Surveyed, vms: Collection[str]) -> tuple[Outcome, ...]:
     """Power off the VMs that are shutting down. Needs no lock, and lets the VE's lock holder finish."""
-    views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
-    ending = [view.instance.spec.id for view in views if view.doing == "shutdown"]
+    ending = [view.instance.spec.id for view in views_of(survey) if view.doing == "shutdown"]
     orders, where = {vm: partial(CutPower, vm=vm) for vm in ending if vm in vms}, locations(survey)
     answers = await ctx.ask_hosts(orders, where, ACTION_TIMEOUT_S) if orders else {}
     return tuple(Outcome(vm, True, VmState.KILLED, where[vm]) for vm, a in answers.items() if a and a.ok)
@@ -317,8 +317,7 @@ async def _interrupt_apply(ctx: TrackerContext, survey: Surveyed, name: str, cau
 
 def moves_of(survey: Surveyed) -> dict[str, str]:
     """The migrating VMs, with their destinations."""
-    views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
-    return {view.instance.spec.id: view.migrating_to for view in views if view.migrating_to}
+    return {view.instance.spec.id: view.migrating_to for view in views_of(survey) if view.migrating_to}
 
 
 async def end_moves(ctx: TrackerContext, where: Mapping[str, str], cause: str) -> None:

@@ -83,10 +83,7 @@ async def gather_disks(
     Raises `StillCopying` after `patience_s`. The default suits a caller that has the VE's lock.
     """
 
-    def tell(vm: str, progress: str) -> None:
-        ctx.world.emit(EventKind.VM_PROGRESS, vm, progress)
-
-    obstacles = await wait_stored(ctx.calls, vms, tell, ctx.gone, patience_s=patience_s)
+    obstacles = await wait_stored(ctx.calls, vms, ctx.progress, ctx.gone, patience_s=patience_s)
     for obstacle in obstacles.values():
         if not obstacle.silent:
             raise Refused(obstacle.text, hint="luc doctor says what is wrong")

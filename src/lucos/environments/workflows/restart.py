@@ -185,7 +185,8 @@ class Restarter:
         started = self._request.event == "start"
         for vm in specs:
             why, gone = out_of_reach(vm, self._lineages, absent), vm.id in self._request.lost
-            if gone if started else (gone or why) and fails_over_from_store(self._ve, vm, self._lineages):
+            fails_over = (gone or why) and fails_over_from_store(self._ve, vm, self._lineages)
+            if (started and gone) or (not started and fails_over):
                 self.behind.add(vm.id)
             elif why:
                 unreached[vm.id] = why
@@ -240,7 +241,7 @@ class Restarter:
         if any(self._survey.snapshots[node].node.draining for node in self._suspended.values()):
             await self._let_leave()
         made_space = False
-        while why_not((posed := await self._place()).answer):
+        while (posed := await self._place()).failure:
             if self._survey.partial:
                 self._survey = await self._ctx.survey()
             elif self._near and self._fenced:

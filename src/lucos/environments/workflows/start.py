@@ -217,11 +217,8 @@ async def _place_and_boot(
         survey = await ctx.survey_for(ve)
         cut_off |= {action.node for action, answer in failed.items() if answer and answer.lacks_registry}
         if others := {node: each for node, each in survey.snapshots.items() if node not in cut_off}:
-            survey = replace(
-                survey,
-                snapshots=others
-                | {node: _closed(survey.snapshots[node]) for node in cut_off & survey.snapshots.keys()},
-            )
+            closed = {node: _closed(survey.snapshots[node]) for node in cut_off & survey.snapshots.keys()}
+            survey = replace(survey, snapshots=others | closed)
 
 
 def _closed(snapshot: Snapshot) -> Snapshot:

@@ -42,7 +42,6 @@ from lucos.environments.workflows.remove import finish_endings
 from lucos.environments.workflows.restart import WAITING, Restarter, resume_plan, with_hardware_of
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import (
-    AnyAction,
     Boot,
     Instance,
     Outcome,
@@ -213,13 +212,8 @@ async def _start(
     )
     for vm in missing:
         if vm.id not in request.lost and (why := out_of_reach(vm, lineages, ctx.absent(survey))):
-            raise Refused(
-                why,
-                hint=(
-                    f"luc start {vm.id} --from-store continues with older data, and moves the newer "
-                    "data to the trash"
-                ),
-            )
+            effect = "continues with older data, and moves the newer data to the trash"
+            raise Refused(why, hint=f"luc start {vm.id} --from-store {effect}")
     # A stop of the whole VE that is not done yet still holds for the other VMs.
     others = (vm.id for vm in ve.vms if vm.id not in ve.off) if ve.state is VeState.STOPPED else ve.stopping
     stopping = tuple(vm for vm in others if vm not in wanted)
@@ -369,9 +363,7 @@ def _check_whole(ve: VirtualEnvironment, here: Collection[str], survey: Surveyed
 def _stop_plan(ve: VirtualEnvironment, here: Mapping[str, Instance]) -> Plan:
     """Pause all VMs at once, then suspend each if that is the VE's goal."""
     left = {vm: instance for vm, instance in here.items() if instance.state is not _WANTED[ve.state]}
-    actions: list[AnyAction] = [
-        Pause(vm, i.node or "") for vm, i in left.items() if i.state is VmState.RUNNING
-    ]
+    actions = [Pause(vm, i.node or "") for vm, i in left.items() if i.state is VmState.RUNNING]
     pauses = tuple(range(len(actions)))
     steps = [PlannedAction(number, action) for number, action in enumerate(actions)]
     if ve.state is VeState.SLEEPING:

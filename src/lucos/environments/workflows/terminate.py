@@ -220,11 +220,8 @@ def _off(ctx: TrackerContext, ended: set[str], ve: VirtualEnvironment) -> Virtua
         or (ve.state is VeState.STOPPED and ve.settled)
     ):
         return ve
-    ctx.world.emit(
-        EventKind.VE_STOPPED,
-        ve.name,
-        "after stop" if ve.state is VeState.STOPPED else "its last VM was stopped",
-    )
+    why = "after stop" if ve.state is VeState.STOPPED else "its last VM was stopped"
+    ctx.world.emit(EventKind.VE_STOPPED, ve.name, why)
     return replace(ve, state=VeState.STOPPED, settled=True, sleep=0)
 
 

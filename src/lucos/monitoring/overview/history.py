@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from lucos.api.overview import LoadSeries
+from lucos.common.recent import put_recent
 from lucos.model import VmSpec
 from lucos.resources.host.snapshots import LastSample
 from lucos.resources.messages import Snapshot
@@ -52,9 +53,8 @@ class History:
         self.rings = {name: each for name, each in (rings or {}).items() if len(each) == RINGS_BYTES}
 
     def add(self, subject: str, time_s: float, load: Load) -> None:
-        rings = self.rings[subject] = self.rings.pop(subject, bytearray(RINGS_BYTES))
-        if len(self.rings) > SUBJECTS_MAX:
-            del self.rings[next(iter(self.rings))]
+        rings = self.rings.get(subject, bytearray(RINGS_BYTES))
+        put_recent(self.rings, subject, rings, SUBJECTS_MAX)
         for span in SPANS.values():
             step = span.until(time_s)[-1]
             held, count, *means = _SLOT.unpack_from(rings, span.offset(step))

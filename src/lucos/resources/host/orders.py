@@ -91,17 +91,7 @@ class Orders:
             absent = Executed(order.call_id, False, error, ErrorKind.UNKNOWN_OBJECT)
             self._world.send(sender, replace(absent, moved_to=self._flights.departed.get(vm, UNSET)))
             return
-        if sample.spec.adopted and isinstance(order, SetWorkload | Hold | Checkpoint):
-            what = "takes no workload" if isinstance(order, SetWorkload) else "has no checkpoints"
-            error = f"{vm} {what}: it was adopted from libvirt, with a disk that is no image of the cluster"
-            self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.REFUSED))
-            return
-        if sample.spec.devices and isinstance(order, Checkpoint) and order.memory:
-            error = has_devices(vm, "have its memory saved")
-            self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.REFUSED))
-            return
-        if self.closing and isinstance(order, Hold):
-            error = f"{self._world.node} shuts down"
+        if error := self._objection(order, sample.spec):
             self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.REFUSED))
             return
         if isinstance(order, Hold):
@@ -190,6 +180,14 @@ class Orders:
             self._leases.begin(vm, claimed)
         else:
             claimed("")
+
+    def _objection(self, order: Order, vm: VmSpec) -> str:
+        if vm.adopted and isinstance(order, SetWorkload | Hold | Checkpoint):
+            what = "takes no workload" if isinstance(order, SetWorkload) else "has no checkpoints"
+            return f"{vm.id} {what}: it was adopted from libvirt, with a disk that is no image of the cluster"
+        if vm.devices and isinstance(order, Checkpoint) and order.memory:
+            return has_devices(vm.id, "have its memory saved")
+        return f"{self._world.node} shuts down" if self.closing and isinstance(order, Hold) else ""
 
     def _note(self, order: Order, answer: Performed) -> None:
         match order:

@@ -154,21 +154,14 @@ class DemandTracker:
     def _next(self, sample: VmSample, time_s: float, boots_pct: float) -> Demand:
         """`boots_pct` is the CPU that boots take. Other VMs wait for that only until those have ended."""
         old = self._demands.get(sample.spec.id)
+        counters = sample.cpu_time_s, sample.run_delay_s, time_s
         if old is None or sample.cpu_time_s < old.cpu_time_s:
-            return Demand(
-                expected_cpu_pct(sample.workload or sample.spec.workload),
-                0.0,
-                sample.cpu_time_s,
-                sample.run_delay_s,
-                time_s,
-                time_s,
-            )
+            return Demand(expected_cpu_pct(sample.workload or sample.spec.workload), 0.0, *counters, time_s)
         elapsed_s = time_s - old.time_s
         if elapsed_s <= 0:
             return old
         if sample.migrating:
             # The CPU spent on sending its memory is not the guest's demand.
-            counters = (sample.cpu_time_s, sample.run_delay_s, time_s)
             return Demand(old.cpu_pct, old.used_pct, *counters, old.born_s)
         used = 100.0 * (sample.cpu_time_s - old.cpu_time_s) / elapsed_s
         waited = 100.0 * max(sample.run_delay_s - old.run_delay_s, 0.0) / elapsed_s
@@ -181,14 +174,9 @@ class DemandTracker:
         # Demand above the VM's own CPU limit would not be served on any host.
         wanted = min(wanted, sample.spec.limits.cpu_pct or wanted)
         share = self._smoothing if old.time_s > old.born_s else 1.0
-        return Demand(
-            share * wanted + (1 - share) * old.cpu_pct,
-            share * used + (1 - share) * old.used_pct,
-            sample.cpu_time_s,
-            sample.run_delay_s,
-            time_s,
-            old.born_s,
-        )
+        cpu_pct = share * wanted + (1 - share) * old.cpu_pct
+        used_pct = share * used + (1 - share) * old.used_pct
+        return Demand(cpu_pct, used_pct, *counters, old.born_s)
 
     def of(self, vm: str, now_s: float) -> tuple[float, float]:
         """(wanted, used) CPU of `vm` in percent of a core."""

@@ -8,7 +8,6 @@ it. Beloglazov and Buyya (CCPE 2012) use that measure on the loads themselves.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from math import inf
 from typing import Annotated, Literal, NamedTuple, Protocol
 
@@ -156,12 +155,12 @@ class PredictionSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     errors: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 24
 
 
-_MAKERS: dict[Kind, Callable[[PredictionSettings], Predictor]] = {
-    "last": lambda s: LastValue(s.safety, s.errors),
-    "average": lambda s: MovingAverage(s.span_s, s.safety, s.errors),
-    "smoothing": lambda s: Smoothing(s.half_life_s, s.trend_half_life_s or inf, s.safety, s.errors),
-}
-
-
 def make_predictor(settings: PredictionSettings) -> Predictor:
-    return _MAKERS[settings.kind](settings)
+    safety, errors = settings.safety, settings.errors
+    match settings.kind:
+        case "last":
+            return LastValue(safety, errors)
+        case "average":
+            return MovingAverage(settings.span_s, safety, errors)
+        case "smoothing":
+            return Smoothing(settings.half_life_s, settings.trend_half_life_s or inf, safety, errors)

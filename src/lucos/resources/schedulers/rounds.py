@@ -26,6 +26,7 @@ from lucos.resources.repair_problem import (
     RepairPolicy,
     drain_problem,
     may_overload,
+    plan_of,
     report_unresolved,
     short_of,
     solve_deadline_s,
@@ -209,24 +210,16 @@ class Round:
         most_s = max(self._settings.solve_s_max, SOLVE_S_MIN)
         work = min(most_s, max(work, SOLVE_S_MIN))
         limit_s = solve_deadline_s(self._awake, most_s)
-        self._calls.ask(
-            SOLVER,
-            lambda call_id: Solve(call_id, problem, Budget(work=work), limit_s),
-            limit_s + ANSWER_MARGIN_S,
-            then,
-        )
+        question = partial(Solve, problem=problem, budget=Budget(work=work), deadline_s=limit_s)
+        self._calls.ask(SOLVER, question, limit_s + ANSWER_MARGIN_S, then)
 
     def _solved(self, answer: Solved | None) -> None:
         if self._over:
             return
-        solution = answer.solution if answer else None
-        why = why_not(answer)
-        if solution is not None and not why:
-            why = beyond_hosts(solution.plan)
-        if why or solution is None:
+        if why := why_not(answer) or beyond_hosts(plan_of(answer)):
             self._without_plan(why)
         else:
-            self._carry_out(solution.plan)
+            self._carry_out(plan_of(answer))
 
     def _without_plan(self, why: str) -> None:
         """Fall back to a drain, or end the round. `why` is empty if the plan had no actions."""

@@ -90,11 +90,11 @@ async def _left_over(ctx: TrackerContext, disk: DataDisk) -> str:
     """A note if a new disk is not empty."""
     with suppress(LucError):
         lineage = (await read_named(ctx.calls, [disk.kept])).get(disk.kept)
-        if (
-            lineage.current
-            if lineage
-            else (await look_up_images(ctx.calls, [disk.kept])).images[disk.kept].version
-        ):
+        if lineage:
+            has_data = lineage.current is not None
+        else:
+            has_data = bool((await look_up_images(ctx.calls, [disk.kept])).images[disk.kept].version)
+        if has_data:
             return f"it has the data that an earlier cluster left; luc disk rm {disk.name} removes that"
     return ""
 
@@ -289,10 +289,10 @@ async def _check_stored(ctx: TrackerContext, disk: DataDisk) -> None:
 
 async def _in_store(ctx: TrackerContext, question: Callable[[int], Any]) -> Performed:
     answer: Performed | None = await ctx.calls.reply(HYPERVISOR, question, STORE_S)
-    if answer is None or not answer.ok:
-        raise from_wire(
-            *(answer.kind, answer.error) if answer else (ErrorKind.UNREACHABLE, "no answer in time")
-        )
+    if answer is None:
+        raise from_wire(ErrorKind.UNREACHABLE, "no answer in time")
+    if not answer.ok:
+        raise from_wire(answer.kind, answer.error)
     return answer
 
 

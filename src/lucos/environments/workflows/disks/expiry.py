@@ -84,12 +84,8 @@ class Expiry:
                 why = f"after {lasted(volume.kept_s + STEP_S)}"
             else:
                 continue
-            self._ctx.world.emit(
-                EventKind.VOLUME_DELETED,
-                name,
-                f"{volume.id}, once {said(name)}, is deleted {why}",
-                id=volume.id,
-            )
+            text = f"{volume.id}, once {said(name)}, is deleted {why}"
+            self._ctx.world.emit(EventKind.VOLUME_DELETED, name, text, id=volume.id)
             to_delete.setdefault(name, []).append(volume.id)
         await delete_volumes(self._ctx, to_delete)
         for lineage in lineages.values():
@@ -111,8 +107,7 @@ class Expiry:
 
         def older(lineage: Lineage) -> Lineage:
             now = lineage.find(volume.id)
-            same = now is not None and (now.state, now.kept_s) == (volume.state, volume.kept_s)
-            if not (now and same):
+            if now is None or (now.state, now.kept_s) != (volume.state, volume.kept_s):
                 return lineage
             return lineage.put(
                 replace(now, kept_s=kept_s, warned=warned, wanted=now.wanted and not now.kept_s)

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from functools import partial
 
 from lucos.environments.context import TrackerContext
 from lucos.model import VmSpec
-from lucos.model.events import EventKind
 from lucos.model.vm.volume import may_be_on_host
 from lucos.volumes.records import read_named
 from lucos.volumes.transfers import store_images
@@ -24,5 +22,4 @@ async def store_origins(ctx: TrackerContext, origins: Mapping[str, str]) -> None
         for name, lineage in (await read_named(ctx.calls, copies)).items():
             if (volume := lineage.current) and volume.begun and not volume.fresh:
                 del copies[name]
-        tell = partial(ctx.world.emit, EventKind.VM_PROGRESS)
-        await store_images(ctx.calls, copies.values(), tell, ctx.gone)
+        await store_images(ctx.calls, copies.values(), ctx.progress, ctx.gone)

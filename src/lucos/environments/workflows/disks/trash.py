@@ -9,14 +9,14 @@ from math import inf
 
 from msgspec.structs import replace
 
-from lucos.actors.conversation import perform, together
+from lucos.actors.conversation import together
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import AlreadyExists, LucError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ManageAside, ManageVms, SwitchVe
-from lucos.environments.name_lookup import find_ve, unknown, ve_of
+from lucos.environments.name_lookup import find_ve, locations, unknown, ve_of
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, create, mark_busy, read_disks, undone
@@ -90,8 +90,7 @@ async def _check_unused(ctx: TrackerContext, name: str) -> None:
         return
     survey = await ctx.survey(ve_of(name))
     ve = find_ve(survey, ve_of(name))
-    running = (i.spec.id for snapshot in survey.snapshots.values() for i in snapshot.instances)
-    if name in (*running, *(vm.id for vm in (ve.vms if ve else ()))):
+    if name in (*locations(survey), *(vm.id for vm in (ve.vms if ve else ()))):
         raise Refused(f"that is {said(name)}", hint=f"luc rm {name} deletes the VM with it")
 
 
@@ -174,9 +173,6 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place:
     With `in_place`, those that `recover_volume` can recover on their hosts stay there.
     """
 
-    def tell(name: str, progress: str) -> None:
-        ctx.world.emit(EventKind.VM_PROGRESS, name, progress)
-
     uploads = dict(volumes)
     for lineage in (await read_named(ctx.calls, volumes)).values():
         await finish_tasks(ctx.calls, lineage)
@@ -184,22 +180,15 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place:
     for name in await revertible(ctx, seals):
         del uploads[name]
     ids = {volume.id for volume in volumes.values()}
-    waiting = True
 
     async def renew() -> None:
-        await ctx.calls.pause(RENEW_S)
-        while waiting:
-            with suppress(LucError):
-                await _want(ctx, volumes)
-            await ctx.calls.pause(RENEW_S)
+        with suppress(LucError):
+            await _want(ctx, volumes)
 
     await _want(ctx, volumes)
-    perform(renew())
-    try:
+    with ctx.repeating(RENEW_S, renew):
         missing = await upload_seals(ctx, uploads)  # also those of the disks that these volumes replace
-        obstacles = await wait_stored(ctx.calls, uploads, tell, ctx.gone, ids)
-    finally:
-        waiting = False
+        obstacles = await wait_stored(ctx.calls, uploads, ctx.progress, ctx.gone, ids)
     unsealed = filter(None, (missing.get(volume.snapshot) for volume in uploads.values()))
     for why in (*(obstacle.text for obstacle in obstacles.values()), *unsealed):
         raise Refused(why, hint="try again when luc doctor finds nothing wrong with that host")
@@ -270,13 +259,13 @@ async def delete_volumes(
     """
     needed = await checkpoints.needed_volumes(ctx.calls) if spare else {}
     lineages = await read_named(ctx.calls, to_delete)
-    going = {
-        n: {v.id for v in it.aside if v.id in to_delete[n] and not (spare and (v.id in needed or v.removed))}
-        for n, it in lineages.items()
-    }
-    for key in sorted(
-        {v.undo for n, it in lineages.items() for v in it.aside if v.id in going[n] and v.undo}
-    ):
+
+    def goes(name: str, volume: Volume) -> bool:
+        return volume.id in to_delete[name] and not (spare and (volume.id in needed or volume.removed))
+
+    going = {name: {v.id: v for v in it.aside if goes(name, v)} for name, it in lineages.items()}
+    volumes = [volume for by_id in going.values() for volume in by_id.values()]
+    for key in sorted({volume.undo for volume in volumes if volume.undo}):
         await drop_undo(ctx.calls, key)
 
     def deleted(lineage: Lineage) -> Lineage:
@@ -292,6 +281,6 @@ async def delete_volumes(
         [partial(one, name) for name in going if going[name] or lineages[name].tasks], AT_ONCE
     )
     await check(ctx.calls, left, ctx.gone)
-    if any(v.removed for n, it in lineages.items() for v in it.aside if v.id in going[n]):
+    if any(volume.removed for volume in volumes):
         with suppress(LucError):  # `Expiry` does it later
             await release_pins(ctx.calls)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from heapq import heapreplace
 from math import ceil, inf
 from statistics import fmean
-from typing import Any
 
 import msgspec
 
-from lucos.actors import Message, Reply, perform
+from lucos.actors import Message
+from lucos.actors.conversation import together
 from lucos.actors.ports import Checkpoint, Hold, RunCommand
 from lucos.common.errors import (
     EnvironmentMissing,
@@ -126,7 +126,8 @@ class RollingStart:
             node: self._rollout.at_once or ceil(nodes[node].capacity.cpu_pct / 100) or 1
             for node in self._queues
         }
-        await _together([self._work(node) for node, count in slots.items() for _ in range(count)])
+        workers = [partial(self._work, node) for node, count in slots.items() for _ in range(count)]
+        await together(workers, len(workers))
 
     async def _work(self, node: str) -> None:
         queue = self._queues[node]
@@ -259,20 +260,3 @@ class RollingStart:
         """The part of a spec that must match for VMs to share a memory template."""
         spec, vendor = self._specs[vm], self._vendors.get(self._where[vm], "")
         return msgspec.structs.replace(spec, id="", interface=None, constraints=(), uuid="", vendor=vendor)
-
-
-async def _together(conversations: Sequence[Coroutine[Any, Any, None]]) -> None:
-    running = set(conversations)
-
-    async def one(conversation: Coroutine[Any, Any, None], then: Callable[[None], None]) -> None:
-        await conversation
-        running.remove(conversation)
-        if not running:
-            then(None)
-
-    def begin(then: Callable[[None], None]) -> None:
-        for conversation in conversations:
-            perform(one(conversation, then))
-
-    if conversations:
-        await Reply(begin)

@@ -17,10 +17,8 @@ def check_lans(lans: Mapping[str, str]) -> Iterator[Finding]:
         if lan_bridge(lan) in known:
             yield ok(f"VMs can be on {lan}, at {device}")
             continue
-        why, fix = (
-            "the agent has made no bridge",
-            "luc events says why; systemctl restart luc-agent tries again",
-        )
+        why = "the agent has made no bridge"
+        fix = "luc events says why; systemctl restart luc-agent tries again"
         try:
             presence(device)
         except Refused as refused:

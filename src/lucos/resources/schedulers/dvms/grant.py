@@ -6,6 +6,7 @@ from enum import StrEnum
 
 import msgspec
 
+from lucos.common.recent import put_recent
 from lucos.resources.schedulers.dvms.messages import Isp
 
 ENDED = 2**60
@@ -33,6 +34,4 @@ class Versions(dict[Isp, int]):
     """The highest version of each ISP that this host has seen lately."""
 
     def remember(self, isp: Isp, version: int) -> None:
-        self[isp] = max(version, self.pop(isp, 0))
-        if len(self) > REMEMBERED_MAX:
-            del self[next(iter(self))]
+        put_recent(self, isp, max(version, self.get(isp, 0)), REMEMBERED_MAX)

@@ -10,6 +10,8 @@ executing --failure--> pausing --> collecting, to plan again
 
 from __future__ import annotations
 
+from functools import partial
+
 from lucos.actors import Message, address
 from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.actors.world import Timer
@@ -23,6 +25,7 @@ from lucos.resources.repair_problem import (
     ANSWER_MARGIN_S,
     NO_ANSWER,
     overloaded,
+    plan_of,
     short_of,
     solve_deadline_s,
     why_not,
@@ -293,37 +296,32 @@ class Leader:
         self.disarm()
         self._tracker.warm_ahead(1)
         problem, budget = self._tried.question(self.isp.initiator if self.purpose is Purpose.EMPTY else "")
-        turn, limit_s = self._turn, solve_deadline_s(self._tried.snapshots, self._settings.solve_timeout_s)
+        limit_s = solve_deadline_s(self._tried.snapshots, self._settings.solve_timeout_s)
+        question = partial(Solve, problem=problem, budget=budget, deadline_s=limit_s)
         self._tracker.calls.ask(
-            SOLVER,
-            lambda call_id: Solve(call_id, problem, budget, limit_s),
-            limit_s + ANSWER_MARGIN_S,
-            lambda answer: self._solved(turn, answer),
+            SOLVER, question, limit_s + ANSWER_MARGIN_S, partial(self._solved, self._turn)
         )
 
     def _solved(self, turn: int, answer: Solved | None) -> None:
         if self._tracker.leading is not self or self._turn != turn:
             return
-        solution = answer.solution if answer else None
-        why = why_not(answer)
-        if solution is not None and not why:
-            why = beyond_hosts(solution.plan)
-        tried = self._tried
-        if tried.concession and (why or solution is None or not solution.plan.actions):
+        plan, tried = plan_of(answer), self._tried
+        why = why_not(answer) or beyond_hosts(plan)
+        if tried.concession and (why or not plan.actions):
             # A solver that did not answer has not shown that there is no plan.
-            self._nowhere &= solution is not None
+            self._nowhere &= answer is not None and answer.solution is not None
             if tried.concede(why or "no VM can leave"):
                 self._ask_solver()
             else:
                 self.dissolve(False, f"no solution anywhere: {tried.stuck}" if self._nowhere else tried.stuck)
-        elif why or solution is None:
+        elif why:
             self._without_plan(why)
-        elif not solution.plan.actions:
+        elif not plan.actions:
             worst = next((name for name, snapshot in tried.snapshots.items() if overloaded(snapshot)), "")
             why = f"{worst} is overloaded whichever VM migrates" if worst else tried.barely
             self.dissolve(not why, why or "the violation is already over")
         else:
-            self._agree(solution.plan)
+            self._agree(plan)
 
     # --- applying -------------------------------------------------------------------------------------
 

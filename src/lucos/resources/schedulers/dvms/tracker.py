@@ -15,6 +15,7 @@ order are ours.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from lucos.actors import Actor, Calls, Message, World, address, node_of
 from lucos.actors.ports import SOLVER, Warm
@@ -237,12 +238,8 @@ class Dvms(Actor):
 
         def look(snapshot: Snapshot) -> None:
             if self._free() and not snapshot.vms and not snapshot.busy and snapshot.node.online:
-                self.calls.ask(
-                    HOST,
-                    lambda call_id: Execute(call_id, ShutdownNode(node=here), "empty: nobody needs it"),
-                    self.settings.action_timeout_s,
-                    lambda _answer: None,
-                )
+                order = partial(Execute, action=ShutdownNode(node=here), cause="empty: nobody needs it")
+                self.calls.ask(HOST, order, self.settings.action_timeout_s, lambda _answer: None)
 
         if self._free():
             self.ask_snapshot(look)
@@ -279,13 +276,9 @@ class Dvms(Actor):
             return
         # A host in violation does not help to empty another.
         if not self._free() or (message.purpose is Purpose.EMPTY and self._violated):
-            grant = self.grant
-            holder = Holder(
-                self.world.node,
-                grant.isp if grant else None,
-                grant.leader if grant else "",
-                grant.members if grant else (),
-            )
+            holder = Holder(self.world.node, None, "", ())
+            if grant := self.grant:
+                holder = Holder(self.world.node, grant.isp, grant.leader, grant.members)
             if len(self._waiters) < WAITERS_MAX:
                 self._waiters[leader] = None
             self.world.send(address(leader, SCHEDULER), Busy(message.isp, message.version, holder))

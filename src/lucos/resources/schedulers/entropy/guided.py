@@ -10,11 +10,11 @@ from lucos.placement.live import barred
 from lucos.placement.problem import Problem
 from lucos.policies import State
 from lucos.policies.settings import OwnPolicySettings
-from lucos.resources.messages import Snapshot
+from lucos.resources.messages import Snapshot, VmView
 from lucos.resources.plan_execution import beyond_hosts
-from lucos.resources.repair_problem import repair_problem, short_of, why_not
+from lucos.resources.repair_problem import needs_repair, plan_of, repair_problem, short_of, why_not
 from lucos.resources.schedulers.control_loop import Controlled
-from lucos.resources.schedulers.entropy.tracker import EntropySettings, needs_repair
+from lucos.resources.schedulers.entropy.tracker import EntropySettings
 from lucos.resources.schedulers.own_policy import Adviser, Wishes, host_of, vm_of
 from lucos.resources.schedulers.rounds import Solving
 
@@ -46,22 +46,17 @@ class Guided(Controlled):
         if not (why := short_of(snapshots)):
             problem = repair_problem(_unanchored(snapshots, wishes), policy=self._settings.repair)
             answer = await solve(wishes.added_to(problem))
-            plan = answer.solution.plan if answer and answer.solution else plan
+            plan = plan_of(answer)
             why = why_not(answer) or beyond_hosts(plan)
         return plan if self._adviser.accepts(wishes, vms, plan, why) else Plan()
 
 
 def _unanchored(snapshots: dict[str, Snapshot], wishes: Wishes) -> dict[str, Snapshot]:
     """Let the VMs in `wishes.due` migrate: they have already waited as long as their disk sizes require."""
-    return {
-        name: replace(
-            snapshot,
-            vms=tuple(
-                replace(view, instance=replace(view.instance, anchored=False, tethered=False))
-                if view.instance.spec.id in wishes.due
-                else view
-                for view in snapshot.vms
-            ),
-        )
-        for name, snapshot in snapshots.items()
-    }
+
+    def movable(view: VmView) -> VmView:
+        if view.instance.spec.id not in wishes.due:
+            return view
+        return replace(view, instance=replace(view.instance, anchored=False, tethered=False))
+
+    return {name: replace(host, vms=tuple(map(movable, host.vms))) for name, host in snapshots.items()}

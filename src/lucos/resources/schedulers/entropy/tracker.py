@@ -6,12 +6,12 @@ Source: Hermenier, Lorca, Menaud, Muller, Lawall, VEE 2009; period and time limi
 from __future__ import annotations
 
 from lucos.actors import World
-from lucos.model import Instance, Migrate, Plan, PlannedAction, VmState
+from lucos.model import Instance, Migrate, Node, Plan, PlannedAction, VmState
 from lucos.model.migration_cost import move_cost, pool_needs_mib
 from lucos.model.rules.terms import word_of
 from lucos.placement.problem import Problem
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair_problem import repair_problem
+from lucos.resources.repair_problem import needs_repair, repair_problem
 from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
 from lucos.resources.schedulers.control_loop import Controlled, LoopSettings
 
@@ -33,10 +33,6 @@ class EntropySettings(LoopSettings, frozen=True, forbid_unknown_fields=True):
     watts: tuple[float, ...] = (100.0, 200.0)
 
 
-def needs_repair(snapshots: dict[str, Snapshot]) -> bool:
-    return any(s.violation or any(view.parked for view in s.vms) for s in snapshots.values())
-
-
 # Adapts `consolidation` to snapshots and plans. The controller uses it when there is no violation.
 class Packing:
     """Keeps forecasts between loops. Skips hosts that drain, have VMs with rules, or take only some VEs."""
@@ -53,32 +49,19 @@ class Packing:
             free = {
                 n: s for n, s in free.items() if all(word_of(i.spec.ve) not in named for i in s.instances)
             }
-        hosts = []
-        for name, snapshot in free.items():
-            room = snapshot.node.capacity
-            hosts.append(
-                HostRoom(
-                    name,
-                    room.cpu_pct,
-                    room.memory_mib,
-                    self._watts,
-                    drive_mib=snapshot.node.drive_room_mib,
-                    pools_mib=(*(snapshot.node.pools or {}).items(),),
-                )
-            )
+        hosts = [_host(snapshot.node, self._watts) for snapshot in free.values()]
         vms = [_load(vm, name) for name, snapshot in free.items() for vm in snapshot.instances]
-        moves = self._consolidator.decide(now_s, hosts, vms)
-        return Plan(
-            tuple(
-                PlannedAction(
-                    number,
-                    Migrate(move.vm, move.source, move.destination),
-                    (),
-                    _REASONS[move.reason].format(move.source),
-                )
-                for number, move in enumerate(moves)
-            )
-        )
+        steps = []
+        for number, move in enumerate(self._consolidator.decide(now_s, hosts, vms)):
+            reason = _REASONS[move.reason].format(move.source)
+            steps.append(PlannedAction(number, Migrate(move.vm, move.source, move.destination), (), reason))
+        return Plan(tuple(steps))
+
+
+def _host(node: Node, watts: tuple[float, ...]) -> HostRoom:
+    cpu, memory_mib = node.capacity.cpu_pct, node.capacity.memory_mib
+    pools_mib = tuple((node.pools or {}).items())
+    return HostRoom(node.name, cpu, memory_mib, watts, drive_mib=node.drive_room_mib, pools_mib=pools_mib)
 
 
 def _load(vm: Instance, host: str) -> VmLoad:
@@ -88,13 +71,9 @@ def _load(vm: Instance, host: str) -> VmLoad:
 
 
 def _is_free(snapshot: Snapshot) -> bool:
-    terms = snapshot.node.kept_terms
+    node, terms = snapshot.node, snapshot.node.kept_terms
     closed = (
-        snapshot.node.draining
-        or snapshot.node.witness
-        or snapshot.node.closure
-        or terms.closed
-        or any(bar.but for bar in terms.bars)
+        node.draining or node.witness or node.closure or terms.closed or any(bar.but for bar in terms.bars)
     )
     return not closed and all(
         i.state is VmState.RUNNING and not (i.spec.constraints or i.spec.near_to or i.spec.counted)

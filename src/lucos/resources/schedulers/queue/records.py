@@ -68,7 +68,7 @@ async def read(calls: Calls) -> QueueRecords:
 
 async def history(calls: Calls, now_s: float) -> list[VjobRow]:
     """The vjobs that have ended, in order of submission."""
-    found = (ENDED.value(record) for record in await ENDED.records(calls))
+    found = await ENDED.values(calls)
     return [replace(ended.row, keep_s=max(ended.until_s - now_s, 0.0)) for ended in found]
 
 

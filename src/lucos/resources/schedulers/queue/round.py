@@ -21,6 +21,7 @@ from lucos.resources.plan_execution import Execution, beyond_hosts
 from lucos.resources.repair_problem import (
     ANSWER_MARGIN_S,
     disk_causes,
+    plan_of,
     report_unresolved,
     solve_deadline_s,
     why_not,
@@ -187,7 +188,7 @@ class Round:
         budget = Budget(work=self._settings.solve_work)
         ask = partial(Solve, problem=problem, budget=budget, deadline_s=limit_s)
         answer = await self._calls.reply(SOLVER, ask, limit_s + ANSWER_MARGIN_S)
-        plan = answer.solution.plan if answer and answer.solution else Plan()
+        plan = plan_of(answer)
         return plan, why_not(answer) or beyond_hosts(plan)
 
     def _execute(self, plan: Plan) -> Reply[dict[str, str]]:

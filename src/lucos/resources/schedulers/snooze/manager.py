@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from math import ceil, inf
 
 import msgspec
@@ -11,7 +12,7 @@ from lucos.model import BootNode, Plan, Resources, ShutdownNode
 from lucos.model.migration_cost import move_cost
 from lucos.placement.problem import Problem
 from lucos.resources.messages import HOST, SCHEDULER, Execute, Executed, Snapshot
-from lucos.resources.repair_problem import repair_problem
+from lucos.resources.repair_problem import needs_repair, repair_problem
 from lucos.resources.schedulers.rounds import Outcome, Result, Round
 from lucos.resources.schedulers.snooze.messages import (
     Charge,
@@ -138,20 +139,15 @@ class Manager:
         def decide(snapshots: dict[str, Snapshot]) -> Problem | Plan | None:
             if emptied:
                 return self._emptying(snapshots, emptied)
-            if not any(s.violation or any(view.parked for view in s.vms) for s in snapshots.values()):
+            if not needs_repair(snapshots):
                 return None
             if self._settings.engine == "greedy":
                 return relieve(snapshots, self._settings.mid_share, self._settings.max_share)
             return repair_problem(snapshots, policy=self._settings.repair)
 
+        ended = partial(self._ended, emptied=emptied)
         self.round = Round(
-            self._world,
-            self._calls,
-            self._settings,
-            self.partition,
-            self.nodes,
-            decide,
-            lambda result: self._ended(result, emptied),
+            self._world, self._calls, self._settings, self.partition, self.nodes, decide, ended
         )
 
     def _emptying(self, snapshots: dict[str, Snapshot], emptied: str) -> Problem | Plan | None:
@@ -231,12 +227,8 @@ class Manager:
             else:
                 known.empty_s = None if known.charge.vms else self._world.now_s()
 
-        self._calls.ask(
-            address(node, HOST),
-            lambda call_id: Execute(call_id, action, cause, partition=self.partition),
-            settings.wake_s + SWITCH_MARGIN_S,
-            done,
-        )
+        order = partial(Execute, action=action, cause=cause, partition=self.partition)
+        self._calls.ask(address(node, HOST), order, settings.wake_s + SWITCH_MARGIN_S, done)
 
     def _send(self, node: str, message: Message) -> None:
         self._world.send(address(node, SCHEDULER), message)
