@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryLease, RegistryPut
 
@@ -21,7 +21,7 @@ def without_values(records: tuple[Record, ...], request: RegistryGet) -> tuple[R
         records = tuple(it for it in records if it.key == request.prefix or it.key in request.also)
     if not request.keys_only:
         return records
-    return tuple(msgspec.structs.replace(record, value=b"") for record in records)
+    return tuple(replace(record, value=b"") for record in records)
 
 
 def steps_of(request: Write, read: Callable[[str], Record | None]) -> list[Write]:
@@ -55,9 +55,9 @@ def after_write(record: Record | None, request: Write) -> tuple[bool, Record | N
         if record is None or record.holder not in ("", request.holder):
             return False, record
         if request.ttl_s <= 0:
-            return True, msgspec.structs.replace(record, holder="")
+            return True, replace(record, holder="")
         epoch = record.epoch + (record.holder == "")
-        return True, msgspec.structs.replace(record, holder=request.holder, epoch=epoch)
+        return True, replace(record, holder=request.holder, epoch=epoch)
     if request.expected_version != (record.version if record else 0):
         return False, record
     if isinstance(request, RegistryDelete):
@@ -65,4 +65,4 @@ def after_write(record: Record | None, request: Write) -> tuple[bool, Record | N
     old = record or Record(request.key, b"", 0)
     if request.expected_value not in (b"", old.value):
         return False, record
-    return True, msgspec.structs.replace(old, value=request.value, version=old.version + 1)
+    return True, replace(old, value=request.value, version=old.version + 1)

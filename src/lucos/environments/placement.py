@@ -87,7 +87,7 @@ async def ask_solver(
     if ve and (wished := await wished_sites(calls, survey, ve)):
         survey = replace(survey, wished=wished)
     posed = await _ask(calls, survey, pose, ve, work)
-    if overload and why_not(posed.answer) and (not survey.partial or survey.silent):
+    if overload and posed.failure and (not survey.partial or survey.silent):
         return await _ask(calls, survey, overload, ve, work)
     return posed
 
@@ -97,7 +97,7 @@ async def solve_or_wake(
 ) -> Posed:
     """A quick `ask_solver`. Raises `HostsAsleep` if there is a plan only with sleeping hosts."""
     posed = await ask_solver(calls, survey, pose, ve, 0.0, overload)
-    if why_not(posed.answer) and (hosts := await sleepers_needed(calls, survey, overload or pose, ve)):
+    if posed.failure and (hosts := await sleepers_needed(calls, survey, overload or pose, ve)):
         raise HostsAsleep(ve.name, hosts)
     return posed
 
@@ -136,7 +136,7 @@ async def _ask(
     posed = await _solve(calls, pose(few), 0.0 if many else work)
     if many and work and not _is_optimal(posed):
         posed = await _solve(calls, posed.problem, work)
-    if why_not(posed.answer) and (many or work < SOLVE_WORK):
+    if posed.failure and (many or work < SOLVE_WORK):
         return await _solve(calls, pose(survey), SOLVE_WORK)
     return posed
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Calls, Message, Reminder, World, address
 from lucos.actors.links import (
@@ -104,7 +104,7 @@ class LanGuests:
         """Take over the changed NICs, limits and rules of a local VM."""
         if spec.id in self._here or _matters(spec):
             known = self._here.get(spec.id, spec)
-            self._here[spec.id] = msgspec.structs.replace(spec, leases=known.leases)
+            self._here[spec.id] = replace(spec, leases=known.leases)
             self._poll()
             self._changed()
 
@@ -190,10 +190,10 @@ class LanGuests:
         for vm, spec in self._here.items():
             known = dict(spec.leases) | {mac: given[mac] for mac in _dhcp_macs(spec) if mac in given}
             if (leases := tuple(known.items())) != spec.leases:
-                write = partial(SetSpec, spec=msgspec.structs.replace(spec, leases=leases), only=("leases",))
+                write = partial(SetSpec, spec=replace(spec, leases=leases), only=("leases",))
                 self._calls.ask(HYPERVISOR, write, TIMEOUT_S, partial(self._written, vm, leases))
 
     def _written(self, vm: str, leases: tuple[tuple[str, str], ...], done: Performed | None) -> None:
         if done and done.ok and vm in self._here:
-            self._here[vm] = msgspec.structs.replace(self._here[vm], leases=leases)
+            self._here[vm] = replace(self._here[vm], leases=leases)
             self._changed()

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Actor, Calls, Message, Reminder, World, address, node_of, perform
 from lucos.actors.links import AnnounceStations, Arrange, Arranged, FindDrops, Neighbour, Passing, Segment
@@ -86,7 +86,7 @@ class AbsenceExpired(Reminder, frozen=True):
 
 def _link(spec: VmSpec | None) -> Interface | None:
     """A VM's interface as hosts exchange it, without the host names that only the guest needs."""
-    return msgspec.structs.replace(spec.interface, hosts=()) if spec and spec.interface else None
+    return replace(spec.interface, hosts=()) if spec and spec.interface else None
 
 
 def _neighbour(link: Interface, host: str) -> Neighbour:
@@ -309,7 +309,7 @@ class Networks(Actor):
 
     def _attached(self, network: int) -> Attached:
         links = (link for link in self._here.values() if link.network == network)
-        here = [msgspec.structs.replace(link, allow=None) if link.allow else link for link in links]
+        here = [replace(link, allow=None) if link.allow else link for link in links]
         here += [self._host_addresses.links[network]] if network in self._host_addresses.links else []
         return Attached(network, tuple(here), self._host_addresses.silent(network))
 
@@ -525,7 +525,7 @@ class Networks(Actor):
         if self._local is None:
             self._local = list(self._local_segments())
         return tuple(
-            msgspec.structs.replace(
+            replace(
                 local,
                 neighbours=self._neighbours_in(local.network),
                 hosts=self._hosts_in(local.network) if local.allow else (),
@@ -605,9 +605,7 @@ class Networks(Actor):
                 self._arrange()
 
         self._arranging = True
-        self._calls.ask(
-            LINKS, lambda c: msgspec.structs.replace(wanted, call_id=c), ARRANGE_TIMEOUT_S, arranged
-        )
+        self._calls.ask(LINKS, lambda c: replace(wanted, call_id=c), ARRANGE_TIMEOUT_S, arranged)
 
     def _answer(self, error: str) -> None:
         waiting, self._waiting = self._waiting, []

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Calls, Reply, World, perform
 from lucos.actors.ports import REGISTRY, RegistryReply
@@ -41,7 +42,7 @@ PLATFORM_SET = Table("platforms", PlatformSet)
 
 
 def _only(reply: RegistryReply, table: Table[Any]) -> RegistryReply:
-    return msgspec.structs.replace(reply, records=tuple(it for it in reply.records if table.owns(it.key)))
+    return replace(reply, records=tuple(it for it in reply.records if table.owns(it.key)))
 
 
 class Platforms:
@@ -98,7 +99,7 @@ class Platforms:
 
         def answered(reply: RegistryReply | None) -> None:
             vendors = (host.platform.vendor for host in decode(reply, Node)[0] if host.name == source)
-            then(msgspec.structs.replace(spec, vendor=next(vendors, "")))
+            then(replace(spec, vendor=next(vendors, "")))
 
         read(self._calls, PLATFORMS.key(source), answered, TIMEOUT_S, exact=True)
 
@@ -111,11 +112,7 @@ class Platforms:
         async def settled() -> None:
             await self._read_others()
             cpu_model, machine = shared(self._here, self._others)
-            then(
-                msgspec.structs.replace(
-                    spec, cpu_model=spec.cpu_model or cpu_model, machine=spec.machine or machine
-                )
-            )
+            then(replace(spec, cpu_model=spec.cpu_model or cpu_model, machine=spec.machine or machine))
 
         perform(settled())
 

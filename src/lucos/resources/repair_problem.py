@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from math import inf
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import World
 from lucos.actors.ports import Solved
@@ -36,7 +37,7 @@ class RepairPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def barely(self) -> RepairPolicy:
         """This policy without a relief margin: relieved hosts may end completely full."""
-        return msgspec.structs.replace(self, relief=1.0)
+        return replace(self, relief=1.0)
 
 
 POLICY = RepairPolicy()
@@ -74,7 +75,7 @@ def repair_problem(
         snapshot = snapshots[name]
         room = room_of(snapshot, policy)
         draining = snapshot.node.draining or name == emptied
-        nodes[name] = msgspec.structs.replace(snapshot.node, capacity=room, draining=draining)
+        nodes[name] = replace(snapshot.node, capacity=room, draining=draining)
         for view in snapshot.vms:
             instances[view.instance.spec.id] = view.instance
             known.update(dict.fromkeys(view.instance.spec.constraints))
@@ -91,7 +92,7 @@ def repair_problem(
             room = _keeping(
                 snapshots[name], nodes[name].capacity, anchors.load_pct(snapshots[name].instances)
             )
-            nodes[name] = msgspec.structs.replace(nodes[name], capacity=room)
+            nodes[name] = replace(nodes[name], capacity=room)
     elif anchored:
         for vm in [vm for vm in anchored if instances[vm].tethered and instances[vm].replica in nodes]:
             hosts = anchored.pop(vm), instances[vm].replica
@@ -101,7 +102,7 @@ def repair_problem(
     for vm, instance in instances.items():
         if instance.demand.cpu_pct > most_pct and vm not in anchored:
             demand = Resources(most_pct, instance.demand.memory_mib)
-            instances[vm] = msgspec.structs.replace(instance, demand=demand)
+            instances[vm] = replace(instance, demand=demand)
     configuration = Configuration(nodes, instances)
     known.update(dict.fromkeys(_at_their_sites(configuration)))
     return problem_of(
@@ -177,7 +178,7 @@ def drain_problem(
     Its plan needs `overbook`. Once draining hosts are empty, it resumes the VMs that plans left suspended.
     """
     ordered = sorted(snapshots.items())
-    nodes = {n: msgspec.structs.replace(s.node, capacity=s.node.capacity - s.reserved) for n, s in ordered}
+    nodes = {n: replace(s.node, capacity=s.node.capacity - s.reserved) for n, s in ordered}
     instances = {instance.spec.id: instance for _, s in ordered for instance in s.instances}
     known = (*rules, *(rule for instance in instances.values() for rule in instance.spec.constraints))
     resumed = () if evacuees(snapshots) else parked(snapshots)

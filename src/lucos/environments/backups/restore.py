@@ -29,7 +29,7 @@ from lucos.environments.name_lookup import check_placeable, find_ve
 from lucos.environments.placement import solution_of, with_rules
 from lucos.environments.records import disk_claims
 from lucos.environments.records.disk_claims import DISKS, read_disks, undone
-from lucos.environments.records.ves import create, overwrite, read
+from lucos.environments.records.ves import VES, create, overwrite
 from lucos.environments.workflows.disks.trash import delete_volumes
 from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
@@ -196,7 +196,7 @@ async def _remove_disks(ctx: TrackerContext, names: Collection[str]) -> None:
 
 
 async def discard_ve(ctx: TrackerContext, request: DiscardVe) -> tuple[Outcome, ...]:
-    if (ve := await read(ctx.calls, request.ve)) is None:
+    if (ve := await VES.get(ctx.calls, request.ve)) is None:
         return ()
     # Only the disks that came from the backup have a serial. Somebody may have attached another.
     disks = [disk for vm in ve.vms for disk in vm.disks if disk.serial]

@@ -197,7 +197,7 @@ async def _solved(ctx: TrackerContext, survey: Surveyed, standing: Standing) -> 
     """Solve for a plan that ends all violations. Raises `Refused` with the VEs that have no such plan."""
     ves = standing.ves
     posed = await _solve(ctx, survey, standing, ves)
-    why = why_not(posed.answer)
+    why = posed.failure
     if not why or why.startswith(NO_ANSWER):
         return posed
     alone = {}
@@ -270,7 +270,7 @@ async def _move(ctx: TrackerContext, plan: Plan) -> tuple[Outcome, ...]:
         if not (standing.against and left):
             break
         posed = await _solve(ctx, survey, standing, standing.ves)
-        if why := why_not(posed.answer):
+        if why := posed.failure:
             errors = dict.fromkeys(standing.against, why) | errors
             break
         plan = _plan_of(posed)

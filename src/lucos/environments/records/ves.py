@@ -61,7 +61,7 @@ def check_not_renaming(ve: VirtualEnvironment) -> None:
 
 async def check_same_vms(calls: Calls, known: VirtualEnvironment) -> None:
     """Raise `Stale` if VMs were added or renamed while the caller waited for the VE's lock."""
-    now = await read(calls, known.name)
+    now = await VES.get(calls, known.name)
     if now is None or not {vm.id for vm in now.vms} <= {vm.id for vm in known.vms}:
         raise Stale(f"another command has changed the VMs of {known.name}", hint="repeat the command")
 

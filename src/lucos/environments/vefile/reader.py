@@ -464,9 +464,7 @@ def _tuned(hardware: Hardware, group: VmTable, number: int, places: Places) -> H
         place = ("vm", number) if getattr(group, key) else ("ve", 0)
         raise places.error(f"{key} of {group.name} {need}", *place, key)
     sockets = hardware.sockets or hardware.numa_nodes
-    return msgspec.structs.replace(
-        hardware, sockets=sockets, dedicated_cores=hardware.dedicated_cores or None
-    )
+    return replace(hardware, sockets=sockets, dedicated_cores=hardware.dedicated_cores or None)
 
 
 def _machine(content: _File, number: int, places: Places) -> tuple[Hardware, tuple[str, ...]]:

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 
 from lucos.environments.context import TrackerContext
 from lucos.environments.name_lookup import ve_of
-from lucos.model.events import EventKind
 from lucos.volumes.outages import OUTAGE_S, RETRY_S
 
 OUTAGE_MAX_S = 300.0
@@ -19,7 +18,7 @@ async def hosts_return(ctx: TrackerContext, subject: str, hosts: Iterable[str], 
     now_s = ctx.world.now_s()
     until_s = now_s + min(max(now_s - began_s, OUTAGE_S), OUTAGE_MAX_S)
     text = f"waiting: {min(away)} does not answer; this resumes if it returns within {until_s - now_s:.0f} s"
-    ctx.world.emit(EventKind.VM_PROGRESS, subject, text)
+    ctx.progress(subject, text)
     while ctx.world.now_s() < until_s and not ctx.ticket.withdrawn:
         await ctx.ticket.pause(ctx.calls, RETRY_S)
         if away.isdisjoint(ctx.gone):

@@ -17,12 +17,12 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.restart import WAITING
-from lucos.model import Outcome, VeState, VirtualEnvironment, VmState
+from lucos.model import Outcome, VeState, VirtualEnvironment
+from lucos.model.lifecycle import HOLDING
 from lucos.model.names import spelled
 from lucos.resources.messages import HOST, CheckBoots
 
 Ves = Mapping[str, VirtualEnvironment]
-_AWAKE = (VmState.RUNNING, VmState.PAUSED)
 
 
 def checked_after(ve: VirtualEnvironment, known: Iterable[VirtualEnvironment]) -> tuple[str, ...]:
@@ -71,11 +71,13 @@ class Guests:
 
     def __init__(self, survey: Surveyed) -> None:
         snapshots = survey.snapshots
-        self.awake = {vm for vm, (_, state) in survey.away.items() if state in _AWAKE}
+        self.awake = {vm for vm, (_, state) in survey.away.items() if state in HOLDING}
         self._steady = {i.spec.id for s in snapshots.values() if not s.recovers for i in s.instances}
         self._reported = {i.spec.id for s in snapshots.values() for i in s.instances}
         for snapshot in snapshots.values():
-            self.awake.update(snapshot.incoming, (i.spec.id for i in snapshot.instances if i.state in _AWAKE))
+            self.awake.update(
+                snapshot.incoming, (i.spec.id for i in snapshot.instances if i.state in HOLDING)
+            )
         self.booting = {vm: node for node, snapshot in snapshots.items() for vm in snapshot.booting or ()}
 
     def is_down(self, ve: VirtualEnvironment) -> bool:

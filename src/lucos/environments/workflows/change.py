@@ -42,7 +42,7 @@ from lucos.environments.placement import (
 from lucos.environments.protection import check_same_protection
 from lucos.environments.records.disk_claims import has_disks, let_go, read_disks
 from lucos.environments.records.undo_log import Undo, note_undo
-from lucos.environments.records.ves import amend, check_same_vms, create, overwrite, read, revision_of
+from lucos.environments.records.ves import VES, amend, check_same_vms, create, overwrite, revision_of
 from lucos.environments.rename.specs import likely_renames
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.vefile.diff import Difference, difference
@@ -79,7 +79,7 @@ from lucos.placement.problem import UNNAMED, Problem
 from lucos.placement.verification.checker import check
 from lucos.resources.messages import Executed
 from lucos.resources.plan_execution import beyond_hosts, nodes_of
-from lucos.resources.repair_problem import drain_problem, evacuees, repair_problem, why_not
+from lucos.resources.repair_problem import drain_problem, evacuees, repair_problem
 from lucos.volumes.lineage import Why
 from lucos.volumes.records import read_named
 
@@ -129,9 +129,9 @@ async def _propose(
             fenced = replace(ve, constraints=(*ve.constraints, *fences))
             at_home = partial(change_problem, ve=fenced, removed=change.removed)
             posed = await ask_solver(ctx.calls, survey, at_home, ve)
-    if posed is None or why_not(posed.answer):
+    if posed is None or posed.failure:
         posed = await ask_solver(ctx.calls, survey, pose, ve, overload=overload)
-    if why_not(posed.answer) and (hosts := await sleepers_needed(ctx.calls, survey, overload or pose, ve)):
+    if posed.failure and (hosts := await sleepers_needed(ctx.calls, survey, overload or pose, ve)):
         # A plan changes nothing: `apply` wakes its hosts.
         posed = await ask_solver(ctx.calls, as_awake(survey, hosts), pose, ve, overload=overload)
     answer, problem = posed
@@ -250,9 +250,9 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
             raise Refused(f"{CHANGED}: somebody else has started {ve.name}") from None
     async with ctx.lock(ve.name, patience_s=0.0 if known else inf) as lock:
         if known and request.revision:  # another command may have had the lock first
-            _check_revision(request, await read(ctx.calls, ve.name))
+            _check_revision(request, await VES.get(ctx.calls, ve.name))
         elif known:
-            check_same_protection(known, await read(ctx.calls, ve.name))
+            check_same_protection(known, await VES.get(ctx.calls, ve.name))
             await check_same_vms(ctx.calls, known)
         try:
             await reserve(ctx, ve, known)

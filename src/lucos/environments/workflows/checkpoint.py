@@ -126,7 +126,7 @@ async def _make(
     async with ctx.lock(name) as lock, Sealing(ctx, request.note, temporary=void) as sealing:
         stored: set[str] = set()
         # More VMs may stop while the disks of the first ones are uploaded.
-        while (ve := await ves.read(ctx.calls, name)) and (ve.on or request.time_s):
+        while (ve := await ves.VES.get(ctx.calls, name)) and (ve.on or request.time_s):
             if (wanted := {vm for vm in (*ve.off, *ve.stopping) if not only or vm in only}) <= stored:
                 break
             uploads = [vm for vm in ve.vms if vm.id in wanted and not stays_local(ve, vm)]
@@ -181,7 +181,7 @@ async def _make(
         here, pending = instances_of(survey, name), pending_in(survey, name)
         booted = tuple(as_booted(here[vm.id].spec, vm) for vm in running.vms if vm.id in pending)
         checkpoint = await with_ids(ctx.calls, replace(checkpoint, booted=booted or UNSET, void=void))
-        current = await ves.read(ctx.calls, name)
+        current = await ves.VES.get(ctx.calls, name)
         if current is None or await located(ctx.calls, checkpoint) != disks:
             why = f"{name} or one of its disks was removed meanwhile"
             raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="luc events shows when")

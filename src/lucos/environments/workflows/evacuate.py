@@ -14,7 +14,7 @@ from lucos.common.errors import LucError, Unreachable
 from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext, outcome_of
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLosses, Surveyed
 from lucos.environments.records.locks import PATIENCE_S
-from lucos.environments.records.ves import amend, read
+from lucos.environments.records.ves import VES, amend
 from lucos.environments.workflows.reboot import boot_again
 from lucos.model import (
     Instance,
@@ -30,6 +30,7 @@ from lucos.model import (
     VmState,
 )
 from lucos.model.events import EventKind
+from lucos.model.lifecycle import HOLDING
 from lucos.placement.problem import Problem
 from lucos.resources import ownership
 from lucos.resources.messages import HOST, KEEPER, Execute, SetDraining
@@ -47,12 +48,11 @@ from lucos.volumes.transfers import notify, wait_empty
 POLL_S = 2.0
 # Each occupies one of the 20 workers of libvirtd, and all share a disk.
 SUSPENDS_AT_ONCE = 8
-_AWAKE = (VmState.RUNNING, VmState.PAUSED)
 
 
 async def empty_host(ctx: TrackerContext, request: EmptyHost) -> tuple[Outcome, ...]:
     def tell(name: str, progress: str) -> None:
-        ctx.world.emit(EventKind.VM_PROGRESS, request.node, f"{said(name)}: {progress}")
+        ctx.progress(request.node, f"{said(name)}: {progress}")
 
     stuck = await wait_empty(ctx.world, ctx.calls, request.node, tell, evacuate=request.evacuate)
     return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())
@@ -99,7 +99,7 @@ async def vacate(ctx: TrackerContext, vms: Sequence[Instance]) -> dict[str, Outc
             await VJOBS.update(ctx.calls, name, requeued)
             return await _shut_down(ctx, vms)
         async with ctx.lock(name, patience_s=PATIENCE_S):
-            if (ve := await read(ctx.calls, name)) and ve.state is VeState.RUNNING:
+            if (ve := await VES.get(ctx.calls, name)) and ve.state is VeState.RUNNING:
                 await amend(ctx.calls, name, rebooting, f"{name}: ")
                 ended = await _shut_down(ctx, vms)
                 # Start them now, so that this host still waits until their disks have followed.
@@ -193,7 +193,7 @@ def _awake(survey: Surveyed, here: str) -> set[str]:
     snapshot = survey.snapshots.get(here)
     views = [view for view in snapshot.vms if not view.frozen] if snapshot else []
     ours = (view.instance for view in views if not view.instance.spec.adopted)
-    return {instance.spec.id for instance in ours if instance.state in _AWAKE}
+    return {instance.spec.id for instance in ours if instance.state in HOLDING}
 
 
 async def _moves(ctx: TrackerContext, survey: Surveyed, movable: set[str]) -> list[Migrate]:

@@ -11,7 +11,6 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import instances_of
 from lucos.environments.placement import ask_solver, change_problem
 from lucos.model import Boot, Migrate, Plan, VirtualEnvironment
-from lucos.model.events import EventKind
 
 
 async def space_plan(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> Plan:
@@ -34,5 +33,5 @@ async def make_space(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironme
     if not (plan := await space_plan(ctx, survey, ve)).actions:
         return False
     for step in plan.actions:
-        ctx.world.emit(EventKind.VM_PROGRESS, ve.name, f"migrating {step.action.vm} to make space")
+        ctx.progress(ve.name, f"migrating {step.action.vm} to make space")
     return any(answer and answer.ok for answer in (await ctx.carry_out(plan, {})).values())

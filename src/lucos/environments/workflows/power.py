@@ -166,7 +166,7 @@ def _is_newly_off(survey: Surveyed, ve: VirtualEnvironment | None, vm: str) -> b
 
 
 async def update_images(ctx: TrackerContext, request: StoreImages) -> tuple[Outcome, ...]:
-    await store_images(ctx.calls, request.images, partial(ctx.world.emit, EventKind.VM_PROGRESS), ctx.gone)
+    await store_images(ctx.calls, request.images, ctx.progress, ctx.gone)
     return ()
 
 

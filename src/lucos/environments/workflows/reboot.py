@@ -28,7 +28,6 @@ from lucos.environments.workflows.restart import Restarter
 from lucos.environments.workflows.suspend_resume import execute_plan
 from lucos.environments.workflows.terminate import check_ended, end_vms, has_ended
 from lucos.model import Instance, Outcome, Shutdown, VeState, VirtualEnvironment, VmSpec, VmState
-from lucos.resources.repair_problem import why_not
 
 
 async def reboot(ctx: TrackerContext, request: RebootVms) -> tuple[Outcome, ...]:
@@ -76,9 +75,9 @@ async def check_capacity(
     ve = on_any_driver(ve, vms)
     pose = partial(wake_problem, ve=ve, asleep=(), overload=True)
     posed = await solve_or_wake(ctx.calls, without(survey, vms), pose, ve)
-    if survey.partial and why_not(posed.answer):
+    if survey.partial and posed.failure:
         posed = await solve_or_wake(ctx.calls, without(await ctx.survey(), vms), pose, ve)
-    if why_not(posed.answer) and (await space_plan(ctx, without(survey, vms), ve)).actions:
+    if posed.failure and (await space_plan(ctx, without(survey, vms), ve)).actions:
         return
     try:
         solution_of(*posed, why or f"{ve.name} was not rebooted, as its pending changes cannot be placed")

@@ -43,7 +43,6 @@ from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.resources import ownership
 from lucos.resources.plan_execution import nodes_of
-from lucos.resources.repair_problem import why_not
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.records import read_named, with_replicas
 
@@ -303,7 +302,7 @@ class Restarter:
             group = left.pop()
             self.images = kept | dict(group)
             posed = await self._place()
-            if not why_not(posed.answer):
+            if not posed.failure:
                 kept, placed = self.images, posed
             elif len(group) > 1:
                 half = len(group) // 2

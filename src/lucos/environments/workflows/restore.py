@@ -64,7 +64,6 @@ from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
-from lucos.resources.repair_problem import why_not
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
 from lucos.volumes.reverts import revert_in_place
@@ -188,7 +187,7 @@ async def _place(
     near = {vm.id: local[n] for vm in ve.vms for n in volumes_of([vm]) if local.get(n) in survey.snapshots}
     if fences := [Constraint("fence", (vm,), (host,)) for vm, host in near.items()]:
         posed = await ctx.placer.start(survey, replace(ve, constraints=(*ve.constraints, *fences)))
-        if not why_not(posed.answer):
+        if not posed.failure:
             return posed
     wishes = [disk_locality_rule(vm, (host,), LARGE_MIB) for vm, host in near.items()]
     return await ctx.placer.start(survey, replace(ve, constraints=with_weaker_rules(ve.constraints, wishes)))

@@ -30,7 +30,7 @@ from lucos.environments.placement import solution_of, solve_or_wake, start_probl
 from lucos.environments.protection import check_same_protection
 from lucos.environments.publishing.ports import publish, unpublish
 from lucos.environments.records.disk_claims import claim, has_disks, let_go
-from lucos.environments.records.ves import amend, check_not_renaming, check_same_vms, overwrite, read
+from lucos.environments.records.ves import VES, amend, check_not_renaming, check_same_vms, overwrite
 from lucos.environments.vefile.diff import check_disks
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.make_space import make_space
@@ -40,7 +40,6 @@ from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, Virtu
 from lucos.model.events import EventKind
 from lucos.resources import ownership
 from lucos.resources.messages import Executed, Snapshot
-from lucos.resources.repair_problem import why_not
 from lucos.volumes.lineage import Why
 from lucos.volumes.records import look_up, read_named
 
@@ -146,7 +145,7 @@ async def _start_again(
     ve = await give_addresses(ctx, survey, ve)
     await check_range(ctx, survey, ve)
     async with ctx.lock(ve.name):
-        check_same_protection(known, await read(ctx.calls, ve.name))
+        check_same_protection(known, await VES.get(ctx.calls, ve.name))
         await check_same_vms(ctx.calls, known)
         await reserve(ctx, ve, known)
         await overwrite(ctx.calls, replace(ve, state=known.state, off=known.off, life=known.life))
@@ -193,10 +192,10 @@ async def _place_and_boot(
         if lost := [vm for vm in where if vm not in seen]:
             raise OperationFailed(f"{lost[0]} was lost on {where[lost[0]]}", hint="luc events says why")
         posed = await ctx.placer.start(survey, ve)
-        if survey.partial and why_not(posed.answer):
+        if survey.partial and posed.failure:
             survey = await ctx.survey()
             posed = await ctx.placer.start(survey, ve)
-        if why_not(posed.answer) and await make_space(ctx, survey, ve):
+        if posed.failure and await make_space(ctx, survey, ve):
             survey = await ctx.survey()
             posed = await ctx.placer.start(survey, ve)
         solution = solution_of(*posed, f"{ve.name} cannot be placed")

@@ -32,7 +32,7 @@ from lucos.environments.name_lookup import (
 from lucos.environments.records.disk_claims import claim_unowned
 from lucos.environments.records.locks import COPY_S
 from lucos.environments.records.spans import SPANS, check_not_moving
-from lucos.environments.records.ves import amend, overwrite, read
+from lucos.environments.records.ves import VES, amend, overwrite
 from lucos.environments.sleepers import with_wakes
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still
 from lucos.environments.workflows.boot_order import held_back
@@ -83,7 +83,7 @@ async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
 
 async def _switch(ctx: TrackerContext, request: SwitchVe, *, again: bool) -> tuple[Outcome, ...]:
     """With `again`, an earlier attempt has recorded the goal, and the reconciler may have reached it."""
-    if request.event == "start" and (known := await read(ctx.calls, request.ve)):
+    if request.event == "start" and (known := await VES.get(ctx.calls, request.ve)):
         starting = {*known.off}.intersection(request.restart or known.off)
         await store_origins(ctx, origins_of([vm for vm in known.vms if vm.id in starting]))
     async with ctx.lock(request.ve):
@@ -323,7 +323,7 @@ def _outcomes(
 
 
 async def _checkpoint_asleep(ctx: TrackerContext, name: str) -> tuple[Outcome, ...]:
-    if (ve := await read(ctx.calls, name)) and ve.state is not VeState.SLEEPING:
+    if (ve := await VES.get(ctx.calls, name)) and ve.state is not VeState.SLEEPING:
         return ()  # a queued command came first
     return await make_checkpoint(ctx, CheckpointVe(0, name))
 
@@ -334,7 +334,7 @@ async def _keep(ctx: TrackerContext, name: str, outcomes: tuple[Outcome, ...]) -
         kept = await ctx.in_turn(partial(_checkpoint_asleep, ctx, name))
     except LucError as error:
         with suppress(RegistryFailed):
-            if (ve := await read(ctx.calls, name)) is None or ve.state is not VeState.SLEEPING:
+            if (ve := await VES.get(ctx.calls, name)) is None or ve.state is not VeState.SLEEPING:
                 text = f"{name} was resumed or stopped before its memory was in the store"
                 raise OperationFailed(text, hint="luc ve ls shows its state") from None
         text = f"{name} is suspended, and can resume only on its present hosts: {error.message}"

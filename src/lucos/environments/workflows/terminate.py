@@ -250,7 +250,7 @@ async def unstored(ctx: TrackerContext, vms: Collection[VmSpec]) -> dict[str, st
     owners = _kept_volumes(vms)
 
     def tell(name: str, progress: str) -> None:
-        ctx.world.emit(EventKind.VM_PROGRESS, owners[name], progress)
+        ctx.progress(owners[name], progress)
 
     obstacles = await wait_stored(ctx.calls, owners, tell, ctx.gone)
     return {

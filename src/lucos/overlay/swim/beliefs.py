@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import World
 from lucos.model.events import EventKind
@@ -59,12 +59,12 @@ class Beliefs:
             silent_s = self._world.now_s() - self._answered_s.get(record.node, float("-inf"))
             # A direct answer is fresher than a claim from across a network partition.
             if doubted or silent_s < self._settings.suspicion_s:
-                record = msgspec.structs.replace(record, status=Status.SUSPECT)
+                record = replace(record, status=Status.SUSPECT)
         self._adopt(record, news)
 
     def accuse(self, node: str, status: Status) -> None:
         """Mark `node` as suspect, dead or left, and broadcast the change, if any."""
-        record = msgspec.structs.replace(self._table.members[node], status=status)
+        record = replace(self._table.members[node], status=status)
         if self._adopt(record):
             self._outbox.broadcast(record)
 
@@ -120,7 +120,7 @@ class Beliefs:
         if change is None:
             return False
         if not quiet and (news or not stranger):
-            self._outbox.tell(msgspec.structs.replace(record, rtt_s=0.0))
+            self._outbox.tell(replace(record, rtt_s=0.0))
         self._suspicion_ends_s.pop(record.node, None)
         if record.status is Status.SUSPECT:
             self._suspicion_ends_s[record.node] = now_s + self._settings.suspicion_s

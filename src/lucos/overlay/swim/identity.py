@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import World
 from lucos.common.errors import InputError, Refused
@@ -26,7 +27,7 @@ class Identity:
         state = world.load()
         self._saved = msgspec.msgpack.decode(state, type=_Saved) if state else _Saved()
         self._base_tags = me.tags
-        self.record = msgspec.structs.replace(me, status=Status.ALIVE, rtt_s=0.0)
+        self.record = replace(me, status=Status.ALIVE, rtt_s=0.0)
         self.renew(self._saved.incarnation + 1)
 
     @property
@@ -36,16 +37,16 @@ class Identity:
     def renew(self, incarnation: int) -> None:
         """Take a higher incarnation, and persist it before it is gossiped."""
         tags = {name: value for name, value in (self._base_tags | self._saved.tags).items() if value}
-        self.record = msgspec.structs.replace(self.record, incarnation=incarnation, tags=tags)
+        self.record = replace(self.record, incarnation=incarnation, tags=tags)
         self._saved.incarnation = incarnation
         self._save()
 
     def place(self, coordinate: Coordinate) -> None:
         """Set this host's coordinate, which needs no new incarnation."""
-        self.record = msgspec.structs.replace(self.record, coordinate=coordinate)
+        self.record = replace(self.record, coordinate=coordinate)
 
     def leave(self) -> None:
-        self.record = msgspec.structs.replace(self.record, status=Status.LEFT)
+        self.record = replace(self.record, status=Status.LEFT)
 
     def set_tags(self, tags: dict[str, str]) -> None:
         """Update this host's tags. Raises `InputError` if they exceed `TAGS_BYTES_MAX`."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from heapq import nsmallest
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Random
 from lucos.overlay.members import Change, Coordinate, Member, Status, supersedes
@@ -79,7 +79,7 @@ class MemberTable:
             return None
         if known is not None:
             coordinate = record.coordinate or known.coordinate
-            record = msgspec.structs.replace(record, rtt_s=known.rtt_s, coordinate=coordinate)
+            record = replace(record, rtt_s=known.rtt_s, coordinate=coordinate)
         self.members[record.node] = record
         self._sort(record, now_s)
         change = Change(record.node, known.status if known else "", record.status)
@@ -113,13 +113,13 @@ class MemberTable:
         """Take a round trip into the smoothed estimate (an eighth of weight, as TCP's)."""
         member = self.members[node]
         smoothed = member.rtt_s + (rtt_s - member.rtt_s) / 8 if member.rtt_s else rtt_s
-        self.members[node] = msgspec.structs.replace(member, rtt_s=smoothed)
+        self.members[node] = replace(member, rtt_s=smoothed)
 
     def located(self, node: str, coordinate: Coordinate | None) -> None:
         """Record the coordinate that a known host reports."""
         member = self.members.get(node)
         if member is not None and coordinate is not None and member.coordinate is not coordinate:
-            self.members[node] = msgspec.structs.replace(member, coordinate=coordinate)
+            self.members[node] = replace(member, coordinate=coordinate)
 
     # --- Roles --------------------------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ from collections.abc import Container, Iterable
 from functools import lru_cache
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.model import Constraint
 from lucos.placement.constraints import meaning_of
@@ -32,7 +33,7 @@ class Narrowed(msgspec.Struct, frozen=True):
 def narrowed(rule: Constraint, vms: Container[str], nodes: Iterable[str]) -> Narrowed:
     """Restrict `rule` to the known VMs and hosts. Assumes that no other VM runs on these hosts."""
     here = dict.fromkeys(nodes)
-    kept = msgspec.structs.replace(
+    kept = replace(
         rule,
         vms=_of(rule.vms, vms),
         nodes=_of(rule.nodes, here),
@@ -43,9 +44,9 @@ def narrowed(rule: Constraint, vms: Container[str], nodes: Iterable[str]) -> Nar
     if rule.members and max(len(kept.vms), len(kept.sets)) < kind.fewest:
         return Narrowed(None)
     # Unknown VMs are on other hosts, so they do not affect a total over the known hosts.
-    seen = msgspec.structs.replace(kept, vms=rule.vms) if kind.total else kept
+    seen = replace(kept, vms=rule.vms) if kind.total else kept
     # Known VMs are on known hosts, so the other hosts that they may use cannot break the rule.
-    seen = msgspec.structs.replace(seen, nodes=rule.nodes, groups=rule.groups) if kind.confines else seen
+    seen = replace(seen, nodes=rule.nodes, groups=rule.groups) if kind.confines else seen
     blind = not kind.local and seen != rule
     if (rule.nodes or rule.groups) and not (kept.nodes or kept.groups):
         if not kind.confines:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Self
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.model import Plan, VmState
 from lucos.model.lifecycle import HOLDING
@@ -56,7 +56,7 @@ class Replay(Moment):
 
     def snapshot(self) -> Self:
         """An independent copy of the current state."""
-        return msgspec.structs.replace(
+        return replace(
             self,
             hosts=dict(self.hosts),
             states=dict(self.states),

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Actor, Calls, Message, Reminder, UnderWay, World, address, perform
 from lucos.actors.attribution import on_behalf
@@ -240,8 +241,8 @@ class Host(Actor):
             case PowerMeasured():
                 self._snapshots.power = message
             case LansChanged(lans=lans):
-                platform = msgspec.structs.replace(self._inventory.node.platform, lans=lans)
-                self._inventory.node = msgspec.structs.replace(self._inventory.node, platform=platform)
+                platform = replace(self._inventory.node.platform, lans=lans)
+                self._inventory.node = replace(self._inventory.node, platform=platform)
             case GuestLoads():
                 self._inventory.demands.reported(message, self.world.now_s())
             case MembersChanged():
@@ -438,7 +439,7 @@ class Host(Actor):
             def gather(results: list[Any], result: object) -> None:
                 results.append(result)
                 if specs and volumes:
-                    settled = msgspec.structs.replace(order, spec=specs[0])
+                    settled = replace(order, spec=specs[0])
                     self._perform(settled, sender, timeout_s, None, volumes[0])
 
             if isinstance(order.action, Boot) and order.spec is not None:
@@ -534,7 +535,7 @@ class Host(Actor):
                 return
             self._finish(order, sender, Performed(order.call_id, False, refusal, ErrorKind.REFUSED))
 
-        spec = msgspec.structs.replace(sample.spec, vendor=self._inventory.node.platform.vendor)
+        spec = replace(sample.spec, vendor=self._inventory.node.platform.vendor)
         reserve = partial(
             Reserve,
             spec=spec,
@@ -585,9 +586,7 @@ class Host(Actor):
             "migrate", "", f"{order.cell}/{order.host}", long=True, automatic=order.automatic
         )
         self._report_flights()
-        self._calls.ask(
-            HYPERVISOR, lambda c: msgspec.structs.replace(order, call_id=c), timeout_s, sent, told=reported
-        )
+        self._calls.ask(HYPERVISOR, lambda c: replace(order, call_id=c), timeout_s, sent, told=reported)
 
     def _prolong(self, vm: str, flight: Flight) -> None:
         """Renew the destination's reservation, and check that its agent still answers."""
@@ -694,9 +693,7 @@ class Host(Actor):
                 if flight and flight.aborted:
                     self._precedence.yielded(vm)
                     error = "; ".join(filter(None, (f"aborted: {flight.aborted}", answer.error)))
-                    answer = msgspec.structs.replace(
-                        answer, error=error, kind=ErrorKind.OPERATION_FAILED, busy=False
-                    )
+                    answer = replace(answer, error=error, kind=ErrorKind.OPERATION_FAILED, busy=False)
                 self._leases.check(vm)
                 self.world.send(address(action.destination, HOST), Unreserve(vm))
                 text = f"{action.source} -> {action.destination}: {answer.error}"
@@ -816,7 +813,7 @@ class Host(Actor):
             )
 
         def traced(spec: VmSpec) -> None:
-            self._admission.reserve(msgspec.structs.replace(request, spec=spec), admitted)
+            self._admission.reserve(replace(request, spec=spec), admitted)
 
         self._platforms.trace(request.spec, request.source, traced)
         perform(keep_alive())

@@ -10,11 +10,13 @@ from collections.abc import Iterable
 from math import inf
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.actors.ports import Sampled, VmSample
 from lucos.common.plain import amount
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.model.conditions import Condition
+from lucos.model.lifecycle import HOLDING
 from lucos.model.migration_cost import MoveCost, move_cost, pool_shortage
 from lucos.model.numa import Allocator, Binding, NumaNode
 from lucos.model.rules.terms import Terms
@@ -86,7 +88,7 @@ class Inventory:
 
     def here(self) -> list[VmSample]:
         """The VMs that hold resources of this host."""
-        return [s for s in self.samples() if not s.incoming and s.state in _HOLDING]
+        return [s for s in self.samples() if not s.incoming and s.state in HOLDING]
 
     def instance(self, sample: VmSample, now_s: float) -> Instance:
         """The VM with its demand. A suspended VM has the demand expected after it resumes."""
@@ -98,12 +100,12 @@ class Inventory:
         demand = Resources(sample.spec.held_pct(wanted, self.node), sample.spec.plain_mib)
         vm = Instance(sample.spec, self.node.name, sample.state, demand, self.drive.disk_mib(sample.spec.id))
         if pool_mib := self.drive.pool_mib(sample.spec.id):
-            vm = msgspec.structs.replace(vm, pool_mib=pool_mib)
+            vm = replace(vm, pool_mib=pool_mib)
         if replicas := self.drive.replicas_mib(sample.spec.id):
             host = max(replicas, key=replicas.__getitem__)
-            vm = msgspec.structs.replace(vm, replica=host, replica_mib=replicas[host])
+            vm = replace(vm, replica=host, replica_mib=replicas[host])
         if vm.disk_mib and not self.node.draining and self.overloaded_s < move_cost(vm).worth_after_s:
-            return msgspec.structs.replace(vm, anchored=True, tethered=is_tethered(vm, self.overloaded_s))
+            return replace(vm, anchored=True, tethered=is_tethered(vm, self.overloaded_s))
         return vm
 
     def load(self, now_s: float) -> Resources:
@@ -111,7 +113,7 @@ class Inventory:
             return self._sum
         cpu_pct, memory_mib, of = 0.0, 0.0, self.demands.of
         for vm, sample in self._samples.items():
-            if not sample.incoming and sample.state in _HOLDING:
+            if not sample.incoming and sample.state in HOLDING:
                 cpu_pct += sample.spec.held_pct(of(vm, now_s)[0], self.node)
                 memory_mib += sample.spec.plain_mib
         load = Resources(cpu_pct, memory_mib)
@@ -149,14 +151,14 @@ class Inventory:
         """The host with its conditions, and its free drive space after the incoming disks have arrived."""
         node, room_mib = self.node, self.drive.room_besides_mib(self.coming_mib())
         if self.conditions:
-            node = msgspec.structs.replace(node, conditions=self.conditions)
+            node = replace(node, conditions=self.conditions)
         if node.counted and (coming := [it.spec for it in self._coming().values() if it.spec.counted]):
-            node = msgspec.structs.replace(node, promised={spec.id: dict(spec.counted) for spec in coming})
+            node = replace(node, promised={spec.id: dict(spec.counted) for spec in coming})
         if self.drive.pools and (pools := self.drive.pool_room_mib(self.coming_by_pool())):
-            node = msgspec.structs.replace(node, pools=pools)
+            node = replace(node, pools=pools)
         if self.drive.pools and (shared := tuple(it.name for it in self.drive.pools if it.shared)):
-            node = msgspec.structs.replace(node, shared_pools=shared)
-        return node if room_mib is None else msgspec.structs.replace(node, drive_mib=room_mib)
+            node = replace(node, shared_pools=shared)
+        return node if room_mib is None else replace(node, drive_mib=room_mib)
 
     def coming_by_pool(self) -> Counter[str]:
         return sum((Counter(each.pool_mib) for each in self.reservations.values()), Counter[str]())
@@ -169,7 +171,7 @@ class Inventory:
         """The reservations, and the memory of the VMs that are being started or resumed."""
         coming = self.reservations
         for vm, spec in self.loading.items():
-            if vm not in self._samples or self._samples[vm].state not in _HOLDING:
+            if vm not in self._samples or self._samples[vm].state not in HOLDING:
                 coming = {**coming, vm: Reservation(spec, Resources(0.0, spec.plain_mib), "", inf)}
         for spec in self.crossing_in():
             coming = {**coming, spec.id: Reservation(spec, Resources(0.0, spec.plain_mib), "", inf)}
@@ -194,7 +196,7 @@ class Inventory:
     def _unwanted(self) -> str:
         terms = self.node.kept_terms
         for sample in self._samples.values():
-            if not sample.incoming and sample.state in _HOLDING and (bar := terms.bar(sample.spec.ve)):
+            if not sample.incoming and sample.state in HOLDING and (bar := terms.bar(sample.spec.ve)):
                 return f"{bar}: {sample.spec.id} is on {self.node.name}"
         return ""
 
@@ -216,7 +218,7 @@ class Inventory:
             return
         self._sum = self._traits = None
         if (counted := reading.counted or msgspec.UNSET) != self.node.counted:
-            self.node = msgspec.structs.replace(self.node, counted=counted)
+            self.node = replace(self.node, counted=counted)
         self._numa = reading.numa
         fresh = {s.spec.id: s for s in reading.vms}
         self._learnt_s = {vm: at for vm, at in self._learnt_s.items() if at >= reading.time_s}
@@ -245,11 +247,11 @@ class Inventory:
         if self.node.kept_terms.limits:
             self.keep(self.node.kept_terms)
         elif (capacity := self._limited(self.others.left)) != self.node.capacity:
-            self.node = msgspec.structs.replace(self.node, capacity=capacity)
+            self.node = replace(self.node, capacity=capacity)
 
     def keep(self, terms: Terms) -> None:
         node = self.node.under(terms, self.others.left)
-        self.node = msgspec.structs.replace(node, capacity=self._limited(node.capacity))
+        self.node = replace(node, capacity=self._limited(node.capacity))
 
     def limit_memory(self, limit_mib: float) -> bool:
         """Bound the memory capacity. Returns whether the capacity has changed."""
@@ -277,7 +279,7 @@ class Inventory:
                 if (
                     before is not None
                     and before.spec is sample.spec
-                    and before.state is sample.state in _HOLDING
+                    and before.state is sample.state in HOLDING
                     and not sample.spec.hardware.dedicated_cores
                 ):
                     more_pct += sample.wanted_pct - self.demands.of(vm, 0.0)[0]
@@ -300,7 +302,7 @@ class Inventory:
 
     def prolong(self, vm: str, until_s: float) -> None:
         if reservation := self.reservations.get(vm):
-            self.reservations[vm] = msgspec.structs.replace(reservation, expires_s=until_s)
+            self.reservations[vm] = replace(reservation, expires_s=until_s)
 
     def expire(self, now_s: float) -> None:
         """Drop the reservations of VMs whose arrival has not begun in time."""
@@ -328,8 +330,8 @@ class Inventory:
         """Count a released VM as an unmanaged one."""
         sample = self._samples.get(vm)
         if sample and sample.spec.adopted:
-            spec = msgspec.structs.replace(sample.spec, id=sample.spec.adopted.name, ve="", constraints=())
-            self.others.add(msgspec.structs.replace(self.instance(sample, now_s), spec=spec))
+            spec = replace(sample.spec, id=sample.spec.adopted.name, ve="", constraints=())
+            self.others.add(replace(self.instance(sample, now_s), spec=spec))
             self._resize()
         self.gone(vm, now_s)
 
@@ -337,19 +339,19 @@ class Inventory:
         """Record that the VM was paused, unpaused, suspended or resumed."""
         self._sum = self._traits = None
         if vm in self._samples:
-            self._samples[vm] = msgspec.structs.replace(self._samples[vm], state=state)
+            self._samples[vm] = replace(self._samples[vm], state=state)
             self._learnt_s[vm] = now_s
 
     def redescribed(self, spec: VmSpec, now_s: float) -> None:
         self._sum = self._traits = None
         if spec.id in self._samples:
-            self._samples[spec.id] = msgspec.structs.replace(self._samples[spec.id], spec=spec)
+            self._samples[spec.id] = replace(self._samples[spec.id], spec=spec)
             self._learnt_s[spec.id] = now_s
 
     def loaded(self, vm: str, workload: str) -> None:
         if sample := self._samples.get(vm):
-            spec = msgspec.structs.replace(sample.spec, workload=workload)
-            self._samples[vm] = msgspec.structs.replace(sample, spec=spec, workload=workload)
+            spec = replace(sample.spec, workload=workload)
+            self._samples[vm] = replace(sample, spec=spec, workload=workload)
 
     def arrived(self, vm: str, spec: VmSpec | None, now_s: float) -> None:
         """Record a VM's arrival by migration, with the demand that its source measured."""
@@ -390,7 +392,7 @@ class Inventory:
         """Which counted resource is too short for the VM, with all reservations; "" if none is."""
         if not (needed := spec.counted):
             return ""
-        holders = {vm: sample.spec for vm, sample in self._samples.items() if sample.state in _HOLDING}
+        holders = {vm: sample.spec for vm, sample in self._samples.items() if sample.state in HOLDING}
         holders |= {vm: reservation.spec for vm, reservation in self._coming().items()}
         used = total(other.counted for vm, other in holders.items() if vm != spec.id)
         why = shortage(needed, self.node.counted or {}, used)
@@ -479,7 +481,6 @@ class Inventory:
 
 
 _SLEEPING = VmState.SLEEPING
-_HOLDING = (VmState.RUNNING, VmState.PAUSED)
 
 
 def _rules(configuration: Configuration) -> list[Constraint]:

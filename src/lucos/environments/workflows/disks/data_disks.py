@@ -257,7 +257,7 @@ async def _revert(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
     try:
         await _check_stored(ctx, disk)
         if seal_of(image):
-            await store_images(ctx.calls, [image], partial(ctx.world.emit, EventKind.VM_PROGRESS), ctx.gone)
+            await store_images(ctx.calls, [image], ctx.progress, ctx.gone)
         await change(ctx.calls, disk.kept, Lineage.without_version)
         await _in_store(ctx, partial(Revert, image=image))
     except LucError:  # not `finally`: a conversation that is closed with its actor must not await
@@ -280,7 +280,7 @@ async def _check_stored(ctx: TrackerContext, disk: DataDisk) -> None:
     """Wait until an unused disk is uploaded to the store. Raises `Refused` if the upload is impossible."""
 
     def tell(_name: str, progress: str) -> None:
-        ctx.world.emit(EventKind.VM_PROGRESS, disk.name, progress)
+        ctx.progress(disk.name, progress)
 
     for obstacle in (await wait_stored(ctx.calls, [disk.kept], tell, ctx.gone)).values():
         raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")

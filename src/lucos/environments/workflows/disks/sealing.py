@@ -19,7 +19,6 @@ from lucos.environments.records.checkpoints import CHECKPOINTS, seals_of
 from lucos.environments.records.undo_log import PARKED
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment, VmSpec, VmState
-from lucos.model.events import EventKind
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import sealed
 from lucos.resources.host.orders import SILENCE_S
@@ -40,7 +39,7 @@ from lucos.volumes.transfers import notify
 
 async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[str, str]:
     """See `store_seals`."""
-    return await store_seals(ctx.calls, volumes, partial(ctx.world.emit, EventKind.VM_PROGRESS), ctx.gone)
+    return await store_seals(ctx.calls, volumes, ctx.progress, ctx.gone)
 
 
 async def upload_for_unreplicated(

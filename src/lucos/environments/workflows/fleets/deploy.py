@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import perform
 from lucos.actors.keeping import Forget
@@ -36,7 +36,7 @@ from lucos.model.events import EventKind
 from lucos.model.ve.fleet import Fleet, check_memory
 from lucos.placement.constraints.overbook import overbooking
 from lucos.resources import ownership
-from lucos.resources.repair_problem import holding, why_not
+from lucos.resources.repair_problem import holding
 from lucos.volumes.lineage import Why
 
 ROUNDS = 3
@@ -62,7 +62,7 @@ async def deploy(ctx: TrackerContext, request: DeployFleet) -> tuple[Outcome, ..
 
 async def _deploy(ctx: TrackerContext, fleet: Fleet) -> tuple[Outcome, ...]:
     began_s, survey = ctx.world.now_s(), await ctx.survey()
-    ve = msgspec.structs.replace(with_owner(ctx, with_rules(fleet.ve), None), life=ctx.calls.number())
+    ve = replace(with_owner(ctx, with_rules(fleet.ve), None), life=ctx.calls.number())
     if find_ve(survey, ve.name):
         hint = f"luc rm {ve.name} removes it, luc start {ve.name} starts its VMs that are off"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
@@ -98,7 +98,7 @@ async def _deploy(ctx: TrackerContext, fleet: Fleet) -> tuple[Outcome, ...]:
         off = tuple(o.vm for o in outcomes if not o.ok and o.vm not in rolling.unsure)
         with suppress(LucError):  # so that luc start begins with their image, not with half a boot
             await retire(ctx, [vm for vm in new if vm in off], Why.RM)
-        runs = partial(msgspec.structs.replace, state=VeState.RUNNING, off=off)
+        runs = partial(replace, state=VeState.RUNNING, off=off)
         await amend(ctx.calls, ve.name, runs, f"{ve.name} was started, but ")
         ctx.world.emit(
             EventKind.VE_RUNNING, ve.name, f"{len(rolling.up)} of {counted(len(ve.vms), 'VM')} running"
@@ -109,7 +109,7 @@ async def _deploy(ctx: TrackerContext, fleet: Fleet) -> tuple[Outcome, ...]:
 async def _place(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> dict[str, str]:
     """Choose hosts for the VE's VMs that are not running, in the order of the VE file."""
     posed = await ctx.placer.start(survey, ve)
-    if why_not(posed.answer) and await make_space(ctx, survey, ve):
+    if posed.failure and await make_space(ctx, survey, ve):
         posed = await ctx.placer.start(await ctx.survey(), ve)
     steps = solution_of(*posed, f"{ve.name} cannot be placed").plan.actions
     nodes = {step.action.vm: step.action.node for step in steps if isinstance(step.action, Boot)}
@@ -177,7 +177,7 @@ async def _elsewhere(
             tried = failing | {node for node, _ in rolling.failures.get(vm.id, ()) if node in hosts}
             banned.setdefault(tuple(sorted(failing if tried == hosts else tried)), []).append(vm.id)
         bans = [Constraint("ban", tuple(vms), nodes) for nodes, vms in banned.items() if nodes]
-        part = msgspec.structs.replace(ve, vms=(*kept, *left[:count]), constraints=(*ve.constraints, *bans))
+        part = replace(ve, vms=(*kept, *left[:count]), constraints=(*ve.constraints, *bans))
         try:
             where, fit = await _place(ctx, survey, part), count
         except LucError:
@@ -190,7 +190,7 @@ def _outcome(rolling: RollingStart, spec: VmSpec) -> Outcome:
     vm = spec.id
     tries = "; ".join(f"on {node}: {why}" for node, why in rolling.failures.get(vm, ()))
     if vm in rolling.up:
-        return msgspec.structs.replace(rolling.up[vm], note=tries and f"failed first {tries}")
+        return replace(rolling.up[vm], note=tries and f"failed first {tries}")
     if node := rolling.unsure.get(vm):
         return Outcome(vm, False, node=node, error=f"{tries}; it may run there, so no other host got it")
     if rolling.lacks_agent(spec.image):

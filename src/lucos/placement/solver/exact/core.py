@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from lucos.common.plain import listed
 from lucos.placement.cluster import Cluster, amount_text
@@ -110,9 +111,9 @@ def _reduced(problem: Problem, kept: list[Element]) -> Problem:
             r: a if (name, r) in limited else a + endless.get(r, 0.0) for r, a in node.capacity.items()
         }
         offered |= {r: a for r, a in endless.items() if r not in offered and (name, r) not in limited}
-        nodes[name] = msgspec.structs.replace(node, capacity=offered)
-    cluster = msgspec.structs.replace(problem.cluster, nodes=nodes)
-    return msgspec.structs.replace(problem, cluster=cluster, constraints=rules)
+        nodes[name] = replace(node, capacity=offered)
+    cluster = replace(problem.cluster, nodes=nodes)
+    return replace(problem, cluster=cluster, constraints=rules)
 
 
 class Shortage(msgspec.Struct, frozen=True, eq=False):

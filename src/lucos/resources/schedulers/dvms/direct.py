@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from lucos.model import Instance, Migrate, Node, Plan, PlannedAction, VmState
+from lucos.model.lifecycle import HOLDING
 from lucos.model.migration_cost import DriveSpace, move_cost
 from lucos.model.vm.features import lacked_feature
 from lucos.placement.constraints import meaning_of
@@ -14,7 +15,6 @@ from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import RepairPolicy, breaks_rule, deferred, overloaded, room_of, unwanted
 
 _RUNNING = VmState.RUNNING
-_HOLDING = (_RUNNING, VmState.PAUSED)
 # Tolerance for rounding errors in sums of loads.
 _ROUNDING_PCT = 1e-3
 # A migration that leaves its host overloaded must end this share of the overload.
@@ -59,7 +59,7 @@ class _Host:
             self.plain &= not view.parked
             if movable and vm.state is _RUNNING:
                 self.vms.append(vm)
-            if vm.state in _HOLDING:
+            if vm.state in HOLDING:
                 self.take(vm)
         self.overloaded = self.load_pct > self.room_pct + _ROUNDING_PCT
         # A violation other than an overload may be a broken rule.

@@ -296,10 +296,10 @@ class Leader:
         self.disarm()
         self._tracker.warm_ahead(1)
         problem, budget = self._tried.question(self.isp.initiator if self.purpose is Purpose.EMPTY else "")
-        limit_s = solve_deadline_s(self._tried.snapshots, self._settings.solve_timeout_s)
+        turn, limit_s = self._turn, solve_deadline_s(self._tried.snapshots, self._settings.solve_timeout_s)
         question = partial(Solve, problem=problem, budget=budget, deadline_s=limit_s)
         self._tracker.calls.ask(
-            SOLVER, question, limit_s + ANSWER_MARGIN_S, partial(self._solved, self._turn)
+            SOLVER, question, limit_s + ANSWER_MARGIN_S, lambda answer: self._solved(turn, answer)
         )
 
     def _solved(self, turn: int, answer: Solved | None) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.resources.schedulers.dvms.messages import Busy, Isp, Visit
 from lucos.resources.schedulers.dvms.neighbours import Neighbours
@@ -33,7 +33,7 @@ class Route:
         return next((node for node in nodes if node not in asked), None)
 
     def written_into(self, visit: Visit) -> Visit:
-        return msgspec.structs.replace(
+        return replace(
             visit,
             visited=tuple(self.visited),
             holders=tuple(self.holders.values()),

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.common.errors import ErrorKind
 from lucos.model import (
@@ -68,14 +69,14 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
     nodes = dict(survey.nodes)
     for name, node in nodes.items():
         reserved = survey.snapshots[name].reserved
-        nodes[name] = msgspec.structs.replace(node, capacity=node.capacity - reserved)
+        nodes[name] = replace(node, capacity=node.capacity - reserved)
     for name in (*(other.node or "" for other in instances.values()), *(need.node for need in pinned)):
         # If VMs that must stay overload a host, raise its capacity so that the problem stays solvable.
         node = nodes[name]
         if room.get(node.name, Resources()).cpu_pct < 0.0 and not node.draining:
             enough_pct = node.capacity.cpu_pct - room[node.name].cpu_pct
             capacity = Resources(enough_pct, node.capacity.memory_mib)
-            nodes[node.name] = msgspec.structs.replace(node, capacity=capacity)
+            nodes[node.name] = replace(node, capacity=capacity)
     rules = [rule for other in instances.values() for rule in other.spec.constraints] if movable else []
     draining = tuple(name for name, node in nodes.items() if node.draining)
     running = [*target.movable]
@@ -109,13 +110,13 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
     # Other VMs may stay on draining hosts, whatever their demand.
     for name in draining:
         ample = nodes[name].capacity + holding([i for i in instances.values() if i.node == name])
-        nodes[name] = msgspec.structs.replace(nodes[name], draining=False, capacity=ample)
+        nodes[name] = replace(nodes[name], draining=False, capacity=ample)
     configuration = Configuration(nodes, instances)
     problem = problem_of(configuration, rules, fixed=fixed, resumed=resumed, objective=CHEAPEST)
     # `problem_of` has no rules for suspending, so add them, and group the VMs of each vjob.
     if suspended:
         asleep = Constraint("sleeping", tuple(suspended), continuous=False, label=UNNAMED)
-        problem = msgspec.structs.replace(problem, constraints=(*problem.constraints, asleep))
+        problem = replace(problem, constraints=(*problem.constraints, asleep))
     return together(problem, {vm: instance.spec.ve for vm, instance in instances.items()})
 
 
@@ -126,14 +127,9 @@ def _leave_overloads(nodes: dict[str, Node], vms: list[Instance], fixed: set[str
         node, here = nodes[name], [vm for vm in vms if vm.node == name]
         if anchors.load_pct(here) > (capacity_pct := node.capacity.cpu_pct) and not node.draining:
             staying += [vm.spec.id for vm in here if vm.anchored]
-            here = [
-                msgspec.structs.replace(vm, anchored=True, tethered=False) if vm.spec.id in fixed else vm
-                for vm in here
-            ]
+            here = [replace(vm, anchored=True, tethered=False) if vm.spec.id in fixed else vm for vm in here]
             kept_pct = max(capacity_pct, anchors.kept_pct(here, capacity_pct) + 0.1)
-            nodes[name] = msgspec.structs.replace(
-                node, capacity=Resources(kept_pct, node.capacity.memory_mib)
-            )
+            nodes[name] = replace(node, capacity=Resources(kept_pct, node.capacity.memory_mib))
     return staying
 
 
@@ -153,7 +149,7 @@ def relief_problems(survey: Survey) -> Iterator[Problem]:
 def eviction_problem(survey: Survey, vms: Collection[str]) -> Problem:
     """The problem of migrating as many of these VMs as possible off draining hosts, even if CPU is short."""
     awake = {
-        name: msgspec.structs.replace(snapshot, node=survey.nodes[name])
+        name: replace(snapshot, node=survey.nodes[name])
         for name, snapshot in survey.snapshots.items()
         if snapshot.node.online
     }
@@ -167,7 +163,7 @@ def _instances(job: VjobView, target: Target, runs: bool) -> dict[str, Instance]
         there, need = job.present.get(spec.id), target.needs.get(spec.id)
         demand = Resources(need.cpu_pct if need else 0.0, float(spec.plain_mib))
         if there is not None:
-            found[spec.id] = msgspec.structs.replace(there, demand=demand)
+            found[spec.id] = replace(there, demand=demand)
         elif runs and spec.id in job.unbegun:
             found[spec.id] = Instance(spec, None, VmState.READY, demand)
     return found
@@ -194,7 +190,7 @@ def begun_switch(
     record = job.record.turned(goal, now_s)
     if goal is not VeState.SLEEPING:
         wanted = job.record.wanted_pct
-    return msgspec.structs.replace(record, places=places, wanted_pct=wanted, switching=True)
+    return replace(record, places=places, wanted_pct=wanted, switching=True)
 
 
 def ended_switch(
@@ -210,10 +206,10 @@ def ended_switch(
     refused = {vm: answer for vm, answer in boots.items() if answer and answer.kind}
     for vm, answer in refused.items():
         if vm in record.places and answer.kind in (ErrorKind.INPUT_ERROR, ErrorKind.UNKNOWN_OBJECT):
-            record = msgspec.structs.replace(record, failed=True, cause=f"{vm} cannot boot: {answer.error}")
+            record = replace(record, failed=True, cause=f"{vm} cannot boot: {answer.error}")
     begun = tuple(spec.id for spec in record.vjob.vms if spec.id in worked or spec.id in record.begun)
     places = {vm: node for vm, node in record.places.items() if vm not in refused}
-    return msgspec.structs.replace(record, begun=begun, places=places, switching=not clean)
+    return replace(record, begun=begun, places=places, switching=not clean)
 
 
 def with_unpauses(plan: Plan, jobs: Iterable[VjobView]) -> Plan:
