@@ -67,7 +67,7 @@ def test_no_command_of_an_owner_lifts_the_filter(tmp_path):
 
     with owned_luc(tmp_path) as luc:
         for agent in luc.agents.values():
-            agent.deliver(HOST, LansChanged(("office",)), "test")
+            agent.runtime.deliver(HOST, LansChanged(("office",)), "test")
         luc.root(r.SetQuota("anna", lans=("office",)))
         refused(r.Run(file=ve_file("net", LAN + "filter = false")))
         luc.anna(r.Run(file=ve_file("net", LAN)))

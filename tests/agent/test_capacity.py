@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.agent.capacity import capacity
+from lucos.agent.host_settings import capacity
 from lucos.control.config import Host
 from lucos.model import Resources
 

@@ -16,6 +16,7 @@ from lucos.backups.control import service
 from lucos.cluster import pki
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.record import read_renewal
+from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.clock import unix_s
 from lucos.control.config import Security
 from lucos.control.roster import named
@@ -48,12 +49,12 @@ class History:
 
     def start(self, agent):
         name = agent.node
-        agent.share_loop(self.first)
+        agent.runtime.share_loop(self.first.runtime)
         identity = replace(agent.config.agent, state_dir=str(self.folder / name))
         agent.config = replace(agent.config, agent=identity)
         agent.events.record = self.events.append
         agent.use_key_files(self.security[name], partial(self.use_keys, name))
-        agent.register_port(COURIER, partial(self.notify, agent))
+        agent.runtime.register_port(COURIER, partial(self.notify, agent))
         self.agents[name], self.tasks[name] = agent, asyncio.create_task(agent.run_controllers())
 
     def use_keys(self, name, _secrets, keyring):
@@ -68,7 +69,7 @@ class History:
             assert alert in self.possible
             assert (row.state == "over") == (alert in self.firing()), (row, self.notifications)
             self.notifications.append((alert, row.state))
-        agent.deliver(sender, AlertsSent(message.call_id), COURIER)
+        agent.runtime.deliver(sender, AlertsSent(message.call_id), COURIER)
 
     def firing(self):
         return {alert for alert, state in dict(self.notifications).items() if state == "firing"}
@@ -110,8 +111,8 @@ class History:
         await agent.call(requests.AddTarget("nas", str(self.folder / "nas")))
         await agent.call(requests.AddSchedule("prod", Schedule(keep_last=9)))
         (old_key,) = self.keyrings["h1"]
-        agent.renewer.step = partial(raise_once, agent.renewer)
-        await agent.renewer.ask(authority=False)
+        agent.services[Renewer].step = partial(raise_once, agent.services[Renewer])
+        await agent.services[Renewer].ask(authority=False)
         await asyncio.sleep(self.random.uniform(0.1, 12))
         lasting = self.random.choice(FAULTS)
         for fault in self.random.sample(FAULTS, len(FAULTS)):

@@ -304,7 +304,7 @@ def test_a_cut_transfer_frees_both_sites_and_resumes_on_the_same_host():
         history.cut(SITES["lyon"])
         assert not (await moving).ok
         key = target.domains["shop.db"].crossing.key
-        history.agents["h6"].deliver(HANDOVER, ArrivalBroken("shop.db", key, "paris"), "hypervisor")
+        history.agents["h6"].runtime.deliver(HANDOVER, ArrivalBroken("shop.db", key, "paris"), "hypervisor")
         await history.wait(40.0)
         assert not target.domains
         assert [(await SPANS.get(agent, "shop")).moving for agent in (paris, lyon)] == [{}, {}]
@@ -440,7 +440,7 @@ def test_a_vm_follows_traffic_to_another_site(near):
     async def story(history):
         report = TrafficReport(REPORT_S, (Flow("shop", 8080, "192.0.2.7", 0.005, 20, 2000),))
         for _ in range(int(800 / REPORT_S)):
-            history.agent("lyon").deliver(NEAR, report, "links")
+            history.agent("lyon").runtime.deliver(NEAR, report, "links")
             await history.wait(REPORT_S)
         assert (history.site_of("shop.web"), history.site_of("shop.db")) == ("lyon", "paris")
         assert sum("it migrates from" in line for line in history.lines) == 1

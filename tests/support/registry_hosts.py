@@ -18,12 +18,14 @@ from lucos.actors.real import RealRuntime
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import RECORD
+from lucos.agent.core import Agent
 from lucos.cluster import etcd
 from lucos.cluster.etcd.connection import open_registry
 from lucos.cluster.etcd.member import client_url, keeps, service, tls
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import LucError
+from lucos.control.components import Services
 from lucos.control.config import AgentConfig, Identity, RegistryConfig, Security
 from lucos.control.roster import Roster
 from lucos.control.supervisor import ControllerSupervisor
@@ -68,6 +70,7 @@ class Host:
         self.up = False
         self.tags: dict[str, str] = {}
         self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, 10.0))
+        self.services = Services()
         self.refusal: LucError | None = None
         self.news: list[str] = []
         folder = luc.folder / name
@@ -104,17 +107,22 @@ class Host:
             on_fatal=lambda *_: None,
             log=logging.getLogger(self.name),
         )
-        self.keeper = RegistrySupervisor(self, lambda _kind, text: self.news.append(text))
+        self.registry_supervisor = RegistrySupervisor(self, lambda _kind, text: self.news.append(text))
+        self.services.add(self.registry_supervisor)
         self._registry = open_registry(
-            self.config, self.keeper.endpoints, lambda to, reply: self.runtime.deliver(to, reply, REGISTRY)
+            self.config,
+            self.registry_supervisor.endpoints,
+            lambda to, reply: self.runtime.deliver(to, reply, REGISTRY),
         )
         self.runtime.register_port(REGISTRY, self._registry.receive)
-        ControllerSupervisor(self, lambda _kind, text, _name: self.news.append(text)).start(self.keeper)
+        ControllerSupervisor(self, lambda _kind, text, _name: self.news.append(text)).start(
+            self.registry_supervisor
+        )
 
     async def stop_agent(self) -> None:
         if self.up:
             self.up = False
-            await self.keeper.close()
+            await self.registry_supervisor.close()
             self.runtime.close()
             await self._registry.close()
 
@@ -149,6 +157,7 @@ class Host:
         return [other.node for other in self.members() if other.present]
 
     whole = True
+    probe_registry = Agent.probe_registry
 
     def refuse(self, error: LucError) -> None:
         self.refusal = error

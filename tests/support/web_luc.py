@@ -14,25 +14,22 @@ from email.message import Message as Headers
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
-
 from lucos.access.messages import WEB
 from lucos.actors import Message, address
-from lucos.agent.web.service import WebService, offers
+from lucos.agent.web.service import offers
 from lucos.api import Client, passwords, requests
 from lucos.api.web import Role, ServerTask
-from lucos.cluster import pki
 from lucos.common.errors import Unreachable
-from lucos.control.config import Security
-from lucos.control.event_log import EVENTS, EventLog
+from lucos.control.config import AgentConfig
+from lucos.control.event_log import EVENTS, EventLog, Events
 from lucos.lab.processes import PATIENCE_S
 from lucos.resources.schedulers.strategies import SchedulerSettings
+from lucos.simulator.agent import create_keys, with_files
 from lucos.web.app import make_app
 from lucos.web.listener import Listener
 from support.simulated_agent import SimulatedAgent
 
 LOOPBACK = "127.0.0.1"
-_ASKER = "asker"
 
 
 class Answer(NamedTuple):
@@ -45,29 +42,21 @@ class WebLuc(SimulatedAgent):
     """The port `web` of `h2` is silent. Both hosts have real event logs, which only tests write."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder / "agent.sock", SchedulerSettings())
         self.folder, self.port = folder, free_port()
-        self.ca = pki.create_authority(folder)[0]
-        certificate, key = pki.issue_certificate(folder, "h1", [LOOPBACK])
-        me = replace(
-            self.config.agent, listen=LOOPBACK, state_dir=str(folder), socket=str(folder / "agent.sock")
-        )
-        security = Security(str(self.ca), str(certificate), str(key), str(folder / "keyring"))
-        self.config = replace(self.config, agent=me, security=security)
-        self.root = Client(me.socket)
+        super().__init__(folder / "agent.sock", SchedulerSettings())
+        self.ca, self.root = Path(self.config.security.ca), Client(self.config.agent.socket)
         self.tls = ssl.create_default_context(cafile=self.ca)
-        self.web = WebService(self)
         self.logs = {
-            host: EventLog(host, folder / f"{host}.events", self._answered, self._loop.time)
+            host: EventLog(host, folder / f"{host}.events", self._answer, self._loop.time)
             for host in ("h1", "h2")
         }
-        self.events = self.logs["h1"]
-        self.ports: dict[str, Callable[[Message, str], None]] = {
-            address("h1", WEB): self.web.receive,
-            **{address(host, EVENTS): log.receive for host, log in self.logs.items()},
-        }
-        self._asked: dict[int, asyncio.Future[Message]] = {}
+        self.events, self.ports = self.logs["h1"], self.runtime.direct_ports
+        self.ports[address("h1", WEB)] = self.web.receive
+        self.ports.update({address(host, EVENTS): log.receive for host, log in self.logs.items()})
         self._loop.call_soon_threadsafe(self.controllers.start, self.web)
+
+    def configure(self, config: AgentConfig) -> AgentConfig:
+        return with_files(config, self.folder, create_keys(self.folder, "h1", LOOPBACK), listen=LOOPBACK)
 
     @property
     def url(self) -> str:
@@ -143,26 +132,13 @@ class WebLuc(SimulatedAgent):
                 return Answer(answer.status, answer.headers, json.load(answer) if is_json else answer.read())
 
     async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Any:
-        if not to.endswith((WEB, EVENTS)):
-            return await super().ask(to, question, timeout_s)
-        if to not in self.ports:
+        if to.endswith((WEB, EVENTS)) and to not in self.ports:
             raise Unreachable(f"{to} did not answer")
-        call = next(self._calls)
-        answer = self._asked[call] = self._loop.create_future()
-        self.ports[to](question(call), _ASKER)
-        return await answer
+        return await super().ask(to, question, timeout_s)
 
-    def deliver(self, to: str, message: Message, sender: str) -> None:
-        if to == _ASKER:
-            self._answered(to, message)
-        elif to == address("h1", WEB):
-            self.web.receive(message, sender)
-        else:
-            super().deliver(to, message, sender)
-
-    def _answered(self, to: str, message: Any) -> None:
-        if to == _ASKER and not (answer := self._asked.pop(message.call_id)).done():
-            answer.set_result(message)
+    def _answer(self, to: str, message: Message) -> None:
+        if isinstance(message, Events):
+            self.runtime.deliver(to, message, EVENTS)
 
 
 def free_port() -> int:

@@ -32,6 +32,7 @@ from lucos.api.web import Role, UserRow, authority_mark
 from lucos.cli.main import main
 from lucos.cluster import pki
 from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.renewal.status import key_state
 from lucos.common.errors import Unreachable
 from lucos.control.context import Context
@@ -175,7 +176,7 @@ def test_the_web_certificate_renews_itself_once_a_host_can_sign(
 
 
 def test_one_command_restores_a_login_after_a_ca_rotation(fresh: WebLuc, typed: Typed) -> None:
-    fresh.renewer = SimpleNamespace(state=lambda: key_state(fresh))
+    fresh.services.add(SimpleNamespace(state=lambda: key_state(fresh)), Renewer)
     fresh.enable()
     token, old = fresh.token("laptop"), fresh.root.call(requests.Keys()).fingerprint
     assert "address of a host is missing" in typed(f"login --fingerprint {old}")[1]
@@ -202,7 +203,7 @@ def test_a_rotation_from_a_laptop_is_announced_and_keeps_that_login(fresh: WebLu
             await asyncio.to_thread(rotate_ca, fresh, new)
         return replace(await key_state(fresh), changing=changing, affects_clients=True)
 
-    fresh.renewer = SimpleNamespace(state=state, ask=ask)
+    fresh.services.add(SimpleNamespace(state=state, ask=ask), Renewer)
     fresh.enable()
     typed(f"login {fresh.url}", fresh.token("laptop", Role.GOVERN))
     said = typed("node remove h2")[1]

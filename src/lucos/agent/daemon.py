@@ -7,8 +7,7 @@ import logging
 import os
 import resource
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -32,29 +31,24 @@ from lucos.actors.real.policy import PolicyPort
 from lucos.actors.real.tunnel import Tunnel
 from lucos.agent import direct_calls
 from lucos.agent.api_server import Api
-from lucos.agent.capacity import capacity, machine
-from lucos.agent.controller_list import cluster_controllers
+from lucos.agent.core import Agent
 from lucos.agent.guests.batch_jobs import STEP_S, Jobs
 from lucos.agent.guests.console import open_line
 from lucos.agent.guests.port_forward import CALL, answer_call
 from lucos.agent.guests.uplinks import UplinkSync
+from lucos.agent.host_settings import host_settings
 from lucos.agent.member_sync import MemberSync
+from lucos.agent.peers import Peers
 from lucos.agent.standby_images import StandbyImages
-from lucos.agent.web.service import WebService
+from lucos.agent.status import StatusPort
 from lucos.backups.control.messages import BACKUPS
-from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.disk_service import (
     LEAVES_TAG,
-    STORAGE_TAG,
     DiskService,
     hypervisor_settings,
     open_images,
-    storage_address,
 )
 from lucos.cluster.etcd.connection import open_registry
-from lucos.cluster.etcd.health import probe
-from lucos.cluster.etcd.releases import ETCD_TAG, installed_release
-from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.file_permissions import keep_private
 from lucos.cluster.join.protocol import JOINING_OFFSET
 from lucos.cluster.join.revocation import Exclusion
@@ -65,23 +59,16 @@ from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
-from lucos.common.clock import now_s, unix_s
+from lucos.common.clock import now_s
 from lucos.common.errors import LucError, UnknownObject, Unreachable
-from lucos.control.agent import RegistryProbe
-from lucos.control.components import Services
 from lucos.control.config import AgentConfig
 from lucos.control.controller import Controller
 from lucos.control.event_log import COPIED, EVENTS, EventLog
-from lucos.control.federation.service import Sites
 from lucos.control.guest_commands import run_in_guest
-from lucos.control.journal import JOURNAL, Journal
-from lucos.control.queries.data_at_risk import AskRisk, risk_of
-from lucos.control.queries.description import AGENT, AskDrives, Describe, Description, Drives
+from lucos.control.journal import JOURNAL
+from lucos.control.queries.description import AGENT
 from lucos.control.queries.examination import DOCTOR
-from lucos.control.queries.trackers import LOOKUP_S, member_of
-from lucos.control.roster import Roster
 from lucos.control.streams import pump
-from lucos.control.supervisor import ControllerSupervisor
 from lucos.environments.cluster_rules.sync import RulesWatcher
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
@@ -96,35 +83,25 @@ from lucos.hosts.address_change import AddressWatcher, await_addresses
 from lucos.hosts.devices import DeviceMonitor
 from lucos.hosts.lans.sync import LanSync
 from lucos.hosts.pools import PoolMonitor
-from lucos.hypervisors.adapters import check_platform, open_hypervisor
+from lucos.hypervisors.adapters import Hypervisor, check_platform, open_hypervisor
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
-from lucos.model.host_port import at_port, is_address
+from lucos.model.host_port import is_address
 from lucos.monitoring.alerts.courier import Courier
 from lucos.monitoring.alerts.messages import COURIER
 from lucos.monitoring.doctor.connectivity import Doctor
 from lucos.monitoring.doctor.probes import HealthProbes
 from lucos.monitoring.energy.meter import EnergyMeter, Rapl
 from lucos.monitoring.ganglia import GangliaReader
-from lucos.monitoring.migration_progress import AskProgress, progress_of
 from lucos.monitoring.overview.recorder import Recorder
-from lucos.monitoring.overview.service import OverviewService
 from lucos.networks.messages import NETWORKS, PORTS
-from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
-from lucos.networks.underlay import MTU_TAG, MTU_USUAL
-from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
-from lucos.overlay.members import WITNESS_TAG
+from lucos.overlay import MEMBERSHIP, Leave, Member
 from lucos.overlay.messages import SetTags
 from lucos.power.bmc.switches import BmcSwitches, read_watts
 from lucos.power.machine import LinuxMachine
-from lucos.power.port import PowerControl
-from lucos.power.service import PowerService
-from lucos.registry.client import TIMEOUT_S
 from lucos.resources.host.actor import Host
-from lucos.resources.host.boots import at_once_for
-from lucos.resources.host.settings import HostSettings
-from lucos.resources.host.symptoms import Probed, Space
+from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.sites.admission import Admissions
@@ -133,14 +110,12 @@ from lucos.sites.crossing import link_crossings
 from lucos.sites.networks.controller import SiteNetworks
 from lucos.sites.split.controller import Splitter
 from lucos.sites.split.services import seeds_of
-from lucos.sites.tls_link import TlsLink
 from lucos.storage.jobfiles import JobFiles
-from lucos.volumes.manager import VOLUMES_FORMAT, VOLUMES_TAG, VolumeManager
+from lucos.volumes.manager import VOLUMES_TAG, VolumeManager
 
 log = logging.getLogger("lucos.agent")
 
 LEAVE_TIMEOUT_S = 2.0
-FIND_TIMEOUT_S = 3.0
 STEP_ASIDE_TIMEOUT_S = 6.0
 
 
@@ -156,128 +131,124 @@ def _host_ports(config: AgentConfig) -> set[int]:
     }
 
 
-class Agent:
+class Daemon(Agent):
     """`await start()`, wait for `stopped`, `await close()`; `start` raises classes of lucos.common.errors."""
 
+    runtime: RealRuntime
+    transport: GrpcTransport
+    hypervisor: Hypervisor
+
     def __init__(self, config: AgentConfig) -> None:
-        self.config = config
-        self._drives: tuple[Space, ...] = ()
-        self.node = config.agent.node
         self.stopped = asyncio.Event()
         self.failure: BaseException | None = None
         self.refusal: LucError | None = None
-        self._membership: Membership | None = None
-        self._networks: Networks | None = None
-        state_dir = Path(config.agent.state_dir)
+        node, state_dir = config.agent.node, Path(config.agent.state_dir)
         keep_private(config)
-        self.disk_service = DiskService(config)
-        security = config.security
-        secrets = KeyFiles(security).secrets()
-        self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, TIMEOUT_S))
-        self.sites = Sites(self, TlsLink)
-        self.join_server = JoinServer(
-            config, self.roster, self.members, self._note, Admissions(self, self.sites)
-        )
-        self.exclusion = Exclusion(
-            self.node,
-            config.agent.listen,
-            secrets.certificate,
-            self.roster,
-            self.refuse,
-            self._note,
-            self._inquire,
-            self.present,
-        )
-        self.transport = GrpcTransport(
-            self.node,
+        secrets = KeyFiles(config.security).secrets()
+        self._peers = Peers(self)
+        transport = GrpcTransport(
+            node,
             secrets,
-            self._resolve,
+            self._peers.resolve,
             log,
             on_tunnel=self._tunnel,
-            objection=self.exclusion.objection,
-            on_objection=self.exclusion.told,
-            find=self._find,
+            objection=lambda certificate: self.exclusion.objection(certificate),
+            on_objection=lambda *objection: self.exclusion.told(*objection),
+            find=self._peers.find,
             on_exchange=self._exchange,
         )
+        keyring = read_keyring(Path(config.security.keyring))
         self._datagrams = SealedDatagrams(
-            self.node,
-            read_keyring(Path(security.keyring)),
-            self._resolve_datagram,
-            log,
-            state_dir / "datagrams",
+            node, keyring, self._peers.resolve_datagram, log, state_dir / "datagrams"
         )
         self._datagrams.on_plain = self._hear_plain
-        self.runtime: RealRuntime = RealRuntime(
-            self.node,
+        runtime = RealRuntime(
+            node,
             state_dir=state_dir,
-            transport=self.transport,
+            transport=transport,
             datagrams=self._datagrams,
             on_event=self._on_event,
             on_fatal=self._on_fatal,
             spare_dir=Path(f"{config.agent.socket}.state"),
             log=log,
         )
-        self.events = EventLog(
-            self.node,
-            state_dir / "events.jsonl",
-            lambda to, message: self.runtime.deliver(to, message, EVENTS),
-            self.runtime.loop.time,
+        super().__init__(
+            config,
+            runtime=runtime,
+            transport=transport,
+            events=EventLog(node, state_dir / "events.jsonl", self._sender(EVENTS), runtime.loop.time),
+            hypervisor=open_hypervisor(hypervisor_settings(config), self._sender(HYPERVISOR)),
+            switches=BmcSwitches(self),
+            machine=LinuxMachine(self),
         )
-        self.hypervisor = open_hypervisor(
-            hypervisor_settings(config),
-            lambda to, message: self.runtime.deliver(to, message, HYPERVISOR),
+        self._add_cluster_services(secrets.certificate)
+        self._add_host_services()
+        self._add_monitoring()
+        self._api = Api(self, Path(config.agent.socket))
+
+    def _sender(self, port: str) -> Callable[[str, Message], None]:
+        return lambda to, message: self.runtime.deliver(to, message, port)
+
+    def _add_cluster_services(self, certificate: bytes) -> None:
+        config, roster, add = self.config, self.roster, self.services.add
+        me = config.agent
+        self.disk_service = add(DiskService(config))
+        self.join_server = add(
+            JoinServer(config, roster, self.members, self.note, Admissions(self, self.sites))
         )
-        self.hypervisor.disks.locate = self._locate
+        self.exclusion: Exclusion = add(
+            Exclusion(
+                me.node, me.listen, certificate, roster, self.refuse, self.note, self._inquire, self.present
+            )
+        )
+        self.renewer = add(
+            Renewer(self, self.registry_supervisor, self._use_keys, self.disk_service.reloads, self.note)
+        )
+        self.splitter = Splitter(self)
+        self._registry = open_registry(
+            config,
+            self.registry_supervisor.endpoints,
+            lambda to, message: self.runtime.deliver(to, self.splitter.checked(to, message), REGISTRY),
+        )
+        self._installer = Installer(self)
+
+    def _add_host_services(self) -> None:
+        config, scheduler = self.config, self.config.scheduler
+        self.hypervisor.disks.locate = self._peers.locate
         link_crossings(self, self.sites, self.hypervisor)
-        complain = partial(self._note, EventKind.NETWORK_FAILED)
-        self._encryption: KeyExchange = KeyExchange(
-            config, self.transport.exchange, self._partners, self.exclusion.voided, complain
+        complain = partial(self.note, EventKind.NETWORK_FAILED)
+        self._encryption = KeyExchange(
+            config, self.transport.exchange, self._peers.partners, self.exclusion.voided, complain
         )
         self._links = LinuxLinks(
-            lambda to, message: self.runtime.deliver(to, message, LINKS),
+            self._sender(LINKS),
             lambda: {*_host_ports(config), *self.sites.ports},
             Queues(config.network.link_mbps, complain),
             self._encryption.cover,
         )
         self._devices = DeviceMonitor(self, self.hypervisor)
         self._lans = LanSync(self, complain, self._links.close_to_routing)
-        self.keeper = RegistrySupervisor(self, self._note)
-        self.renewer = Renewer(self, self.keeper, self._use_keys, self.disk_service.reloads, self._note)
-        self.splitter: Splitter = Splitter(self)
-        self._registry = open_registry(
-            config,
-            self.keeper.endpoints,
-            lambda to, message: self.runtime.deliver(to, self.splitter.checked(to, message), REGISTRY),
-        )
-        self._solver = SolverProcess(lambda to, message: self.runtime.deliver(to, message, SOLVER))
-        self._policy = PolicyPort(
-            config.scheduler.own_policy,
-            config.scheduler.policy,
-            lambda to, message: self.runtime.deliver(to, message, POLICY),
-        )
+        self._site_networks = SiteNetworks(self, self.sites, self._encryption)
+        self._solver = SolverProcess(self._sender(SOLVER))
+        self._policy = PolicyPort(scheduler.own_policy, scheduler.policy, self._sender(POLICY))
         self.jobs = Jobs(
             lambda vm, line, data: run_in_guest(self, vm, self.node, line, STEP_S, data),
-            JobFiles(partial(open_images, config), Path(security.ca)),
-            lambda to, message: self.runtime.deliver(to, message, JOBS),
+            self.services.add(JobFiles(partial(open_images, config), Path(config.security.ca))),
+            self._sender(JOBS),
         )
-        self._controllers = ControllerSupervisor(self, self._note)
-        self._site_networks = SiteNetworks(self, self.sites, self._encryption)
+
+    def _add_monitoring(self) -> None:
+        config = self.config
+        self._status = StatusPort(self, self._facts)
         self.doctor = Doctor(
-            self, self._encryption, self._controllers.findings, self._site_networks, self._lans, self._devices
+            self, self._encryption, self.controllers.findings, self._site_networks, self._lans, self._devices
         )
-        self.journal = Journal(self)
-        self._installer = Installer(self)
-        self.power: PowerService = PowerService(self, BmcSwitches(self), LinuxMachine(self))
-        self._backups = BackupRunner(self)
-        self._web = WebService(self)
-        self._recorder = Recorder(
-            self, state_dir / "loads.msgpack", lambda: self._web.configured or self.sites.federated
-        )
+        self.services.add(self.doctor)
+        loads = Path(config.agent.state_dir, "loads.msgpack")
+        self._recorder = Recorder(self, loads, lambda: self.web.configured or self.sites.federated)
         self._meter = EnergyMeter(
             self, self.node, config.energy, partial(read_watts, self, self.node), Rapl()
         )
-        self.overview = OverviewService(self)
-        self._api = Api(self, Path(config.agent.socket))
 
     async def start(self) -> None:
         """Bring up ports first, then trackers, then the local API, so that nothing is asked too early."""
@@ -298,43 +269,42 @@ class Agent:
         runtime.register_port(SOLVER, self._solver.receive)
         runtime.register_port(LINKS, self._links.receive, private=True)
         runtime.register_port(POLICY, self._policy.receive, private=True)
-        courier = Courier(self.node, lambda to, message: runtime.deliver(to, message, COURIER))
-        runtime.register_port(COURIER, courier.receive, private=True)
+        runtime.register_port(COURIER, Courier(self.node, self._sender(COURIER)).receive, private=True)
         runtime.register_port(EVENTS, self.events.receive)
         runtime.register_port(JOBS, self.jobs.receive)
-        runtime.register_port(AGENT, self._describe)
+        runtime.register_port(AGENT, self._status.receive)
         runtime.register_port(DOCTOR, self.doctor.receive)
         runtime.register_port(INSTALLER, self._installer.receive)
-        runtime.register_port(BACKUPS, self._backups.receive)
+        runtime.register_port(BACKUPS, self.backups.receive)
         runtime.register_port(JOURNAL, self.journal.receive)
-        runtime.register_port(WEB, self._web.receive)
+        runtime.register_port(WEB, self.web.receive)
         if self._encryption.enabled:
-            self._controllers.start(self._encryption)
-        self._controllers.start(self.keeper, self.exclusion)
+            self.controllers.start(self._encryption)
+        self.controllers.start(self.registry_supervisor, self.exclusion)
         await self.exclusion.check_this_host()
         uplinks = UplinkSync(self, self._links)
         await uplinks.restore()
-        self._controllers.start(uplinks)
-        runtime.spawn(MEMBERSHIP, self._make_membership)
-        runtime.spawn(NETWORKS, self._make_networks)
+        self.controllers.start(uplinks)
+        runtime.spawn(MEMBERSHIP, lambda world: self._peers.make_membership(world, self._encryption))
+        runtime.spawn(NETWORKS, self._peers.make_networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease, witness=me.witness))
         runtime.spawn(KEEPER, lambda world: VolumeManager(world, self._all_keep_volumes))
         runtime.spawn(RULES, lambda world: RulesWatcher(world, me.site))
-        runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
+        runtime.spawn(HOST, self._make_host)
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
-        self._controllers.start(gate := BootGate(self))
+        self.controllers.start(gate := BootGate(self))
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes, gate.hold))
         runtime.spawn(NEAR, NearTracker)
         runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True, clock=time.time))
-        self._controllers.start(*self._host_controllers())
+        self.controllers.start(*self._host_controllers())
         await self._api.start()
-        self._controllers.start(self._web)
-        self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
-        self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
+        self.controllers.start(self.web)
+        self.note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
+        self._policy.start(partial(self.note, EventKind.POLICY_FAILED))
         self.join_server.start()
-        self._controllers.start(*cluster_controllers(self, self._backups, self._web.serves))
+        self.controllers.start(*self.cluster_controllers(self.web.serves))
         if self._installer.enabled:
-            self._controllers.start(self._installer)
+            self.controllers.start(self._installer)
 
     def _host_controllers(self) -> Iterator[Controller]:
         config = self.config
@@ -363,7 +333,7 @@ class Agent:
             self._registry.receive(message, sender)
 
     def _probed(self, probed: Probed) -> None:
-        self._drives = probed.drives
+        self._status.drives = probed.drives
         self.runtime.deliver(HOST, probed, AGENT)
         if not probed.unwritable:
             self.runtime.store.catch_up()
@@ -372,26 +342,18 @@ class Agent:
         self.transport.renew(secrets)
         self._datagrams.renew(keyring)
         self.join_server.load_certificate()
-        self._web.keys_changed()
+        self.web.keys_changed()
 
     def _inquire(self, question: bytes, addresses: Sequence[str]) -> None:
         """Send a removal inquiry (see `Exclusion`), by default to the voters and the seed hosts."""
         me = self.config.agent
-        urls = (*self.keeper.endpoints, *(f"//{seed}" for seed in seeds_of(self.config)))
+        urls = (*self.registry_supervisor.endpoints, *(f"//{seed}" for seed in seeds_of(self.config)))
         for host in filter(is_address, addresses or [urlsplit(url).hostname or "" for url in urls]):
             self._datagrams.send_plain(question, (host, me.membership_port))
 
     def _hear_plain(self, datagram: bytes, source: tuple[str, int]) -> None:
         if answer := self.exclusion.hear(datagram, source[0], self.config.security.ca):
             self._datagrams.send_plain(answer, source)
-
-    def _locate(self, node: str) -> str:
-        """A host's storage address; see `Disks.locate`. Call from a worker thread."""
-        found = asyncio.run_coroutine_threadsafe(member_of(self, node), self.runtime.loop)
-        with suppress(TimeoutError):  # the agent stops
-            if member := found.result(2 * LOOKUP_S):
-                return storage_address(member)
-        return ""
 
     def mark_leaving(self, leaving: bool) -> None:
         self.runtime.deliver(MEMBERSHIP, SetTags({LEAVES_TAG: "1" if leaving else ""}), AGENT)
@@ -406,8 +368,8 @@ class Agent:
 
     async def close(self) -> None:
         """Leave the membership and stop. The guests keep running."""
-        self._backups.cancel()
-        await self._web.close()
+        self.backups.cancel()
+        await self.web.close()
         await self._api.close()
         await self.overview.close()
         await asyncio.gather(self._recorder.close(), self._meter.close())
@@ -416,11 +378,11 @@ class Agent:
         self.join_server.close()
         self.exclusion.cancel()
         await self.renewer.close()
-        self._controllers.close(keep=(self.keeper, self._encryption))
+        self.controllers.close(keep=(self.registry_supervisor, self._encryption))
         await self.sites.close()
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.
-            self._note(EventKind.AGENT_STOPPED, str(self.refusal or await self._step_aside()))
+            self.note(EventKind.AGENT_STOPPED, str(self.refusal or await self._step_aside()))
             farewell = asyncio.Event()
             self.runtime.register_port("farewell", lambda _m, _s: farewell.set())
             self.runtime.deliver(MEMBERSHIP, Leave(), "farewell")
@@ -428,7 +390,7 @@ class Agent:
                 await asyncio.wait_for(farewell.wait(), LEAVE_TIMEOUT_S)
             except TimeoutError:
                 log.warning("timed out announcing the shutdown to other hosts")
-        await self.keeper.close()
+        await self.registry_supervisor.close()
         await self._encryption.close()
         self.runtime.close()
         self._datagrams.close()
@@ -457,125 +419,36 @@ class Agent:
 
     # --- used by API operations -------------------------------------------------------------------------
 
-    @property
-    def services(self) -> Services:
-        return Services(
-            {
-                DiskService: self.disk_service,
-                JoinServer: self.join_server,
-                Exclusion: self.exclusion,
-                RegistrySupervisor: self.keeper,
-                Renewer: self.renewer,
-                Doctor: self.doctor,
-                OverviewService: self.overview,
-                PowerControl: self.power,
-                JobFiles: self.jobs.files,
-            }
-        )
-
-    async def probe_registry(self, timeout_s: float) -> RegistryProbe:
-        return await asyncio.to_thread(probe, self.config, timeout_s)
-
     def members(self) -> list[Member]:
-        return list(self._membership.members.values()) if self._membership else []
+        return self._peers.members()
 
     @property
     def whole(self) -> bool:
-        return self._membership is None or self._membership.whole
-
-    def present(self) -> list[str]:
-        """Names of the members that are alive or only suspect, this host included."""
-        return sorted({self.node, *(m.node for m in self.members() if m.present)})
+        return self._peers.whole
 
     def _all_keep_volumes(self) -> bool:
         return all(VOLUMES_TAG in member.tags for member in self.members() if member.present)
 
     async def check_image(self, name: str) -> dict[str, str]:
-        """The image's `about` metadata. Raises `UnknownObject`, which lists the existing images."""
         return await asyncio.to_thread(self.hypervisor.disks.describe, name)
 
     async def image_sizes(self, images: list[str]) -> dict[str, int]:
-        """The size in bytes of each image that exists."""
         return await asyncio.to_thread(self.hypervisor.disks.sizes, images)
 
     async def image_room(self, images: list[str]) -> dict[str, int]:
-        """The bytes that each image uses in the store, excluding its base."""
         return await asyncio.to_thread(self.hypervisor.disks.room, images)
 
     # --- wiring -----------------------------------------------------------------------------------------
 
-    def _host_settings(self) -> HostSettings:
-        config = self.config
-        most, room = capacity(config.host, machine())
-        return HostSettings(
-            capacity=most,
-            room=room,
-            memory_overcommit=config.host.memory_overcommit,
-            site=config.agent.site,
-            platform=msgspec.structs.replace(self.hypervisor.platform, lans=self._lans.ready),
-            migration_address=config.hypervisor.migration_address or config.agent.listen,
-            migration_timeout_s=config.hypervisor.migration_timeout_s,
-            bandwidth_mibps=config.hypervisor.bandwidth_mibps,
-            post_copy=config.hypervisor.post_copy,
-            monitor=config.monitor,
-            lease=config.lease,
-            evicts=config.scheduler.strategy != "none",
-            volumes=True,
-            rules=True,
-            witness=config.agent.witness,
-            boots_at_once=at_once_for(most.cpu_pct),
-        )
-
-    def _make_membership(self, world: World) -> Membership:
-        me = self.config.agent
-        mtu = self._encryption.link_mtu()
-        tags = {VOLUMES_TAG: VOLUMES_FORMAT} | ({} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)})
-        if self.config.registry.managed and (etcd := installed_release()):
-            tags[ETCD_TAG] = etcd
-        tags |= self._encryption.keys.me.tags
-        if me.witness:
-            tags[WITNESS_TAG] = "1"
-        if storage := self.config.images.address:
-            tags[STORAGE_TAG] = storage
-        member = Member(self.node, me.listen, me.transport_port, me.membership_port, me.site, tags=tags)
-        seeds = tuple(seed.replace("[", "").replace("]", "") for seed in seeds_of(self.config))
-        settings = self.config.scheduler.membership(MembershipSettings())
-        self._membership = Membership(world, settings, member, seeds)
-        return self._membership
-
-    def _make_networks(self, world: World) -> Networks:
-        self._networks = Networks(world)
-        return self._networks
-
-    def _partners(self) -> list[Member]:
-        """The hosts that the frames of VMs may go to: those in the view, and those that share a network."""
-        met = self._networks.partners() if self._networks else ()
-        return [*{member.node: member for member in (*met, *self.members())}.values()]
-
-    def _member(self, node: str) -> Member | None:
-        return self._membership.resolve(node) if self._membership else None
-
-    async def _find(self, node: str) -> None:
-        """Look up a host outside the view, so that `_resolve` finds it afterwards."""
-        with suppress(Unreachable):
-            await self.runtime.ask(MEMBERSHIP, partial(Lookup, key=node), FIND_TIMEOUT_S)
-
-    def _resolve(self, node: str) -> str | None:
-        member = self._member(node)
-        return at_port(member.address, member.transport_port) if member else None
-
-    def _resolve_datagram(self, node: str) -> tuple[str, int] | None:
-        member = self._member(node)
-        return (member.address, member.membership_port) if member else None
+    def _make_host(self, world: World) -> Host:
+        platform = msgspec.structs.replace(self.hypervisor.platform, lans=self._lans.ready)
+        return Host(world, host_settings(self.config, platform))
 
     def _on_event(self, event: Event) -> None:
         log.info("%s %s: %s", event.kind, event.subject, event.text)
         self.events.record(event)
         if event.kind.startswith(COPIED):
             self.events.copy(event, self.present())
-
-    def _note(self, kind: EventKind, text: str, subject: str = "") -> None:
-        self._on_event(Event(unix_s(), self.node, kind, subject or self.node, text))
 
     def _on_fatal(self, actor: str, error: BaseException) -> None:
         log.critical("actor %s failed permanently: %r", actor, error)
@@ -595,21 +468,9 @@ class Agent:
         else:
             raise UnknownObject(f"no tunnel of kind {kind}")
 
-    def _describe(self, message: Message, sender: str) -> None:
-        if isinstance(message, Describe):
-            facts: dict[str, Detail] = {
-                "luc": lucos.__version__,
-                "pid": os.getpid(),
-                "rss_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024,
-                **self.hypervisor.describe(),
-            }
-            facts |= {"lans": list(self._lans.ready)} if self._lans.ready else {}
-            self.runtime.deliver(sender, Description(message.call_id, facts), AGENT)
-        elif isinstance(message, AskDrives):
-            self.runtime.deliver(sender, Drives(message.call_id, self._drives), AGENT)
-        elif isinstance(message, AskRisk):
-            judging = asyncio.ensure_future(risk_of(self.hypervisor, message))
-            judging.add_done_callback(lambda judged: self.runtime.deliver(sender, judged.result(), AGENT))
-        elif isinstance(message, AskProgress):
-            telling = asyncio.ensure_future(progress_of(self.hypervisor, message))
-            telling.add_done_callback(lambda answer: self.runtime.deliver(sender, answer.result(), AGENT))
+    def _facts(self) -> dict[str, Detail]:
+        rss_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
+        facts: dict[str, Detail] = {"pid": os.getpid(), "rss_mib": rss_mib, **self.hypervisor.describe()}
+        if self._lans.ready:
+            facts["lans"] = list(self._lans.ready)
+        return facts

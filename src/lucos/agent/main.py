@@ -51,13 +51,13 @@ def _set_up_logs(path: str) -> None:
 
 
 async def _serve(config: AgentConfig) -> None:
-    from lucos.agent.daemon import Agent
+    from lucos.agent.daemon import Daemon
     from lucos.sites.split.participant import Participant
     from lucos.sites.split.services import Services
 
     if (participant := Participant(Services(config))).held:
         participant.await_outcome()
-    agent = Agent(config)
+    agent = Daemon(config)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, agent.stop_soon)

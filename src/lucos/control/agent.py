@@ -5,10 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from lucos.actors.real import RealRuntime
+    from asyncio import AbstractEventLoop
+    from collections.abc import Callable
+
+    from lucos.actors import Message
     from lucos.common.errors import LucError
     from lucos.control.config import AgentConfig
     from lucos.control.roster import Roster
+    from lucos.model import Detail
+    from lucos.model.events import EventKind
     from lucos.overlay import Member
 
 
@@ -18,10 +23,28 @@ class RegistryProbe(NamedTuple):
     unreachable: list[str]
 
 
+class StateStore(Protocol):
+    def load(self, actor: str, /) -> bytes | None: ...
+    def save(self, actor: str, state: bytes, /) -> None: ...
+
+
+class Runtime(Protocol):
+    """Connects coroutines to actors. `RealRuntime` describes each method."""
+
+    @property
+    def loop(self) -> AbstractEventLoop: ...
+    @property
+    def store(self) -> StateStore: ...
+    async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message: ...
+    def deliver(self, to: str, message: Message, sender: str) -> None: ...
+    def register_port(self, name: str, handler: Callable[[Message, str], None]) -> None: ...
+    def emit(self, kind: EventKind, subject: str, text: str, data: dict[str, Detail]) -> None: ...
+
+
 class AgentContext(Protocol):
     config: AgentConfig
     node: str
-    runtime: RealRuntime
+    runtime: Runtime
     roster: Roster
 
     @property

@@ -58,13 +58,18 @@ class EventLog:
     """Port `events`: records this host's events, answers queries, pushes to local and remote subscribers."""
 
     def __init__(
-        self, node: str, file: Path | None, send: Callable[[str, Message], None], now_s: Callable[[], float]
+        self,
+        node: str,
+        file: Path | None,
+        send: Callable[[str, Message], None],
+        now_s: Callable[[], float],
+        kept: int = EVENTS_KEPT,
     ) -> None:
         self._node = node
         self._file = file
         self._send = send
         self._now_s = now_s
-        self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
+        self._events: deque[Event] = deque(maxlen=kept)
         self._followers: dict[str, float] = {}
         self._queues: set[asyncio.Queue[Event]] = set()
         self._unwritten: deque[Event] = deque(maxlen=EVENTS_KEPT)

@@ -50,13 +50,13 @@ class DeviceMonitor(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(DEVICES, self._receive)
+        self._agent.runtime.register_port(DEVICES, self.receive)
 
     async def step(self) -> None:
         if self._driver:
             await self._driver.on_devices(HostDevices.refresh)
 
-    def _receive(self, message: Message, sender: str) -> None:
+    def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, AskDevices):
             self.spawn(self._answer(message, sender))
 

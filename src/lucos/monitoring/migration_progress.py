@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from lucos.actors import Message
 from lucos.common.errors import LucError
-from lucos.hypervisors.adapters import Hypervisor
+from lucos.hypervisors.adapters import Guests
 
 
 class AskProgress(Message, frozen=True):
@@ -25,7 +25,7 @@ class Progress(Message, frozen=True):
     left_s: float | None = None
 
 
-async def progress_of(hypervisor: Hypervisor, question: AskProgress) -> Progress:
+async def progress_of(hypervisor: Guests, question: AskProgress) -> Progress:
     with suppress(LucError):  # the VM has just left
         if found := await hypervisor.migration_progress(question.vm):
             return Progress(question.call_id, found.done_pct, found.rate_mibps, found.left_s)

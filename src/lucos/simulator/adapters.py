@@ -1,14 +1,16 @@
-"""What a simulated agent has in place of key files, WireGuard, a disk service and a state folder."""
+"""A simulated agent's stand-ins for key files, real guests, WireGuard, a disk service and a state folder."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any, NoReturn
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from lucos.api.answers import KeyState
+from lucos.common.errors import Refused
 from lucos.control.controller import Controller
 from lucos.networks.encryption import KEY_BYTES, Endpoint, Keys
 
@@ -33,6 +35,15 @@ class NoKeys(Controller):
 
     async def state(self) -> KeyState:
         return KeyState(0.0, 0.0)
+
+
+class NoGuests:
+    """In place of the hypervisor's direct calls, and of the tunnels to guests on other hosts."""
+
+    async def _refuse(self, *_args: Any, **_options: Any) -> NoReturn:
+        raise Refused("this operation needs a real guest", hint="luc lab up starts real hosts")
+
+    console = screen = migration_progress = unsaved = tunnel = _refuse
 
 
 class SimulatedTunnels:

@@ -15,16 +15,14 @@ from msgspec.structs import replace
 
 from lucos.actors.simulated import SimulatedNode
 from lucos.cluster import pki
-from lucos.common.errors import OperationFailed
 from lucos.control.config import Security
 from lucos.control.federation.directory import Cell, endpoint
 from lucos.control.federation.link import Handler, unreachable
 from lucos.control.streams import ByteStream
-from lucos.model.events import EventKind
 from lucos.networks.encryption import Endpoint
 from lucos.overlay import Member
 from lucos.simulator.adapters import SimulatedTunnels
-from lucos.simulator.agent import SimulatedAgent
+from lucos.simulator.agent import SimulatedAgent, config_of, with_files
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.sites import admission
 from lucos.sites.networks.controller import SiteNetworks
@@ -42,23 +40,21 @@ HANDSHAKE_ROUND_TRIPS = 3
 class _SiteAgent(SimulatedAgent):
     """`folder` has a folder with the CA of each cell, which only voters use."""
 
+    strict = True
+
     def __init__(self, cluster: SimulatedCluster, node: str, folder: Path, addresses: dict[str, str]) -> None:
-        super().__init__(cluster, node)
-        self._addresses, quorum, own = addresses, self.cell.registry.quorum, folder / "hosts" / node
+        self._addresses = addresses
+        cell, own = cluster.cell_of[node], folder / "hosts" / node
         own.mkdir(parents=True, exist_ok=True)
-        keys = folder / "cells" / self.cell.name if quorum and node in quorum.voters else own
+        is_voter = cell.registry.quorum and node in cell.registry.quorum.voters
+        keys = folder / "cells" / cell.name if is_voter else own
         security = Security(*(str(keys / name) for name in ("ca.pem", "host.pem", "host.key", "keyring")))
-        me = replace(self.config.agent, listen=addresses[node], site=cluster.fleet.host(node).site)
-        me = replace(me, state_dir=str(own), socket=str(own / "agent.sock"))
-        self.config = replace(self.config, agent=me, security=security)
+        site = cluster.fleet.host(node).site
+        config = with_files(config_of(cluster, node), own, security, listen=addresses[node], site=site)
+        super().__init__(cluster, node, config=config)
 
     def members(self) -> list[Member]:
         return [replace(member, address=self._addresses[member.node]) for member in super().members()]
-
-    def note(self, kind: EventKind, text: str, subject: str = "") -> None:
-        super().note(kind, text, subject)
-        if kind is EventKind.ACTOR_RESTART:
-            self.luc.simulation.failures.append((self.node, subject, OperationFailed(text)))
 
 
 # The site link on the simulated network. The handshake takes its time, and trusts the peer's name.
@@ -159,7 +155,7 @@ class Federation:
         self._loop_owner = SimulatedAgent(cluster, cluster.names[0])
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="luc-sim-")))
-            self._runner = stack.enter_context(self._loop_owner.runner())
+            self._runner = stack.enter_context(self._loop_owner.runtime.runner())
             stack.callback(self._stop_controllers)
             self.run(self._join())
             self.close = stack.pop_all().close
@@ -179,10 +175,9 @@ class Federation:
         self._following = asyncio.create_task(self._follow_agents())
         await asyncio.sleep(RESTART_S)
 
-    def _start(self, name: str) -> Any:
-        """Returns the agent, which has only a part of `AgentComponents`."""
-        agent: Any = _SiteAgent(self._cluster, name, self._folder, self._addresses)
-        agent.share_loop(self._loop_owner)
+    def _start(self, name: str) -> SimulatedAgent:
+        agent = _SiteAgent(self._cluster, name, self._folder, self._addresses)
+        agent.runtime.share_loop(self._loop_owner.runtime)
         link = SimulatedLink(self._cluster.simulation.nodes[name], agent.cell.name, self._links)
         agent.sites.link = self._links[self._addresses[name]] = link
         if name not in self.tunnels:

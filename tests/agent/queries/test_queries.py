@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -19,13 +18,16 @@ from lucos.control.queries.trackers import all_hosts, explained, member_of
 from lucos.model import Event
 from lucos.overlay import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
+from lucos.simulator import SimulatedCluster
+from lucos.simulator.agent import SimulatedAgent
 
 
 def told(folder: Path, kind: str, error: str) -> LucError:
     config = AgentConfig(
         agent=Identity("h1", "127.0.0.1"), registry=RegistryConfig(path=str(folder / "registry.db"))
     )
-    return asyncio.run(explained(SimpleNamespace(config=config), kind, error))  # type: ignore[arg-type]
+    agent = SimulatedAgent(SimulatedCluster.small(1, 1), "h1", config=config)
+    return asyncio.run(explained(agent, kind, error))
 
 
 def test_trouble_with_the_registry_names_the_way_out(tmp_path: Path) -> None:

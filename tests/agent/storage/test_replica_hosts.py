@@ -146,7 +146,7 @@ def test_a_host_stays_if_no_other_can_take_its_replica(nodes: int, why: str) -> 
     story = Story(nodes, shop())
     story.disks.drive_mib |= dict.fromkeys(story.luc.names, GIB)
     for host in story.luc.names:
-        story.agent(host).deliver(KEEPER, VolumesChanged(), "test")
+        story.agent(host).runtime.deliver(KEEPER, VolumesChanged(), "test")
     story.pass_time(1.0)
     with pytest.raises(Refused, match=why):
         story.do(requests.Depart(), story.replica())

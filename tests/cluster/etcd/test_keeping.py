@@ -49,7 +49,7 @@ def test_three_hosts_keep_the_registry_and_one_may_be_lost(tmp_path: Path) -> No
         h2.join(h1)
         assert await h2.get("ve/web") == b"1"
         h3.join(h1)
-        await until(lambda: len(h3.keeper.endpoints) == 3, "three members")
+        await until(lambda: len(h3.registry_supervisor.endpoints) == 3, "three members")
         assert h2.authority_key.read_bytes() == h1.authority_key.read_bytes()
 
         await h1.cut_power()
@@ -57,9 +57,9 @@ def test_three_hosts_keep_the_registry_and_one_may_be_lost(tmp_path: Path) -> No
         assert (await h3.put("ve/web", b"2", 1)).ok
 
         h4.join(h2)
-        await h4.keeper.remove("h1")
+        await h4.registry_supervisor.remove("h1")
         await until(lambda: h4.keeps, "a host in its place")
-        await until(lambda: len(h2.keeper.endpoints) == 3, "three members")
+        await until(lambda: len(h2.registry_supervisor.endpoints) == 3, "three members")
 
     tell(tmp_path, story)
 
@@ -85,9 +85,9 @@ def test_who_leaves_gets_no_seat_back_while_it_still_runs(tmp_path: Path) -> Non
         await h1.begin()
         h2.join(h1)
         h3.join(h1)
-        await until(lambda: len(h1.keeper.endpoints) == 3, "three members")
-        await h3.keeper.leave()
-        await until(lambda: len(h1.keeper.endpoints) == 1, "one member for the two that stay")
+        await until(lambda: len(h1.registry_supervisor.endpoints) == 3, "three members")
+        await h3.registry_supervisor.leave()
+        await until(lambda: len(h1.registry_supervisor.endpoints) == 1, "one member for the two that stay")
         await until(lambda: not h3.keeps, "h3 without its member")
 
     tell(tmp_path, story)
@@ -111,8 +111,8 @@ def test_a_host_that_goes_before_it_starts_its_member_holds_nobody_up(tmp_path: 
 
 async def revoke(host: Host, *serials: str) -> None:
     """As soon as its keeper is not at the member itself, which it asks to be called again for."""
-    await until(lambda: not host.keeper.changing.locked(), "a keeper that has time")
-    await host.keeper.revoke(serials)
+    await until(lambda: not host.registry_supervisor.changing.locked(), "a keeper that has time")
+    await host.registry_supervisor.revoke(serials)
 
 
 def test_the_certificate_of_a_removed_host_opens_no_member(tmp_path: Path) -> None:
@@ -150,7 +150,7 @@ def test_the_only_keeper_of_two_hosts_hands_the_registry_over_when_it_leaves(tmp
         await h1.put("ve/web", b"1")
         h2.join(h1)
         assert not h2.keeps
-        await h1.keeper.leave()
+        await h1.registry_supervisor.leave()
         await until(lambda: not h1.authority_key.exists(), "h1 without the authority's key")
         await h1.stop_agent()
         etcd.end(h1.config)
@@ -277,10 +277,10 @@ def test_one_host_goes_on_when_most_that_kept_the_registry_are_gone(tmp_path: Pa
         await h1.begin()
         for other in (h2, h3):
             other.join(h1)
-        await until(lambda: len(h1.keeper.endpoints) == 3, "three members")
+        await until(lambda: len(h1.registry_supervisor.endpoints) == 3, "three members")
         await h1.put("ve/web", b"1")
         names = {host.config.agent.listen: host.config.agent.node for host in (h1, h2, h3)}
-        one_endpoint = replace(h1.config.registry, managed=False, etcd=(h1.keeper.endpoints[0],))
+        one_endpoint = replace(h1.config.registry, managed=False, etcd=(h1.registry_supervisor.endpoints[0],))
         external = replace(h1.config, registry=one_endpoint)
         for config in (h1.config, external):
             assert sorted(await asyncio.to_thread(voters_answering, config, names, 30.0)) == [
@@ -305,7 +305,10 @@ def test_one_host_goes_on_when_most_that_kept_the_registry_are_gone(tmp_path: Pa
         await asyncio.to_thread(etcd.recover, h1.config)
         h1.start_agent()
         assert (await h1.put("ve/web", b"2", 1)).ok
-        await until(lambda: h4.keeper.endpoints == h1.keeper.endpoints, "h4 knows who keeps the registry")
+        await until(
+            lambda: h4.registry_supervisor.endpoints == h1.registry_supervisor.endpoints,
+            "h4 knows who keeps the registry",
+        )
         assert await h4.get("ve/web") == b"2"
 
         h2.start_agent()
@@ -353,7 +356,7 @@ def test_the_dead_member_of_a_host_with_a_new_address_is_reported_and_replaced(t
         await h1.put("ve/web", b"1")
         h2.join(h1)
         h3.join(h1)
-        await until(lambda: len(h1.keeper.endpoints) == 3, "three members")
+        await until(lambda: len(h1.registry_supervisor.endpoints) == 3, "three members")
         await h3.cut_power()
         assert "h3 is a registry voter and does not answer" in await degraded()
 
@@ -362,7 +365,7 @@ def test_the_dead_member_of_a_host_with_a_new_address_is_reported_and_replaced(t
         issue_certificate(tmp_path / "authority", "h3", [new := address(3)])
         h3.config = replace(h3.config, agent=replace(h3.config.agent, listen=new))
         h3.start_agent()
-        await until(lambda: client_url(new) in h1.keeper.endpoints, "a voter at the new address")
+        await until(lambda: client_url(new) in h1.registry_supervisor.endpoints, "a voter at the new address")
         assert await degraded() == ""
         await h1.cut_power()
         assert await h3.get("ve/web") == b"1"

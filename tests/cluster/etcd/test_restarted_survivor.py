@@ -25,7 +25,9 @@ def test_the_survivor_recovers_all_its_records(tmp_path, count):
             host.join(first)
         survivor, chance = others[-1], Random(count)
         await until(lambda: all(host.keeps for host in others), "all members")
-        await until(lambda: len(first.keeper.endpoints) == (3 if count == 3 else 1), "all voters")
+        await until(
+            lambda: len(first.registry_supervisor.endpoints) == (3 if count == 3 else 1), "all voters"
+        )
         values = {f"ve/{n}": chance.randbytes(chance.choice((0, 9, 300, 20_000))) for n in range(60)}
         for key, value in (values | {"ve/gone": b"old", "ve/last": b"old"}).items():
             await first.put(key, value)

@@ -47,7 +47,9 @@ def tell(folder, story, *, configured=True):
             await h1.put("ve/web", b"1")
             w.join(h1)
             h2.join(h1)
-            await until(lambda: all(len(it.keeper.endpoints) == 3 for it in (h1, h2, w)), "three voters")
+            await until(
+                lambda: all(len(it.registry_supervisor.endpoints) == 3 for it in (h1, h2, w)), "three voters"
+            )
             await story(h1, h2, w, stack)
 
     asyncio.run(main())
@@ -78,7 +80,7 @@ def test_any_one_may_be_lost_and_the_witness_does_not_stay_leader(tmp_path):
             lost.start_agent()
             await until(lambda back=lost: (now := status(back)) and now.leader, "its return")
 
-        await h1.keeper.leave()
+        await h1.registry_supervisor.leave()
         await until(lambda: not w.keeps, "no vote for the witness of one host")
         assert await h2.get("ve/web") == b"4"
         assert h2.authority_key.exists()
@@ -92,15 +94,15 @@ def test_the_hosts_with_the_ca_key_withhold_it_whatever_the_witness_is_configure
         start_renewer(h1, stack)
         await w.roster.report(w.name, named(w.files.certificate().public_key(), w.config.agent.listen))
         used = h1.files.authorities().used
-        assert await Exchange(h2, h2.files, h2.keeper.keepers).fetch(used, ["h1"])
+        assert await Exchange(h2, h2.files, h2.registry_supervisor.keepers).fetch(used, ["h1"])
         with pytest.raises(Unreachable, match="is a witness, which gets no CA key"):
-            await Exchange(w, w.files, w.keeper.keepers).fetch(used, ["h1"])
+            await Exchange(w, w.files, w.registry_supervisor.keepers).fetch(used, ["h1"])
 
     tell(tmp_path, story, configured=False)
 
 
 def start_renewer(host, stack):
-    part = renewer.Renewer(host, host.keeper, lambda *_: None, lambda: True, lambda *_: None)
+    part = renewer.Renewer(host, host.registry_supervisor, lambda *_: None, lambda: True, lambda *_: None)
     stack.push_async_callback(part.close)
     ControllerSupervisor(host, lambda *_: None).start(part)
     return part
@@ -144,7 +146,7 @@ def test_recovery_needs_a_retired_witness_and_an_old_quorum_yields_when_it_meets
         h1.kill_etcd()
         h2.start_agent()
         w.start_agent()
-        await until(lambda: h2.keeper._here and w.keeper._here, "the old quorum")
+        await until(lambda: h2.registry_supervisor._here and w.registry_supervisor._here, "the old quorum")
         assert (await h2.put("ve/later", b"2")).ok
         h1.start_agent()
         new = etcd.known(h1.config).id

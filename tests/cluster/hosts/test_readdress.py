@@ -17,6 +17,7 @@ from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.agent import readdress
 from lucos.cluster import pki
 from lucos.cluster.etcd import member
+from lucos.cluster.join.revocation import Exclusion
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.control.config import AgentConfig, Identity, dump_config, load_config
@@ -59,7 +60,9 @@ def tell(folder, story, count):
             await first.begin()
             for host in others:
                 host.join(first)
-            await until(lambda: all(len(host.keeper.endpoints) == count for host in hosts), "all voters")
+            await until(
+                lambda: all(len(host.registry_supervisor.endpoints) == count for host in hosts), "all voters"
+            )
             await story(cluster, *hosts)
         finally:
             await cluster.close()
@@ -111,10 +114,8 @@ def test_a_voter_certifies_only_a_members_own_key_at_a_free_address(tmp_path):
         def certify(caller, at):
             return calls._certify(h1, caller, calls.Certify(files.secrets().certificate, (at,)))
 
-        h1.exclusion, files = (
-            SimpleNamespace(objection=lambda _: ""),
-            KeyFiles(cluster.add("h2").config.security),
-        )
+        h1.services.add(SimpleNamespace(objection=lambda _: ""), Exclusion)
+        files = KeyFiles(cluster.add("h2").config.security)
         old = files.certificate()
         with pytest.raises(Refused):
             await certify("h2", "192.0.2.7")

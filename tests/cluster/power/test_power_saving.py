@@ -160,7 +160,7 @@ async def test_a_lost_voter_wakes_a_successor(power):
 async def test_a_waiting_job_wakes_hosts(power):
     await power.save(1)
     job = Vjob("job", ve_of("job", 3, 3000).vms)
-    await power.agents["h1"].ask(SCHEDULER, lambda call_id: SubmitVjob(call_id, job), 5)
+    await power.agents["h1"].runtime.ask(SCHEDULER, lambda call_id: SubmitVjob(call_id, job), 5)
     await power.wait(lambda: len(power.cluster.fleet.running()) == 3)
     await asyncio.sleep(6 * IDLE_S)
     assert "it runs the job job" in (await power.whys()).values()

@@ -74,7 +74,7 @@ async def test_a_site_rotates_its_ca_twice_without_contact(tmp_path, monkeypatch
         await admission.join(host, sites, partial(admission.admit, paris, paris.sites))
         before = files.secrets()
         keys = renewer.Renewer(
-            host, host.keeper, lambda *_: None, lambda: True, lambda *e: events.append(e[0])
+            host, host.registry_supervisor, lambda *_: None, lambda: True, lambda *e: events.append(e[0])
         )
         stack.push_async_callback(keys.close)
         ControllerSupervisor(host, print).start(keys)
@@ -109,7 +109,7 @@ async def cost_of_three_periods(folder, count):
     """One real peer answers for all other cells. Each answer has a new summary, which is the worst case."""
     async with cells(folder, "paris", "lyon") as net:
         paris, cost = net["paris"], Counter()
-        lyon, connect, ask = paris.sites.cells["lyon"], paris.sites.link.connect, paris.ask
+        lyon, connect, ask = paris.sites.cells["lyon"], paris.sites.link.connect, paris.runtime.ask
         numbers = {f"s{n}": n for n in sorted({*range(1, count)} - {lyon.number})[: count - 2]}
         for name, number in numbers.items():
             entry = sign(replace(lyon, name=name, number=number), pki.create_key()[0])
@@ -128,7 +128,7 @@ async def cost_of_three_periods(folder, count):
             cost.update(requests=1, bytes=len(msgspec.msgpack.encode((question(0), reply))))
             return reply
 
-        paris.sites.link.connect, paris.ask = counted_connect, counted_ask
+        paris.sites.link.connect, paris.runtime.ask = counted_connect, counted_ask
         for _ in range(3):
             await net.exchange("paris")
         return cost

@@ -44,12 +44,12 @@ async def test_a_host_without_its_registry_does_not_hide_its_site(tmp_path, monk
             assert await paris.call("lyon", "who", "", str) == "first"
             cell = paris.cells["lyon"]
             paris.cells["lyon"] = replace(cell, addresses=(*cell.addresses, f"{second}:7416"))
-            lyon.ask = no_quorum
+            lyon.runtime.ask = no_quorum
             with pytest.raises(Unreachable):
                 await lyon.site_controllers["site-directory"].step()
             assert await paris.call("lyon", "who", "", str) == "second"
         finally:
-            del lyon.ask
+            del lyon.runtime.ask
             await other.close()
 
 

@@ -10,6 +10,7 @@ from lucos.api import requests
 from lucos.cluster import pki
 from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.errors import Refused
 from lucos.control.config import EnergyConfig, Security
 from lucos.control.maintenance import FOR_REBOOT, UPGRADE_LEADER
@@ -36,7 +37,7 @@ class Cluster(PowerCluster):
     def _start(self, agent):
         agent.use_key_files(self.security[agent.node], lambda *_: None)
         meter = EnergyMeter(agent, agent.node, EnergyConfig((110, 200)))
-        agent.controllers.start(UpkeepWaker(agent), agent.renewer, meter)
+        agent.controllers.start(UpkeepWaker(agent), agent.services[Renewer], meter)
 
     def keys(self, name):
         return KeyFiles(self.security[name])
@@ -81,7 +82,7 @@ def test_an_upgrade_wakes_hosts_and_keeps_them_on_but_a_reboot_does_not(cluster)
 def test_a_rotation_wakes_a_host_which_then_follows_the_administrators_last_word(cluster, wanted_on):
     async def story(agent):
         old = cluster.keys("h3").keyring()
-        await agent.renewer.ask(authority=False)
+        await agent.services[Renewer].ask(authority=False)
         await cluster.until("h3", "on")
         assert (await cluster.row("h3")).draining
         if wanted_on:

@@ -36,7 +36,9 @@ class Host(installer.Installer):
         agent = net[site]
         (folder := agent.socket.parent / node).mkdir()
         config = replace(agent.config, agent=replace(agent.config.agent, state_dir=str(folder)))
-        runtime = SimpleNamespace(ask=agent.ask, deliver=lambda reply, message, _: reply.set_result(message))
+        runtime = SimpleNamespace(
+            ask=agent.runtime.ask, deliver=lambda reply, message, _: reply.set_result(message)
+        )
         super().__init__(SimpleNamespace(node=node, config=config, runtime=runtime))
         self.net, self.id = net, f"{site}/{node}"
         self.release = HostRelease(node, version="1", installed="1", installs=True)
@@ -78,7 +80,7 @@ async def three_sites(folder, monkeypatch):
 
     async with cells(folder, "paris", "lyon", "nice", hosts=2) as net:
         for site, agent in net.items():
-            agent.ask = partial(ask, site, agent.ask)
+            agent.runtime.ask = partial(ask, site, agent.runtime.ask)
         net.hosts = {(site, node): Host(net, site, node) for site in net for node in ("h1", "h2")}
         net.done, net.wan_bytes, net.after_order = [], 0, lambda: None
         monkeypatch.setattr(installer, "is_packaged", lambda: True)

@@ -205,8 +205,8 @@ def test_an_agent_takes_the_hand_over_back_if_the_registry_needs_its_host(start:
         agent=replace(agent.config.agent, state_dir=str(h1.folder)),
         images=replace(agent.config.images, stores=h1.settings.stores),
     )
-    agent.disk_service = DiskService(agent.config)  # type: ignore[assignment]
-    agent.keeper.leave = AsyncMock(side_effect=[Refused("no quorum"), None])
+    agent.services.add(DiskService(agent.config))
+    agent.registry_supervisor.leave = AsyncMock(side_effect=[Refused("no quorum"), None])
 
     async def depart_twice() -> None:
         with pytest.raises(Refused, match="no quorum"):

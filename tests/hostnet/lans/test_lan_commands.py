@@ -32,10 +32,10 @@ def luc(tmp_path):
         return await simulated(to, question, timeout_s)
 
     with owned_luc(tmp_path) as made:
-        simulated, made.agent.ask = made.agent.ask, ask
+        simulated, made.agent.runtime.ask = made.agent.runtime.ask, ask
         made.steps, made.cut_off = [], ""
         for agent in made.agents.values():
-            agent.deliver(HOST, LansChanged(("all",)), "test")
+            agent.runtime.deliver(HOST, LansChanged(("all",)), "test")
         yield made
 
 

@@ -33,7 +33,8 @@ from lucos.overlay.ring import Ring
 from lucos.resources.host.symptoms import PROBE_S, Probed, Space
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedCluster
-from lucos.simulator.agent import EPOCH_S, SimulatedAgent
+from lucos.simulator.agent import SimulatedAgent
+from lucos.simulator.runtime import EPOCH_S
 
 GIB = 1 << 30
 URL = "http://127.0.0.1/T0KEN"
@@ -72,7 +73,7 @@ class Luc(SimulatedCluster):
             luc.put(NAMES.key(name), {})
         luc.settle(120.0)
         luc.agents, luc.first = {}, SimulatedAgent(luc, "h1")
-        luc.runner = cls.loops.enter_context(luc.first.runner())
+        luc.runner = cls.loops.enter_context(luc.first.runtime.runner())
         luc.wait(PROBE_S)
         if receiver:
             luc.add("ops")
@@ -85,11 +86,11 @@ class Luc(SimulatedCluster):
 
     async def _run_alerters(self, seconds):
         for name, node in self.simulation.nodes.items():
-            if name in self.agents and not self.agents[name]._is_alive():
+            if name in self.agents and not self.agents[name].runtime.alive:
                 self.agents.pop(name).controllers.close()
             if node.up and name not in self.agents:
                 agent = self.agents[name] = SimulatedAgent(self, name)
-                agent.share_loop(self.first)
+                agent.runtime.share_loop(self.first.runtime)
                 agent.events.record = self.simulation.record
                 agent.alerter = Alerter(agent)
                 agent.controllers.start(agent.alerter)
@@ -135,7 +136,7 @@ def test_a_damaged_saved_state_is_replaced_from_the_registry():
     luc.agents.pop("h2").controllers.close()
     luc.simulation.nodes["h2"].durable[ALERTER] = b"{"
     agent = SimulatedAgent(luc, "h2")
-    agent.share_loop(luc.first)
+    agent.runtime.share_loop(luc.first.runtime)
     luc.runner.run(Alerter(agent)._read_receivers())
     assert b'"ops"' in luc.simulation.nodes["h2"].durable[ALERTER]
 

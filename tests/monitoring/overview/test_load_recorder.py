@@ -19,7 +19,7 @@ def test_a_hosts_load_history_needs_no_web_ui_and_survives_restarts(tmp_path):
     async def run_agent(until_s, *, enabled):
         agent.controllers.start(recorder := Recorder(agent, tmp_path / "loads", lambda: enabled))
         await asyncio.sleep(120)
-        loads = await agent.ask(LOADS, partial(AskLoads, vm=OF_HOST, span="hour", until_s=until_s), 5)
+        loads = await agent.runtime.ask(LOADS, partial(AskLoads, vm=OF_HOST, span="hour", until_s=until_s), 5)
         await recorder.close()
         return loads.steps
 

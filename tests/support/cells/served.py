@@ -5,7 +5,6 @@ import re
 import threading
 from contextlib import AsyncExitStack, contextmanager
 
-from lucos.agent.web.service import WebService
 from lucos.api import Client
 from lucos.api.web import WebSettings
 from lucos.control.web_settings import SETTINGS
@@ -28,8 +27,8 @@ class ServedCells:
         """Returns the URL of paris."""
         agent, port = self.net["paris"], free_port()
         self.run(SETTINGS.put(agent, "", WebSettings(port)))
-        self._stack.push_async_callback((web := WebService(agent)).close)
-        self.run(web.step())
+        self._stack.push_async_callback(agent.web.close)
+        self.run(agent.web.step())
         return f"https://{agent.config.agent.listen}:{port}"
 
     @contextmanager

@@ -10,25 +10,33 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lucos.actors import Message
+from lucos.actors import Message, address, node_of
 from lucos.agent import catalog
 from lucos.api import requests
 from lucos.backups.control.messages import BACKUPS
-from lucos.backups.control.runner import BackupRunner
 from lucos.control.context import Caller, Context, drop_event
 from lucos.control.event_log import EVENTS, EventsPushed
 from lucos.control.journal import JOURNAL, Run
+from lucos.control.queries.description import AskDrives
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedCluster
-from lucos.simulator.served.agent import empty_answer
+from lucos.simulator.runtime import SimulatedRuntime
+from lucos.simulator.served.agent import add_host_ports
 from lucos.simulator.sleep.power import LiveAgent
 
 
-class Agent(LiveAgent):
+class _Runtime(SimulatedRuntime):
     async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
-        return empty_answer(question(0)) or await super().ask(to, question, timeout_s)
+        # The recorded seeds depend on the time that this call takes without an answer.
+        if isinstance(question(0), AskDrives):
+            to = address(node_of(to), "nobody")
+        return await super().ask(to, question, timeout_s)
+
+
+class Agent(LiveAgent):
+    runtime_class = _Runtime
 
     async def submit(self, request: requests.Request[Any], on_id: Callable[[str], None]) -> Any:
         """As a client of the socket does. Cancelling this is that client's Ctrl-C."""
@@ -56,7 +64,7 @@ class Agents(dict[str, Agent]):
     def __init__(self, cluster: SimulatedCluster, folder: Path, on_event: Callable[[Event], None]) -> None:
         self._cluster, self._folder, self._on_event = cluster, folder, on_event
         self._owner = SimulatedAgent(cluster, cluster.names[0])
-        self._runner = self._owner.runner()
+        self._runner = self._owner.runtime.runner()
         self._loop = self._runner.get_loop()
         self._closing: list[asyncio.Task[None]] = []
         self.run = self._loop.run_until_complete
@@ -72,7 +80,7 @@ class Agents(dict[str, Agent]):
 
     def _changed(self, host: str) -> None:
         self._loop.call_soon(self._restart, host)
-        self._owner.interrupt()
+        self._owner.runtime.interrupt()
 
     def _restart(self, host: str) -> None:
         node = self._cluster.simulation.nodes[host]
@@ -84,15 +92,15 @@ class Agents(dict[str, Agent]):
         if not node.up:
             return
         agent = self[host] = Agent(self._cluster, host)
-        agent.share_loop(self._owner)
+        agent.runtime.share_loop(self._owner.runtime)
         identity = replace(agent.config.agent, state_dir=str(self._folder / host))
         security = replace(agent.config.security, ca=str(self._folder / "ca.pem"))
         agent.config = replace(agent.config, agent=identity, security=security)
         agent.events.record = self._on_event
-        backups = BackupRunner(agent)
-        agent.register_port(JOURNAL, agent.journal.receive)
-        agent.register_port(BACKUPS, backups.receive)
-        agent.controllers.start(backups)
+        add_host_ports(agent)
+        agent.runtime.register_port(JOURNAL, agent.journal.receive)
+        agent.runtime.register_port(BACKUPS, agent.backups.receive)
+        agent.controllers.start(agent.backups)
 
     def close(self) -> None:
         for node in self._cluster.simulation.nodes.values():

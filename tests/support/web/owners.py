@@ -25,7 +25,7 @@ from lucos.model import Event
 from lucos.model.vefile import VeFile
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import SimulatedCluster
-from lucos.simulator.agent import SimulatedAgent, _Selector
+from lucos.simulator.agent import SimulatedAgent
 from lucos.storage.image_operations import ImageOperations
 from lucos.storage.jobfiles import JobFiles
 
@@ -53,9 +53,7 @@ class OwnedLuc:
             me = replace(agent.config.agent, state_dir=str(folder), socket=str(folder / "agent.sock"))
             agent.config = replace(agent.config, agent=me)
         (folder / "ca.pem").touch()
-        self.agent.more_services[JobFiles] = JobFiles(
-            partial(open_images, self.agent.config), folder / "ca.pem"
-        )
+        self.agent.services.add(JobFiles(partial(open_images, self.agent.config), folder / "ca.pem"))
         self.told: list[Event] = []
         self.root, self.anna, self.bob = (partial(self.do, who) for who in ("root", "anna", "bob"))
         add_image(self.agent.config, "mini", tags=["shared"])
@@ -84,7 +82,7 @@ class OwnedLuc:
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         """In one loop for both agents."""
-        self.agent._selector = self.agents["h2"]._selector = _Selector(self.luc.simulation)
+        self.agents["h2"].runtime.share_loop(self.agent.runtime)
         return self.agent.run(work)
 
     def do(self, who: str, request: requests.Request[Any]) -> Any:

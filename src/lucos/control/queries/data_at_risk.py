@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from lucos.actors import Message, address
-from lucos.actors.real import RealRuntime
 from lucos.common.errors import LucError
+from lucos.control.agent import Runtime
 from lucos.control.queries.description import AGENT
 from lucos.environments.durability import volumes_of
-from lucos.hypervisors.adapters import Hypervisor
+from lucos.hypervisors.adapters import Guests
 from lucos.model import VmSpec
 from lucos.model.vm.redundancy import UNCOUNTED, Degradation, StoreCopies
 from lucos.resources.messages import Snapshot
@@ -95,7 +95,7 @@ class Risk(Message, frozen=True):
         return f"{self.size_bytes / 2**20:.1f} MiB{since}"
 
 
-async def risk_of(hypervisor: Hypervisor, question: AskRisk) -> Risk:
+async def risk_of(hypervisor: Guests, question: AskRisk) -> Risk:
     with suppress(LucError):  # the VM has just left
         size_bytes, since_s, replicas = await hypervisor.unsaved(question.vm, question.disk)
         return Risk(question.call_id, size_bytes, since_s, known=True, replicas=replicas)
@@ -103,7 +103,7 @@ async def risk_of(hypervisor: Hypervisor, question: AskRisk) -> Risk:
 
 
 async def risk_facts(
-    runtime: RealRuntime, vm: str, node: str, disk: str = "", *, at_risk: bool = False
+    runtime: Runtime, vm: str, node: str, disk: str = "", *, at_risk: bool = False
 ) -> dict[str, str]:
     """The facts about unsaved data for `luc info`; empty if the host does not report them."""
     with suppress(LucError):  # an older release

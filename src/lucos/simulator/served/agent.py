@@ -4,83 +4,95 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import defaultdict, deque
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
-import lucos
 from lucos.access.messages import WEB, AskAudit, AskWeb, WebTold
-from lucos.actors import Message
-from lucos.agent.web.service import WebService
-from lucos.cluster import pki
+from lucos.actors import Message, address
+from lucos.agent.core import Agent
+from lucos.agent.status import StatusPort
 from lucos.common.errors import Unreachable
-from lucos.control.config import EnergyConfig, Security
-from lucos.control.event_log import EVENTS, Events, EventsPushed, QueryEvents
-from lucos.control.queries.data_at_risk import AskRisk, Risk
-from lucos.control.queries.description import Describe, Description
-from lucos.hosts.devices import AskDevices, DevicesFound
-from lucos.hosts.lans.records import AskLans, EndLanTrial, HostLans, LanTried, TryLan
-from lucos.hosts.pools import AskPools, HostPools
+from lucos.control.config import EnergyConfig
+from lucos.control.event_log import EVENTS, EventLog, EventsPushed
+from lucos.control.queries.description import AGENT
+from lucos.hosts.devices import DEVICES, DeviceMonitor
+from lucos.hosts.lans.records import LAN_SYNC, AskLans, EndLanTrial, HostLans, LanTried, TryLan
+from lucos.hosts.pools import POOLS, AskPools, HostPools
 from lucos.model import Event
-from lucos.model.events import PROGRESS_KINDS
 from lucos.monitoring.energy.meter import EnergyMeter
-from lucos.monitoring.migration_progress import AskProgress, Progress
 from lucos.monitoring.overview.answers import HISTORIES_MAX
 from lucos.monitoring.overview.history import History
-from lucos.monitoring.overview.messages import AskLoads, Loads
+from lucos.monitoring.overview.messages import LOADS, AskLoads, Loads
 from lucos.monitoring.overview.recorder import SAMPLE_S, sample_of
 from lucos.overlay import MEMBERSHIP, Member, Membership
-from lucos.simulator.agent import SimulatedAgent
+from lucos.simulator.agent import SimulatedAgent, config_of, create_keys, with_files
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.oracle import OracleMembership
+from lucos.simulator.runtime import SimulatedRuntime
 
 LOOPBACK = "127.0.0.1"
 EVENTS_KEPT = 500_000
 """Maximum number of events kept, for all hosts together."""
-_ASKER = "asker"
+
+
+class _ServedRuntime(SimulatedRuntime):
+    async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
+        node = to.rpartition("/")[0] or self.node
+        if self._direct_port(to) and not self.simulation.nodes[node].up:
+            raise Unreachable(f"{node} does not answer")
+        return await super().ask(to, question, timeout_s)
 
 
 class ServedAgent(SimulatedAgent):
     """A simulated agent that serves the web UI. All its files are in `folder`."""
 
+    runtime_class = _ServedRuntime
+
     def __init__(self, cluster: SimulatedCluster, folder: Path) -> None:
-        super().__init__(cluster, cluster.names[0])
-        authority = pki.create_authority(folder)[0]
-        certificate, key = pki.issue_certificate(folder, "simulation", [LOOPBACK])
-        me = replace(self.config.agent, listen=LOOPBACK, state_dir=str(folder), socket=str(folder / "agent"))
-        security = Security(str(authority), str(certificate), str(key), str(folder / "keyring"))
-        self.config = replace(self.config, agent=me, security=security)
+        node, security = cluster.names[0], create_keys(folder, "simulation", LOOPBACK)
+        config = with_files(config_of(cluster, node), folder, security, listen=LOOPBACK)
+        super().__init__(cluster, node, config=config)
         self.whole = len(self.members()) == len(cluster.names)
-        self.web = WebService(self)  # type: ignore[arg-type]
-        self.events.record = self._record  # type: ignore[method-assign]
-        kept = min(2000, EVENTS_KEPT // len(cluster.names))
-        self._logs = defaultdict[str, deque[Event]](lambda: deque(maxlen=kept))
+        kept, send = (
+            min(2000, EVENTS_KEPT // len(cluster.names)),
+            partial(self.runtime.deliver, sender=EVENTS),
+        )
+        self._logs = {name: EventLog(name, None, send, time.monotonic, kept) for name in cluster.names}
         self._histories = {name: History() for name in cluster.names[:HISTORIES_MAX]}
+        add_host_ports(self)
+        ports = self.runtime.direct_ports
+        ports[address(node, WEB)] = self.web.receive
+        for name, log in self._logs.items():
+            ports[address(name, EVENTS)] = log.receive
+            ports[address(name, LOADS)] = partial(self._answer_loads, name)
+        self.events.record = self._record  # type: ignore[method-assign]
         cluster.simulation.listeners.append(self._record)
 
     def stay_alive(self) -> None:
         """Attach to another host if the scenario has stopped the current one."""
-        nodes = self.luc.simulation.nodes
-        if not self._is_alive() and (node := next((name for name in nodes if nodes[name].up), "")):
-            self._attach(node)
+        nodes, ports = self.luc.simulation.nodes, self.runtime.direct_ports
+        if not self.runtime.alive and (node := next((name for name in nodes if nodes[name].up), "")):
+            ports[address(node, WEB)] = ports.pop(address(self.node, WEB))
+            self.node = node
+            self.runtime.attach(node)
 
     def members(self) -> list[Member]:
         overlay = self.luc.simulation.nodes[self.node].actor(MEMBERSHIP)
         return list(overlay.members.values()) if isinstance(overlay, Membership | OracleMembership) else []
 
-    def present(self) -> list[str]:
-        return sorted({self.node, *(member.node for member in self.members() if member.present)})
+    present = Agent.present
 
     async def record_loads(self) -> None:
         async def record(node: str, history: History) -> None:
-            if self.luc.simulation.nodes[node].up and (sample := await sample_of(self, node)):  # type: ignore[arg-type]
+            if self.luc.simulation.nodes[node].up and (sample := await sample_of(self, node)):
                 history.add_sample(time.time(), sample)
 
         for host in self.luc.platform.hosts[:HISTORIES_MAX]:
             model = EnergyConfig(host.watts, host.standby_watts)
-            self.controllers.start(EnergyMeter(self, host.name, model))  # type: ignore[arg-type]
+            self.controllers.start(EnergyMeter(self, host.name, model))
         while True:
             await asyncio.gather(
                 asyncio.sleep(SAMPLE_S), *(record(*each) for each in self._histories.items())
@@ -88,70 +100,45 @@ class ServedAgent(SimulatedAgent):
 
     def _record(self, event: Event) -> None:
         event = replace(event, time_s=time.time())
-        if event.kind not in PROGRESS_KINDS:
-            self._logs[event.node].append(event)
+        if log := self._logs.get(event.node):
+            log.record(event)
         self.events.receive(EventsPushed((event,)), EVENTS)
 
-    async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
-        node, call = to.rpartition("/")[0] or self.node, next(self._calls)
-        if to.rpartition("/")[2] == WEB and node == self.node:
-            self._waiting[call] = asyncio.get_running_loop().create_future()
-            self.web.receive(question(call), _ASKER)
-            try:
-                return await self._waiting[call]
-            finally:
-                del self._waiting[call]
-        if (answer := self._stand_in(node, question(call))) is None:
-            return await super().ask(to, question, timeout_s)
-        if not self.luc.simulation.nodes[node].up:
-            raise Unreachable(f"{node} does not answer")
-        return answer
-
-    def deliver(self, to: str, message: Message, sender: str) -> None:
-        if to == _ASKER:
-            self._received(message)
-        else:
-            super().deliver(to, message, sender)
-
-    def _stand_in(self, node: str, asked: Message) -> Message | None:
-        answer: Message | None = None
-        match asked:
-            case QueryEvents():
-                events = [event for event in self._logs[node] if event.time_s >= asked.since_s]
-                answer = Events(asked.call_id, tuple(events[-asked.limit :]))
-            case AskLoads():
-                # In a large cluster, only the most recently viewed hosts record a load history.
-                history = self._histories[node] = self._histories.pop(node, History())
-                if len(self._histories) > HISTORIES_MAX:
-                    del self._histories[next(iter(self._histories))]
-                answer = Loads(asked.call_id, history.read(asked.vm, asked.span, asked.until_s))
-            case _:
-                answer = empty_answer(asked)
-        return answer
+    def _answer_loads(self, node: str, asked: Message, sender: str) -> None:
+        assert isinstance(asked, AskLoads)
+        # In a large cluster, only the most recently viewed hosts record a load history.
+        history = self._histories[node] = self._histories.pop(node, History())
+        if len(self._histories) > HISTORIES_MAX:
+            del self._histories[next(iter(self._histories))]
+        steps = history.read(asked.vm, asked.span, asked.until_s)
+        self.runtime.deliver(sender, Loads(asked.call_id, steps), LOADS)
 
 
-def empty_answer(asked: Message) -> Message | None:
-    """The answer of a port that simulated hosts lack. None for a message to any other port."""
-    answer: Message | None = None
+def add_host_ports(agent: SimulatedAgent) -> None:
+    """Let `agent` answer its own calls to the ports that simulated hosts lack."""
+
+    def stand_in(asked: Message, sender: str) -> None:
+        if answer := _empty_answer(asked):
+            agent.runtime.deliver(sender, answer, AGENT)
+
+    ports = agent.runtime.direct_ports
+    ports[AGENT] = StatusPort(agent, lambda: {"hypervisor": "simulated"}).receive
+    ports[DEVICES] = DeviceMonitor(agent, agent.hypervisor).receive
+    ports[LAN_SYNC] = ports[POOLS] = ports[WEB] = stand_in
+
+
+def _empty_answer(asked: Message) -> Message | None:
+    """The real ports would use this machine's interfaces, drives and files."""
     match asked:
-        case Describe():
-            answer = Description(asked.call_id, {"luc": lucos.__version__, "hypervisor": "simulated"})
         case AskLans():
-            answer = HostLans(asked.call_id)
+            return HostLans(asked.call_id)
         case TryLan() | EndLanTrial():
-            answer = LanTried(asked.call_id, "a simulated host has no interfaces")
-        case AskDevices():
-            answer = DevicesFound(asked.call_id)
+            return LanTried(asked.call_id, "a simulated host has no interfaces")
         case AskPools():
-            answer = HostPools(asked.call_id, error="a simulated host has no drives" * bool(asked.change))
-        case AskRisk():
-            answer = Risk(asked.call_id)
-        case AskProgress():
-            answer = Progress(asked.call_id)
+            return HostPools(asked.call_id, error="a simulated host has no drives" if asked.change else "")
         case AskAudit():
-            answer = WebTold(asked.call_id, b"[]")
+            return WebTold(asked.call_id, b"[]")
         case AskWeb():
-            answer = WebTold(asked.call_id, b"", "is simulated")
+            return WebTold(asked.call_id, b"", "is simulated")
         case _:
-            pass
-    return answer
+            return None

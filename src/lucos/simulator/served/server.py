@@ -126,7 +126,7 @@ async def _serve(run: ClusterRun, folder: Path, speed: float, port: int, tell: C
         host = (await agent.call(requests.WebStatus())).hosts[0]
         if not host.url:
             raise Refused(f"the web UI cannot be served: {host.trouble}")
-        agent.controllers.start(agent.web, UsageMeter(agent, agent.web.serves))  # type: ignore[arg-type]
+        agent.controllers.start(agent.web, UsageMeter(agent, agent.web.serves))
         tell(login_link(host.url, token.secret))
         await agent.record_loads()
 

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from lucos.actors.ports import Record
 from lucos.actors.simulated import SimulatedNode
-from lucos.common.errors import OperationFailed
 from lucos.control.power_states import POWER, HostPower
 from lucos.control.roster import NAMES, Named
-from lucos.model.events import EventKind
 from lucos.overlay import MEMBERSHIP, Member, Membership
 from lucos.power.departure import own_snapshot
 from lucos.simulator.agent import SimulatedAgent
@@ -26,6 +23,8 @@ from lucos.simulator.sleep.bmcs import SimulatedBmcs
 class LiveAgent(SimulatedAgent):
     """An agent that sees hosts come and go."""
 
+    strict = True
+
     def members(self) -> list[Member]:
         if oracle := self.cell.oracle:
             absent = oracle.absent(self.node)
@@ -36,11 +35,6 @@ class LiveAgent(SimulatedAgent):
     def present(self) -> list[str]:
         return sorted(member.node for member in self.members() if member.present)
 
-    def note(self, kind: EventKind, text: str, subject: str = "") -> None:
-        super().note(kind, text, subject)
-        if kind is EventKind.ACTOR_RESTART:
-            self.luc.simulation.failures.append((self.node, subject, OperationFailed(text)))
-
 
 class SimulatedPower(SimulatedBmcs):
     """Gives each host a BMC. `agents` has the running agents, and the `on_start` hooks get each new one."""
@@ -48,8 +42,8 @@ class SimulatedPower(SimulatedBmcs):
     def __init__(self, cluster: SimulatedCluster, boot_s: float = 300.0) -> None:
         super().__init__(cluster, boot_s)
         self.settings = dict.fromkeys(cluster.names, "simulated")
-        self.agents: dict[str, Any] = {}
-        self.on_start: list[Callable[[Any], None]] = []
+        self.agents: dict[str, LiveAgent] = {}
+        self.on_start: list[Callable[[LiveAgent], None]] = []
         self.violations: list[str] = []
         self.on_shutdown.append(lambda host: self.violations.extend(shutdown_violations(self, host)))
 
@@ -67,11 +61,11 @@ class SimulatedPower(SimulatedBmcs):
             ended.controllers.close()
         if node.up:
             agent = self.agents[node.name] = LiveAgent(self.cluster, node.name, self)
-            agent.share_loop(loop_owner)
+            agent.runtime.share_loop(loop_owner.runtime)
             agent.controllers.start(agent.power)
             for hook in self.on_start:
                 hook(agent)
-        loop_owner.interrupt()
+        loop_owner.runtime.interrupt()
 
     async def prove_all(self) -> None:
         """Record that each host has woken before."""

@@ -124,7 +124,7 @@ class _Run:
         leader = self._power.agents[self.agent.node]
         await asyncio.sleep(SETTLE_S)
         for ve in _replicated_ves(self._vms.values()) if replicated else ():
-            answer = await leader.ask(ENVIRONMENTS, partial(RunVe, ve=ve), ACTION_TIMEOUT_S)
+            answer = await leader.runtime.ask(ENVIRONMENTS, partial(RunVe, ve=ve), ACTION_TIMEOUT_S)
             if isinstance(answer, Managed) and answer.error:
                 raise OperationFailed(answer.error)
         for vm in self._vms:

@@ -49,6 +49,7 @@ class Host(SimulatedAgent):
         self.orders, self.ordered, self.done = 0, threading.Event(), asyncio.Event()
         super().__init__(Path(self.socket), SchedulerSettings(), beside=beside)
         self.hosts[self.node] = self
+        self._deliver, self.runtime.deliver = self.runtime.deliver, self.deliver
 
     async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Any:
         message = question(1)
@@ -75,7 +76,7 @@ class Host(SimulatedAgent):
         if isinstance(message, OperationTold):
             self.told = message
         else:
-            super().deliver(to, message, sender)
+            self._deliver(to, message, sender)
 
     def begin(self, request: requests.Request[Any], key: str = "") -> tuple[Client, Future[Any], str]:
         """Send a request, and return when its order waits for the trackers: client, answer and id."""
@@ -96,7 +97,7 @@ class Host(SimulatedAgent):
         self._in_loop(self._api.close())
 
     def start(self) -> None:
-        self.up, self.has_registry, self.journal = True, True, Journal(self)  # type: ignore[arg-type]
+        self.up, self.has_registry, self.journal = True, True, Journal(self)
         self._in_loop(self._api.start())
 
 

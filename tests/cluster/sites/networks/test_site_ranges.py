@@ -60,7 +60,7 @@ async def test_a_subnet_hides_no_other_site_and_a_restored_one_no_local_network(
 
         async def error_with(route):
             await HOST_NETWORKS.update(lyon, "h1", lambda _: HostNetworks(routes=(route,)))
-            return (await lyon.ask(ENVIRONMENTS, partial(CheckNewVe, ve=shop), 30.0)).error
+            return (await lyon.runtime.ask(ENVIRONMENTS, partial(CheckNewVe, ve=shop), 30.0)).error
 
         assert "overlaps 10.65.0.0/16, which h1 has" in await error_with("10.65.0.0/16")
         assert not await error_with("10.0.0.0/8")
@@ -72,5 +72,7 @@ async def test_a_ve_cannot_span_to_a_site_that_has_its_mac_address(tmp_path):
         twin = '[[vm]]\nname = "twin"\nmac = "52:54:00:00:00:01"\n'
         span = Span("1", ("paris", "lyon"), await run(net["paris"], "shop", twin))
         await run(net["lyon"], "blog", twin)
-        answer = await net["lyon"].ask(ENVIRONMENTS, partial(RecordSpan, span=span, dry_run=True), 30.0)
+        answer = await net["lyon"].runtime.ask(
+            ENVIRONMENTS, partial(RecordSpan, span=span, dry_run=True), 30.0
+        )
         assert "blog.twin has 52:54:00:00:00:01" in answer.error

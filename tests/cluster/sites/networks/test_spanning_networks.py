@@ -65,7 +65,7 @@ class Story(Federation):
             spans_changed(self.agents[host])
 
     async def do(self, host, action, then_s=3.0):
-        done = await self.agents[host].ask(
+        done = await self.agents[host].runtime.ask(
             HOST, lambda c: Execute(c, action, "asked", SPAN.spec(action.vm)), 60
         )
         assert done.ok, done.error
@@ -130,7 +130,7 @@ async def test_frames_follow_a_vm_and_only_the_hosts_of_the_network_pay(story):
 @simulated
 async def test_a_hand_over_switches_without_a_round_trip(story):
     await story.do("h3", Boot(C, "h3"))
-    await story.agents["h5"].ask(NETWORKS, partial(Prepare, interface=SPAN.spec(C).interface), 5.0)
+    await story.agents["h5"].runtime.ask(NETWORKS, partial(Prepare, interface=SPAN.spec(C).interface), 5.0)
     await asyncio.sleep(2.0)
     assert story.routes("h2")[4] == story.routes("h5")[4] == "h3"
     story.agents["h3"].runtime.deliver(NETWORKS, Departed(C), "handover")
