@@ -20,7 +20,7 @@ from lucos.actors.simulated.solver import SolverCost
 from lucos.model import Constraint
 from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.problem import Budget, Problem, Status
-from lucos.placement.worker import LENGTH_BYTES, NICENESS, Reply, Request, frame
+from lucos.placement.worker import NICENESS, Reply, Request, frame
 from lucos.simulator import SimulatedCluster
 from support.asking import Client
 
@@ -216,7 +216,7 @@ def test_a_worker_ends_by_itself_when_its_agent_is_gone_or_no_longer_waits() -> 
         assert worker.stdout is not None
         worker.stdin.write(frame(Request(problem(), WORK, 30.0)))
         worker.stdin.flush()
-        length = int.from_bytes(worker.stdout.read(LENGTH_BYTES), "big")
+        length = int.from_bytes(worker.stdout.read(4), "big")
         assert msgspec.msgpack.decode(worker.stdout.read(length), type=Reply).solution is not None
         worker.stdin.write(frame(Request(problem(400), WORK, 1e-6)))
         worker.stdin.close()

@@ -24,11 +24,11 @@ from lucos.api.protocol import HEARTBEAT_S, REQUEST_BYTES_MAX, Envelope, op_at, 
 from lucos.api.requests import Request
 from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
 from lucos.common.jsonlines import Failure, defect, encode_line
+from lucos.common.streams import SocketStream
 from lucos.control.arguments.letter_case import respelled
 from lucos.control.components import AgentComponents
 from lucos.control.context import Caller, Context
 from lucos.control.journal import Run
-from lucos.control.streams import SocketStream
 from lucos.model import Event
 from lucos.sites.spans.routing import site_of_vm
 

@@ -1,11 +1,38 @@
-"""TCP connections to servers that may stall."""
+"""TCP connections to peers that may stall."""
 
 from __future__ import annotations
 
 import socket
+import struct
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+_TCP_INFO = struct.Struct("=2xBB40xI4xII")
+
+
+class TcpInfo(NamedTuple):
+    """Fields of Linux's `struct tcp_info`. Each time is the age of the last such packet."""
+
+    retransmits: int
+    probes: int
+    last_data_sent_ms: int
+    last_data_recv_ms: int
+    last_ack_recv_ms: int
+
+
+def tcp_info(connection: socket.socket) -> TcpInfo:
+    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    return TcpInfo(*_TCP_INFO.unpack(info))
+
+
+def keep_alive(connection: socket.socket, *, idle_s: int, interval_s: int, timeout_s: int = 0) -> None:
+    """Have the kernel probe an idle connection, and end it after `timeout_s` of silence (0: its default)."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_s * 1000)
 
 
 @contextmanager

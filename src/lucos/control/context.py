@@ -11,10 +11,10 @@ from lucos.actors.process import login_name
 from lucos.api.auth.signing import Signer
 from lucos.api.web import role_name
 from lucos.common.errors import Forbidden, InputError
+from lucos.common.streams import ByteStream
 from lucos.control.components import AgentComponents
 from lucos.control.journal import Cancellation
 from lucos.control.queries.trackers import Emit
-from lucos.control.streams import ByteStream
 from lucos.model import Event
 from lucos.model.events import EventKind
 

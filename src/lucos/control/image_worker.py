@@ -20,9 +20,9 @@ import msgspec
 from lucos.api import requests
 from lucos.common.errors import OperationFailed
 from lucos.common.jsonlines import LINE_BYTES_MAX, Failure
+from lucos.common.streams import SocketStream
 from lucos.control.config import AgentConfig
 from lucos.control.context import Context
-from lucos.control.streams import SocketStream
 from lucos.model import Event
 from lucos.model.image_source import ImageSource
 from lucos.model.ready import ready

@@ -3,47 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Protocol, cast
 
 from lucos.common.jsonlines import encode_line
+from lucos.common.streams import ByteStream as ByteStream
+from lucos.common.streams import copy_stream
 
-READ_BYTES = 65536
 OPENED = encode_line({"ok": True, "result": None})
 """The success reply to a client. The guest's raw bytes follow it."""
-
-
-class ByteStream(Protocol):
-    async def read(self) -> bytes: ...
-    async def write(self, data: bytes) -> None: ...
-    async def finish(self) -> None:
-        """Half-close: signal the end of writing."""
-
-    async def close(self) -> None: ...
-
-
-class SocketStream:
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader = reader
-        self._writer = writer
-
-    async def read(self) -> bytes:
-        return await self._reader.read(READ_BYTES)
-
-    async def write(self, data: bytes) -> None:
-        self._writer.write(data)
-        await self._writer.drain()
-
-    def lend(self) -> int:
-        """Stop reading, so that a child process can. Returns the descriptor, which stays this stream's."""
-        cast(asyncio.Transport, self._writer.transport).pause_reading()
-        return int(self._writer.get_extra_info("socket").fileno())
-
-    async def finish(self) -> None:
-        if self._writer.can_write_eof():
-            self._writer.write_eof()
-
-    async def close(self) -> None:
-        self._writer.close()
 
 
 async def pump(client: ByteStream, guest: ByteStream, linger_s: float = 0.0) -> None:
@@ -53,8 +19,7 @@ async def pump(client: ByteStream, guest: ByteStream, linger_s: float = 0.0) -> 
     """
 
     async def send() -> None:
-        while data := await client.read():
-            await guest.write(data)
+        await copy_stream(client.read, guest.write)
         if linger_s:
             await guest.finish()
 

@@ -15,10 +15,11 @@ from urllib.parse import urlsplit
 
 from lucos.cluster import pki
 from lucos.cluster.etcd import member
+from lucos.common.streams import SocketStream
 from lucos.control.config import REGISTRY_PEER_PORT, AgentConfig
+from lucos.control.streams import pump
 
 CONNECT_S = 5.0
-READ_BYTES = 256 * 1024
 
 
 async def _connect(
@@ -56,8 +57,8 @@ async def peer_proxy(
             node = owners[urlsplit("//" + request.decode().split()[1]).hostname or ""]
             writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
             await writer.start_tls(context, ssl_handshake_timeout=CONNECT_S)
-            far_reader, far_writer = await _connect(config, node, voters[node])
-            await asyncio.gather(_copy(reader, far_writer), _copy(far_reader, writer))
+            peer = SocketStream(*await _connect(config, node, voters[node]))
+            await pump(SocketStream(reader, writer), peer)
 
     with closing(await asyncio.start_server(serve, "127.0.0.1", 0)) as server:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -73,10 +74,3 @@ def _server_context(config: AgentConfig, owners: Mapping[str, str]) -> ssl.SSLCo
         file.write(pki.proxy_certificate(authority, key.public_key(), owners) + key_text)
         context.load_cert_chain(file.name)
     return context
-
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with closing(writer), suppress(OSError):
-        while data := await reader.read(READ_BYTES):
-            writer.write(data)
-            await writer.drain()

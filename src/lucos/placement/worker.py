@@ -9,18 +9,16 @@ from __future__ import annotations
 import os
 import select
 import signal
-import sys
-from typing import BinaryIO
 
 import msgspec
 
 from lucos.common.errors import ErrorKind, LucError
+from lucos.common.frames import PIPE_FRAMES
 from lucos.placement.problem import Budget, Problem, Solution
 
 # Lower priority than guests, but not the lowest: busy guests would starve the solver that must relieve their
 # host.
 NICENESS = 10
-LENGTH_BYTES = 4
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -41,8 +39,7 @@ class Reply(msgspec.Struct, frozen=True):
 
 def frame(message: Request | Reply) -> bytes:
     """A message as it goes over the pipe."""
-    body = msgspec.msgpack.encode(message)
-    return len(body).to_bytes(LENGTH_BYTES, "big") + body
+    return PIPE_FRAMES.encode(msgspec.msgpack.encode(message))
 
 
 def answer(request: Request) -> Reply:
@@ -58,7 +55,7 @@ def answer(request: Request) -> Reply:
 def main() -> None:
     """Serve standard input until it ends."""
     os.nice(NICENESS)
-    source, sink = sys.stdin.buffer, os.fdopen(os.dup(1), "wb")
+    source, sink = os.fdopen(0, "rb", closefd=False), os.fdopen(os.dup(1), "wb")
     # Whatever a library prints must not get between the frames.
     os.dup2(2, 1)
     requests = msgspec.msgpack.Decoder(Request)
@@ -66,7 +63,7 @@ def main() -> None:
         # No request is waiting yet, so preload the modules that hard problems need.
         import lucos.placement.solver.improve
         import lucos.placement.solver.solve  # noqa: F401
-    while body := _read(source):
+    for body in PIPE_FRAMES.bodies(source.readinto):
         request = requests.decode(body)
         # The timer kills the process even if the caller is gone, or inside native code.
         signal.setitimer(signal.ITIMER_REAL, request.limit_s)
@@ -74,13 +71,6 @@ def main() -> None:
         signal.setitimer(signal.ITIMER_REAL, 0.0)
         sink.write(frame(reply))
         sink.flush()
-
-
-def _read(source: BinaryIO) -> bytes:
-    """The body of the next frame; empty at the end of input."""
-    length = int.from_bytes(source.read(LENGTH_BYTES), "big")
-    body = source.read(length)
-    return body if len(body) == length else b""
 
 
 if __name__ == "__main__":

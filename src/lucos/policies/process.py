@@ -15,16 +15,9 @@ from contextlib import suppress
 
 import msgspec
 
+from lucos.common.frames import PIPE_FRAMES
 from lucos.common.plain import plain
-from lucos.policies.protocol import (
-    ANSWER_BYTES_MAX,
-    LENGTH_BYTES,
-    Answer,
-    Question,
-    Start,
-    frame,
-    own_line,
-)
+from lucos.policies.protocol import ANSWER_BYTES_MAX, Answer, Question, Start, frame, own_line
 from lucos.policies.settings import GRACE_S, OwnPolicySettings
 from lucos.policies.source import Source
 from lucos.policies.state import State
@@ -75,9 +68,9 @@ class PolicyProcess:
         question, self._unsent = self._unsent + frame(Question(state)), b""
         reply, printed, faults, late = self._exchange(memoryview(question))
         text = plain(printed.decode(errors="replace"))
-        if _whole(reply):
+        if answer := PIPE_FRAMES.peek(reply):
             with suppress(msgspec.MsgspecError, UnicodeDecodeError):
-                return msgspec.msgpack.decode(reply[LENGTH_BYTES:], type=Answer), text
+                return msgspec.msgpack.decode(answer.body, type=Answer), text
         self.kill()
         code = self._process.wait()
         if late or code == -signal.SIGALRM:
@@ -107,7 +100,7 @@ class PolicyProcess:
             pipes.register(process.stdout, selectors.EVENT_READ, (reply, ANSWER_BYTES_MAX))
             pipes.register(process.stderr, selectors.EVENT_READ, (printed, PRINTED_BYTES_MAX))
             pipes.register(self._faults, selectors.EVENT_READ, (faults, PRINTED_BYTES_MAX))
-            while pipes.get_map() and not _whole(reply) and len(reply) < ANSWER_BYTES_MAX:
+            while pipes.get_map() and not PIPE_FRAMES.peek(reply) and len(reply) < ANSWER_BYTES_MAX:
                 if (left_s := until_s - time.monotonic()) <= 0:
                     return reply, printed, faults, True
                 for key, _ in pipes.select(left_s):
@@ -125,10 +118,6 @@ class PolicyProcess:
                     if not more:
                         pipes.unregister(key.fileobj)
         return reply, printed, faults, False
-
-
-def _whole(reply: bytearray) -> bool:
-    return len(reply) >= LENGTH_BYTES + int.from_bytes(reply[:LENGTH_BYTES], "big")
 
 
 def _end(process: subprocess.Popen[bytes], faults: int) -> None:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import msgspec
 
+from lucos.common.frames import PIPE_FRAMES
 from lucos.model.ready import ready
 from lucos.policies.source import Source
 from lucos.policies.state import State
 
-LENGTH_BYTES = 4
 ANSWER_BYTES_MAX = 16 * 2**20
 _INTERNAL_PATHS = ("<", str(Path(__file__).parents[1]) + "/")
 
@@ -45,8 +45,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def frame(message: Start | Question | Answer) -> bytes:
-    body = msgspec.msgpack.encode(message)
-    return len(body).to_bytes(LENGTH_BYTES, "big") + body
+    return PIPE_FRAMES.encode(msgspec.msgpack.encode(message))
 
 
 def own_line(stack: Iterable[tuple[str, int]], source: Source) -> str:

@@ -15,15 +15,16 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType, ModuleType
-from typing import Any, BinaryIO
+from typing import Any
 
 import msgspec
 
 import lucos
 from lucos.common.errors import InputError, LucError
+from lucos.common.frames import PIPE_FRAMES
 from lucos.common.texts import suggestion
 from lucos.policies.confinement import confine, limit
-from lucos.policies.protocol import LENGTH_BYTES, Answer, Question, Start, frame, own_line
+from lucos.policies.protocol import Answer, Question, Start, frame, own_line
 from lucos.policies.source import Source
 from lucos.policies.state import Decision, Host, Job, State, Vm
 
@@ -41,7 +42,7 @@ class _Session:
         self._reserve = bytes(_RESERVE_BYTES)
         self._frame: FrameType | None = None
 
-    def answer(self, question: bytes) -> Answer:
+    def answer(self, question: bytearray) -> Answer:
         source, self._frame = self._start.source, None
         try:
             state = msgspec.msgpack.decode(question, type=Question).state
@@ -126,19 +127,13 @@ def _folders(source: Source) -> list[str]:
     return [folder for folder in folders if folder]
 
 
-def _read(pipe: BinaryIO) -> bytes:
-    """The body of the next frame; empty at the end of input."""
-    length = int.from_bytes(pipe.read(LENGTH_BYTES), "big")
-    body = pipe.read(length)
-    return body if len(body) == length else b""
-
-
 def main() -> None:
-    questions, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    questions = PIPE_FRAMES.bodies(os.fdopen(os.dup(0), "rb").readinto)
+    answers = os.fdopen(os.dup(1), "wb")
     # Keep the policy's stdin and stdout separate from the protocol frames.
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
-    if not (first := _read(questions)):
+    if not (first := next(questions, None)):
         return
     start = msgspec.msgpack.decode(first, type=Start)
     faulthandler.enable(start.faults_fd, all_threads=False)
@@ -152,7 +147,7 @@ def main() -> None:
             confine(_folders(start.source))
         except OSError as error:
             refusal = Answer(error=f"its process cannot be confined: {error}")
-    while question := _read(questions):
+    for question in questions:
         signal.setitimer(signal.ITIMER_REAL, start.timeout_s)
         answer = frame(refusal or session.answer(question))
         signal.setitimer(signal.ITIMER_REAL, 0.0)

@@ -9,11 +9,11 @@ import msgspec
 from lucos.actors.crossing import Crossing, SendVm
 from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import UnknownObject
+from lucos.common.streams import ByteStream
 from lucos.control.agent import AgentContext
 from lucos.control.federation.link import LINK_OFFSET, decode, tolerate_outage
 from lucos.control.federation.service import CALL_S, Sites
 from lucos.control.queries.trackers import member_of
-from lucos.control.streams import ByteStream
 from lucos.disks.migration.tunnel import OUTAGE_S
 from lucos.hypervisors.adapters import Hypervisor
 from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor

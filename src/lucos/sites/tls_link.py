@@ -11,16 +11,16 @@ import logging
 import os
 import socket
 import ssl
-import struct
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 
+from lucos.common.connections import keep_alive, tcp_info
 from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import encode_line
+from lucos.common.streams import ByteStream, SocketStream
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import Cell, Entry, endpoint
 from lucos.control.federation.link import LINK_OFFSET, UNKNOWN_THERE, Handler, decode, unreachable
-from lucos.control.streams import ByteStream, SocketStream
 
 CONNECT_S = 6.0
 NEXT_ADDRESS_S = 0.7
@@ -32,9 +32,7 @@ YIELD_S = 3 * NEXT_ADDRESS_S
 """A host without its registry answers this late, so that the peer chooses another host if it can."""
 SILENT_MAX_S = 60.0
 """A connection through a cut ends after this time. Keepalive only supplies the probes of an idle one."""
-_TCP_INFO = struct.Struct("=2xBB52xI")  # tcpi_retransmits, tcpi_probes, tcpi_last_ack_recv
 _PROBE_S, _PROBES_MAX = 10, 127
-_KEEPALIVE = {socket.TCP_KEEPIDLE: 20, socket.TCP_KEEPINTVL: _PROBE_S, socket.TCP_KEEPCNT: _PROBES_MAX}
 
 log = logging.getLogger("lucos.sites")
 
@@ -166,9 +164,8 @@ class TlsLink:
         if server:
             context.num_tickets = 0
         connection = writer.get_extra_info("socket")
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in _KEEPALIVE.items():
-            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+        keep_alive(connection, idle_s=20, interval_s=_PROBE_S)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES_MAX)
         # A new reader: bytes that the first reader has buffered are not authenticated.
         loop, secure = asyncio.get_running_loop(), asyncio.StreamReader()
         protocol = asyncio.StreamReaderProtocol(secure)
@@ -194,12 +191,10 @@ class _TlsStream(SocketStream):
     def _abort_if_silent(self) -> None:
         """TCP retransmits for 15 minutes. TCP_USER_TIMEOUT would also end the connection of a slow reader."""
         try:
-            connection = self._plain.get_extra_info("socket")
-            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            info = tcp_info(self._plain.get_extra_info("socket"))
         except OSError:  # closed
             return
-        retransmits, probes, silent_ms = _TCP_INFO.unpack(info)
-        if retransmits + probes >= 3 and silent_ms >= self._silent_max_s * 1000:
+        if info.retransmits + info.probes >= 3 and info.last_ack_recv_ms >= self._silent_max_s * 1000:
             self._plain.transport.abort()
         else:
             asyncio.get_running_loop().call_later(SILENT_MAX_S / 12, self._abort_if_silent)

@@ -20,6 +20,7 @@ from uvicorn.server import ServerState
 from lucos.api.protocol import OUTAGE_S
 from lucos.api.tls import server_context
 from lucos.api.web import ServerTask
+from lucos.common.connections import keep_alive
 from lucos.common.errors import InputError, Refused
 from lucos.model.host_port import at_port
 from lucos.web import limits
@@ -110,14 +111,8 @@ class Listener:
 
     async def _handshake(self, connection: socket.socket) -> None:
         try:
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for option, value in (
-                (socket.TCP_NODELAY, 1),
-                (socket.TCP_KEEPIDLE, 30),
-                (socket.TCP_KEEPINTVL, 10),
-                (socket.TCP_USER_TIMEOUT, OUTAGE_S * 1000),
-            ):
-                connection.setsockopt(socket.IPPROTO_TCP, option, value)
+            keep_alive(connection, idle_s=30, interval_s=10, timeout_s=OUTAGE_S)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: _Http(self._config, self._state, {}),
                 connection,

@@ -8,6 +8,7 @@ from contextlib import suppress
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from lucos.api.web import END
+from lucos.common.streams import copy_stream, running
 from lucos.web.agent_link import AgentLink
 from lucos.web.clients import subprotocols_of
 
@@ -26,15 +27,9 @@ async def carry(client: WebSocket, link: AgentLink) -> None:
 
     async def outward() -> None:
         with suppress(WebSocketDisconnect, RuntimeError):  # the client has gone
-            while data := await link.read():
-                await client.send_bytes(data)
+            await copy_stream(link.read, client.send_bytes)
             await client.close()
 
     await client.accept(SUBPROTOCOL if SUBPROTOCOL in subprotocols_of(client) else None)
-    both = [asyncio.create_task(inward()), asyncio.create_task(outward())]
-    try:
+    async with running(inward(), outward()) as both:
         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in both:
-            task.cancel()
-        await asyncio.gather(*both, return_exceptions=True)

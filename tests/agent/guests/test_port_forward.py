@@ -8,7 +8,8 @@ import socket
 import pytest
 
 from lucos.agent.guests.port_forward import SILENCE_S
-from lucos.control.streams import SocketStream, pump
+from lucos.common.streams import SocketStream
+from lucos.control.streams import pump
 
 
 async def _pair() -> tuple[SocketStream, socket.socket]:

@@ -18,8 +18,8 @@ from lucos.actors.crossing import Arrival, ContinueVm, DescribeVm, SendVm
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Checkpoint, Hold
 from lucos.common.errors import LucError, Unreachable
+from lucos.common.streams import SocketStream
 from lucos.control.federation.link import FramedStream
-from lucos.control.streams import SocketStream
 from lucos.hypervisors.conformance import VM, Client
 from lucos.hypervisors.libvirt.crossing import transfer
 from lucos.lab.campaign.observer import Ledger

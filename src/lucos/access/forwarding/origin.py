@@ -15,10 +15,10 @@ from lucos.api.protocol import OUTAGE_S, Envelope, op_at
 from lucos.api.requests import RemoveToken, Request
 from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject
 from lucos.common.jsonlines import encode_line
+from lucos.common.streams import ByteStream, SocketStream, relay
 from lucos.control.context import Context
 from lucos.control.federation.link import tolerate_outage, unreachable
 from lucos.control.federation.service import Sites
-from lucos.control.streams import ByteStream, SocketStream
 from lucos.control.table import TABLE
 
 
@@ -58,7 +58,7 @@ async def forward(
         if envelope.heartbeat or request.carries_bytes:
             tolerate_outage(target, OUTAGE_S)
         try:
-            await protocol.relay(client, target)
+            await relay(client, target)
         except LucError as error:
             if client.last_byte and (request.carries_bytes or client.last_byte != b"\n"):
                 raise ConnectionResetError from None  # an error line would corrupt the client's data

@@ -6,15 +6,11 @@ carries one connection of the agent's socket.
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import suppress
 from typing import Annotated
 
 import msgspec
 
 from lucos.api.auth.signing import Proof
-from lucos.common.errors import Unreachable
-from lucos.control.streams import ByteStream
 
 SERVICE = "api"
 PURPOSE = "forwarded request"
@@ -34,29 +30,3 @@ class Hello(msgspec.Struct, frozen=True):
 def signed_bytes(origin: str, target: str, nonce: bytes, client: str, request_sha256: bytes) -> bytes:
     """Both cells are signed, so a target cannot pass a signature on to a third cell."""
     return msgspec.json.encode((origin, target, nonce, client, request_sha256))
-
-
-async def relay(client: ByteStream, server: ByteStream) -> None:
-    """Copy bytes both ways until the server ends its answer. Raises if either connection is lost."""
-
-    async def send() -> None:
-        while data := await client.read():
-            with suppress(OSError, Unreachable):  # the answer says why the server has stopped reading
-                await server.write(data)
-        with suppress(OSError, Unreachable):
-            await server.finish()
-
-    async def receive() -> None:
-        while data := await server.read():
-            await client.write(data)
-
-    sending, receiving = tasks = asyncio.create_task(send()), asyncio.create_task(receive())
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        if not receiving.done():
-            await sending
-        await receiving
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)

@@ -18,7 +18,8 @@ import msgspec
 from lucos.actors.message import Message
 from lucos.actors.ports import Solve, Solved, Warm
 from lucos.common.errors import ErrorKind
-from lucos.placement.worker import LENGTH_BYTES, Reply, Request, frame
+from lucos.common.frames import PIPE_FRAMES
+from lucos.placement.worker import Reply, Request, frame
 
 IDLE_S = 120.0
 PENDING_MAX = 16
@@ -119,7 +120,7 @@ class SolverProcess:
         assert process.stdout is not None
         process.stdin.write(frame(request))
         await process.stdin.drain()
-        length = int.from_bytes(await process.stdout.readexactly(LENGTH_BYTES), "big")
+        (length,) = PIPE_FRAMES.header.unpack(await process.stdout.readexactly(PIPE_FRAMES.header.size))
         return _REPLY.decode(await process.stdout.readexactly(length))
 
     async def _started(self) -> Process:

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from hashlib import sha256
 from typing import NamedTuple
@@ -18,10 +18,10 @@ from lucos.agent.web.gate import PERMISSIONS, Gate, described
 from lucos.api.protocol import OUTAGE_S, REQUEST_BYTES_MAX
 from lucos.common.errors import Forbidden, Unauthenticated
 from lucos.common.plain import one_line
+from lucos.common.streams import ByteStream, RawStream, relay
 from lucos.control.components import AgentComponents
 from lucos.control.context import Caller
 from lucos.control.federation.link import decode, tolerate_outage
-from lucos.control.streams import READ_BYTES, ByteStream
 
 
 class _Handshake(NamedTuple):
@@ -53,7 +53,7 @@ class SiteGate(Gate):
             self._handshakes[reader] = _Handshake(origin, nonce, hello)
             answering = asyncio.create_task(self._connected(reader, writer))
             answering.add_done_callback(lambda _: self._handshakes.pop(reader))
-            await protocol.relay(stream, _RawStream(outer))
+            await relay(stream, RawStream(outer))
 
     @asynccontextmanager
     async def admitted(
@@ -86,26 +86,3 @@ class SiteGate(Gate):
         return described(
             Caller(name, None, permissions, token, handshake.address, None, origin), records.access
         )
-
-
-class _RawStream:
-    """Unlike an asyncio transport, it can still read the answer after a write has failed."""
-
-    def __init__(self, connection: socket.socket) -> None:
-        connection.setblocking(False)
-        self._socket = connection
-
-    async def read(self) -> bytes:
-        await asyncio.sleep(0)  # a disk transfer must not starve the agent
-        with suppress(ConnectionResetError):
-            return await asyncio.get_running_loop().sock_recv(self._socket, READ_BYTES)
-        return b""
-
-    async def write(self, data: bytes) -> None:
-        await asyncio.get_running_loop().sock_sendall(self._socket, data)
-
-    async def finish(self) -> None:
-        self._socket.shutdown(socket.SHUT_WR)
-
-    async def close(self) -> None:
-        self._socket.close()

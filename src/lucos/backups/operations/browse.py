@@ -10,10 +10,10 @@ from lucos.backups.operations import owners
 from lucos.backups.operations.relay import rows_at
 from lucos.common.errors import InputError, LucError, OperationFailed
 from lucos.common.plain import listed
+from lucos.common.streams import SocketStream
 from lucos.control import backup_targets as registry
 from lucos.control.context import Context, Permission
 from lucos.control.image_worker import worker_slot
-from lucos.control.streams import SocketStream
 from lucos.control.table import operation
 from lucos.environments.backups.retention import choose
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
 from lucos.common.errors import Busy, Forbidden, LucError, Refused, Stale, Unauthenticated, Unreachable
+from lucos.common.frames import FLAGGED, FrameTooLong, Framing
 from lucos.common.jsonlines import Failure
 from lucos.common.plain import plain
+from lucos.common.streams import ByteStream
 from lucos.control.federation.directory import Cell
-from lucos.control.streams import ByteStream
 
 LINK_OFFSET = 6
 """The port of the site link is the agent's transport port plus this offset."""
@@ -25,7 +25,7 @@ T = TypeVar("T")
 Handler = Callable[[str, ByteStream], Awaitable[None]]
 """Gets the name of the verified peer cell."""
 
-_HEADER = struct.Struct("!?I")
+_FRAMES = Framing(FLAGGED, FRAME_BYTES_MAX)  # the flag marks a `Failure`
 _BY_CAUSE = {kind.cause: kind for kind in (Busy, Forbidden, Stale, Unauthenticated)}
 
 
@@ -49,13 +49,13 @@ class FramedStream:
     async def read(self) -> bytes:
         if self._ended:
             return b""
-        await self._fill(_HEADER.size)
-        failed, size_bytes = _HEADER.unpack_from(self._buffer)
-        if size_bytes > FRAME_BYTES_MAX:
+        try:
+            frame = await _FRAMES.receive(self._raw.read, self._buffer)
+        except (OSError, FrameTooLong):
+            frame = None
+        if not frame:
             raise self._lost()
-        await self._fill(end := _HEADER.size + size_bytes)
-        data = bytes(self._buffer[_HEADER.size : end])
-        del self._buffer[:end]
+        data, failed = frame
         if failed:
             raise error_of(decode(data, Failure))
         self._ended = not data
@@ -78,19 +78,9 @@ class FramedStream:
 
     async def _send(self, data: bytes, *, failed: bool = False) -> None:
         try:
-            await self._raw.write(_HEADER.pack(failed, len(data)) + data)
+            await self._raw.write(_FRAMES.encode(data, failed))
         except OSError:
             raise self._lost() from None
-
-    async def _fill(self, size_bytes: int) -> None:
-        while len(self._buffer) < size_bytes:
-            try:
-                data = await self._raw.read()
-            except OSError:
-                data = b""
-            if not data:
-                raise self._lost()
-            self._buffer += data
 
     def _lost(self) -> Unreachable:
         return unreachable(self._peer, "the connection was lost")

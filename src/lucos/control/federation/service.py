@@ -18,6 +18,7 @@ from lucos.actors.ports import Record, RegistryGet
 from lucos.common.errors import Busy, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.jsonlines import defect
 from lucos.common.plain import listed
+from lucos.common.streams import ByteStream
 from lucos.control.agent import AgentContext
 from lucos.control.controller import Controller
 from lucos.control.federation.directory import DIRECTORY, ENTRIES, Cell, Directory, Entry, newest, record_name
@@ -31,7 +32,6 @@ from lucos.control.federation.link import (
     unreachable,
 )
 from lucos.control.federation.summary import CONFIRMED, OUTAGES, SUMMARIES
-from lucos.control.streams import ByteStream
 from lucos.networks.allotments import CELLS_MAX
 from lucos.registry.client import ask
 

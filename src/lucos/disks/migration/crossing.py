@@ -11,6 +11,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
 from math import inf
 from threading import Event, Lock
 from typing import Annotated
@@ -18,8 +19,9 @@ from typing import Annotated
 import msgspec
 
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.frames import FrameTooLong
 from lucos.disks.guest.nvram import places
-from lucos.disks.migration.frames import HEADER, body_bytes, content, frame, malformed
+from lucos.disks.migration.frames import FRAMES, content, frame, malformed
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.transfer import FLUSH_BYTES
 from lucos.disks.nbd.faults import cause_of
@@ -79,9 +81,8 @@ class _Peer:
     def send(self, message: object) -> None:
         self._connection.sendall(frame(msgspec.msgpack.encode(message)))
 
-    def receive(self) -> bytes:
-        header = self._read(HEADER.size)
-        return content(header, self._read(body_bytes(header)))
+    def receive(self) -> bytes | bytearray:
+        return content(*FRAMES.read(partial(self._connection.recv_into, flags=socket.MSG_WAITALL)))
 
     def ask(self, request: _Compare | _Flush) -> list[bytes]:
         self.send(request)
@@ -90,12 +91,6 @@ class _Peer:
     def check(self) -> None:
         """Raise `ConnectionError` if the agent has hung up."""
         self._connection.send(b"")
-
-    def _read(self, size_bytes: int) -> bytes:
-        data = self._connection.recv(size_bytes, socket.MSG_WAITALL)
-        if len(data) < size_bytes:
-            raise ConnectionResetError
-        return data
 
 
 @contextmanager
@@ -106,7 +101,7 @@ def _connected(path: str) -> Iterator[_Peer]:
             yield _Peer(connection)
     except ConnectionError:
         raise Unreachable("the connection to the other site was lost") from None
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, FrameTooLong):
         raise malformed("a message about disks cannot be decoded") from None
     except OSError as error:
         hint = "luc doctor checks the drives"

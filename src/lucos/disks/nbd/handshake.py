@@ -9,6 +9,7 @@ from struct import error as struct_error
 from struct import pack, unpack_from
 from typing import NamedTuple
 
+from lucos.common.frames import read_exactly
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.nbd.core.transmission import loop_for
 from lucos.disks.nbd.protocol import Feature, Info, Option, Reply
@@ -175,13 +176,10 @@ class Handshake:
         self._sock.sendall(wire.OPTION_REPLY.pack(wire.OPTION_REPLY_MAGIC, option, reply, len(data)) + data)
 
     def _receive(self, size_bytes: int) -> bytes:
-        data = bytearray()
-        while len(data) < size_bytes:
-            part = self._sock.recv(size_bytes - len(data))
-            if not part:
-                raise Malformed("disconnected during the handshake")
-            data += part
-        return bytes(data)
+        try:
+            return bytes(read_exactly(self._sock.recv_into, size_bytes))
+        except ConnectionResetError:
+            raise Malformed("disconnected during the handshake") from None
 
 
 def _export_in(option: int, data: bytes) -> str:

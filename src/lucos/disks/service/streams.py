@@ -15,14 +15,14 @@ from contextlib import suppress
 from threading import Event, Lock, Thread
 from typing import Protocol
 
+from lucos.common.connections import keep_alive, tcp_info
+
 DRAIN_TIMEOUT_S = 10.0
 """Idle timeout of the remaining direction after one direction has closed."""
 BUFFER_BYTES = 512 * 1024
 SILENT_S = 20
 """Time without any packet, even an ACK, after which the other host counts as dead."""
 _CHECK_S, _KERNEL_TIMEOUT_S = 0.5, 900
-_LAST_RECEIVED = struct.Struct("52xII")
-"""`tcpi_last_data_recv` and `tcpi_last_ack_recv` of Linux's `tcp_info`, in ms."""
 
 
 class End(Protocol):
@@ -36,16 +36,17 @@ def relay(near: End, far: socket.socket, timeout_s: Callable[[], float]) -> None
 
     `near` must block. Closes `far`.
     """
-    _probe(far, _KERNEL_TIMEOUT_S)
+    keep_alive(far, idle_s=1, interval_s=1, timeout_s=_KERNEL_TIMEOUT_S)
     end = _LockedTlsSocket(far) if isinstance(far, ssl.SSLSocket) else far
     ended = Event()
     there, back = _Way(near, end, ended), _Way(end, near, ended)
     while not ended.wait(_CHECK_S):
-        if _silence_s(far) > timeout_s():
+        info = tcp_info(far)
+        if min(info.last_data_recv_ms, info.last_ack_recv_ms) / 1000 > timeout_s():
             # Discard what is unsent, or it would arrive after the outage.
             far.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             there.hang_up()
-    _probe(far, SILENT_S)
+    keep_alive(far, idle_s=1, interval_s=1, timeout_s=SILENT_S)
     for way in (there, back):
         way.finish()
     far.close()
@@ -126,19 +127,3 @@ class _Way(Thread):
         for end in (self._source, self._sink):
             with suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
-
-
-def _silence_s(sock: socket.socket) -> float:
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
-    return float(min(_LAST_RECEIVED.unpack(info))) / 1000
-
-
-def _probe(sock: socket.socket, timeout_s: int) -> None:
-    """Have the kernel probe an idle connection every second, and end it after `timeout_s` of silence."""
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        (socket.TCP_KEEPIDLE, 1),
-        (socket.TCP_KEEPINTVL, 1),
-        (socket.TCP_USER_TIMEOUT, timeout_s * 1000),
-    ):
-        sock.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -71,7 +71,7 @@ def pack(data: Data, codec: int) -> tuple[int, Data]:
     return (codec, packed) if len(packed) < len(data) else (0, data)
 
 
-def unpack(packed: bytes, codec: int, size_bytes: int) -> bytes:
+def unpack(packed: Data, codec: int, size_bytes: int) -> bytes:
     """Decompress a chunk of at most `size_bytes`. Raises `ValueError` for invalid data."""
     try:
         if codec == CODECS["lz4"]:

@@ -22,13 +22,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from lucos.common.connections import tcp_info
 from lucos.common.errors import InputError
 from lucos.images.stores.base import Data, NoObject, StoreAway, StoreFailed, StoreFull
 from lucos.images.stores.outages import attempt
 
 _HEADER = struct.Struct(">BHQQQ")
-_SILENCES_MS = struct.Struct("=44xI8xI")
-"""`tcpi_last_data_sent` and `tcpi_last_ack_recv` of Linux's `struct tcp_info`."""
 RETRY_FACTOR = 3
 """How much longer the timeouts of a retry are. No other host can step in, and the link may be congested."""
 JOINED_BYTES = 16 * 1024
@@ -290,8 +289,8 @@ class Connection:
 
     def _delivers(self) -> bool:
         """Whether data went out and the peer sent an ACK, both in the second half of the timeout."""
-        info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SILENCES_MS.size)
-        return bool(max(_SILENCES_MS.unpack(info)) / 1000 < (self.sock.gettimeout() or 0.0) / 2)
+        info = tcp_info(self.sock)
+        return max(info.last_data_sent_ms, info.last_ack_recv_ms) / 1000 < (self.sock.gettimeout() or 0.0) / 2
 
     def _send_piece(self, file: int, offset: int, size_bytes: int) -> int:
         while True:

@@ -13,9 +13,9 @@ from lucos.access.orders import managed
 from lucos.api import requests
 from lucos.common.clock import unix_s
 from lucos.common.errors import Busy, LucError, Refused, UnknownObject
+from lucos.common.streams import ByteStream
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
-from lucos.control.streams import ByteStream
 from lucos.control.table import operation
 from lucos.environments.backups.contents import IMAGE, as_new, needed_images
 from lucos.environments.backups.restore import CheckNewVe

@@ -18,10 +18,10 @@ from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, Busy, Forbidden, InputError, UnknownObject, Unreachable
 from lucos.common.plain import amount, one_line
 from lucos.common.retries import Attempts
+from lucos.common.streams import ByteStream
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.image_worker import run_copy_job, worker_slot
-from lucos.control.streams import ByteStream
 from lucos.control.table import operation, run_step
 from lucos.images.stores.outages import outage_attempts
 from lucos.model import Event

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
@@ -16,11 +15,11 @@ import msgspec
 
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.jsonlines import encode_line
+from lucos.common.streams import ByteStream, RawStream, copy_stream, feed, running
 from lucos.control.agent import AgentContext
 from lucos.control.federation.link import MESSAGE_BYTES_MAX, decode
 from lucos.control.federation.service import REQUEST_S, Sites
 from lucos.control.image_worker import CopyProgress, run_copy_job
-from lucos.control.streams import READ_BYTES, ByteStream
 from lucos.disks.mirrors.transfer import Throttle
 from lucos.storage.copies import jobs
 from lucos.storage.copies.protocol import Copy, Slot, Source, malformed
@@ -95,43 +94,32 @@ async def _relay(
     progress: CopyProgress | None,
     throttle: Throttle | None = None,
 ) -> list[Copy]:
-    loop, (near, far) = asyncio.get_running_loop(), socket.socketpair()
-    near.setblocking(False)
+    near, far = socket.socketpair()
+    worker = RawStream(near)
 
     async def inward() -> None:
         try:
-            while data := await stream.read():
-                with suppress(OSError):  # the worker has ended, and the peer's verdict follows
-                    await loop.sock_sendall(near, data)
-                await asyncio.sleep(0)
+            await feed(stream, worker)
         except LucError:
             near.shutdown(socket.SHUT_RDWR)
             raise
-        near.shutdown(socket.SHUT_WR)
 
     async def outward() -> None:
         with suppress(OSError, Unreachable):  # `inward` reports a lost connection
-            while data := await loop.sock_recv(near, READ_BYTES):
-                await stream.write(data)
-                # Also without a limit, a copy must not starve the agent.
-                await asyncio.sleep(throttle.due_s(len(data)) - time.monotonic() if throttle else 0)
+            await copy_stream(worker.read, stream.write, throttle.due_s if throttle else None)
 
-    reading, writing = tasks = asyncio.create_task(inward()), asyncio.create_task(outward())
     with near:
-        try:
-            with far:
-                copies = await run_copy_job(agent.config, job, progress, far.fileno())
-            async with asyncio.timeout(jobs.SILENCE_S):
-                await (reading if isinstance(job, jobs.Send) else writing)
-        except TimeoutError:
-            raise Unreachable("the other site did not confirm the copy", hint="try again") from None
-        except LucError as error:
-            if isinstance(error, Unreachable) and reading.done():
-                reading.result()  # the peer's error says more
-            await asyncio.wait([writing], timeout=FLUSH_S)
-            raise
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        async with running(inward(), outward()) as (reading, writing):
+            try:
+                with far:
+                    copies = await run_copy_job(agent.config, job, progress, far.fileno())
+                async with asyncio.timeout(jobs.SILENCE_S):
+                    await (reading if isinstance(job, jobs.Send) else writing)
+            except TimeoutError:
+                raise Unreachable("the other site did not confirm the copy", hint="try again") from None
+            except LucError as error:
+                if isinstance(error, Unreachable) and reading.done():
+                    reading.result()  # the peer's error says more
+                await asyncio.wait([writing], timeout=FLUSH_S)
+                raise
     return copies

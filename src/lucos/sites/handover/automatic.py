@@ -14,11 +14,11 @@ from lucos.actors import address
 from lucos.common.backoff import Backoff
 from lucos.common.clock import now_s, rng
 from lucos.common.errors import LucError, Unreachable
+from lucos.common.streams import ByteStream
 from lucos.control.components import AgentComponents
 from lucos.control.federation.link import unreachable
 from lucos.control.federation.service import CALL_S, Sites
 from lucos.control.queries.nearness import follower_of
-from lucos.control.streams import ByteStream
 from lucos.environments.near.messages import (
     FindRemoteUsers,
     FindUsers,

@@ -16,10 +16,10 @@ from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError, Refused, UnknownObject, from_wire
 from lucos.common.plain import one_line
+from lucos.common.streams import ByteStream
 from lucos.control.components import AgentComponents
 from lucos.control.federation.link import read_message
 from lucos.control.federation.service import CALL_S, REQUEST_S
-from lucos.control.streams import ByteStream
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.handover import ApplyMove, BootArrival
 from lucos.environments.name_lookup import ve_of

@@ -9,7 +9,6 @@
 from __future__ import annotations
 
 import socket
-import struct
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from itertools import groupby, islice
@@ -20,6 +19,7 @@ from msgspec import Meta
 
 from lucos.api.requests.images import DISK_BYTES_MAX
 from lucos.common.errors import LucError, Refused, Unreachable, from_wire
+from lucos.common.frames import FLAGGED, Framing
 from lucos.common.jsonlines import Failure
 from lucos.common.plain import plain
 from lucos.images.blobs import Snapshot
@@ -42,7 +42,7 @@ Count = Annotated[int, Meta(ge=0)]
 Blob = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
-_HEADER = struct.Struct("!?I")
+_FRAMES = Framing(FLAGGED, CHUNK_BYTES_MAX + 1024)  # the flag marks a `Failure`
 ready(Failure)
 
 
@@ -109,35 +109,22 @@ class Channel:
     def write(self, message: object) -> None:
         data = msgspec.msgpack.encode(message)
         try:
-            self._socket.sendall(_HEADER.pack(isinstance(message, Failure), len(data)) + data)
+            self._socket.sendall(_FRAMES.encode(data, isinstance(message, Failure)))
         except OSError:
             raise _lost() from None
 
     def read(self, kind: type[T]) -> T:
-        failed, size_bytes = _HEADER.unpack(self._exactly(_HEADER.size))
-        if size_bytes > CHUNK_BYTES_MAX + 1024:
-            raise malformed("a message is too long")
-        data = self._exactly(size_bytes)
         try:
+            data, failed = _FRAMES.read(self._socket.recv_into)
             if not failed:
                 return msgspec.msgpack.decode(data, type=kind)
             failure = msgspec.msgpack.decode(data, type=Failure)
+        except OSError:
+            raise _lost() from None
         except (ValueError, RecursionError, msgspec.MsgspecError) as error:
             raise malformed(str(error)) from None
         texts = (plain(text[:ERROR_CHARS_MAX]) for text in (failure.message, failure.hint))
         raise from_wire(failure.kind, *texts)
-
-    def _exactly(self, size_bytes: int) -> bytearray:
-        rest = memoryview(data := bytearray(size_bytes))
-        while rest:
-            try:
-                read_bytes = self._socket.recv_into(rest)
-            except OSError:
-                read_bytes = 0
-            if not read_bytes:
-                raise _lost()
-            rest = rest[read_bytes:]
-        return data
 
 
 def slot_name(kind: str, *identity: str) -> str:

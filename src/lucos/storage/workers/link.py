@@ -15,15 +15,17 @@ import traceback
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 from threading import Thread
 from typing import Any, TypeVar, cast
 
 from lucos.common.errors import LucError
+from lucos.common.frames import Framing
 from lucos.images.stores.base import NoObject
 
 IDLE_CONNECTIONS = 4
-_LENGTH = struct.Struct("Q")
+_FRAMES = Framing(struct.Struct("Q"))
 _MESSAGE_BYTES = 128 << 10
 
 T = TypeVar("T")
@@ -52,7 +54,7 @@ class Link:
         try:
             connection = self._connection()
             connection.settimeout(timeout_s)
-            _send(connection, request)
+            connection.sendall(_FRAMES.encode(request))
             result, error = _receive(connection)
         except OSError as lost:
             if connection:
@@ -136,7 +138,7 @@ def _bare_error(kind: type[LucError], args: tuple[object, ...]) -> LucError:
 def _answer(connection: socket.socket, target: object) -> None:
     with connection, suppress(ConnectionError):
         while True:
-            _send(connection, _perform(target, *_receive(connection)))
+            connection.sendall(_FRAMES.encode(_perform(target, *_receive(connection))))
 
 
 def _perform(target: object, method: str, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
@@ -150,18 +152,6 @@ def _perform(target: object, method: str, args: tuple[object, ...], kwargs: dict
         return pickle.dumps((None, error))
 
 
-def _send(connection: socket.socket, data: bytes) -> None:
-    connection.sendall(_LENGTH.pack(len(data)) + data)
-
-
 def _receive(connection: socket.socket) -> Any:
-    return pickle.loads(_read(connection, *_LENGTH.unpack(_read(connection, _LENGTH.size))))
-
-
-def _read(connection: socket.socket, size_bytes: int) -> bytes:
-    data = b""
-    while len(data) < size_bytes:
-        if not (part := connection.recv(size_bytes - len(data), socket.MSG_WAITALL)):
-            raise ConnectionResetError("the process has ended")
-        data += part
-    return data
+    body, _ = _FRAMES.read(partial(connection.recv_into, flags=socket.MSG_WAITALL))
+    return pickle.loads(body)

@@ -15,10 +15,11 @@ from msgspec.structs import replace
 from lucos.actors.crossing import Arrival, ContinueVm, Crossing, SendVm
 from lucos.actors.ports import DomainChanged, VmSample
 from lucos.common.errors import Forbidden, OperationFailed, Refused
+from lucos.common.streams import ByteStream
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.libvirt.crossing import qemu
 from lucos.hypervisors.libvirt.crossing.holds import Holds
-from lucos.hypervisors.libvirt.crossing.transfer import Stream, Transfer
+from lucos.hypervisors.libvirt.crossing.transfer import Transfer
 from lucos.hypervisors.libvirt.domains import Call
 from lucos.hypervisors.libvirt.xml.arrival import addresses_of
 from lucos.hypervisors.settings import HypervisorSettings
@@ -44,7 +45,7 @@ class _Running(NamedTuple):
     task: asyncio.Task[Any]
 
 
-async def _no_link(request: SendVm, _opening: Opening) -> Stream:
+async def _no_link(request: SendVm, _opening: Opening) -> ByteStream:
     raise Refused(f"this host has no link to the site {request.cell}")
 
 
@@ -63,11 +64,11 @@ class Crossings:
         self._settings, self._call, self._disks = settings, call, disks
         self._publish, self._steps, self._in_checkpoint = publish, steps, in_checkpoint
         self.holds = Holds(settings.saved_dir)
-        self.connect: Callable[[SendVm, Opening], Awaitable[Stream]] = _no_link
+        self.connect: Callable[[SendVm, Opening], Awaitable[ByteStream]] = _no_link
         self.on_broken: Callable[[str, Crossing], None] = lambda _vm, _crossing: None
         """Hears of an arrival that can never be complete, so that its source cannot commit."""
         self._running: dict[str, _Running] = {}
-        self._disk_streams: dict[str, asyncio.Future[Stream]] = {}
+        self._disk_streams: dict[str, asyncio.Future[ByteStream]] = {}
         self._killed: dict[str, Crossing] = {}  # until libvirt reports the end
 
     async def close(self) -> None:
@@ -136,7 +137,7 @@ class Crossings:
             hint = f"luc stop {vm} and luc start {vm} give it those of its VE's record"
             raise Refused(f"{vm} runs with other devices than it would get on {node}", hint=hint)
 
-    async def accept(self, cell: str, opening: Opening, stream: Stream) -> None:
+    async def accept(self, cell: str, opening: Opening, stream: ByteStream) -> None:
         """Serve a stream of the authenticated `cell`. Each stream of an arrival is accepted once."""
         vm, crossing = opening.vm, self.holds.by_vm.get(opening.vm)
         if (
@@ -153,7 +154,7 @@ class Crossings:
                 return None
         raise Forbidden(f"{self._settings.node} awaits no such migration from {cell}")
 
-    async def _receive(self, vm: str, crossing: Crossing, memory: Stream) -> None:
+    async def _receive(self, vm: str, crossing: Crossing, memory: ByteStream) -> None:
         disks = self._disk_streams[vm] = asyncio.get_running_loop().create_future()
         try:
             await self.holds.save(vm)

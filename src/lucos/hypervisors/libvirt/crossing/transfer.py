@@ -16,12 +16,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from lucos.common.errors import LucError, OperationFailed, Unreachable
-from lucos.disks.migration.frames import HEADER, body_bytes, content, frame
+from lucos.common.frames import FrameTooLong
+from lucos.common.streams import ByteStream, RawStream, copy_stream, feed, running
+from lucos.disks.migration.frames import FRAMES, content, frame, malformed
 from lucos.disks.migration.tunnel import MEETING, meeting_name
 from lucos.disks.mirrors.transfer import Throttle
 from lucos.disks.service.qemu_user import known_user, reserve
@@ -43,15 +45,6 @@ _TOO_BUSY = "try again when the guest is idle, or raise [hypervisor] bandwidth_m
 T = TypeVar("T")
 
 
-class Stream(Protocol):
-    """A connection to the other cell. `read` raises the error of the other end."""
-
-    async def read(self) -> bytes: ...
-    async def write(self, data: bytes) -> None: ...
-    async def finish(self) -> None: ...
-    async def close(self) -> None: ...
-
-
 async def together(
     *works: Coroutine[Any, Any, object], beside: Coroutine[Any, Any, object] | None = None
 ) -> None:
@@ -67,7 +60,7 @@ async def together(
 
 
 class Transfer:
-    """One end of a crossing. `uuid` names the domain."""
+    """One end of a crossing. `uuid` names the domain. Reading a stream raises the other end's error."""
 
     def __init__(
         self, settings: HypervisorSettings, call: Call, disks: Disks, uuid: str, spec: VmSpec
@@ -91,8 +84,8 @@ class Transfer:
 
     async def send(
         self,
-        memory: Stream,
-        disks: Stream,
+        memory: ByteStream,
+        disks: ByteStream,
         begin: Callable[[], Awaitable[None]],
         tell: Callable[[Step], None],
     ) -> float:
@@ -105,7 +98,7 @@ class Transfer:
         )
         return 1000 * (time.monotonic() - self._paused_s)
 
-    async def heartbeat(self, memory: Stream) -> bytes:
+    async def heartbeat(self, memory: ByteStream) -> bytes:
         with suppress(TimeoutError):
             if data := await self._patiently(memory.read(), SILENT_S):
                 self._heard_s = time.monotonic()
@@ -114,8 +107,7 @@ class Transfer:
 
     async def _patiently(self, work: Coroutine[Any, Any, T], paused_timeout_s: float) -> T:
         """Await `work`. Raises `TimeoutError`: soon if the guest is paused for the switchover."""
-        task = asyncio.create_task(work)
-        try:
+        async with running(work) as (task,):
             for _ in range(SILENCES_MAX):
                 if (await asyncio.wait({task}, timeout=paused_timeout_s))[0]:
                     return task.result()
@@ -123,11 +115,8 @@ class Transfer:
                 if self._pace and await self._ask(Domains.state) is not VmState.RUNNING:
                     break
             raise TimeoutError
-        finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
 
-    async def _await_confirmation(self, link: Stream) -> None:
+    async def _await_confirmation(self, link: ByteStream) -> None:
         while not ((await self.heartbeat(link)).endswith(_COMPLETE) and self._paused_s):
             pass
 
@@ -150,7 +139,7 @@ class Transfer:
         await asyncio.sleep(2 * SILENT_S)
         raise OperationFailed("the other site takes too long to confirm the last writes")
 
-    async def _send_memory(self, link: Stream, begin: Callable[[], Awaitable[None]]) -> None:
+    async def _send_memory(self, link: ByteStream, begin: Callable[[], Awaitable[None]]) -> None:
         await self._in_sync.wait()
         await begin()
         with _listening(path := self._meeting()) as listener:
@@ -167,7 +156,7 @@ class Transfer:
                     await self._patiently(link.write(packed), 2 * SILENT_S)
                 except TimeoutError:
                     raise OperationFailed("the other site accepts no more memory") from None
-                await self._limit_rate(len(packed))
+                await asyncio.sleep(self._throttle.due_s(len(packed)) - time.monotonic())
         self._paused_s = time.monotonic() - await self._ask(qemu.confirm_sent) / 1000
         await link.finish()
         await self._in_thread(partial(self._disks.backlog, self._disks_path, finish=True))
@@ -176,8 +165,8 @@ class Transfer:
 
     async def receive(
         self,
-        memory: Stream,
-        disks: Awaitable[Stream],
+        memory: ByteStream,
+        disks: Awaitable[ByteStream],
         leftovers: dict[str, str],
         complete: Callable[[], Awaitable[None]],
     ) -> None:
@@ -195,7 +184,7 @@ class Transfer:
         await complete()
         await memory.write(_COMPLETE)
 
-    async def _receive_memory(self, link: Stream) -> None:
+    async def _receive_memory(self, link: ByteStream) -> None:
         path, buffer = self._meeting(), bytearray()
         await self._ask(partial(qemu.start_receiving, socket=self._memory_path))
         try:
@@ -203,9 +192,10 @@ class Transfer:
             with socket.socket(socket.AF_UNIX) as connection:
                 connection.setblocking(False)
                 await self._loop.sock_connect(connection, str(path))
-                while header := await _take(link, buffer, HEADER.size):
-                    body = await _take(link, buffer, body_bytes(header))
-                    await self._loop.sock_sendall(connection, await self._in_thread(content, header, body))
+                while received := await FRAMES.receive(link.read, buffer):
+                    await self._loop.sock_sendall(connection, await self._in_thread(content, *received))
+        except FrameTooLong as error:
+            raise malformed(str(error)) from None
         except OSError as error:
             raise self._not_loaded(str(error.strerror)) from None
         finally:
@@ -221,32 +211,20 @@ class Transfer:
 
     # --- Both -------------------------------------------------------------------------------------------
 
-    async def _relay_disks(self, link: Stream, copy: Callable[[dict[str, str], str], None]) -> None:
+    async def _relay_disks(self, link: ByteStream, copy: Callable[[dict[str, str], str], None]) -> None:
         """If the disk service hangs up, `copy` says why."""
-
-        async def outwards(connection: socket.socket) -> None:
-            with suppress(ConnectionError):
-                while data := await self._loop.sock_recv(connection, _READ_BYTES):
-                    await link.write(data)
-                    await self._limit_rate(len(data))
-
-        async def inwards(connection: socket.socket) -> None:
-            with suppress(ConnectionError):
-                while data := await link.read():
-                    await self._loop.sock_sendall(connection, data)
-                connection.shutdown(socket.SHUT_WR)
 
         async def relay() -> None:
             with (await self._loop.sock_accept(listener))[0] as connection:
-                await together(outwards(connection), beside=inwards(connection))
+                service = RawStream(connection, _READ_BYTES)
+                outwards = copy_stream(service.read, link.write, self._throttle.due_s)
+                with suppress(ConnectionError):
+                    await together(outwards, beside=feed(link, service))
 
         path = self._settings.seen_from_here(self._disks_path)
         path.parent.mkdir(mode=0o700, exist_ok=True)
         with _listening(path) as listener:
             await together(self._in_thread(copy, self._volumes, self._disks_path), relay())
-
-    async def _limit_rate(self, size_bytes: int) -> None:
-        await asyncio.sleep(self._throttle.due_s(size_bytes) - time.monotonic())
 
     def _meeting(self) -> Path:
         path = self._settings.seen_from_here(self._memory_path)
@@ -277,14 +255,3 @@ async def _reading(connection: socket.socket) -> AsyncIterator[asyncio.StreamRea
     reader, writer = await asyncio.open_unix_connection(sock=connection, limit=_READ_BYTES // 4)
     with closing(writer):
         yield reader
-
-
-async def _take(link: Stream, buffer: bytearray, size_bytes: int) -> bytes:
-    """The next bytes of the stream; b"" if it ends before them."""
-    while len(buffer) < size_bytes:
-        if not (data := await link.read()):
-            return b""
-        buffer += data
-    data = bytes(buffer[:size_bytes])
-    del buffer[:size_bytes]
-    return data
