@@ -6,7 +6,8 @@ many bytes. Pieces come in order and do not overlap; the rest of the disk is zer
 
 After the answer to `exportimage` the agent sends one disk. After the answer to `importimage` the client sends
 each disk, and then gets a second answer, a `list[ImageVersion]`. If the agent fails on the way, its last line
-is `{"ok": false, "error": ...}`.
+is `{"ok": false, "error": ...}`. That line is never inside a piece: if an export is cancelled or its process
+dies, the connection just ends, and `showoperation` has the error.
 
 With `salvage`, a line `{"unreadable": [OFFSET, SIZE]}` for each damaged range comes before the end.
 
@@ -27,12 +28,13 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.api.answers import ImageVersion
-from lucos.api.client import Client, OnEvent
+from lucos.api.client import ANSWER_TIMEOUT_S, Client, OnEvent
 from lucos.api.errors import ConnectionLost, UnknownArgument
 from lucos.api.protocol import OUTAGE_S
-from lucos.api.requests import ExportImage, ImportImage, Request
+from lucos.api.requests import ExportImage, ImportImage, Request, ShowOperation
 from lucos.common.backoff import Backoff
-from lucos.common.errors import InputError, OperationFailed, Unreachable
+from lucos.common.errors import InputError, LucError, OperationFailed, Unreachable
+from lucos.common.frames import fill
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.common.retries import Attempts
 from lucos.model import Event
@@ -111,10 +113,10 @@ class DiskStream:
         done = min(len(pending), len(buffer))
         buffer[:done] = pending[:done]
         del pending[:done]
-        while done < len(buffer):
-            if not (got := self._receive(buffer[done:])):
-                raise _last_error(buffer[:done]) or _Ended
-            done += got
+        try:
+            fill(self._connection.recv_into, buffer[done:])
+        except OSError:
+            raise _Ended from None
 
     def _send(self, *parts: bytes | memoryview) -> None:
         try:
@@ -122,20 +124,9 @@ class DiskStream:
                 for part in parts:
                     self._connection.sendall(part)
         except OSError:
+            with suppress(OSError):  # whatever follows would be taken for the rest of a piece
+                self._connection.shutdown(socket.SHUT_WR)
             raise _Ended from None
-
-    def _receive(self, buffer: memoryview) -> int:
-        with suppress(OSError):
-            return self._connection.recv_into(buffer)
-        return 0
-
-
-def _last_error(received: memoryview) -> Exception | None:
-    """The error with which a sender has broken off a piece."""
-    _, start, rest = bytes(received).rpartition(b'{"ok":false')
-    with suppress(msgspec.MsgspecError, UnicodeError):
-        return msgspec.json.decode(start + rest, type=_Line).error.error() if start else None
-    return None
 
 
 class _Ended(ConnectionLost):
@@ -152,10 +143,17 @@ class IncomingDisk:
         self.unreadable: list[tuple[int, int]] = []
         self._salvage = salvage
         self._stream = stream
-        self._at = 0
+        self._at = self._piece_end = 0
 
     def extents(self) -> Iterator[tuple[int, int]]:
         """Yield (offset, size) in bytes for each piece. Raises if the disk is incomplete."""
+        while self._at < self._piece_end or self._next_piece():
+            end = self._piece_end
+            yield self._at, end - self._at
+            assert self._at == end, "an extent was not read"
+
+    def _next_piece(self) -> bool:
+        """Read up to the data of the next piece. Returns False at the end of the disk."""
         while not (line := self._stream.receive_line()).ok:
             if line.unreadable and self._salvage:
                 self.unreadable.append(line.unreadable)
@@ -164,9 +162,9 @@ class IncomingDisk:
             if not self._at <= line.offset < end <= self.size_bytes:
                 piece = f"a piece of {line.size_bytes} bytes at {line.offset}"
                 raise InputError(f"{piece} is not within bytes {self._at} to {self.size_bytes} of the disk")
-            self._at = line.offset
-            yield line.offset, line.size_bytes
-            assert self._at == end, "an extent was not read"
+            self._at, self._piece_end = line.offset, end
+            return True
+        return False
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
         assert offset == self._at, "a stream is read sequentially"
@@ -181,49 +179,49 @@ class _ResumingDisk(IncomingDisk):
         self.version: ImageVersion
         self.version, stream = _open(client, request, on_event)
         super().__init__(stream, self.version.size_bytes, salvage=request.salvage)
-        self._client, self._on_event, self._done = client, on_event, request.offset
-        self._piece = memoryview(b"")
+        self._client, self._on_event, self._at = client, on_event, request.offset
+        self._operation = client.operation_id
+        self._resumed_at: int | None = None
 
     def close(self) -> None:
         self._stream.close()
 
-    def extents(self) -> Iterator[tuple[int, int]]:
-        resumed_at = None
+    def _next_piece(self) -> bool:
         while True:
             try:
-                for offset, piece in self._confirmed_pieces():
-                    self._done, self._piece = offset, piece
-                    yield offset, len(piece)
-                    assert not self._piece, "an extent was not read"
-                return
+                return super()._next_piece()
             except Unreachable as lost:
-                # Damaged ranges are named only at the end, and agents of 0.4.0 do not identify a version.
-                if self._salvage or not self.version.time_s or resumed_at == self._done:
-                    raise
-                resumed_at = self._at = self._done
-                self._reconnect(lost)
+                self._resume(lost)
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
-        assert offset == self._done, "a stream is read sequentially"
-        buffer[:], self._piece = self._piece[: len(buffer)], self._piece[len(buffer) :]
-        self._done += len(buffer)
+        while buffer:  # a new connection may split the range into other pieces
+            if self._at == self._piece_end and not (self._next_piece() and self._at == offset):
+                raise InputError(f"the resumed export has no data at byte {offset}")
+            part = buffer[: self._piece_end - self._at]
+            try:
+                super().read_into(offset, part)
+            except Unreachable as lost:
+                self._resume(lost)
+            else:
+                offset, buffer = self._at, buffer[len(part) :]
 
-    def _confirmed_pieces(self) -> Iterator[tuple[int, memoryview]]:
-        """Only the next line proves that a piece does not end with the text of an error."""
-        received, buffer = None, memoryview(bytearray())
-        for offset, size_bytes in super().extents():
-            if received:
-                yield received
-            if size_bytes > len(buffer):
-                buffer = memoryview(bytearray(size_bytes))
-            received = offset, buffer[:size_bytes]
-            super().read_into(*received)
-        if received:
-            yield received
+    def _raise_if_failed(self) -> None:
+        """A cancelled export looks like a lost connection, but must not resume."""
+        try:
+            row = self._client.call(ShowOperation(self._operation), answer_timeout_s=ANSWER_TIMEOUT_S)
+        except LucError:
+            return
+        if row.error and not isinstance(error := row.error.error(), Unreachable):
+            raise error
 
-    def _reconnect(self, lost: Unreachable) -> None:
+    def _resume(self, lost: Unreachable) -> None:
         self.close()
-        request = ExportImage(f"{self.version.name}@{self.version.version}", offset=self._done)
+        self._raise_if_failed()
+        # Damaged ranges are named only at the end, and agents of 0.4.0 do not identify a version.
+        if self._salvage or not self.version.time_s or self._resumed_at == self._at:
+            raise lost
+        self._resumed_at = self._piece_end = self._at
+        request = ExportImage(f"{self.version.name}@{self.version.version}", offset=self._at)
         for _ in Attempts(Backoff(1.0, 10.0), OUTAGE_S):
             if self._on_event:
                 text = f"waiting to resume: {lost.message}"
@@ -236,6 +234,7 @@ class _ResumingDisk(IncomingDisk):
             if version.time_s != self.version.time_s:
                 why = f"{request.reference} was replaced during its export"
                 raise OperationFailed(why, hint="repeat the command")
+            self._operation = self._client.operation_id
             return
         raise lost
 

@@ -47,6 +47,10 @@ ALL_OWNERS_WORKERS_MAX, OWNER_WORKERS_MAX = 6, 2
 """Limits for confined callers, together and each. A slow client can hold a worker for hours."""
 
 
+class _WorkerDied(OperationFailed):
+    """The worker has ended without a final report."""
+
+
 class Task(msgspec.Struct, frozen=True):
     """The worker's input. `connection` is the descriptor of the client's socket, or -1."""
 
@@ -122,7 +126,7 @@ async def run_task(
             if report.error:
                 raise report.error.error()
             return msgspec.json.decode(report.result, type=kind)
-        raise OperationFailed(
+        raise _WorkerDied(
             f"the process for {task.op} on {config.agent.node} ended with {await worker.wait()}",
             hint="journalctl -u luc-agent says why; luc image ls shows what is there",
         )
@@ -150,7 +154,14 @@ async def in_worker(context: Context, request: requests.Request[T]) -> T:
         assert isinstance(context.stream, SocketStream)
         connection = context.stream.lend()
     async with worker_slot(context, carries_bytes=request.carries_bytes):
-        return await run_worker(context.agent.config, context.caller.owner, request, context.emit, connection)
+        config, user = context.agent.config, context.caller.owner
+        try:
+            return await run_worker(config, user, request, context.emit, connection)
+        except (_WorkerDied, asyncio.CancelledError):
+            # The worker may have stopped inside a piece, where an error line would pass for disk data.
+            if isinstance(request, requests.ExportImage):
+                await context.stream.close()
+            raise
 
 
 @asynccontextmanager

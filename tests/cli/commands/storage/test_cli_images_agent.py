@@ -22,6 +22,7 @@ from lucos.disks.guest.generations import Generations
 from lucos.images.formats import export_disk
 from lucos.images.stores import FileStore
 from lucos.images.stores.chunk_server import ChunkServer, store_handlers
+from lucos.images.stores.outages import paced
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.storage import image_operations as operations
 from lucos.storage.library import Library
@@ -131,6 +132,34 @@ def test_an_export_resumes_unless_its_version_is_another_by_then(client: Client,
     with pytest.raises(OperationFailed, match="web@1 was replaced during its export"):
         export(replace)
     assert (tmp_path / "web.raw").read_bytes() == data
+
+
+def test_an_export_that_ends_inside_a_piece_delivers_only_disk_data(client: Client) -> None:
+    def cancel() -> None:
+        Client(client.path).call(requests.CancelOperation(client.operation_id))
+
+    data = os.urandom(32 * MIB)
+    import_image(client, requests.ImportImage("web", (len(data),)), [[(0, data)]])
+    _, connection, pending = client.stream(requests.ExportImage("web"))
+    with connection, connection.makefile("rb") as rest:
+        pending += rest.read(1000)
+        cancel()
+        assert b'{"ok":false' not in pending + rest.read()
+
+    def export(interrupt: Callable[[], None]) -> int:
+        done_bytes = 0
+        with export_image(client, requests.ExportImage("web")) as (_, disk):
+            for offset, size_bytes in paced(disk.extents(), 100_000):
+                disk.read_into(offset, block := memoryview(bytearray(size_bytes)))
+                assert bytes(block) == data[offset : offset + size_bytes]
+                if not done_bytes:
+                    interrupt()
+                done_bytes += size_bytes
+        return done_bytes
+
+    assert export(client.hang_up) == len(data)
+    with pytest.raises(OperationFailed, match="cancelled it"):
+        export(cancel)
 
 
 def test_transfers_say_why_they_wait_for_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
