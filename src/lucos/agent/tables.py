@@ -13,7 +13,7 @@ from lucos.compat.retired_tables import UPGRADED
 from lucos.control.federation.directory import DIRECTORY, ENTRIES
 from lucos.control.federation.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
 from lucos.control.journal import OPERATION_RECORDS
-from lucos.control.maintenance import UPGRADE_LEADER
+from lucos.control.maintenance import LOCK
 from lucos.control.power_states import POWER
 from lucos.control.roster import INVITATIONS, NAMES, REMOVED
 from lucos.control.web_settings import SETTINGS
@@ -105,7 +105,7 @@ TABLES: tuple[Table[Any], ...] = (
     HEAD,
     VJOBS,
     VOLUMES,
-    UPGRADE_LEADER,
+    LOCK,
     POWER,
     BMCS,
     SAVING,

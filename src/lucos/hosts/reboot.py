@@ -7,7 +7,6 @@ import dataclasses
 import time
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import CancelledError, wait
-from contextlib import suppress
 from functools import partial
 from threading import Event as Flag
 from typing import Any, TypeVar
@@ -15,12 +14,17 @@ from typing import Any, TypeVar
 import lucos
 from lucos.api import requests
 from lucos.api.releases import HostRelease
-from lucos.cluster.upgrade.maintenance import REBOOT_S, START_S, Maintenance, check_no_devices
-from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.cluster.upgrade.maintenance import REBOOT_S, Maintenance, check_no_devices
+from lucos.common.errors import Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.control.context import Context
 from lucos.control.journal import Cancellation
-from lucos.control.maintenance import FOR_REBOOT, LEAD_S, UPGRADE_LEADER
+from lucos.control.maintenance import (
+    AsyncRenewal,
+    Work,
+    maintenance,
+    reboot_holder,
+)
 from lucos.control.orders import until_abort
 from lucos.control.power_states import check_awake, sleeping_hosts
 from lucos.control.queries.trackers import survey_of
@@ -76,10 +80,11 @@ class _Reboot(Maintenance):
         self.client, self.say, self.ignore, self.timeout_s = self, self._say, request.ignore, None
         self.now_s, self.sleep = time.monotonic, lambda pause_s: self._await(asyncio.sleep(pause_s))
 
-    def run(self) -> str:
+    def run(self, renew_lock: AsyncRenewal) -> str:
+        self.renew_lock = lambda: self._await(renew_lock())
         node, self.restart_vms = self._request.node, self._request.restart_vms
         if self._request.downtime:  # the shutdown itself migrates or suspends the VMs
-            self._wait(partial(self._working, node), START_S, f"{node} does not reboot")
+            self._before_step(partial(self._working, node), f"{node} does not reboot")
             self.say(f"{node}: rebooting")
             self._call(requests.RebootHost(node, True, self._ignored, downtime=True))
         else:
@@ -120,33 +125,15 @@ async def drain_and_reboot(context: Context, request: requests.RestartHost) -> s
             return f"VMs that cannot leave {node} are suspended, and others may pause until it is back"
         restarts = "; those with devices restart there" if request.restart_vms else ""
         return f"the VMs of {node} migrate to other hosts first{restarts}"
-
-    async def lead(for_s: float) -> bool:
-        holder = f"{agent.node} ({FOR_REBOOT} {node}, operation {context.id})"
-        return (await UPGRADE_LEADER.lease(holder, for_s).acquire(agent, create=b"")).ok
-
-    async def keep_leading() -> None:
-        while True:
-            await asyncio.sleep(LEAD_S / 6)
-            with suppress(LucError):  # the registry may be on the rebooting host
-                await lead(LEAD_S)
-
     context.begin_step()
-    if not await lead(LEAD_S):
-        raise Refused("an upgrade or another reboot is under way", hint="try again when it has ended")
-    leading = asyncio.create_task(keep_leading())
-    try:
-        return await _carry_out(context, request)
-    finally:
-        leading.cancel()
-        with suppress(LucError):
-            await lead(0.0)
+    async with maintenance(agent, Work.REBOOT, reboot_holder(agent.node, node, context.id)) as renew_lock:
+        return await _carry_out(context, request, renew_lock)
 
 
-async def _carry_out(context: Context, request: requests.RestartHost) -> str:
+async def _carry_out(context: Context, request: requests.RestartHost, renew_lock: AsyncRenewal) -> str:
     node, reboot = request.node, _Reboot(context, request)
     before = (await survey_of(context.agent)).snapshots.get(node)
-    work = asyncio.create_task(asyncio.to_thread(reboot.run))
+    work = asyncio.create_task(asyncio.to_thread(reboot.run, renew_lock))
     try:
         if not await until_abort(context, work):
             return await work

@@ -8,11 +8,13 @@ from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
+from lucos.control.maintenance import Work, find_running
 from lucos.control.power_states import HostPower, PowerState, Upkeep, power_records
 from lucos.overlay.ring import Ring
-from lucos.power.upkeep import SLEEP_MAX_S, upkeep_reason
+from lucos.power.upkeep import SLEEP_MAX_S
 from lucos.power.workflow import WAKES_MAX, advance, begin_off, begin_on
 
+NEEDS_ALL_HOSTS = {Work.UPGRADE: Upkeep.UPGRADE, Work.ROTATION: Upkeep.ROTATION}
 LINGER_S = 600.0
 """Hosts stay on this long after upkeep: an interrupted upgrade is usually continued at once."""
 
@@ -33,15 +35,16 @@ class UpkeepWaker(Controller):
         if Ring(agent.present()).names[0] != agent.node or not (records := await power_records(agent)):
             self._needed_s = now_s()
             return
-        if reason := await upkeep_reason(agent):
+        if running := await find_running(agent, {*NEEDS_ALL_HOSTS}):
             self._needed_s = now_s()
+        cause = NEEDS_ALL_HOSTS[running.work] if running else Upkeep.CERTIFICATE
         waking = sum(record.state is PowerState.WAKING for record in records.values())
         for host, record in records.items():
             age_s = unix_s() - record.since_s
             if record.state in (PowerState.STOPPING, PowerState.ASLEEP):
-                if (reason or age_s > SLEEP_MAX_S) and waking < WAKES_MAX:
+                if (running or age_s > SLEEP_MAX_S) and waking < WAKES_MAX:
                     waking += 1
-                    await begin_on(agent, host, record.by, reason or Upkeep.CERTIFICATE.value)
+                    await begin_on(agent, host, record.by, cause.value)
             elif (
                 record.state is PowerState.ON
                 and record.is_borrowed

@@ -13,6 +13,7 @@ from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context
+from lucos.control.maintenance import Work, blocker_of
 from lucos.control.power_states import POWER, SAVER, HostPower, PowerState, check_awake, power_records
 from lucos.control.queries.trackers import Emit, lineages_of, survey_of
 from lucos.hosts.fan_out import selected_hosts
@@ -22,7 +23,6 @@ from lucos.power.messages import CheckShutdown, FollowPower, UseSwitch, ask_powe
 from lucos.power.neighbours import neighbours
 from lucos.power.port import PowerControl
 from lucos.power.safety import Facts, reasons_to_stay
-from lucos.power.upkeep import upkeep_reason
 
 POLL_S = 2.0
 WAKES_MAX, INRUSH_S = 8, 15.0
@@ -43,7 +43,7 @@ async def gather_facts(agent: AgentComponents) -> Facts:
         records,
         await agent.services[PowerControl].switches.fingerprints(),
         await agent.services[PowerControl].machine.duties(),
-        await upkeep_reason(agent),
+        blocker.text if (blocker := await blocker_of(agent, Work.POWER_OFF)) else "",
         hosts.keys(),
     )
 

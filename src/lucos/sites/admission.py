@@ -34,6 +34,7 @@ from lucos.control.federation.directory import (
 )
 from lucos.control.federation.link import decode
 from lucos.control.federation.service import Sites
+from lucos.control.maintenance import Work, check_may_start
 from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
@@ -42,7 +43,6 @@ from lucos.model.ready import ready
 from lucos.networks import allotments
 from lucos.registry.table import Table
 from lucos.sites.exchange import INTRODUCE, learn
-from lucos.sites.split.record import refuse_during_split
 
 FIRST_NAME = "main"
 """The name of a first cell whose inviting host has no usable site name."""
@@ -76,7 +76,7 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
             f"only the primary site, {sites.primary}, admits autonomous sites",
             hint=f"luc cluster invite on a host of {sites.primary} prints the address and token to use",
         )
-    await refuse_during_split(agent)
+    await check_may_start(agent, Work.JOIN)
     copy = sites.directory if sites.federated else await _first_directory(agent)
     if site != copy.me and site in sites.entries and entry and _is_same_cell(sites.entries[site], entry):
         number = copy.numbers[site]
@@ -209,7 +209,7 @@ class Admissions:
         sites, site = self._sites, application.site
         await sites.refresh()
         if sites.federated and not application.renews:
-            await refuse_during_split(self._agent)
+            await check_may_start(self._agent, Work.JOIN)
         if not sites.federated or application.renews or application.witness:
             return ""
         with suppress(UnknownObject):

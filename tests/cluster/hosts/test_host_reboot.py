@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 from msgspec.structs import replace
 
 import lucos
+from lucos.agent import api_server
 from lucos.agent.catalog import TABLE
 from lucos.api import Client, requests
+from lucos.api.protocol import open_envelope
 from lucos.api.releases import HostRelease
 from lucos.cluster.upgrade import maintenance
 from lucos.common.errors import LucError, Refused
+from lucos.control.maintenance import LOCK, leading
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.machines.device_cluster import device_cluster
@@ -113,3 +116,43 @@ def test_a_cancelled_reboot_aborts_its_migration(cluster):
             waiting.result()
     cluster.agent._in_loop(pass_time(120.0))
     assert cluster.call(requests.Ps())[0].node == before.node
+
+
+async def expire_lock(agent, *, taken):
+    """As after an outage. If the lock was `taken`, an upgrade has started and ended meanwhile."""
+    await LOCK.lease((await LOCK.record(agent)).holder, 0.0).release(agent)
+    if taken:
+        await LOCK.lease("h2", 60.0).acquire(agent)
+        await LOCK.lease("h2", 60.0).release(agent)
+
+
+@pytest.mark.parametrize("taken", [False, True])
+def test_a_lease_that_expires_in_the_drain_stops_a_reboot_only_if_it_was_taken(cluster, monkeypatch, taken):
+    entry = TABLE[requests.Drain]
+
+    async def drain(context, request):
+        await expire_lock(context.agent, taken=taken)
+        return await entry.handler(context, request)
+
+    monkeypatch.setitem(TABLE, requests.Drain, dataclasses.replace(entry, handler=drain))
+    with pytest.raises(LucError, match="before h2 reboots: the maintenance lock") if taken else nullcontext():
+        cluster.call(requests.RestartHost("h2"))
+    assert cluster.rebooted == ([] if taken else ["h2"])
+
+
+def test_an_upgrade_keeps_reboots_out_while_its_own_agent_is_upgraded(cluster, monkeypatch):
+    monkeypatch.setattr(api_server, "open_envelope", open_as_released)
+    with leading(cluster.socket) as renew_lock:
+        with pytest.raises(Refused, match="upgrade runs on h1"):
+            cluster.call(requests.RestartHost("h2"))
+        monkeypatch.setattr(api_server, "open_envelope", open_envelope)
+        for _ in range(3):
+            cluster.agent._in_loop(expire_lock(cluster.agent, taken=False))
+            renew_lock()
+        cluster.agent._in_loop(expire_lock(cluster.agent, taken=True))
+        with pytest.raises(Refused, match="has run meanwhile"):
+            renew_lock()
+
+
+def open_as_released(line):
+    return open_envelope(line.replace(b'"epoch"', b'"unknown_to_0_4_0"'))

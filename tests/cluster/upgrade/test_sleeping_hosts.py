@@ -13,7 +13,7 @@ from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.errors import Refused
 from lucos.control.config import EnergyConfig, Security
-from lucos.control.maintenance import FOR_REBOOT, UPGRADE_LEADER
+from lucos.control.maintenance import LOCK, reboot_holder
 from lucos.control.power_states import POWER
 from lucos.control.roster import NAMES, named
 from lucos.monitoring.energy.meter import EnergyMeter
@@ -66,12 +66,12 @@ def cluster(tmp_path):
 
 def test_an_upgrade_wakes_hosts_and_keeps_them_on_but_a_reboot_does_not(cluster):
     async def story(agent):
-        await UPGRADE_LEADER.lease(f"h1 ({FOR_REBOOT} h2)", 30).acquire(agent, create=b"")
+        await LOCK.lease(reboot_holder("h1", "h2", "1"), 30).acquire(agent, create=b"")
         await asyncio.sleep(60)
         assert cluster.record("h3").state == "asleep"
         await agent.call(requests.LeadUpgrade(600))
         await cluster.until("h3", "on")
-        with pytest.raises(Refused, match="an upgrade runs"):
+        with pytest.raises(Refused, match="upgrade runs on h1"):
             await agent.call(requests.HostPowerOff("h3"))
 
     cluster.run(story)

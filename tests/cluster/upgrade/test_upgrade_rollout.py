@@ -45,10 +45,10 @@ class Hosts:
         self.absence = "left"
         self._sent = b""
 
-    def upgrade(self, **options: Any) -> str:
+    def upgrade(self, renew_lock: Any = lambda: None, **options: Any) -> str:
         client: Any = self
         hands = {"by_ssh": self._by_ssh, "now_s": lambda: self.now_s, "sleep": self._sleep}
-        return Rollout(client, self.package, self.said.append, **hands | options).run()
+        return Rollout(client, self.package, self.said.append, **hands | options).run(renew_lock)
 
     def leave(self, node: str, what: str, **changes: Any) -> None:
         assert all(map(self._is_up, self.all)), "two hosts are away at once"
@@ -279,3 +279,24 @@ def test_ctrl_c_cancels_the_drain(hosts: Hosts) -> None:
     with pytest.raises(KeyboardInterrupt):
         hosts.upgrade(reboot=True)
     assert hosts.done == [*INSTALLS, "cancel 3f9c"]
+
+
+@pytest.mark.parametrize("steps", range(len(INSTALLS + REBOOTS)))
+def test_no_step_follows_the_loss_of_the_lock(hosts: Hosts, steps: int) -> None:
+    def renew_lock() -> None:
+        if len(hosts.done) >= steps:
+            raise Refused("luc cluster upgrade runs on h3")
+
+    with pytest.raises(OperationFailed, match="lock is lost: luc cluster upgrade runs on h3"):
+        hosts.upgrade(renew_lock, reboot=True)
+    assert hosts.done == (INSTALLS + REBOOTS)[:steps]
+
+
+def test_an_election_after_each_step_only_delays_the_next(hosts: Hosts) -> None:
+    def renew_lock() -> None:
+        if hosts.now_s < max(hosts.back_s.values(), default=0.0) + 30:
+            raise Unreachable("registry: no leader")
+
+    hosts.upgrade(renew_lock, reboot=True)
+    assert hosts.done == INSTALLS + REBOOTS
+    assert "  waiting: registry: no leader" in hosts.said

@@ -29,12 +29,12 @@ from lucos.cluster.upgrade.messages import (
 )
 from lucos.cluster.upgrade.rollout import PIECE_BYTES
 from lucos.common.backoff import Backoff
-from lucos.common.errors import InputError, Refused, Unreachable
+from lucos.common.errors import InputError, Unreachable
 from lucos.common.plain import amount
 from lucos.common.retries import Attempts
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
-from lucos.control.maintenance import UPGRADE_LEADER
+from lucos.control.maintenance import LOCK, Work, take_lock
 from lucos.control.queries.description import AGENT, Describe, Description
 from lucos.control.queries.examination import DOCTOR, EXAMINE_S, Examine, Examined
 from lucos.control.queries.trackers import member_of
@@ -108,16 +108,16 @@ async def examine_host(context: Context, request: requests.ExamineHost) -> list[
 
 
 @operation(requests.LeadUpgrade, needs=Permission.GOVERN, recorded=False, local=True, forwarded=True)
-async def lead_upgrade(context: Context, request: requests.LeadUpgrade) -> None:
+async def lead_upgrade(context: Context, request: requests.LeadUpgrade) -> int | None:
     if not 0 <= request.for_s <= LEAD_MAX_S:
         raise InputError(f"for_s is {request.for_s:g}, and must be from 0 to {LEAD_MAX_S:g}")
     holder = context.caller.address if context.caller.from_site else context.agent.node
-    reply = await UPGRADE_LEADER.lease(holder, request.for_s).acquire(context.agent, create=b"")
-    if request.for_s and not reply.ok:
-        leader = next((record.holder for record in reply.records), "another host")
-        raise Refused(
-            f"luc cluster upgrade runs on {leader}", hint="if it has ended there, try again in a minute"
-        )
+    lease = LOCK.lease(holder, request.for_s)
+    if not request.for_s:
+        await lease.release(context.agent)
+        return None
+    epoch = await take_lock(context.agent, Work.UPGRADE, lease, request.epoch or 0)
+    return None if request.epoch is None else epoch  # a client of 0.4.0 accepts no result
 
 
 @operation(requests.SendPackage, needs=Permission.GOVERN, recorded=False, local=True)

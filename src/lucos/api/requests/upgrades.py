@@ -21,10 +21,15 @@ class ExamineHost(Request[list[Finding]], frozen=True):
     node: str
 
 
-class LeadUpgrade(Request[None], frozen=True):
-    """Hold the cluster's upgrade lease for `for_s` seconds; 0 releases it."""
+class LeadUpgrade(Request[int | None], frozen=True):
+    """Hold the maintenance lock for `for_s` seconds; 0 releases it.
+
+    A request with an `epoch` returns the epoch for the next renewal. The first one is 0. That renewal is
+    refused if other work has had the lock meanwhile.
+    """
 
     for_s: float
+    epoch: int | None = None
 
 
 class SendPackage(Request[None], frozen=True):

@@ -13,10 +13,11 @@ from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.plan import Renewal
 from lucos.common.clock import unix_s
 from lucos.control.agent import AgentContext
+from lucos.control.maintenance import ROTATION_KEY, Work, blocker_of
 from lucos.control.roster import Removal, Roster
 from lucos.registry.table import Table
 
-RENEWAL = Table("renewal", Renewal)
+RENEWAL = Table(ROTATION_KEY, Renewal)
 
 
 class Read(NamedTuple):
@@ -54,7 +55,10 @@ async def with_due(agent: AgentContext, read: Read) -> Renewal:
         if removal.by != host and not is_settled(removal, authorities, began_s)
     }
     ends_s = max(one.not_valid_after_utc.timestamp() for one in authorities.certificates.values())
-    return plan.ask_what_is_due(read.renewal, removals, ends_s, unix_s())
+    due = plan.ask_what_is_due(read.renewal, removals, ends_s, unix_s())
+    # The rotation that shuts out a removed host waits for nothing.
+    is_scheduled = due != read.renewal and due.removals == read.renewal.removals
+    return read.renewal if is_scheduled and await blocker_of(agent, Work.ROTATION) else due
 
 
 def is_settled(removal: Removal, authorities: Authorities, registry_began_s: float) -> bool:

@@ -39,6 +39,7 @@ from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.control.agent import AgentContext
 from lucos.control.controller import Controller
+from lucos.control.maintenance import Work, check_may_start
 from lucos.control.queries.trackers import without_witness
 from lucos.control.roster import Progress, named
 from lucos.model.events import EventKind
@@ -112,6 +113,7 @@ class Renewer(Controller):
                 "this cluster does not manage its registry, and cannot make it trust another CA",
                 hint="without --authority, the gossip key changes",
             )
+        await check_may_start(self._agent, Work.ROTATION)
         while True:
             read = await read_renewal(self._agent)
             asked = plan.ask(read.renewal, Kind.AUTHORITY if authority else Kind.MEMBERSHIP)

@@ -100,8 +100,8 @@ def upgrade_sites(local: Rollout, only: Collection[str] = ()) -> str:
             raise
         own, sites = "", [""]
     if sites == [own]:
-        with leading(local.client.path):
-            return local.run()
+        with leading(local.client.path) as renew_lock:
+            return local.run(renew_lock)
     rollouts = {site: _rollout_of(local, site, remote=site != own) for site in sites}
     with ThreadPoolExecutor(CHECKED_AT_ONCE) as pool:
         reached = [*pool.map(partial(_attempt, Rollout.check), sites, rollouts.values())]
@@ -145,11 +145,11 @@ def _attempt(work: Callable[[Rollout], None], site: str, rollout: Rollout) -> bo
 
 
 def _run(rollout: Rollout) -> None:
-    with leading(rollout.client.path, rollout.client.site):
+    with leading(rollout.client.path, rollout.client.site) as renew_lock:
         if isinstance(rollout, RemoteRollout):
             rollout.stage()
         try:
-            rollout.say(rollout.run())
+            rollout.say(rollout.run(renew_lock))
         except Unreachable as error:
             hint = "make sure that the package is not the cause; the same command continues afterwards"
             raise OperationFailed(f"the upgrade stops: {error.message}", hint=hint) from None

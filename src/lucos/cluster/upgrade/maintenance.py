@@ -45,6 +45,7 @@ class Maintenance:
     timeout_s: float | None
     now_s: Callable[[], float]
     sleep: Callable[[float], None]
+    renew_lock: Callable[[], None]
     name = "the upgrade"
     restart_vms = False
 
@@ -54,7 +55,7 @@ class Maintenance:
         return (*self.ignore, BACKUPS)
 
     def _reboot(self, node: str) -> None:
-        self._wait(partial(self._indispensable, node), START_S, f"{self.name} stops before {node} reboots")
+        self._before_step(partial(self._indispensable, node), f"{self.name} stops before {node} reboots")
         self._call(requests.RebootHost(node))
         self.say(f"{node}: draining")
         report = self._drain(requests.Drain(node, restart_vms=self.restart_vms))
@@ -64,7 +65,7 @@ class Maintenance:
                 f"{self.name} stops before {node} reboots: these cannot leave it: {stuck}",
                 hint=f"free up capacity or stop them; {AGAIN}. Else type luc host undrain {node}",
             )
-        self._wait(partial(self._working, node), START_S, f"{self.name} stops before {node} reboots")
+        self._before_step(partial(self._working, node), f"{self.name} stops before {node} reboots")
         self.say(f"{node}: rebooting")
         self._call(requests.RebootHost(node, True, self._ignored))
 
@@ -106,6 +107,21 @@ class Maintenance:
             text = f"{row.id} is degraded: {row.at_risk} (--ignore {REPLICAS} does not wait for that)"
             return Trouble(text, under_way=True)
         return None
+
+    def _before_step(self, look: Callable[[], Trouble | None], otherwise: str) -> None:
+        """Wait until `look` finds no trouble, and the registry confirms the maintenance lock."""
+
+        def look_and_renew() -> Trouble | None:
+            if trouble := look():
+                return trouble
+            try:
+                self.renew_lock()
+            except Refused as error:
+                why = f"{otherwise}: the maintenance lock is lost: {error.message}"
+                raise OperationFailed(why, hint=f"luc host ls shows drained hosts; {AGAIN}") from None
+            return None
+
+        self._wait(look_and_renew, START_S, otherwise)
 
     def _wait(self, look: Callable[[], Trouble | None], limit_s: float, otherwise: str) -> None:
         limit_s = self.timeout_s or limit_s

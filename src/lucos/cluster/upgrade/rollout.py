@@ -53,8 +53,9 @@ class Rollout(Maintenance):
     sleep: Callable[[float], None] = time.sleep
     restart_vms: bool = field(default=False, kw_only=True)
 
-    def run(self) -> str:
+    def run(self, renew_lock: Callable[[], None]) -> str:
         """Upgrade all hosts. Returns a summary for the user."""
+        self.renew_lock = renew_lock
         here = self._own_host()
         self._check(self._call(requests.Releases()))
         self._wait(self._unready, START_S, "no host was changed")
@@ -112,7 +113,7 @@ class Rollout(Maintenance):
         return host.version == host.installed == self.package.version
 
     def _step(self, node: str, names: list[str], work: Callable[[str], None], limit_s: float) -> None:
-        self._wait(partial(self._absent, names), START_S, f"the upgrade stops before {node}")
+        self._before_step(partial(self._absent, names), f"the upgrade stops before {node}")
         running = {row.id for row in self._call(requests.Ps()) if row.state == "running" and not row.trouble}
         began_s = self.now_s()
         work(node)
@@ -130,7 +131,7 @@ class Rollout(Maintenance):
         self.say(f"{node}: upgrading from luc {host.version}")
         if host.installs:
             self._send(node)
-        self._wait(partial(self._working, node), START_S, f"the upgrade stops before {node}")
+        self._before_step(partial(self._working, node), f"the upgrade stops before {node}")
         if host.installs:
             self._call(requests.InstallPackage(node, self.package.sha256))
         elif why := self.by_ssh(host, self.package):

@@ -19,7 +19,7 @@ from lucos.compat.retired_tables import UPGRADED
 from lucos.control.federation.directory import DIRECTORY, ENTRIES, Directory, Entry, record_name
 from lucos.control.federation.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
 from lucos.control.journal import OPERATION_RECORDS
-from lucos.control.maintenance import UPGRADE_LEADER
+from lucos.control.maintenance import LOCK
 from lucos.control.power_states import POWER
 from lucos.control.roster import INVITATIONS, NAMES, REMOVED, Removal
 from lucos.control.web_settings import SETTINGS
@@ -228,7 +228,7 @@ FATES: dict[Table[Any], Fate] = {
     **dict.fromkeys((SETTINGS, RECEIVERS, SCHEDULES, TARGETS, IMAGE_SOURCES), both),
     # The site gets or makes its own.
     **dict.fromkeys((IDENTITY, DIRECTORY, LAST_NUMBER, LUC_ID, RENEWAL, PLATFORM_SET, SPLIT), stays),
-    **dict.fromkeys((SUMMARIES, CONFIRMED, OUTAGES, EXCHANGER, SHARED_LEASE, METER, UPGRADE_LEADER), stays),
+    **dict.fromkeys((SUMMARIES, CONFIRMED, OUTAGES, EXCHANGER, SHARED_LEASE, METER, LOCK), stays),
     **dict.fromkeys((CLAIMED, PRESENCE, REPORTS), _stays_with_host),
     # History, work under way, and credentials of the old cell.
     TOTP_USES: both,

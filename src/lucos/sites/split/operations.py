@@ -21,6 +21,7 @@ from lucos.common.plain import listed
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.federation.directory import check_name
+from lucos.control.maintenance import Work, find_running
 from lucos.control.power_states import POWER
 from lucos.control.queries.trackers import survey_of
 from lucos.control.roster import NAMES
@@ -36,7 +37,7 @@ from lucos.sites import admission
 from lucos.sites.split.controller import SPLITTER, SplitChanged, placements_in
 from lucos.sites.split.fates import Side
 from lucos.sites.split.plan import Plan
-from lucos.sites.split.record import SPLIT, Phase, Place, Split, refuse_during_split, reports_of, waiting_for
+from lucos.sites.split.record import SPLIT, Phase, Place, Split, reports_of, waiting_for
 from lucos.sites.split.records import Records, image_records, snapshot_of, values_in
 
 
@@ -92,7 +93,8 @@ async def abort_split(context: Context, request: requests.AbortSplit) -> None:
 
 async def _plan(agent: AgentComponents, site: str) -> tuple[Split, SplitPlan]:
     check_name(site)
-    await refuse_during_split(agent)
+    if other := await find_running(agent, {Work.SPLIT}):  # `Plan.delays` waits for the other conflicts
+        raise other.refusal()
     await agent.sites.refresh()
     if site in agent.sites.others:
         raise AlreadyExists(f"{site} is autonomous already", hint="luc site ls lists the sites")

@@ -8,9 +8,8 @@ from ipaddress import ip_address, ip_network
 
 from lucos.actors.keeping import BEHIND
 from lucos.api.answers import Obstacle
-from lucos.cluster.renewal.record import RENEWAL
 from lucos.common.plain import listed
-from lucos.control.maintenance import UPGRADE_LEADER
+from lucos.control.maintenance import CONFLICTS, Work, running_in
 from lucos.control.roster import NAMES
 from lucos.environments.accounts import stem_of
 from lucos.environments.publishing.floating_ips import ADDRESSES
@@ -224,7 +223,5 @@ class Plan:
                 yield f"{move.vm} is migrating between {move.host} and {move.peer}"
         if image_records(records, "restores"):
             yield "a restore from a backup is fetching data"
-        if any(each.change or each.asked for each in values_in(records, RENEWAL).values()):
-            yield "keys are rotating: luc keys show"
-        if (upgrade := records.get(UPGRADE_LEADER.prefix)) and upgrade.holder:
-            yield f"luc cluster upgrade runs on {upgrade.holder}"
+        for running in running_in(records, CONFLICTS[Work.SPLIT] - {Work.SPLIT}):
+            yield running.text

@@ -7,9 +7,9 @@ from enum import StrEnum
 import msgspec
 from msgspec.structs import replace
 
-from lucos.common.errors import Refused
 from lucos.common.plain import listed
 from lucos.control.federation.directory import Entry
+from lucos.control.maintenance import SPLIT_KEY
 from lucos.registry.client import Caller
 from lucos.registry.table import Table
 
@@ -115,14 +115,8 @@ class Report(msgspec.Struct, frozen=True):
     records: tuple[str, ...] = ()
 
 
-SPLIT = Table("split/current", Split)
+SPLIT = Table(SPLIT_KEY, Split)
 REPORTS = Table("split/host/", Report)
-
-
-async def refuse_during_split(agent: Caller) -> None:
-    if (split := await SPLIT.get(agent)) and not split.phase.ended:
-        hint = f"luc site split {split.site} --yes waits for the end of the split"
-        raise Refused(f"the site {split.site} is being split off", hint=hint)
 
 
 async def reports_of(agent: Caller, split: Split) -> dict[str, Report]:

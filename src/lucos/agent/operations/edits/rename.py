@@ -16,6 +16,7 @@ from lucos.api import requests
 from lucos.common.clock import unix_s
 from lucos.common.errors import Refused
 from lucos.control.context import Context, Permission
+from lucos.control.maintenance import Work, check_may_start
 from lucos.control.queries.trackers import survey_of
 from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
@@ -25,7 +26,6 @@ from lucos.environments.rename.checks import name_change, new_ids
 from lucos.environments.rename.specs import with_references
 from lucos.model.ve.rename import Renamed
 from lucos.sites.copies.records import PROTECTED, RECOVERIES
-from lucos.sites.split.record import refuse_during_split
 
 
 @operation(
@@ -38,7 +38,7 @@ async def rename(context: Context, request: requests.Rename) -> Renamed:
     ids, about = new_ids(ve, names), {each + vms for each in (ve.name, names.new_ve) for vms in ("", ".*")}
     references = (it.name for it in survey.ves if it is not ve and with_references(it, names) != it)
     result = Renamed(names.old, names.new, ids, tuple(vm for vm in ids if vm not in ve.off), (*references,))
-    await refuse_during_split(agent)
+    await check_may_start(agent, Work.RENAME)
     await check_name(context, names.new_ve)
     order = partial(RenameVe, names=names, restart=request.restart or request.dry_run, time_s=unix_s())
     await managed(context, partial(order, dry_run=True), about)
