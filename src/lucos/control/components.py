@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 from lucos.control.agent import AgentContext
 
 if TYPE_CHECKING:
+    from lucos.common.streams import ByteStream
     from lucos.control.event_log import EventLog
     from lucos.control.federation.service import Sites
     from lucos.control.journal import Journal
-    from lucos.control.streams import ByteStream
     from lucos.hypervisors.adapters import Guests
 
 T = TypeVar("T")

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from lucos.common.jsonlines import encode_line
-from lucos.common.streams import ByteStream as ByteStream
-from lucos.common.streams import copy_stream
+from lucos.common.streams import ByteStream, copy_stream
 
 OPENED = encode_line({"ok": True, "result": None})
 """The success reply to a client. The guest's raw bytes follow it."""

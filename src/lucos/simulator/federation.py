@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from lucos.actors.simulated import SimulatedNode
 from lucos.cluster import pki
+from lucos.common.streams import ByteStream
 from lucos.control.config import Security
 from lucos.control.federation.directory import Cell, endpoint
 from lucos.control.federation.link import Handler, unreachable
-from lucos.control.streams import ByteStream
 from lucos.networks.encryption import Endpoint
 from lucos.overlay import Member
 from lucos.simulator.adapters import SimulatedTunnels

@@ -108,8 +108,10 @@ def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted:
     if volume is None:
         return Duty.CLOSE if lasting and disk.fresh and not (disk.ended or disk.left) else Duty.NOTHING
     if not (disk.ended or disk.left):
+        if not lasting:
+            return Duty.NOTHING
         moves = node in volume.hosts[:-1] and not volume.why
-        return Duty.NOTHING if not lasting else Duty.ASK if moves else Duty.CLOSE
+        return Duty.ASK if moves else Duty.CLOSE
     if volume is lineage.spare and not wanted:
         return Duty.CLOSE if disk.served else Duty.REST
     if volume.state is VolumeState.DELETED:

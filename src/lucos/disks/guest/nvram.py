@@ -72,7 +72,10 @@ class Nvram:
         self._saved.pop(disk, None)
         for name, path in places(disk).items():
             with suppress(OSError):
-                shutil.rmtree(path.parents[1]) if name == _TPM else path.unlink()
+                if name == _TPM:
+                    shutil.rmtree(path.parents[1])
+                else:
+                    path.unlink()
 
     # --- In the store -----------------------------------------------------------------------------------
 
@@ -100,7 +103,7 @@ class Nvram:
             self.delete(disk)
             self.write(disk, files)
             if blob := vm and self._catalogue.get(vm).blob:
-                self._put(files, blob) if files else self.forget(blob, 0)
+                self._set_next_start(files, blob)
 
     def keep(self, files: Files, checkpoint: Version) -> None:
         self._put(files, checkpoint.blob, checkpoint.number)
@@ -109,7 +112,7 @@ class Nvram:
         """Make these the files of an image's latest version, and of its next start."""
         if not self._get(latest.blob, latest.number):  # else it is a checkpoint, which has its own
             self.keep(files, latest)
-        self._put(files, latest.blob) if files else self.forget(latest.blob, 0)
+        self._set_next_start(files, latest.blob)
 
     def of(self, image: str, version: Version) -> Files:
         """The files that go with `NAME` or `NAME@N`, which is that version."""
@@ -123,6 +126,12 @@ class Nvram:
             return msgspec.msgpack.decode(self._records.get(_key(blob, number)), type=Files)
         except NoObject:
             return {}
+
+    def _set_next_start(self, files: Files, blob: str) -> None:
+        if files:
+            self._put(files, blob)
+        else:
+            self.forget(blob, 0)
 
     def _put(self, files: Files, blob: str, number: int = 0) -> None:
         if files:

@@ -236,8 +236,8 @@ class Process:
                 readable([ended], _RETRY_S)
         if not self._released:
             phase = self.record.phase
-            arrives = phase in (Phase.INCOMING, Phase.TAKING)
-            self.end("" if phase is Phase.STARTING else "migration-failed" if arrives else "crashed")
+            change = "migration-failed" if phase in (Phase.INCOMING, Phase.TAKING) else "crashed"
+            self.end("" if phase is Phase.STARTING else change)
 
     def _listen(self, ended: int) -> None:
         with self._program.running("watch", self._request(), subprocess.PIPE, None) as watch:

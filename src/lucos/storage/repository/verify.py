@@ -66,8 +66,10 @@ def verify(
     objects = pages.packs.objects
     manifests = read_manifests(objects, [*ids] or None)
     check = _Check(pages, [each for each in manifests.values() if isinstance(each, Backup)], progress)
-    # Unused packs count too: later backups may deduplicate against them.
-    size_bytes, cursor = check.scrub(scrub) if scrub else (check.read(() if ids else list_packs(objects)), "")
+    if scrub:
+        size_bytes, cursor = check.scrub(scrub)
+    else:  # unused packs count too: later backups may deduplicate against them
+        size_bytes, cursor = check.read(() if ids else list_packs(objects)), ""
     tried: set[Entry] = set()
     remark = ""
     while True:  # a repaired page may reveal more damage below it
