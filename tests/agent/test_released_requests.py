@@ -1,4 +1,4 @@
-"""Programs that were written for the socket of an earlier release, and agents of that release.
+"""Programs that were written for the socket of an earlier release.
 
 `released-requests.jsonl` has what that release's client `sent` for each operation. `fields` are those of the
 result that it read; null for a request that simulated hosts cannot serve.
@@ -8,16 +8,13 @@ from __future__ import annotations
 
 import json
 import socket
-import threading
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from lucos.api import Client, requests
 from lucos.api.protocol import read_request
-from lucos.common.errors import InputError
 from lucos.model import Outcome
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
@@ -43,30 +40,6 @@ def test_an_earlier_client_gets_its_answers_and_no_line_that_it_does_not_know(tm
             assert last["ok"], (step["sent"]["op"], last)
             first = last["result"][0] if isinstance(last["result"], list) else last["result"]
             assert {*step["fields"]} <= {*(first or ())}, step["sent"]["op"]
-
-
-def test_an_earlier_agent_gets_the_form_that_it_knows(tmp_path: Path) -> None:
-    got: list[Any] = []
-
-    def serve(server: socket.socket) -> None:
-        for _ in range(3):
-            with server.accept()[0] as client, client.makefile() as lines:
-                got.append(sent := json.loads(lines.readline()))
-                error = {"kind": "InputError", "message": f"no operation {sent['op']!r}", "hint": ""}
-                answer = {"ok": sent["op"] == "disk", "result": {"vm": "data", "ok": True}, "error": error}
-                client.sendall(json.dumps(answer).encode() + b"\n")
-
-    with socket.socket(socket.AF_UNIX) as server:
-        server.bind(path := str(tmp_path / "old.sock"))
-        server.listen()
-        server.settimeout(60)
-        (thread := threading.Thread(target=serve, args=(server,))).start()
-        assert Client(path).call(requests.AttachDisk("data", "shop.web")).ok
-        with pytest.raises(InputError) as refused:
-            Client(path).call(requests.Operations())
-        thread.join()
-    assert got[1]["args"] == {"verb": "attach", "disk": "data", "vm": "shop.web"}
-    assert "earlier release" in refused.value.hint
 
 
 def test_a_program_of_0_1_calls_an_operation_by_its_name(tmp_path: Path) -> None:

@@ -335,10 +335,9 @@ def test_ps_shows_the_first_answers_while_it_waits(terminal: Callable[..., Termi
             luc.wait_for(b"shop.web1")
             assert b"waiting for more hosts" in luc.seen
             whole.sendall(msgspec.json.encode({"ok": True, "result": [WEB1, DB]}) + b"\n")
-        with slow.accept()[0] as sites:  # as an earlier release answers
+        with slow.accept()[0] as sites:
             assert b"sitevms" in sites.recv(1000)
-            error = {"kind": "InputError", "message": "no operation 'sitevms'"}
-            sites.sendall(msgspec.json.encode({"ok": False, "error": error}) + b"\n")
+            sites.sendall(msgspec.json.encode({"ok": True, "result": []}) + b"\n")
             assert luc.end() == 0
     assert b"shop.db" in luc.seen
 

@@ -16,9 +16,6 @@ from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.model import Plan, Resources
 from lucos.model.rules.script import ClusterRules, RulesChange
-from lucos.resources.host.actor import Host
-from lucos.resources.host.settings import HostSettings
-from lucos.resources.messages import HOST
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
@@ -376,18 +373,3 @@ def test_batch_jobs_run_only_where_the_rules_allow(office: Office) -> None:
     office.apply("ban($ALL_VMS, {h1, h3});")
     office.wait(60.0)
     assert office.hosts_of("job") == {"h2"}
-
-
-def test_a_host_of_an_earlier_release_is_named_and_gets_no_vm(office: Office) -> None:
-    luc = office.open(["h1", "h2", "h3"])
-    office.apply("ban($ALL_VMS, h1);")
-    node = luc.simulation.nodes["h3"]
-    node.spawn(HOST, lambda world: Host(world, HostSettings(luc.capacity, "Lyon", "h3", volumes=True)))
-    office.wait(5.0)
-    assert "h3 runs an earlier release" in office.says("rules", "show")
-    office.run("shop", 3)
-    assert office.hosts_of("shop") == {"h2"}
-    assert "h3 runs an earlier release" in office.says("migrate", "shop.vm1", "h3", code=6)
-    assert "upgrade these hosts first" in office.apply("ban($shop, h1);", code=5)
-    office.apply("")
-    office.says("migrate", "shop.vm1", "h3")

@@ -43,7 +43,6 @@ from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.environments.name_lookup import left_behind
 from lucos.images.stores import FileStore
 from lucos.images.stores.packs import begin_packs
-from lucos.networks.encryption import ENCRYPT_TAG
 from lucos.overlay import Member
 from support.registry_hosts import until
 
@@ -154,9 +153,6 @@ def test_a_host_behind_nat_joins_with_an_address_in_the_tunnel(tmp_path: Path) -
                 await enter(site="")
             with pytest.raises(InputError, match="inside the tunnel"):
                 await enter(listen="192.168.1.5")
-            with pytest.raises(Refused, match="earlier release cannot reach one behind NAT: h1"):
-                await enter()
-            h1.members[0] = msgspec.structs.replace(h1.members[0], tags={ENCRYPT_TAG: "between-sites"})
             config = await enter()
             assert config == load_config(tmp_path / "h2/agent.toml")
             assert config.network.relay == Relay("h1", H1, h1.place.port)

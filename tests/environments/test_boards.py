@@ -79,16 +79,6 @@ def test_a_vm_of_an_earlier_release_keeps_the_board_that_it_has(story: Story, ho
     assert running(story).uuid == EARLIER
 
 
-def test_a_stop_keeps_a_board_that_an_earlier_agent_dropped_from_the_record(story: Story) -> None:
-    """Its `luc apply` writes the VMs as the file has them."""
-    story.started("shop", "a")
-    as_of_an_earlier_release(story)
-    story.pass_time(5.0)
-    assert not story.manage("shutdown", "shop").error
-    assert not story.switch("start", "shop").error
-    assert running(story).uuid == EARLIER
-
-
 def test_a_stopped_vm_of_an_earlier_release_gets_one_permanently(story: Story) -> None:
     story.started("shop", "a")
     assert not story.manage("shutdown", "shop").error

@@ -7,10 +7,9 @@ import pytest
 from ve_stories import Story, environment
 
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, DeployFleet, RestoreVe
-from lucos.model import Constraint, Hardware, Node, Platform, Resources, Restart, VirtualEnvironment, VmSpec
+from lucos.model import Constraint, Hardware, Platform, Resources, Restart, VirtualEnvironment, VmSpec
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.vm.limits import Limits
-from lucos.resources.cpu_models import PLATFORMS, Platforms
 from lucos.resources.messages import HOST, Reserve, SetDraining
 
 NEW = Platform(("EPYC", "EPYC-Rome", "Westmere"), "EPYC-Rome a1", "pc-i440fx-10.0", "kvm")
@@ -69,26 +68,6 @@ def test_new_vms_follow_a_change_of_the_oldest_host(mixed: Story) -> None:
         mixed.pass_time(5.0)
         mixed.started(name, "web")
         assert shown(mixed, f"{name}.web").cpu_model == model
-
-
-@pytest.mark.parametrize("later_s", [0.0, 200.0])
-def test_new_vms_follow_a_host_of_an_earlier_release(story, monkeypatch, later_s):
-    async def report_as_0_3_0(self):
-        await PLATFORMS.update(self._calls, "h3", lambda _: Node("h3", Resources(), platform=OLD))
-
-    story.luc.simulation.nodes["h3"].crash()
-    for node in ("h1", "h2"):
-        show(story, node, NEW)
-    story.pass_time(30.0)
-    story.started("early", "web")
-    assert shown(story, "early.web").cpu_model == "EPYC-Rome"
-    monkeypatch.setattr(Platforms, "_report", report_as_0_3_0)
-    show(story, "h3", OLD)
-    story.pass_time(5.0)
-    story.luc.simulation.nodes["h3"].crash()
-    story.pass_time(later_s)
-    story.started("late", "web")
-    assert shown(story, "late.web").cpu_model == "EPYC"
 
 
 def test_a_vm_runs_and_moves_only_where_its_model_is(mixed: Story) -> None:
@@ -157,8 +136,8 @@ def test_a_vm_never_moves_to_the_other_vendor(vendors: Story) -> None:
     vendors.pass_time(120.0)
     assert vendors.where("shop.web") == "h1"
     assert not [kind for kind in vendors.kinds("shop.web") if kind.startswith("migration")]
-    # A source of an earlier release asks all the same, and names no vendor.
-    spec = shown(vendors, "shop.web")
+    # The destination checks it, too.
+    spec = msgspec.structs.replace(shown(vendors, "shop.web"), vendor="AMD")
     answer = vendors.client.ask("h2", HOST, lambda c: Reserve(c, spec, Resources(), "h1", "", 10.0))
     assert answer.error == "h2 lacks a processor from AMD of shop.web"
 

@@ -10,8 +10,6 @@ import pytest
 from msgspec.structs import replace
 from ve_stories import Story, environment
 
-from lucos.actors import Message, UnderWay, address
-from lucos.actors.ports import Checkpoint
 from lucos.api import requests
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Evacuate, ManageVms, SwitchVe
@@ -154,19 +152,6 @@ def test_a_suspend_fails_at_once_when_its_host_dies() -> None:
     (failed,), took_s = story.do(requests.Suspend("shop"), at="h1" if host == "h2" else "h2")
     assert failed.error == f"{host} is gone"
     assert took_s < ACTION_TIMEOUT_S + 130.0
-
-
-@pytest.mark.parametrize(("asker", "told"), [("ask-7", False), ("call-7", True)])
-def test_the_api_of_an_earlier_release_gets_only_the_answer(asker: str, told: bool) -> None:
-    story = Servers(nodes=1, memory_mib=8192)
-    story.do(requests.Suspend("shop"))
-    heard: list[Message] = []
-    ear = type("Ear", (), {"receive": lambda _self, message, _sender: heard.append(message)})
-    story.luc.simulation.nodes["h1"].spawn(asker, lambda _world: ear())
-    story.luc.simulation.transmit("h1", asker, address("h1", HOST), Checkpoint(7, DB))
-    story.pass_time(60.0)
-    assert any(isinstance(message, UnderWay) for message in heard) is told
-    assert not isinstance(heard[-1], UnderWay)
 
 
 # --- shutdowns -------------------------------------------------------------------------------------------

@@ -50,7 +50,6 @@ STARTED_BY_NAME = (
     "agent/disks",
     "agent/image_worker",
     "agent/leaving",
-    "hypervisors/bridging",
     "hypervisors/devices/at_boot",
     "hypervisors/watchdog",
     "images/serving/backup",

@@ -6,13 +6,11 @@ from functools import partial
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk
 from lucos.api import requests
 from lucos.common.errors import Refused
-from lucos.environments.context import TrackerContext
-from lucos.environments.messages import ENVIRONMENTS, Surveyed
+from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.workflows.disks import expiry, trash
 from lucos.hypervisors.simulated.host import Disk
@@ -372,21 +370,6 @@ def test_stop_and_start_copy_nothing() -> None:
     assert story.fleet.where(VM) == story.home
     story.pass_time(2 * REST_S)
     assert VM not in story.store.images
-
-
-def test_a_stop_waits_for_the_store_beside_hosts_of_an_earlier_release(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    story, survey = Story(), TrackerContext.survey
-
-    async def mixed(*args: Any, **how: Any) -> Surveyed:
-        found = await survey(*args, **how)
-        older = {node: replace(each, tracks=node == story.home) for node, each in found.snapshots.items()}
-        return replace(found, snapshots=older)
-
-    monkeypatch.setattr(TrackerContext, "survey", mixed)
-    story.do(requests.Stop(VM))
-    assert is_stored(story)
 
 
 @pytest.mark.parametrize("name", ["former", "next"])

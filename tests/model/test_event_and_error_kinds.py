@@ -77,7 +77,6 @@ def test_a_reply_with_an_error_of_a_later_release_is_read() -> None:
     [
         ({"error": "in any words", "cause": "RegistryFailed"}, True),
         ({"error": "registry: may still run on h2", "cause": "Refused"}, False),
-        ({"error": "registry: no answer"}, True),  # from a host of 0.2.0
         ({"error": "h1 has no room for docker.registry"}, False),
     ],
 )
@@ -87,12 +86,11 @@ def test_a_host_without_the_registry_is_told_from_one_without_room(
     assert executed(kind="Refused", **fields).lacks_registry is lacks
 
 
-def test_a_failed_disk_is_known_by_its_cause_and_from_an_earlier_host_by_its_text() -> None:
+def test_a_failed_disk_is_known_by_its_cause() -> None:
     def failed(trouble: str, **cause: ErrorKind) -> bool:
         return VmView(None, 0.0, "", trouble=trouble, **cause).disk_failed
 
     assert failed("in any words", cause=ErrorKind.DISK_FAILED)
-    assert failed("paused for its disk: the drive is full")
     assert not failed("paused for its disk: said the guest", cause=ErrorKind.NONE)
 
 

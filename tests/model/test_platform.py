@@ -104,8 +104,8 @@ def test_a_host_offers_the_flags_of_its_model_and_of_its_microcode() -> None:
             assert {*host(model).cpu_flags} == flags & {*MITIGATION_FLAGS.get(vendor, ())}, model
 
 
-def test_flags_wait_for_the_upgrade_of_all_hosts() -> None:
+def test_only_hosts_of_the_same_vendor_limit_the_flags() -> None:
     patched = replace(XEON, cpu_flags=("ssbd", "md-clear"))
     assert shared(patched, [replace(ROME, cpu_flags=("ibpb",))])[0] == "Haswell-noTSX-IBRS,+md-clear,+ssbd"
-    assert shared(patched, [ROME])[0] == "Haswell-noTSX-IBRS"
+    assert shared(patched, [XEON])[0] == "Haswell-noTSX-IBRS"
     assert XEON.lacks("Westmere,+ssbd", "") == "the CPU flag ssbd"

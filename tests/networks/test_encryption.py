@@ -65,7 +65,6 @@ def preshared(keys: Keys) -> bytes:
 def test_two_hosts_encrypt_if_both_can_and_one_wants_to(a: Member, b: Member, expected: bool) -> None:
     assert encrypts(endpoint_of(a), endpoint_of(b)) == encrypts(endpoint_of(b), endpoint_of(a)) == expected
     assert guest_mtu([a, b]) == (1370 if expected else 1450)
-    assert guest_mtu([a, b, host(5, "", "")]) == 1450
 
 
 @pytest.mark.parametrize(("link_bytes", "guest_bytes"), [(1420, 1290), (1400, 1280), (1280, 1150)])
@@ -121,7 +120,7 @@ def test_the_doctor_names_each_plain_link_and_what_keeps_vms_apart() -> None:
     exchange(a, keys_of(H2))
     assert [(found.status, found.text) for found in judge_encryption(a, ALL, None)] == [
         (Status.OK, "the traffic of VMs is encrypted to h2"),
-        (Status.WARNING, "the traffic of VMs is plain to h4: an earlier release cannot encrypt"),
+        (Status.OK, "the traffic of VMs is plain to h4: neither host wants to encrypt"),
         (Status.OK, "the traffic of VMs is plain within the site, to h3"),
     ]
     broken = judge_encryption(a, ALL, EnvironmentMissing("the program wg is absent", hint="apt"))[0]

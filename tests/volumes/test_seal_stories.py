@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.environments.messages import ENVIRONMENTS
@@ -14,7 +13,6 @@ from lucos.environments.workflows.checkpoint import SnapshotVms
 from lucos.hypervisors.simulated.disks import TORN
 from lucos.model.vm import durability
 from lucos.model.vm.volume import seal_of
-from lucos.volumes.manager import VOLUMES_TAG
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
 from support.storage.volume_story import VM, Story
@@ -201,19 +199,6 @@ def test_a_full_drive_purges_the_data_from_before_a_restore() -> None:
     story.fleet.disks.full.add(story.home)
     story.pass_time(70.0)
     assert not story.aside()
-
-
-@pytest.mark.slow
-def test_checkpoints_and_restores_use_the_store_while_a_host_runs_an_earlier_release() -> None:
-    story = Sealed()
-    members = story.luc.oracle.members
-    members[story.third] = replace(members[story.third], tags={VOLUMES_TAG: "1"})
-    story.fault(story.third, "upgrade", 20.0)
-    story.pass_time(40.0)
-    story.roll_back()
-    assert story.holders == {""}
-    story.wait(requests.Checkpoint("a"))
-    assert not seal_of(story.checkpoints()[-1].disks[VM])
 
 
 def test_a_degraded_vm_uploads_its_checkpoint() -> None:

@@ -29,7 +29,6 @@ from lucos.common.errors import (
 )
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.common.retries import Attempts
-from lucos.compat.error_causes import cause_of
 from lucos.model import Event
 from lucos.model.ready import ready
 
@@ -124,16 +123,11 @@ class Client:
                 return connection.ask_by_name(request, args, cast("type[T]", result), on_event, key)
         if args or result is not None:
             raise TypeError(f"call() got an unexpected argument {next(iter(args), 'result')!r}")
-        try:
-            opened = _connect(self.path, self._patience_s if self._latest else 0.0)
-            with closing(_Connection(self.path, answer_timeout_s, self.site, opened)) as connection:
-                self._latest = connection
-                with self.checking_login():
-                    return connection.ask(request, on_event or Client.default_on_event, key)
-        except UnknownOperation:
-            if (older := request.for_older_agent()) is None:
-                raise
-        return self.call(older, key=key, on_event=on_event, answer_timeout_s=answer_timeout_s)
+        opened = _connect(self.path, self._patience_s if self._latest else 0.0)
+        with closing(_Connection(self.path, answer_timeout_s, self.site, opened)) as connection:
+            self._latest = connection
+            with self.checking_login():
+                return connection.ask(request, on_event or Client.default_on_event, key)
 
     @contextmanager
     def transferring(self) -> Iterator[None]:
@@ -234,11 +228,11 @@ class _Connection:
             if on_event and answer.item is not msgspec.UNSET:
                 on_event(self._decoded(op, answer.item, Event))
         if not answer.ok:
-            cause = cause_of(answer.error.cause, answer.error.message, op)
+            cause = answer.error.cause
             if cause is ErrorKind.UNKNOWN_OPERATION:
                 raise UnknownOperation(addressed, hint=_OLDER_AGENT)
             # This client sends only arguments that the agent of its own release knows.
-            if cause is ErrorKind.UNKNOWN_ARGUMENT:
+            if answer.error.message.startswith(f"{op}: Object contains unknown field"):  # it has no cause
                 raise UnknownArgument(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)
             error = answer.error.error()
             error.cause = cause or error.cause

@@ -54,7 +54,7 @@ class HostHistory(msgspec.Struct, frozen=True):
 class PowerHistory(msgspec.Struct, frozen=True):
     """The input of `luc power-saving estimate`.
 
-    `missing`: the hosts that sleep, do not answer, or run an earlier release.
+    `missing`: the hosts that sleep or do not answer.
     `wake_s`: the longest time that a host took for its last wake; 0 if none has woken.
     """
 

@@ -9,7 +9,6 @@ With `"heartbeat": true` beside `"op"`, other requests also get a line `{}` ever
 Any agent answers for the whole cluster. `lucos.api.requests` has the operations; many send events as items
 while they work, and `ps` and `nodes` send warnings.
 The op `SITE/NAME` goes to that autonomous site, and `NAME@OWNER` acts for that owner.
-An agent of an earlier release refuses both as unknown.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ class HeldPackage(msgspec.Struct, frozen=True):
 
 @ready
 class HostRelease(msgspec.Struct, frozen=True):
-    """A host's upgrade status. An agent of 0.2.0 reports only `version` and `pid`.
+    """A host's upgrade status. An outdated host has only `version` and `pid`.
 
     `version`: of its agent; empty if that does not answer.
     `installs`: whether its agent can install a package.

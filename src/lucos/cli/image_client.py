@@ -20,7 +20,6 @@ from lucos.api import requests
 from lucos.api.answers import ImageVersion
 from lucos.api.client import Client, OnEvent, find_login
 from lucos.api.diskstream import IncomingDisk, export_image, import_image
-from lucos.api.errors import UnknownOperation
 from lucos.cli.options import CONFIG
 from lucos.cli.output.render import say, working
 from lucos.common.errors import EnvironmentMissing, LucError
@@ -43,7 +42,7 @@ T = TypeVar("T")
 class ImageClient:
     """Sends image requests to the agent.
 
-    Executes them in this process outside a cluster, or if the agent is unreachable, too old, or may lack
+    Executes them in this process outside a cluster, or if the agent is unreachable, or may lack
     access to the store.
     """
 
@@ -72,8 +71,7 @@ class ImageClient:
 
     def of_other_sites(self, request: requests.SiteImages) -> requests.SiteImageList:
         if not Client.default_site and (agent := self.agent_at("")):
-            with suppress(UnknownOperation):
-                return agent.call(request)
+            return agent.call(request)
         return requests.SiteImageList([], {})
 
     def agent_at(self, site: str) -> Client | None:
@@ -130,10 +128,7 @@ class ImageClient:
         """
         if self._remote:
             return there(Client(self._remote))
-        if self._agent:
-            with suppress(UnknownOperation):
-                return there(self._agent)
-        return here()
+        return there(self._agent) if self._agent else here()
 
     @contextmanager
     def _told(self, doing: str = "", *, quiet: bool = False) -> Iterator[OnEvent]:

@@ -13,7 +13,7 @@ from threading import Event, Thread
 
 from lucos.cluster.file_permissions import keep_private
 from lucos.common.child_processes import run_program
-from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.retries import Attempts
 from lucos.control.config import AgentConfig
 from lucos.disks.replicas.choice import shortlist
@@ -213,11 +213,8 @@ class DiskService:
         if (me := next((member for member in members if member.node == self._node), None)) is None:
             return
         others = peers_of(me, members, self._port, self.avoided)
-        try:
+        with suppress(LucError):  # the service is restarting
             control.ask(self._folder, protocol.Know(others, me.site, leaves=LEAVES_TAG in me.tags))
-        except LucError:  # the service is restarting, or runs an older release
-            with suppress(LucError):
-                control.ask(self._folder, protocol.Know(others))
 
     def hold(self, images: list[str]) -> None:
         """Make the service keep local copies of these images, for failover; blocks."""
@@ -239,11 +236,7 @@ class DiskService:
         if alone:
             control.ask(self._folder, protocol.HandOver(alone))
             return 100
-        try:
-            return control.ask(self._folder, protocol.HandOverStep())
-        except control.Unsupported:
-            text = "this host's disk service is of an earlier release, which verifies no copies"
-            raise Refused(text, hint="systemctl restart luc-disks") from None
+        return control.ask(self._folder, protocol.HandOverStep())
 
     def stay(self) -> None:
         """Cancel the handover of this host's images; blocks."""
@@ -267,16 +260,9 @@ class DiskService:
         """Make the service refuse removed hosts' certificates, as given by `Exclusion.voided`; blocks."""
         if until == self._voided:
             return
-        try:
+        with suppress(LucError):  # the service is restarting; the next call tries again
             control.ask(self._folder, protocol.Void(dict(until)))
-        except Unreachable:  # the service is restarting
-            return
-        except LucError:
-            log.warning(
-                "the disk service runs an older release than the agent, and lets removed hosts in "
-                "(systemctl restart luc-disks; guests wait for it)"
-            )
-        self._voided = until
+            self._voided = until
 
     def reloads(self) -> bool:
         """Whether the service uses renewed certificates without a restart; blocks. Raises `Unreachable`."""

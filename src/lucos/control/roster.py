@@ -154,6 +154,9 @@ class Roster:
         named = _merged(old, named)
         if old is None or (old != named and old.progress is None):  # else the host itself will `report`
             await self.put(NAMES.key(node), named, record)
+        elif old.release != named.release:
+            upgraded = msgspec.structs.replace(old, release=named.release, witness=named.witness)
+            await self.put(NAMES.key(node), upgraded, record)
 
     async def report(self, node: str, named: Named) -> bool:
         """Store a member's current public key and rotation progress. Returns whether they are stored."""

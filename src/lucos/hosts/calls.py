@@ -1,6 +1,6 @@
 """Calls that an agent answers on the caller's connection, so they work from an address that nobody knows.
 
-Mutual TLS names the caller. Releases up to 0.3.0 take a call for a bad WireGuard offer, and refuse it.
+Mutual TLS names the caller.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import msgspec
 
 from lucos.actors.real import GrpcTransport
 from lucos.cluster.renewal.key_files import KeyFiles
-from lucos.common.errors import AlreadyExists, Unreachable
+from lucos.common.errors import AlreadyExists
 from lucos.common.jsonlines import Failure
 from lucos.control.config import AgentConfig
 from lucos.model.ready import ready
@@ -49,12 +49,7 @@ async def call(
 ) -> bytes:
     """Ask the agent of `node` at ADDRESS:PORT. This host needs no running agent."""
     transport = GrpcTransport(config.agent.node, KeyFiles(config.security).secrets(), lambda _: None, log)
-    try:
-        answered = await transport.exchange(node, place, PREFIX + msgspec.json.encode(question), timeout_s)
-    except Unreachable as error:
-        if "sent no offer of keys" in error.message:
-            raise Unreachable(f"{node} runs an earlier release, and needs luc cluster upgrade") from None
-        raise
+    answered = await transport.exchange(node, place, PREFIX + msgspec.json.encode(question), timeout_s)
     reply = msgspec.json.decode(answered, type=Reply)
     if reply.failure:
         raise reply.failure.error()

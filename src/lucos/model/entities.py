@@ -247,7 +247,7 @@ class Node(msgspec.Struct, frozen=True):
 
     A host that is not `online` is in standby: it runs nothing until it is woken.
     `drive_mib`: the free space for more disks, if the host has reported it.
-    `terms`: the cluster rules for this host. Earlier releases neither report nor enforce them.
+    `terms`: the cluster rules for this host.
     `conditions`: the host's own faults, if any.
     `witness`: the host only votes in the registry.
     `pools`: like `drive_mib`, for each available pool besides the default pool.

@@ -52,7 +52,7 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `driver` names a hypervisor other than libvirt. It is part of the machine type of its VMs, `DRIVER:TYPE`.
     `features` are those of `lucos.model.vm.features` that its hypervisor has; None means all.
-    `cpu_flags` are the `MITIGATION_FLAGS` that it offers; None on a host of an earlier release.
+    `cpu_flags` are the `MITIGATION_FLAGS` that it offers; None in a record of an earlier release.
     """
 
     cpu_models: tuple[str, ...] = ()
@@ -115,8 +115,7 @@ def shared(here: Platform, others: Iterable[Platform]) -> tuple[str, str]:
     alike = [each for each in platforms if each.vendor == here.vendor]
     models = set.intersection(*(set(each.cpu_models) for each in alike))
     best = next((model for model in _RANKED if model in models), "")
-    # Any host may have to place the VM, and an earlier release finds no host for a model with flags.
-    if best and all(each.cpu_flags is not None for each in everybody):
+    if best:
         flags = set.intersection(*(set(each.cpu_flags or ()) for each in alike))
         best = _FLAG.join((best, *sorted(flags)))
     machine = min((platform.machine for platform in platforms), key=_version)

@@ -24,7 +24,7 @@ from lucos.model.host_port import is_address
 from lucos.overlay.members import Member
 
 ENCRYPT_TAG = "wg"
-"""The membership tag with a host's `Encrypt`. Hosts of earlier releases have none, and cannot encrypt."""
+"""The membership tag with a host's `Encrypt`. Hosts on loopback have none, and cannot encrypt."""
 RELAY_TAG, INSIDE_TAG = "relay", "inside"
 """The tags of a host behind NAT: the name of its relay, and its address there with the prefix length."""
 KEEPALIVE_S = 15

@@ -25,9 +25,7 @@ def guest_mtu(members: Iterable[Member]) -> int:
     """The largest guest MTU that fits the links of all these hosts, in bytes."""
     hosts = [*members]
     plain_bytes = _plain_bytes(hosts)
-    if any(ENCRYPT_TAG not in host.tags for host in hosts):
-        return plain_bytes  # `luc apply` on an earlier release would set it back, and cut the VMs off
-    pairs = combinations(map(endpoint_of, hosts), 2)
+    pairs = combinations((endpoint_of(host) for host in hosts if ENCRYPT_TAG in host.tags), 2)
     return _encrypted_bytes(plain_bytes) if any(starmap(encrypts, pairs)) else plain_bytes
 
 

@@ -25,7 +25,7 @@ from lucos.model.migration_cost import (
     pool_needs_mib,
     pool_obstacle,
 )
-from lucos.model.rules.terms import EARLIER_RELEASE, Bar
+from lucos.model.rules.terms import Bar
 from lucos.model.signature import Role
 from lucos.model.vm.counted import total
 from lucos.model.vm.features import features_of, lacked_feature
@@ -309,10 +309,9 @@ def barred(nodes: Mapping[str, Host], instances: Iterable[Instance]) -> Iterator
                 yield Constraint("ban", others, (node.name,), label=node.refusal(""))
     if not any(node.kept_terms.revision or node.kept_terms.closed for node in nodes.values()):
         return
-    binding = any(node.kept_terms.binding for node in nodes.values())
     hosts: dict[Bar, list[str]] = {}
     for name, node in nodes.items():
-        if closed := EARLIER_RELEASE if binding and node.terms is UNSET else node.kept_terms.closed:
+        if closed := node.kept_terms.closed:
             only = node.kept_terms.closed_to
             hosts.setdefault(Bar("", f"a host that {closed}", only, but=not only), []).append(name)
         for bar in node.kept_terms.bars:

@@ -41,7 +41,6 @@ class DiskStack:
             operation(protocol.Place)(mover.place),
             operation(protocol.Resize)(disks.resize),
             operation(protocol.End)(disks.end),
-            operation(protocol.Detach)(disks.end),
             operation(protocol.Store)(uploads.store),
             operation(protocol.Shut)(disks.shut),
             operation(protocol.Drop)(disks.drop),

@@ -57,11 +57,6 @@ class End(Request[None]):
     image: str = ""
 
 
-@request("detach")
-class Detach(End):
-    """`End`, as agents of earlier releases call it."""
-
-
 @request("store")
 class Store(Request[int]):
     """Upload a stopped disk. The answer is its version, or 0 if the image has another writer."""
@@ -603,10 +598,7 @@ class Void(Request[None]):
 
 @request("reloads")
 class Reloads(Request[None]):
-    """A capability probe.
-
-    A service that accepts it reloads renewed certificates and CAs without a restart.
-    """
+    """Does nothing. An agent of 0.4.0 asks it before a CA rotation."""
 
 
 @request("reach_registry")

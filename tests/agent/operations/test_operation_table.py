@@ -43,7 +43,7 @@ INTERNAL = {
         ("apply", "cluster/sites/spans/*.py"),
     ),
 }
-# Forms of earlier releases. `luc` sends them only to agents of those.
+# Forms of earlier releases. Only their programs send them.
 EARLIER = {"disk"}
 # The unit luc-guests sends it when its host shuts down.
 OF_UNITS = {"evacuate"}

@@ -154,7 +154,7 @@ def test_a_brief_handover_has_all_modified_chunks_also_after_a_restart(
     tmp_path: Path, blobs: Blobs, source: Mirror, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mirror, "LISTED_MAX", 2)
-    assert len(source.freeze().modified) == 7, "a host of an earlier release gets the whole list"
+    assert len(source.freeze().modified) == 7
     handover = msgspec.json.decode(msgspec.json.encode(source.freeze(brief=True)), type=Handover)
     assert len(handover.modified) == 2
     link = Link(source, left=3)

@@ -10,10 +10,8 @@ from random import Random
 from threading import Event
 
 import pytest
-from msgspec.structs import replace
 
 from lucos.disks.mirrors.local.chain import read_seals
-from lucos.disks.replicas.protocol import RemoteReplica
 from lucos.disks.replicas.resync import Resync
 from lucos.disks.replicas.seal_copy import SealCopy
 from lucos.lab.processes import wait_until
@@ -112,18 +110,6 @@ def test_a_replica_that_stands_at_a_seal_catches_up_after_a_power_cut(vm: Sealed
         vm.cut_power(vm.host)
     vm.host.start()
     vm.introduce()
-    vm.fail_over()
-
-
-def test_a_replica_of_an_earlier_release_is_in_sync_without_seals(vm: SealedVm) -> None:
-    ask = RemoteReplica.open
-    vm.patch.setattr(RemoteReplica, "open", lambda self, to, it: ask(self, to, replace(it, seals=None)))
-    vm.burn(vm.hosts[1])
-    vm.protect()
-    assert vm.seal() == ""
-    assert vm.primary.replica
-    assert not vm.replicated_seals()
-    vm.seals.clear()
     vm.fail_over()
 
 

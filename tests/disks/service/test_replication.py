@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import sqlite3
+import zlib
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -32,7 +34,6 @@ from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.peers import Peer
-from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
 from lucos.model import VmSpec
 from lucos.model.vm.volume import NAMELESS
@@ -666,7 +667,7 @@ def test_the_disks_of_a_vm_choose_one_near_host_and_vms_spread() -> None:
     assert first(Policy(), ("h2", "h3", "h4")) == "far"
 
 
-# --- Hosts of 0.2.0 keep journals ---------------------------------------------------------------------
+# --- Hosts of 0.2.0 kept journals ---------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -677,11 +678,15 @@ def journalled(vm: VmHistory) -> VmHistory:
     h1.durability.replicate(name, ROOT, "base", False)
     vm.checkpoint()
     pay(vm, 1)
-    with h1.disks.reach(h2.address).connection() as connection:
-        connection.send(Op.JOURNAL_CREATE, "0f")
-        connection.answer()
-        connection.send(Op.JOURNAL_APPEND, "0f", 1, 0, CHANGE.pack(CELL, CELL, True) + b"q" * CELL)
-        connection.answer()
+    h2.stop()
+    (h2.folder / "journals").mkdir()
+    changes = CHANGE.pack(CELL, CELL, True) + b"q" * CELL
+    with closing(sqlite3.connect(h2.folder / "journals/0f.db", isolation_level=None)) as journal:
+        journal.execute("PRAGMA journal_mode = WAL")
+        journal.execute("CREATE TABLE batches (number INTEGER PRIMARY KEY, crc INTEGER, changes BLOB)")
+        journal.execute("INSERT INTO batches VALUES (1, ?, ?)", (zlib.crc32(changes), changes))
+    h2.start()
+    vm.introduce()
     h1.disks.replication.lives.note(Journal(ROOT, "0f", "h2", h2.address))
     h1.stop()
     h1.disks.folder(name).record_path.unlink()

@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from lucos.cluster.pki import create_authority, issue_certificate
-from lucos.common.errors import Refused, Unreachable
+from lucos.common.errors import Unreachable
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.disk_transfer import disk_handlers
@@ -212,10 +212,6 @@ def test_what_keeps_a_vm_from_leaving_is_named(hosts: tuple[MovingHost, MovingHo
     h1, h2 = hosts
     with pytest.raises(StoreFailed, match=r"libvirtd there cannot be reached at .*: No such file"):
         h1.tunnel.open("a", h2.address, VM)
-    del h2.handlers[Op.LIBVIRT]
-    with pytest.raises(Refused, match="older release") as caught:
-        h1.tunnel.open("a", h2.address, VM)
-    assert "upgrade" in caught.value.hint
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     with pytest.raises(Unreachable, match="refused"):

@@ -13,7 +13,7 @@ from lucos.common.errors import ErrorKind, Unreachable
 from lucos.disks.nbd.faults import ExportHealth, Fault
 from lucos.disks.service import control
 from lucos.hypervisors.common import pauses
-from lucos.hypervisors.common.pauses import CALM_S, CALM_UNSEEN_S, DiskPauses, Health, ask_health
+from lucos.hypervisors.common.pauses import CALM_S, DiskPauses, Health, ask_health
 from lucos.model import DataDisk, VmSpec, VmState
 from lucos.storage import protocol
 
@@ -58,7 +58,6 @@ def test_a_vm_that_retries_has_one_event_at_each_end() -> None:
     ("found", "cause"),
     [
         (Unreachable("gone"), "does not answer (systemctl restart luc-disks on h1)"),
-        (control.Unsupported("no such operation"), "is of an older release"),
         (health(ExportHealth(), None), "does not serve it"),
         (health(ExportHealth()), "knows of no error"),
         (health(ExportHealth(Fault(errno.EROFS))), "the drive of h1 fails: Read-only file system (dmesg"),
@@ -77,15 +76,8 @@ def test_the_cause(found: Health, cause: str) -> None:
 def test_no_vm_recovers_while_the_service_is_silent() -> None:
     host = Host()
     host.sees(FAILED, full())
-    assert "does not answer" in host.sees(RUNNING, Unreachable("gone"), 10 * CALM_UNSEEN_S)
+    assert "does not answer" in host.sees(RUNNING, Unreachable("gone"), 600.0)
     assert host.sees(RUNNING, health(ExportHealth())) == ""
-
-
-def test_an_older_service_is_given_longer_than_a_request_waits() -> None:
-    host, older = Host(), control.Unsupported("no such operation")
-    host.sees(FAILED, older)
-    assert host.sees(RUNNING, older, 35.0)
-    assert not host.sees(RUNNING, older, CALM_UNSEEN_S)
 
 
 def test_a_vm_that_its_user_pauses_or_ends_has_not_recovered() -> None:

@@ -53,7 +53,3 @@ class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=Tru
         """The arguments that differ from their defaults: an older agent refuses those it does not know."""
         fields = msgspec.structs.fields(self)
         return {f.name: value for f in fields if (value := getattr(self, f.name)) != f.default}
-
-    def for_older_agent(self) -> Request[R] | None:
-        """What the client sends instead to an agent that does not know this operation."""
-        return None

@@ -41,9 +41,6 @@ class CreateDisk(Request[Outcome], frozen=True):
     image: str = ""
     tags: Tags = ()
 
-    def for_older_agent(self) -> Disk | None:
-        return None if self.tags else Disk("create", **self.args)
-
 
 class AttachDisk(Request[Outcome], frozen=True):
     """`from_store`: attach the stored version, even if a lost host had newer data."""
@@ -52,31 +49,19 @@ class AttachDisk(Request[Outcome], frozen=True):
     vm: str
     from_store: bool = False
 
-    def for_older_agent(self) -> Disk:
-        return Disk("attach", **self.args)
-
 
 class DetachDisk(Request[Outcome], frozen=True):
     disk: DiskName
-
-    def for_older_agent(self) -> Disk:
-        return Disk("detach", **self.args)
 
 
 class ResizeDisk(Request[Outcome], frozen=True):
     disk: DiskName
     size_gib: _SizeGib
 
-    def for_older_agent(self) -> Disk:
-        return Disk("resize", **self.args)
-
 
 class SnapshotDisk(Request[Outcome], frozen=True):
     disk: DiskName
     note: str = ""
-
-    def for_older_agent(self) -> Disk:
-        return Disk("snapshot", **self.args)
 
 
 class RevertDisk(Request[Outcome], frozen=True):
@@ -85,17 +70,11 @@ class RevertDisk(Request[Outcome], frozen=True):
     disk: DiskName
     version: int | str
 
-    def for_older_agent(self) -> Disk:
-        return Disk("revert", **self.args)
-
 
 class DeleteDisk(Request[Outcome], frozen=True):
     """Move a data disk to the trash."""
 
     disk: DiskName
-
-    def for_older_agent(self) -> Disk:
-        return Disk("rm", **self.args)
 
 
 class Disk(Request[Outcome], frozen=True):

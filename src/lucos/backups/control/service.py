@@ -12,7 +12,7 @@ from typing import TypeVar
 from lucos.api.backups import TargetAccess
 from lucos.backups.rows import target_of
 from lucos.cluster.disk_service import disks_dir
-from lucos.common.errors import OperationFailed, Refused
+from lucos.common.errors import OperationFailed
 from lucos.control.agent import AgentContext
 from lucos.disks.service import control
 from lucos.storage import protocol
@@ -41,11 +41,6 @@ def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
 async def ask_service(agent: AgentContext, request: control.Request[T], silence_s: float | None = None) -> T:
     try:
         return await in_thread(partial(control.ask, disks_dir(agent.config), request, silence_s))
-    except control.Unsupported:
-        why = f"the disk service of {agent.node} is of an earlier release, which cannot do this"
-        raise Refused(
-            why, hint="systemctl restart luc-disks; guests wait for their disks meanwhile"
-        ) from None
     except control.NoAnswer:
         why = f"the disk service of {agent.node} has ended, or does not answer"
         raise OperationFailed(

@@ -68,7 +68,7 @@ def with_preview(ask: Callable[[bool], T], lines: Callable[[T], list[str]]) -> T
         from rich.live import Live
         from rich.text import Text
 
-        with suppress(LucError):  # an agent of an earlier release refuses a quick request
+        with suppress(LucError):  # the full request reports errors
             # Live can only erase what fits on the screen.
             shown = ["waiting for more hosts", *lines(ask(True))][: shutil.get_terminal_size().lines - 1]
             with Live(Text.from_ansi("\n".join(shown), no_wrap=True), transient=True, auto_refresh=False):

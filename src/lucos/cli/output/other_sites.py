@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TypeVar
 
 from lucos.api.client import Client, OnEvent
-from lucos.api.errors import UnknownOperation
 from lucos.api.requests import Request
 from lucos.cli.output.render import Column
 from lucos.common.plain import lasted
@@ -21,7 +20,4 @@ LAST_SEEN = Column(
 
 
 def rows_of_other_sites(client: Client, request: Request[list[T]], on_warning: OnEvent) -> list[T]:
-    try:
-        return [] if client.site else client.call(request, on_event=on_warning)
-    except UnknownOperation:  # earlier releases have no autonomous sites
-        return []
+    return [] if client.site else client.call(request, on_event=on_warning)

@@ -60,7 +60,6 @@ class KeyFiles:
     def accept_authorities(self, authorities: Authorities, names: Sequence[str]) -> None:
         """Write ca.pem with the CAs `names`, and delete the keys of all other CAs."""
         signers = self.signers(authorities)
-        # Earlier releases read only the first key.
         if keys := b"".join(pki.key_text(signers[name].key) for name in names if name in signers):
             write_durably(self._ca_key, keys)
         write_durably(self._ca, authorities.text(names))

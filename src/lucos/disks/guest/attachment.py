@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import closing, suppress
-from typing import Any
 
 from lucos.common.errors import LucError
 from lucos.disks.guest.cloud_init_seeds import seed_disk
@@ -48,15 +47,6 @@ class Attach(Request[dict[str, str]]):
     group: str = ""
     source_address: str = ""
     pool: str = DEFAULT_POOL
-
-    def arguments(self) -> dict[str, Any]:
-        # A service of 0.2.0 would choose by itself which data goes on `again`. `former` makes it refuse.
-        return super().arguments() | ({"former": self.former} if self.again else {})
-
-    @classmethod
-    def upgrade(cls, arguments: dict[str, Any]) -> dict[str, Any]:
-        again = arguments.get("again", False)  # a word in 0.2.0
-        return arguments | {"again": bool(again) if isinstance(again, str) else again}
 
 
 class Attacher:

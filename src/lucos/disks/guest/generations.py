@@ -1,4 +1,4 @@
-"""The store's fence against former writers of a volume, which hosts of earlier releases heed and set, too.
+"""The store's fence against former writers of a volume.
 
 `lives/VM` names the disk that began last, followed by `fresh` if nothing of it is to be kept. `ended/DISK` is
 there once the volume's image has all of it. `journals/VM/NAME` says which host keeps a replica of a
@@ -36,10 +36,7 @@ def said(owner: str) -> str:
 
 
 class Journal(NamedTuple):
-    """The record of a replica or journal of the disk of `vm`, on `node` at `address` (host:port).
-
-    Hosts on 0.2.0 treat both as journals. They cannot read a replica, so they refuse the failover.
-    """
+    """The record of a replica or journal of the disk of `vm`, on `node` at `address` (host:port)."""
 
     vm: str
     name: str

@@ -41,7 +41,7 @@ class Expected(msgspec.Struct, frozen=True):
     `seed` comes with it: the disk that the guest's cloud-init reads. `base` is the version it is based on.
     `meeting` names the socket at which QEMU will wait for the guest's memory. A replicated disk has an
     `owner`: see `DiskRecord.owner`. `nvram` comes ahead, so libvirt makes no new TPM or UEFI variables.
-    Hosts of earlier releases send none of the rest. `replica` is the one that was copied to the new host, and
+    `replica` is the one that was copied to the new host, and
     `used` are chunks of the base that the guest has used lately.
     """
 
@@ -158,8 +158,6 @@ class RemoteDisk:
             connection.send(Op.DISK_RENAME, self._disk, payload=msgspec.msgpack.encode((disk, label)))
             try:
                 return msgspec.msgpack.decode(connection.answer(), type=dict[str, bytes])
-            except ConnectionError:
-                raise Refused("the host that has the disk runs an earlier release") from None
             except StoreFailed as error:
                 raise Refused(error.message, hint=error.hint) from None
 
@@ -218,7 +216,7 @@ class RemoteDisk:
         self._ask(Op.DISK_THAW)
 
     def release(self) -> None:
-        seals = msgspec.json.encode(self.seals) if self.seals else b""  # earlier releases take no payload
+        seals = msgspec.json.encode(self.seals)
         self._ask(Op.DISK_RELEASE, 0, number_of(self.keep_as), seals)
 
     @contextmanager

@@ -53,7 +53,7 @@ def meeting_name(vm: str, uuid: str, folder: Path = MEETING) -> str:
     name = f"{secrets.token_hex(2)}.tunnelmigrate.dest.{vm}"
     if len(os.fsencode(folder / name)) <= _ADDRESS_BYTES_MAX:
         return name
-    return f"{secrets.token_hex(2)}.libvirt-{uuid}"  # hosts on 0.1.0 lack the AppArmor rule for this name
+    return f"{secrets.token_hex(2)}.libvirt-{uuid}"
 
 
 class Way(msgspec.Struct, frozen=True):
@@ -298,11 +298,6 @@ def _ask(connection: Connection, op: Op, disk: str) -> None:
     try:
         connection.send(op, disk)
         connection.answer()
-    except ConnectionError:
-        raise Refused(
-            "the host there runs an older release, which takes no encrypted migrations",
-            hint="upgrade it first",
-        ) from None
     except OSError as error:
         raise Unreachable(f"the disk service there does not answer: {error.strerror or error}") from None
 

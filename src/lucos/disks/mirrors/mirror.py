@@ -425,7 +425,7 @@ class Mirror(LazyDisk):
         """Stop writes, which fail with ESHUTDOWN from here on, so that another host can take the disk over.
 
         The mirror can be read as before; `read_chunk` serves the other host. A `brief` handover has a bitmap
-        where the list would be long. Hosts of earlier releases cannot read that.
+        where the list would be long.
         """
         with self._changing:
             self._bring_modified()

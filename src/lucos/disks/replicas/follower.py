@@ -131,7 +131,7 @@ class Follower:
             self.error = error
             raise
         with self.lock:
-            self.link, self.error, self.seals = link, None, link.opened.seals or frozenset()
+            self.link, self.error, self.seals = link, None, link.opened.seals
             if link.opened.diskless:
                 self.diskless, self.behind = True, Bitmap(mirror.local.chunks)
                 self.seals = mirror.seals.lasting

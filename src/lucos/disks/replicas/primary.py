@@ -293,11 +293,7 @@ class Primary:
 
         def in_step() -> list[tuple[Follower, Link]]:
             links = ((each, each.link) for each in self._followers)
-            return [
-                (each, link)
-                for each, link in links
-                if link and link.in_step and link.opened.seals is not None
-            ]
+            return [(each, link) for each, link in links if link and link.in_step]
 
         def send(made: Seal, modified: bytes) -> None:
             receipts.extend(follower.send_seals(link, made, modified) for follower, link in in_step())
@@ -323,11 +319,8 @@ class Primary:
     @property
     def seals_under_way(self) -> bool:
         """Whether a replica that gets the seals is about to be in sync."""
-        links = ((it, it.link) for it in self._replicas if not it.noted and not it.failures)
-        return any(
-            link.opened.seals is not None if link else it.awaited and self._patience_s() > 0.0
-            for it, link in links
-        )
+        syncing = (it for it in self._replicas if not it.noted and not it.failures)
+        return any(it.link or (it.awaited and self._patience_s() > 0.0) for it in syncing)
 
     # --- Moves ------------------------------------------------------------------------------------------
 
@@ -788,7 +781,7 @@ def _trouble(error: LucError | OSError) -> str:
 def _failure(error: BaseException | None) -> str:
     """Describe a failure, as a phrase to follow the host's name."""
     if isinstance(error, Unheard):
-        return "runs an earlier release, or its disk service has failed"
+        return "hangs up: its disk service has failed"
     if isinstance(error, NoObject):
         return "has lost the replica"
     if isinstance(error, LucError):

@@ -28,7 +28,7 @@ DEAD_S = 8.0
 RESUME_MIN_S, RESUME_MAX_S = 3600.0, 86_400.0
 """An interrupted copy is kept for as long as it has taken, within these bounds."""
 OPENED = b"replica with seals\0"
-"""Precedes an `Opened`, to tell it from a root."""
+"""Precedes an `Opened`."""
 RECOVERED_NOTE = "as the VM flushed it on a lost host"
 """The note of a version that was made of a replica or a journal."""
 
@@ -61,16 +61,15 @@ class After(IntEnum):
 class Opening(msgspec.Struct, frozen=True):
     """Starts a session, ending the previous one.
 
-    `new_bytes` creates the replica, and is the space it needs. With `seals`, the replica drops all other
-    seals, and answers with `Opened`. Earlier releases ignore that, and answer with the root alone.
-    A host that lacks the `pool` for a new replica raises `NoObject`.
+    `new_bytes` creates the replica, and is the space it needs. The replica drops all but these `seals`,
+    and answers with `Opened`. A host that lacks the `pool` for a new replica raises `NoObject`.
     """
 
     session: str
     base: Version
     size_bytes: int
     new_bytes: int | None = None
-    seals: frozenset[str] | None = None
+    seals: frozenset[str] = frozenset()
     pool: str = DEFAULT_POOL
     shared: Location | None = None
     """A host that sees the disk there keeps a diskless replica."""
@@ -80,10 +79,10 @@ class Opening(msgspec.Struct, frozen=True):
 
 @ready
 class Opened(msgspec.Struct, frozen=True):
-    """The root of the replica's base, and its seals; None if its host runs a release without them."""
+    """The root of the replica's base, and its seals."""
 
     root: bytes
-    seals: frozenset[str] | None = None
+    seals: frozenset[str] = frozenset()
     diskless: bool = False
 
 
@@ -160,8 +159,6 @@ class RemoteReplica:
 
     def open(self, connection: Connection, opening: Opening) -> Opened:
         answer = self._ask(connection, Op.REPLICA_OPEN, opening)
-        if not answer.startswith(OPENED):
-            return Opened(answer)
         return msgspec.msgpack.decode(answer.removeprefix(OPENED), type=Opened)
 
     def probe(self, probe: Probe) -> None:
@@ -193,7 +190,7 @@ class RemoteReplica:
         try:
             return bytes(connection.answer())
         except ConnectionError as error:
-            raise Unheard("it hangs up, as hosts of earlier releases do") from error
+            raise Unheard("it hangs up") from error
 
 
 class Unheard(StoreFailed):

@@ -1,8 +1,6 @@
 """Failover of a replicated disk whose host is lost.
 
-Hosts on 0.2.0 keep a journal instead of a replica. Such a writer records a new journal, then checks that it
-still owns the disk. The recovering host takes the disk, then reads the records. So either the writer fails,
-or its journal is read and thereby closed. `records` has the rule for replicas.
+A disk that 0.2.0 wrote last has a journal instead of a replica. `records` has the rule for replicas.
 """
 
 from __future__ import annotations

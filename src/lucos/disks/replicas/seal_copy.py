@@ -23,7 +23,7 @@ from lucos.images.stores.wire import Connection
 
 def begin_replay(follower: Follower, link: Link) -> bool:
     """Returns whether seals are missing. If so, save `behind` before `replay_seals`. Raises `LucError`."""
-    if link.opened.seals is None or (seal := _next_seal(follower)) is None:
+    if (seal := _next_seal(follower)) is None:
         return False
     local = follower.mirror.local
     with follower.lock:

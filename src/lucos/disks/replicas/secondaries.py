@@ -448,8 +448,6 @@ class Secondaries:
                 write_durably(mirror.local.folder / PARTIAL, b"")
             self._entry(replica).update(policy=Policy(pool=opening.pool), best_effort=True)
             self._sessions[replica] = Session(opening.session, mirror)
-            if opening.seals is None:
-                return mirror.base.root
             mirror.seals.keep_only(opening.seals)
             return OPENED + msgspec.msgpack.encode(Opened(mirror.base.root, mirror.seals.lasting))
 

@@ -226,7 +226,6 @@ class Replication:
         self._closing.set()
         if self._thread.ident:
             self._thread.join()
-            self.journals.close()
             self.secondaries.close()
 
     def _run(self) -> None:

@@ -17,7 +17,6 @@ import msgspec
 
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.common.jsonlines import LineReader, LineTooLong, defect, encode_line
-from lucos.compat.disk_service import is_too_new
 from lucos.model.ready import ready
 
 NAME = "control.sock"
@@ -42,15 +41,6 @@ class Request(msgspec.Struct, Generic[T], omit_defaults=True):
 
     op: ClassVar[str]
     answers: ClassVar[msgspec.json.Decoder[Any]]
-
-    def arguments(self) -> dict[str, Any]:
-        """The request's arguments in wire format."""
-        return dict(msgspec.to_builtins(self))
-
-    @classmethod
-    def upgrade(cls, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Turn the arguments of an older client into those of today."""
-        return arguments
 
 
 def request(op: str) -> Callable[[type[R]], type[R]]:
@@ -94,7 +84,7 @@ class _Call(msgspec.Struct):
 
 
 class _Failure(NamedTuple):
-    """On this socket an error is a list of three, as processes of 0.2.0 expect it."""
+    """On this socket an error is a list of three."""
 
     kind: ErrorKind
     message: str
@@ -110,7 +100,7 @@ class _Answer(msgspec.Struct, omit_defaults=True):
     result: msgspec.Raw = msgspec.Raw(b"null")
     error: _Failure | None = None
     unsupported: bool | None = None
-    """With an error: whether it is `Unsupported`. A process of 0.2.0 does not say."""
+    """With an error: whether it is `Unsupported`. Agents of 0.4.0 need it also when it is False."""
 
 
 @contextmanager
@@ -133,7 +123,7 @@ def ask(folder: Path, request: Request[T], silence_s: float | None = None) -> T:
 
     Raises `NoAnswer` if no process listens, or after the timeout `silence_s` (none by default).
     """
-    call = _Call(request.op, request.arguments())
+    call = _Call(request.op, msgspec.to_builtins(request))
     try:
         with _address(folder) as address, socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(silence_s)
@@ -143,9 +133,7 @@ def ask(folder: Path, request: Request[T], silence_s: float | None = None) -> T:
     except (OSError, EOFError, LineTooLong, msgspec.DecodeError):
         raise NoAnswer(f"no process serves the disk in {folder}") from None
     if failure := answer.error:
-        if answer.unsupported or (
-            answer.unsupported is None and is_too_new(call.op, call.args, failure.kind)
-        ):
+        if answer.unsupported:
             raise Unsupported(failure.message, hint=failure.hint)
         raise from_wire(*failure)
     result: T = request.answers.decode(answer.result)
@@ -217,10 +205,9 @@ class _Handler(BaseRequestHandler):
             self.request.sendall(encode_line(answer))
 
     def _perform(self, call: _Call) -> object:
-        # Agents of 0.2.0 look for the words "KeyError: 'OP'" and "unexpected keyword".
         if call.op not in self.server.operations:
-            raise Unsupported(f"no such operation (KeyError: '{call.op}')")
+            raise Unsupported(f"no such operation: {call.op}")
         kind = (found := self.server.operations[call.op]).kind
         if unknown := sorted(call.args.keys() - kind.__struct_fields__):
             raise Unsupported(f"{call.op} got an unexpected keyword: {', '.join(unknown)}")
-        return found.perform(msgspec.convert(kind.upgrade(call.args), kind))
+        return found.perform(msgspec.convert(call.args, kind))

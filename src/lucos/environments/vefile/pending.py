@@ -89,8 +89,6 @@ def why_nics_stay(running: Instance, wanted: VmSpec, platform: Platform) -> str:
     """Why the VM's NICs cannot be hot-plugged; else "". The guest may still decline."""
     if running.spec.hardware.boots_from_network:
         return "the NICs are boot devices"
-    if platform.machine and platform.cpu_flags is None:  # 0.3.0 or earlier
-        return "its host runs an earlier release"
     if lacking := {*wanted.lan_names} - {*platform.lans, *running.spec.lan_names}:
         return f"its host lacks the LAN {min(lacking)}"
     return why_no_hotplug(running, platform)

@@ -1,6 +1,6 @@
 """A VE's file, up to date with its record.
 
-Commands such as `luc disk attach`, restores, and agents of earlier releases change only the record. Every
+Commands such as `luc disk attach`, and restores, change only the record. Every
 reader of the stored text therefore comes here, and gets these changes written into the text.
 """
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, DomainChanged, VmSample
-from lucos.common.errors import ErrorKind, LucError, Unreachable
+from lucos.common.errors import ErrorKind, LucError
 from lucos.disks.nbd.faults import ExportHealth, Fault
 from lucos.disks.service import control
 from lucos.hypervisors.disk_client import names_of
@@ -26,8 +26,6 @@ ANSWER_S = 3.0
 """How long a sample waits for the disk service."""
 CALM_S = 5.0
 """A VM has recovered after running this long without an error, if no request has been pending this long."""
-CALM_UNSEEN_S = 60.0
-"""Replaces `CALM_S` when the disk service cannot report pending requests."""
 
 Health = Mapping[str, Iterable[ExportHealth | None]] | LucError
 """The health of each VM's disks (None for a disk that is not served), or the error of the health query."""
@@ -98,10 +96,8 @@ class DiskPauses:
     def _cause(self, vm: str, health: Health) -> str:
         """The cause of the disk error with a suggested command, or "" if the disk service knows none."""
         service = f"the disk service of {self._node}"
-        if isinstance(health, Unreachable):
-            return f"{service} does not answer (systemctl restart luc-disks on {self._node})"
         if isinstance(health, LucError):
-            return f"{service} is of an older release, and cannot say why ({self._log})"
+            return f"{service} does not answer (systemctl restart luc-disks on {self._node})"
         disks = list(health.get(vm, ()))
         if None in disks:
             return f"{service} does not serve it ({self._log})"
@@ -119,7 +115,7 @@ class DiskPauses:
 
 def _is_calm(vm: str, health: Health, running_s: float) -> bool:
     if isinstance(health, LucError):
-        return not isinstance(health, Unreachable) and running_s >= CALM_UNSEEN_S
+        return False
     return running_s >= CALM_S and all(
         disk and disk.waiting_s < CALM_S and not (disk.fault and disk.fault.age_s < CALM_S)
         for disk in health.get(vm, ())

@@ -36,8 +36,7 @@ class Writeback:
         self._threads = ThreadPoolExecutor(_AT_ONCE, "saving")
         self._due_s: dict[str, float] = {}
         self._shares: dict[str, int] | None = None
-        self._sited: set[str] = set()  # VMs whose `other_site` was sent to the disk service
-        self._placed: dict[str, VmSpec] = {}  # the specs whose pools were sent to it
+        self._placed: dict[str, VmSpec] = {}  # the specs whose pools were sent to the disk service
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -78,15 +77,6 @@ class Writeback:
                 self._disks.share(shares)
                 self._shares = shares
 
-    def _site(self, here: list[tuple[str, VmSpec]]) -> None:
-        """Send `other_site` to the disk service: a disk that migrated from an older release lacks it."""
-        wanted = {uuid: spec for uuid, spec in here if spec.other_site}
-        self._sited &= wanted.keys()
-        for uuid in wanted.keys() - self._sited:
-            with suppress(LucError):  # it is still arriving
-                self._disks.replicate(uuid, wanted[uuid])
-                self._sited.add(uuid)
-
     def _place(self, here: list[tuple[str, VmSpec]]) -> None:
         self._placed = {uuid: spec for uuid, spec in here if self._placed.get(uuid) == spec}
         for uuid, spec in here:
@@ -101,7 +91,6 @@ class Writeback:
         def save(machines: Machines) -> None:
             here = _owned(machines)
             self._share(here)
-            self._site(here)
             self._place(here)
             for uuid, spec in here:
                 if spec.hardware.has_nvram and not spec.fresh:

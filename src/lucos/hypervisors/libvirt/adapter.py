@@ -250,7 +250,6 @@ class LibvirtHypervisor(Adapter[Domains]):
     # --- Live migration between cells ---------------------------------------------------------------
 
     async def _machine_of(self, vm: str) -> Machine:
-        await self._call(vm, lambda _: self.disks.backlog(""))  # an older disk service refuses
         return await self._call(vm, lambda d: qemu.describe(d, vm, self.platform))
 
     async def _expect(self, request: Perform, arrival: Arrival) -> None:

@@ -28,14 +28,11 @@ _PAYLOAD_BYTES: dict[int, int] = {
     Op.DISK_EXPECT: EXPECTED_BYTES,
     Op.DISK_RELEASE: WORDS_BYTES,
     Op.DISK_CANCEL: WORDS_BYTES,
-    Op.JOURNAL_APPEND: READ_BYTES,
 }
 """The payload size limit of each operation."""
 _OF_DISKS = frozenset(
     (Op.DISK_EXPECT, Op.DISK_CANCEL, Op.DISK_READ, Op.DISK_FREEZE, Op.DISK_RELEASE, Op.LIBVIRT, Op.MEMORY)
 ) | {
-    Op.JOURNAL_CREATE,
-    Op.JOURNAL_APPEND,
     Op.JOURNAL_READ,
     Op.DISK_RENAME,
     Op.DISK_THAW,

@@ -67,7 +67,7 @@ class RedundancyProbe:
     def _ask(self, request: control.Request[T]) -> T | None:
         try:
             return control.ask(disks_dir(self._config), request, ANSWER_S)
-        except LucError:  # also a service of an earlier release
+        except LucError:
             return None
 
     def _measure_registry(self) -> tuple[Degradation, ...]:

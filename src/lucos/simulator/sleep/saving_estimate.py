@@ -45,7 +45,7 @@ class Estimate(msgspec.Struct, frozen=True):
         yield f"  unserved CPU demand: {self.unserved_pct:.2f} %"
         yield "  not simulated: peaks under an hour, VM sizes, placement rules, memory below its peak"
         if self.missing:
-            yield f"  left out (asleep, unreachable or not upgraded): {listed(self.missing)}"
+            yield f"  left out (asleep or unreachable): {listed(self.missing)}"
         yield from _by_reason("can never sleep:", self.stay_on)
         yield from _by_reason("counted, but cannot sleep yet:", self.unprepared)
 

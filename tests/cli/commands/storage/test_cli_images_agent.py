@@ -194,22 +194,6 @@ def test_transfers_say_why_they_wait_for_the_store(tmp_path: Path, monkeypatch: 
     assert (tmp_path / "web.raw").read_bytes() == data
 
 
-def test_luc_does_the_work_beside_an_agent_of_an_earlier_release(
-    agent: Any, luc: Luc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "h1.toml").write_text(
-        f'[agent]\nnode = "h1"\nlisten = "127.0.0.1"\n'
-        f'state_dir = "{tmp_path}/state"\nsocket = "{agent.path}"\n'
-    )
-    monkeypatch.delenv("LUC_STATE")
-    monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
-    agent.answers |= {op: InputError(f"no operation {op!r}") for op in ("importimage", "images")}
-    (tmp_path / "web.img").write_bytes(os.urandom(MIB))
-    assert luc("image", "import", tmp_path / "web.img").code == 0
-    assert "web" in luc("image", "ls").out
-    assert agent.asked(requests.Images)
-
-
 def test_luc_works_on_a_store_in_a_temporary_folder_that_the_agent_does_not_see(
     luc: Luc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

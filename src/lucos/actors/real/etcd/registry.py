@@ -14,8 +14,7 @@ for that.
 
 The keys are attached to an etcd lease, which expires later and only cleans up. It is never kept alive: a
 keep-alive reaches only the leader, and a leader that hung and was replaced then revokes leases that were
-renewed since (etcd issue 15247). Earlier releases granted an etcd lease of the exact length at each renewal,
-and wrote no `lasts` key. They wait for etcd to delete the keys.
+renewed since (etcd issue 15247). A holder key without `lasts`, from an earlier release, ends with its lease.
 
 A write that gets no answer is sent again, and takes effect at most once. For that it leaves a receipt:
 
@@ -68,8 +67,6 @@ CONNECTIONS = 4
 HEAR_S = 1.25
 # An etcd lease is reused for REUSE_S, and expires SPARE_S later than needed.
 REUSE_S, SPARE_S = 60.0, 10.0
-# Earlier releases renewed their leases more often than this, so only older keys need a check.
-LEGACY_RENEWAL_S = 3.0
 # etcd allows 128 operations in a transaction.
 ENDED_AT_ONCE = 100
 LASTS = b"\0lasts"
@@ -170,11 +167,6 @@ ready(_Txn)  # a recursive type, for which a decorator would run too early
 class _Grant(msgspec.Struct, frozen=True):
     header: _Header
     ID: int
-
-
-@ready
-class _Granted(msgspec.Struct, frozen=True, rename={"ttl_s": "grantedTTL"}):
-    ttl_s: int = 0  # 0: the lease has expired
 
 
 @dataclass
@@ -394,10 +386,7 @@ class EtcdRecords:
             age_s = self._revisions.age_s(held.mod_revision, time.monotonic())
             if held.key.endswith(LASTS) or not age_s:
                 continue
-            lasts_s = lasts.get((held.key + LASTS, held.mod_revision))
-            if lasts_s is None:
-                lasts_s = self._granted_s(held.lease, until_s) if age_s > LEGACY_RENEWAL_S else math.inf
-            if age_s > lasts_s:
+            if age_s > lasts.get((held.key + LASTS, held.mod_revision), math.inf):
                 over.append(held)
         for first in range(0, len(over), ENDED_AT_ONCE):
             some = over[first : first + ENDED_AT_ONCE]
@@ -411,14 +400,6 @@ class EtcdRecords:
             }
             self._send(txn, until_s)
         return bool(over)
-
-    def _granted_s(self, lease: int, until_s: float) -> float:
-        """The TTL of an etcd lease that an earlier release granted. Infinite if it is unknown."""
-        try:
-            granted = self._client.ask("/v3/lease/timetolive", {"ID": lease}, _Granted, until_s, again=True)
-        except EtcdFailed:  # there may be no leader just now
-            return math.inf
-        return granted.ttl_s or math.inf
 
     def _lease(self, request: RegistryLease, until_s: float) -> tuple[bool, tuple[Record, ...]]:
         if request.ttl_s <= 0:

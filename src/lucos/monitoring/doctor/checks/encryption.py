@@ -28,10 +28,7 @@ def _judged(
     hosts = [keys.hosts.get(m.node) or endpoint_of(m) for m in members if m.present and m.node != me.node]
     encrypted = {host.node for host in hosts if encrypts(me, host)}
     plain = [host for host in hosts if host.node not in encrypted]
-    old = {
-        host.node for host in plain if not host.encrypt and (host.site != me.site or me.encrypt == "always")
-    }
-    chosen = {host.node for host in plain if host.site != me.site} - old
+    chosen = {host.node for host in plain if host.site != me.site}
     if trouble:
         text = f"VMs may not reach {_names(encrypted)}, as WireGuard fails: {trouble.message}"
         yield Status.ERROR, text, trouble.hint
@@ -50,16 +47,13 @@ def _judged(
     for relay in sorted({host.relay for host in (me, *hosts)} - {""}):
         behind = _names(host.node for host in (me, *hosts) if host.relay == relay)
         yield Status.OK, f"{relay} relays for {behind}, behind NAT", ""
-    if old:
-        text = f"the traffic of VMs is plain to {_names(old)}: an earlier release cannot encrypt"
-        yield Status.WARNING, text, "install the newest package there"
     if chosen and configured:
         yield Status.OK, f"the traffic of VMs is plain to {_names(chosen)}: neither host wants to encrypt", ""
     elif chosen:
         text = f"the traffic of VMs is plain to {_names(chosen)}: this host's configuration lacks `encrypt`"
         setting = 'set encrypt = "between-sites" under [network] in /etc/luc/agent.toml'
         yield Status.WARNING, text, f"open {me.port}/udp between the sites, {setting}, and restart luc-agent"
-    if near := {host.node for host in plain} - old - chosen:
+    if near := {host.node for host in plain} - chosen:
         yield Status.OK, f"the traffic of VMs is plain within the site, to {_names(near)}", ""
 
 

@@ -53,7 +53,7 @@ def check_disk_service(config: AgentConfig) -> list[Finding]:
         try:
             found = judge_core(control.ask(disks_dir(config), protocol.Core(), ANSWER_S))
             return found + judge_fetch(control.ask(disks_dir(config), protocol.FetchStatus(), ANSWER_S))
-        except LucError:  # it is starting, or of an earlier release
+        except LucError:  # it is starting
             return [ok("answers")]
     fix = start_command("luc-disks", "the agent starts it")
     return [error("does not answer: VMs have no disks without it", fix)]

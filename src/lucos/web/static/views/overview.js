@@ -73,7 +73,7 @@ function verdict({ complete, concerns_total, age_s }, others) {
 /** @param {{data: Luc.LucOverview}} props */
 function Totals({ data: { totals, states, sites_total, ves } }) {
   const busiest = (sort) => href("hosts", "", { sort, descending: "true" });
-  const asleep = totals.hosts_asleep ?? 0; // an older host does not say
+  const asleep = totals.hosts_asleep ?? 0;
   const figures = [
     [
       "Hosts up",
