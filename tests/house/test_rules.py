@@ -204,6 +204,14 @@ def test_one_helper_runs_child_processes() -> None:
     }
 
 
+def test_one_helper_calls_other_hosts() -> None:
+    assert _modules_with(r"\bruntime\.ask\b") == {
+        "control/calls",
+        "access/owners/view",  # is itself a runtime, which filters the replies
+        "registry/client",  # is below control, and also serves actors
+    }
+
+
 def test_one_helper_replaces_files() -> None:
     temporary = r"\b(draft|fresh|made|new|partial|temporary|tmp)"
     assert _modules_with(rf"\bos\.(rename|replace)\b|{temporary}\.(rename|replace)\([^,\n]*\)") == {

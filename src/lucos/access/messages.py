@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from lucos.actors import Message
+from lucos.actors import Ask, Fallible, Message
 
 WEB = "web"
 
 
-class AskWeb(Message, frozen=True):
+class AskWeb(Ask["WebTold"], frozen=True):
     """Ask a host to apply the stored web settings now, and to return its `WebHost`."""
 
-    call_id: int
 
-
-class AskAudit(Message, frozen=True):
+class AskAudit(Ask["WebTold"], frozen=True):
     """Ask a host for a list of `AuditRow`. `request` is an `Audit`."""
 
-    call_id: int
     request: bytes
 
 
@@ -26,7 +23,5 @@ class AccessChanged(Message, frozen=True):
     spreads: bool = False
 
 
-class WebTold(Message, frozen=True):
-    call_id: int
-    value: bytes
-    error: str = ""
+class WebTold(Fallible, frozen=True):
+    value: bytes = b""

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any
 
 from lucos.access.owners.reuse import reusing_names
 from lucos.api.answers import Outcome
 from lucos.common.errors import Unreachable
+from lucos.control.calls import Question
 from lucos.control.context import Context
 from lucos.control.orders import ask_tracker
-from lucos.control.queries.trackers import explained, warn_of_overloads
-from lucos.environments.messages import (
-    Managed,
-    SwitchVe,
-)
+from lucos.control.queries.trackers import warn_of_overloads
+from lucos.environments.messages import Managed, SwitchVe
 from lucos.model import VmState
 
 
 async def managed(
-    context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
+    context: Context, question: Question[Managed], about: set[str], limit_s: float | None = None
 ) -> list[Outcome]:
     """Send a request to the environments tracker, and wait while it works, up to `limit_s` if given."""
     async with reusing_names(context, question(0)):
@@ -31,14 +27,11 @@ async def managed(
         except TimeoutError:
             hint = "the hosts continue what they have begun; luc events --follow shows that"
             raise Unreachable(f"{min(about)} is not done after {limit_s:g} s", hint=hint) from None
-        assert isinstance(answer, Managed)
-        if answer.error:
-            raise await explained(context.agent, answer.kind, answer.error, answer.hint)
     return list(answer.outcomes)
 
 
 async def placed(
-    context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
+    context: Context, question: Question[Managed], about: set[str], limit_s: float | None = None
 ) -> list[Outcome]:
     """Like `managed`, for a request that places VMs. Also warns about overloaded hosts."""
     outcomes = await managed(context, question, about, limit_s)

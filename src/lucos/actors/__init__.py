@@ -3,7 +3,10 @@
 from lucos.actors.calls import Calls, UnderWay
 from lucos.actors.conversation import Reply, perform, success
 from lucos.actors.message import (
+    Answer,
+    Ask,
     Datagram,
+    Fallible,
     Message,
     Reminder,
     WireError,
@@ -19,9 +22,12 @@ from lucos.actors.world import Actor, ActorFactory, Random, Timer, World
 __all__ = [
     "Actor",
     "ActorFactory",
+    "Answer",
+    "Ask",
     "Calls",
     "Datagram",
     "Decision",
+    "Fallible",
     "Message",
     "Random",
     "Reminder",

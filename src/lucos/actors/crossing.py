@@ -18,8 +18,9 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from lucos.actors.message import Message
-from lucos.common.errors import ErrorKind, Refused
+from lucos.actors.message import Answer, Ask
+from lucos.actors.performed import Performed
+from lucos.common.errors import ErrorKind, LucError, Refused, from_wire
 from lucos.model import Hardware, VmSpec
 from lucos.model.safe_strings import Uuid
 from lucos.model.vm.counted import has_devices
@@ -88,24 +89,25 @@ class Arrival(msgspec.Struct, frozen=True):
     leftovers: dict[str, str] = {}
 
 
-class DescribeVm(Message, frozen=True):
-    """Check that a VM can cross; answered by `VmDescribed`."""
+class DescribeVm(Ask["VmDescribed"], frozen=True):
+    """Check that a VM can cross."""
 
-    call_id: int
     vm: str
 
 
-class VmDescribed(Message, frozen=True):
+class VmDescribed(Answer, frozen=True):
     """The other fields are as in `Performed`."""
 
-    call_id: int
     ok: bool
     error: str = ""
     kind: ErrorKind = ErrorKind.NONE
     machine: Machine | None = None
 
+    def as_error(self) -> LucError | None:
+        return None if self.ok else from_wire(self.kind, self.error)
 
-class SendVm(Message, frozen=True):
+
+class SendVm(Ask[Performed], frozen=True):
     """Send a running VM to the `host` of `cell` that awaits it; answered by `UnderWay` and `Performed`.
 
     After a success the guest is paused, and the target has its memory and has flushed all its blocks.
@@ -113,7 +115,6 @@ class SendVm(Message, frozen=True):
     An `automatic` transfer yields to commands.
     """
 
-    call_id: int
     vm: str
     key: str
     cell: str
@@ -122,14 +123,13 @@ class SendVm(Message, frozen=True):
     automatic: bool = False
 
 
-class ContinueVm(Message, frozen=True):
-    """End the hold and any transfer, and run the guest; answered by `Performed`. Idempotent.
+class ContinueVm(Ask[Performed], frozen=True):
+    """End the hold and any transfer, and run the guest. Idempotent.
 
     Refused for another key, and for an arrival whose transfer is incomplete. A VM that a power cut has
     stopped is not started.
     """
 
-    call_id: int
     vm: str
     key: str
 

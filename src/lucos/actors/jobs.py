@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from lucos.actors.message import Message
+from lucos.actors.message import Answer, Ask, Message
 from lucos.model.ve.vjob import Command, Exit
 
 JOBS = "jobs"
@@ -34,18 +34,16 @@ class TaskState(msgspec.Struct, frozen=True):
     exit: Exit | None = None
 
 
-class RunTasks(Message, frozen=True):
+class RunTasks(Ask["TaskStates"], frozen=True):
     """Work on these tasks and drop all others; answered at once by `TaskStates`.
 
     The guest knows how far its task is, so any host can continue it.
     """
 
-    call_id: int
     tasks: tuple[Task, ...]
 
 
-class TaskStates(Message, frozen=True):
-    call_id: int
+class TaskStates(Answer, frozen=True):
     by_vm: dict[str, TaskState]
 
 

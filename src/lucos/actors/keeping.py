@@ -10,7 +10,8 @@ from enum import StrEnum
 
 import msgspec
 
-from lucos.actors.message import Message
+from lucos.actors.message import Answer, Ask
+from lucos.actors.performed import Performed
 from lucos.model.vm.pools import DEFAULT_POOL
 
 # --- Disks on this host -------------------------------------------------------------------------
@@ -125,19 +126,16 @@ class FetchReport(msgspec.Struct, frozen=True):
     full: bool = False
 
 
-class ListDisks(Message, frozen=True):
-    """List this host's disks; answered by `DisksListed`. The store is queried at most once per disk."""
-
-    call_id: int
+class ListDisks(Ask["DisksListed"], frozen=True):
+    """List this host's disks. The store is queried at most once per disk."""
 
 
-class DisksListed(Message, frozen=True):
+class DisksListed(Answer, frozen=True):
     """All disks on this host, unless there is an `error`. `full`: their drive is nearly full.
 
     `room_bytes`: the free space for disks on that drive, if known. `replicas`: see `FetchReport`.
     """
 
-    call_id: int
     disks: tuple[LocalDisk, ...] = ()
     full: bool = False
     error: str = ""
@@ -145,91 +143,83 @@ class DisksListed(Message, frozen=True):
     replicas: dict[str, str] = {}
 
 
-class StoreDisk(Message, frozen=True):
-    """Upload an `ended` or `left` disk as the latest version of `image`; answered by `DiskStored`.
+class StoreDisk(Ask["DiskStored"], frozen=True):
+    """Upload an `ended` or `left` disk as the latest version of `image`.
 
     The local disk is kept. `image` is the volume's name, or the image of a volume in the trash. The port
     creates the image if needed, and sends `UnderWay` while it works. The request is idempotent.
     """
 
-    call_id: int
     disk: str
     image: str
 
 
-class DiskStored(Message, frozen=True):
+class DiskStored(Answer, frozen=True):
     """The result of `StoreDisk`: the stored `version`, or `superseded` if the image has another writer."""
 
-    call_id: int
     version: int = 0
     superseded: bool = False
     error: str = ""
 
 
-class SealDisk(Message, frozen=True):
-    """Seal an `ended` disk; answered by `Performed`. Other hosts ask the volume manager.
+class SealDisk(Ask[Performed], frozen=True):
+    """Seal an `ended` disk. Other hosts ask the volume manager.
 
     It fails unless the replica confirms the seal, or that is `temporary`.
     """
 
-    call_id: int
     disk: str
     seal: str
     temporary: bool = True
 
 
-class RevertDisk(Message, frozen=True):
-    """Give an `ended` disk and its replica the data of one of its seals; answered by `Performed`.
+class RevertDisk(Ask[Performed], frozen=True):
+    """Give an `ended` disk and its replica the data of one of its seals.
 
     After a failure the disk is inconsistent until a request succeeds. The port sends `UnderWay`.
     A `dry_run` only checks, even while a VM has the disk. Other hosts ask the volume manager for that.
     """
 
-    call_id: int
     disk: str
     seal: str
     dry_run: bool = False
 
 
-class ReleaseSeal(Message, frozen=True):
-    """Upload a seal if its image exists and is empty, then drop it from the disk; answered by `Performed`.
+class ReleaseSeal(Ask[Performed], frozen=True):
+    """Upload a seal if its image exists and is empty, then drop it from the disk.
 
     The seal also becomes the latest version of the volume, unless that has newer data or another writer.
     The port sends `UnderWay` while it works. The request is idempotent.
     """
 
-    call_id: int
     disk: str
     seal: str
     upload: bool = True
     drop: bool = True
 
 
-class CloseDisk(Message, frozen=True):
-    """Mark an unused disk `ended`, abort its `StoreDisk`, and stop serving it; answered by `Performed`.
+class CloseDisk(Ask[Performed], frozen=True):
+    """Mark an unused disk `ended`, abort its `StoreDisk`, and stop serving it.
 
     A disk that is `left` or not `whole` is still served, so that the copy between its two hosts continues.
     """
 
-    call_id: int
     disk: str
 
 
-class RelabelDisk(Message, frozen=True):
-    """Record the new name of a disk's `volume`, and abort its `StoreDisk`; answered by `Performed`."""
+class RelabelDisk(Ask[Performed], frozen=True):
+    """Record the new name of a disk's `volume`, and abort its `StoreDisk`."""
 
-    call_id: int
     disk: str
     volume: str
 
 
-class DropDisk(Message, frozen=True):
-    """Delete a disk that is `ended`, `left` or `arriving`; answered by `Performed`. Idempotent.
+class DropDisk(Ask[Performed], frozen=True):
+    """Delete a disk that is `ended`, `left` or `arriving`. Idempotent.
 
     With `left`, the disk is deleted only if another host has taken it over. A disk with seals is refused.
     """
 
-    call_id: int
     disk: str
     left: bool = False
 
@@ -252,17 +242,15 @@ class StoredImage(msgspec.Struct, frozen=True):
     replica: str = ""
 
 
-class LookUpImages(Message, frozen=True):
-    """Look up volumes in the store by name; answered by `ImagesFound`."""
+class LookUpImages(Ask["ImagesFound"], frozen=True):
+    """Look up volumes in the store by name."""
 
-    call_id: int
     names: tuple[str, ...]
 
 
-class ImagesFound(Message, frozen=True):
+class ImagesFound(Answer, frozen=True):
     """An entry for each name, unless there is an `error`. `full`: the store is nearly full."""
 
-    call_id: int
     images: dict[str, StoredImage] = {}
     full: bool = False
     error: str = ""
@@ -337,28 +325,25 @@ class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):
     note: str = ""
 
 
-class ChangeImage(Message, frozen=True):
+class ChangeImage(Ask[Performed], frozen=True):
     """Execute an `ImageTask`.
 
     Answered by `Performed`, whose `version` is the latest of the task's `image`, or 0 if there is none.
     """
 
-    call_id: int
     task: ImageTask
 
 
-class Forget(Message, frozen=True):
-    """Delete versions (`NAME@NUMBER`) of checkpoints, unless in use or gone; answered by `Performed`."""
+class Forget(Ask[Performed], frozen=True):
+    """Delete versions (`NAME@NUMBER`) of checkpoints, unless in use or gone."""
 
-    call_id: int
     images: tuple[str, ...]
 
 
-class Revert(Message, frozen=True):
+class Revert(Ask[Performed], frozen=True):
     """Revert the image of a stopped VM or unused data disk to `NAME@VERSION`.
 
     Answered by `Performed` with the resulting version. `NAME` alone only asks for that version.
     """
 
-    call_id: int
     image: str

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from lucos.actors.message import Message
+from lucos.actors.message import Answer, Ask, Message
 from lucos.model.safe_strings import MacAddress
 from lucos.model.ve.network import TCP, Protocol
 from lucos.model.vm.lan_filter import Dropped
@@ -93,8 +93,8 @@ class Passing(msgspec.Struct, frozen=True):
         return self.to[0].startswith("[")
 
 
-class Arrange(Message, frozen=True):
-    """Set up exactly these segments on this host, which others reach at `address`; answered by `Arranged`.
+class Arrange(Ask["Arranged"], frozen=True):
+    """Set up exactly these segments on this host, which others reach at `address`.
 
     `hosts` are the addresses of the cluster's hosts. Only they may send VXLAN frames, and outbound VM traffic
     cannot reach them. `lan_guests` are on this host or about to arrive. `ves` names the VE of each network
@@ -102,7 +102,6 @@ class Arrange(Message, frozen=True):
     `foreign` hosts are in other cells, and send VXLAN frames only through WireGuard.
     """
 
-    call_id: int
     address: str
     segments: tuple[Segment, ...]
     hosts: tuple[str, ...] = ()
@@ -113,58 +112,47 @@ class Arrange(Message, frozen=True):
     foreign: tuple[str, ...] = ()
 
 
-class Arranged(Message, frozen=True):
+class Arranged(Answer, frozen=True):
     """`error` says what failed. After another `Arrange`, the port does the remaining work."""
 
-    call_id: int
     error: str = ""
 
 
-class FindNeighbours(Message, frozen=True):
-    """To which VMs does this host forward now? Answered by `Neighbours`."""
-
-    call_id: int
+class FindNeighbours(Ask["Neighbours"], frozen=True):
+    """To which VMs does this host forward now?"""
 
 
-class Neighbours(Message, frozen=True):
-    call_id: int
+class Neighbours(Answer, frozen=True):
     by_network: dict[int, tuple[Neighbour, ...]]
 
 
-class FindLeases(Message, frozen=True):
-    """Which addresses did DHCP give VMs of this host on LANs? Answered by `Leases`."""
-
-    call_id: int
+class FindLeases(Ask["Leases"], frozen=True):
+    """Which addresses did DHCP give VMs of this host on LANs?"""
 
 
-class Leases(Message, frozen=True):
+class Leases(Answer, frozen=True):
     """The addresses from DHCP, by MAC address."""
 
-    call_id: int
     addresses: dict[str, str]
 
 
-class FindDrops(Message, frozen=True):
+class FindDrops(Ask["Drops"], frozen=True):
     """What did the filter recently drop of these LAN NICs? Answered by `Drops`, also from `NETWORKS`."""
 
-    call_id: int
     macs: tuple[str, ...]
 
 
-class Drops(Message, frozen=True):
-    call_id: int
+class Drops(Answer, frozen=True):
     dropped: tuple[Dropped, ...] = ()
 
 
-class FindStations(Message, frozen=True):
-    """Which other MAC addresses did these unfiltered NICs recently use? Answered by `Stations`."""
+class FindStations(Ask["Stations"], frozen=True):
+    """Which other MAC addresses did these unfiltered NICs recently use?"""
 
-    call_id: int
     macs: tuple[str, ...]
 
 
-class Stations(Message, frozen=True):
-    call_id: int
+class Stations(Answer, frozen=True):
     stations: tuple[Station, ...] = ()
 
 
@@ -174,18 +162,16 @@ class AnnounceStations(Message, frozen=True):
     stations: tuple[Station, ...]
 
 
-class FindListeners(Message, frozen=True):
-    """Which programs of this host listen at these ports? Answered by `Listeners`."""
+class FindListeners(Ask["Listeners"], frozen=True):
+    """Which programs of this host listen at these ports?"""
 
-    call_id: int
     ports: tuple[int, ...]
     protocol: Protocol = TCP
 
 
-class Listeners(Message, frozen=True):
+class Listeners(Answer, frozen=True):
     """The name of a program by port."""
 
-    call_id: int
     programs: dict[int, str]
 
 
@@ -195,13 +181,12 @@ class KnowNames(Message, frozen=True):
     names: dict[str, str]
 
 
-class Check(Message, frozen=True):
-    """Does a VM accept connections, and answer an HTTP GET of `path` if given? Answered by `Checked`.
+class Check(Ask["Checked"], frozen=True):
+    """Does a VM accept connections, and answer an HTTP GET of `path` if given?
 
     For UDP: does it answer a ping, and not refuse an empty packet to the port?
     """
 
-    call_id: int
     network: int
     address: str
     port: int
@@ -209,40 +194,36 @@ class Check(Message, frozen=True):
     protocol: Protocol = TCP
 
 
-class Checked(Message, frozen=True):
-    call_id: int
+class Checked(Answer, frozen=True):
     ok: bool
 
 
-class FindPlace(Message, frozen=True):
-    """Could this host hold that IPv4 address? Answered by `Place`.
+class FindPlace(Ask["Place"], frozen=True):
+    """Could this host hold that IPv4 address?
 
     With `ask`, the host also probes the subnet for another holder.
     """
 
-    call_id: int
     address: str
     ask: bool = False
 
 
-class HaveAddress(Message, frozen=True):
-    """Hold and announce that IPv4 address for `lasts_s` from now (0: release it). Answered by `Place`.
+class HaveAddress(Ask["Place"], frozen=True):
+    """Hold and announce that IPv4 address for `lasts_s` from now (0: release it).
 
     The address expires even if the agent dies.
     """
 
-    call_id: int
     address: str
     lasts_s: float
 
 
-class Place(Message, frozen=True):
+class Place(Answer, frozen=True):
     """`device` is on the address's subnet, or "". `ours`: this host holds it through `HaveAddress`.
 
     `taken` names another holder: another machine, or this host's own permanent configuration.
     """
 
-    call_id: int
     device: str = ""
     ours: bool = False
     taken: str = ""

@@ -7,10 +7,13 @@ hostile bytes can only ever become a known message or a `WireError`.
 
 from __future__ import annotations
 
+import sys
 from functools import lru_cache
-from typing import Any, TypeVar, Union
+from typing import Any, ForwardRef, Generic, Self, TypeVar, Union, get_args
 
 import msgspec
+
+from lucos.common.errors import ErrorKind, LucError, from_wire
 
 WIRE_VERSION = 1
 FRAME_BYTES_MAX = 4 * 1024 * 1024
@@ -38,7 +41,57 @@ class Reminder(Message, frozen=True):
         pass
 
 
-del _types[Reminder.__name__]
+class Answer(Message, frozen=True):
+    """The reply to the `Ask` with the same `call_id`."""
+
+    call_id: int
+
+    @classmethod
+    def of_error(cls, _call_id: int, error: LucError, /) -> Self:
+        """The reply that reports `error`. Raises `error` if this class has no field for it."""
+        raise error
+
+    def as_error(self) -> LucError | None:
+        """The error with which the request has failed, if any."""
+        return None
+
+
+class Fallible(Answer, frozen=True, kw_only=True):
+    """The reply to a request that may fail. The other fields of a subclass need defaults."""
+
+    error: str = ""
+    kind: ErrorKind = ErrorKind.NONE
+    hint: str = ""
+
+    @classmethod
+    def of_error(cls, call_id: int, error: LucError) -> Self:
+        return cls(call_id, error=error.message, kind=error.kind, hint=error.hint)
+
+    def as_error(self) -> LucError | None:
+        return from_wire(self.kind, self.error, self.hint) if self.error or self.kind else None
+
+
+R_co = TypeVar("R_co", bound=Answer, covariant=True)
+
+
+class Ask(Message, Generic[R_co], frozen=True):
+    """A request. The parameter is the class of its reply, in quotes if the module defines it later."""
+
+    call_id: int
+
+    @classmethod
+    def reply_type(cls) -> type[R_co]:
+        (reply,) = get_args(cls.__orig_bases__[-1])  # type: ignore[attr-defined]
+        if isinstance(reply, ForwardRef):
+            reply = getattr(sys.modules[cls.__module__], reply.__forward_arg__)
+        return reply  # type: ignore[no-any-return]
+
+    def error_reply(self, error: LucError) -> Answer:
+        return self.reply_type().of_error(self.call_id, error)
+
+
+for _base in (Reminder, Answer, Fallible, Ask):
+    del _types[_base.__name__]
 
 
 M = TypeVar("M", bound=Message)

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from lucos.actors.message import Reminder
+from lucos.actors.message import Answer, Ask, Reminder
 from lucos.policies.state import State
 from lucos.policies.verdict import Verdict
 
 POLICY = "policy"
 
 
-class AskPolicy(Reminder, frozen=True):
-    """Ask the policy to decide; answered by `PolicyAnswered`.
+class AskPolicy(Reminder, Ask["PolicyAnswered"], frozen=True):
+    """Ask the policy to decide.
 
     The port adds the time and the policy's settings table to the state.
     """
 
-    call_id: int
     state: State
 
 
-class PolicyAnswered(Reminder, frozen=True):
-    call_id: int
+class PolicyAnswered(Reminder, Answer, frozen=True):
     verdict: Verdict

@@ -22,9 +22,10 @@ import msgspec
 from lucos.actors.attribution import By
 from lucos.actors.crossing import Arrival
 from lucos.actors.keeping import Attachment
-from lucos.actors.message import Message, Reminder
+from lucos.actors.message import Answer, Ask, Message, Reminder
+from lucos.actors.performed import Performed as Performed
+from lucos.actors.performed import Ran as Ran
 from lucos.common.errors import ErrorKind
-from lucos.common.plain import one_line
 from lucos.model import AnyAction, Resume, VmSpec, VmState
 from lucos.model.numa import NumaNode
 from lucos.model.vm.guest_commands import FilePiece, Shell
@@ -43,7 +44,7 @@ LAST = "@last"
 """Like `LEFT`, after a host was lost with the latest writes: boot from what the store has."""
 
 
-class Perform(Message, frozen=True):
+class Perform(Ask["Performed"], frozen=True):
     """Do `action` on this host's hypervisor. The sender always gets exactly one `Performed`.
 
     Boot needs `spec`. `image` overrides the spec's image, and may be `LEFT` or `LAST`. Booting an `adopted`
@@ -62,7 +63,6 @@ class Perform(Message, frozen=True):
     the destination early, and then cannot be aborted. `force` overrides the refusal on QEMU < 8.
     """
 
-    call_id: int
     action: AnyAction
     spec: VmSpec | None = None
     destination_address: str = ""
@@ -80,51 +80,9 @@ class Perform(Message, frozen=True):
         return isinstance(self.action, Resume) and self.image.partition("@")[0] not in ("", self.action.vm)
 
 
-class Ran(msgspec.Struct, frozen=True):
-    """A command in a guest. `code` is None while it runs. `cut` means that its output was truncated."""
-
-    pid: int
-    code: int | None = None
-    out: bytes = b""
-    err: bytes = b""
-    cut: bool = False
-
-    @property
-    def err_tail(self) -> str:
-        """The end of `err` as one line, for messages."""
-        return one_line(self.err.decode(errors="replace").strip()[-200:])
-
-
-class Performed(Message, frozen=True):
-    """The hypervisor's answer. On failure, `error` says why and `kind` names a `LucError` class.
-
-    `downtime_ms` is the guest's freeze in a migration. `version` is the result of a `Checkpoint`. `time_s` is
-    the host's time, for display. After a `Discard`, `images` has one image per VM, "" if it had no disk.
-    `note` is what the user should know about a success. With `unsure`, what failed may happen all the same.
-    `space_share`: the share of its pool's free space that a `RevertDisk` would need.
-    `busy`: the request was refused only because of other work on its VM.
-    """
-
-    call_id: int
-    ok: bool
-    error: str = ""
-    kind: ErrorKind = ErrorKind.NONE
-    duration_s: float = 0.0
-    downtime_ms: float = 0.0
-    version: int = 0
-    time_s: float = 0.0
-    images: tuple[str, ...] = ()
-    ran: Ran | None = None
-    note: str = ""
-    unsure: bool = False
-    space_share: float = 0.0
-    busy: bool = False
-
-
-class CutPower(Message, frozen=True):
+class CutPower(Ask[Performed], frozen=True):
     """Power off a VM that is shutting down. Answered by `Performed`, with `Refused` for any other VM."""
 
-    call_id: int
     vm: str
 
 
@@ -137,32 +95,29 @@ class AbortMigration(Message, frozen=True):
     vm: str
 
 
-class SetWorkload(Message, frozen=True, tag="SetLoad"):
-    """Tell the guest to run another workload; answered by `Performed`."""
+class SetWorkload(Ask[Performed], frozen=True, tag="SetLoad"):
+    """Tell the guest to run another workload."""
 
-    call_id: int
     vm: str
     workload: str
     by: By = msgspec.UNSET
 
 
-class Reboot(Message, frozen=True, tag="RebootVm"):
+class Reboot(Ask[Performed], frozen=True, tag="RebootVm"):
     """Reboot a running VM; answered by `Performed` when it boots. `hard` skips the guest's shutdown."""
 
-    call_id: int
     vm: str
     hard: bool = False
     by: By = msgspec.UNSET
 
 
-class RunCommand(Message, frozen=True, tag="RunInVm"):
+class RunCommand(Ask[Performed], frozen=True, tag="RunInVm"):
     """Run a shell line in a guest with `data` as input, or wait for the earlier command with that `pid`.
 
     Answered by `Performed` with `ran` when the command ends, or after `for_s` at the latest. With a
     `piece` no line runs: `data` is appended to that file, or the output is what was read.
     """
 
-    call_id: int
     vm: str
     line: str = ""
     pid: int = 0
@@ -172,24 +127,22 @@ class RunCommand(Message, frozen=True, tag="RunInVm"):
     piece: FilePiece | None = None
 
 
-class SetSpec(Message, frozen=True, tag="Redescribe", omit_defaults=True):
-    """Replace the stored description of a VM, or `only` some fields; answered by `Performed`.
+class SetSpec(Ask[Performed], frozen=True, tag="Redescribe", omit_defaults=True):
+    """Replace the stored description of a VM, or `only` some fields.
 
     Choices that the hypervisor made at boot stay. It first attaches, detaches and enlarges disks to match.
     It hot-plugs NICs. If it cannot, the VM keeps all its old NICs, and the answer's `note` says why.
     `volumes` is as in `Perform`; the host actor sets it.
     """
 
-    call_id: int
     spec: VmSpec
     only: tuple[str, ...] = ()
     volumes: dict[str, Attachment] = {}
 
 
-class GiveBack(Message, frozen=True, tag="GiveVmBack"):
-    """Return an adopted VM to libvirt without stopping it; answered by `Performed`."""
+class GiveBack(Ask[Performed], frozen=True, tag="GiveVmBack"):
+    """Return an adopted VM to libvirt without stopping it."""
 
-    call_id: int
     vm: str
 
 
@@ -205,17 +158,15 @@ class Guard(Message, frozen=True):
     call_id: int = 0
 
 
-class Curb(Message, frozen=True):
-    """Shorten the `Guard` of a previous agent to `until_s`; answered by `Performed`."""
+class Curb(Ask[Performed], frozen=True):
+    """Shorten the `Guard` of a previous agent to `until_s`."""
 
-    call_id: int
     until_s: float
 
 
-class Ping(Message, frozen=True):
-    """Check that a guest is alive; answered by `Pinged`. `for_s` is the timeout for the mini guest."""
+class Ping(Ask["Pinged"], frozen=True):
+    """Check that a guest is alive. `for_s` is the timeout for the mini guest."""
 
-    call_id: int
     vm: str
     for_s: float = 8.0
 
@@ -240,8 +191,8 @@ FREEZE_S = 90.0
 """How long a `Hold` waits for a guest to flush, while others wait frozen. Windows gives up after 60 s."""
 
 
-class Hold(Message, frozen=True, tag="HoldVm"):
-    """Prepare a VM for a checkpoint at the same instant as other VMs; answered by `Performed`.
+class Hold(Ask[Performed], frozen=True, tag="HoldVm"):
+    """Prepare a VM for a checkpoint at the same instant as other VMs.
 
     The guest flushes its writes; with `still` it is paused. The sender chooses the number `hold`. A
     `Checkpoint` or `LetGo` with that number releases the VM. As the sender may fail, the VM is also released
@@ -249,7 +200,6 @@ class Hold(Message, frozen=True, tag="HoldVm"):
     to flush.
     """
 
-    call_id: int
     vm: str
     hold: int
     for_s: float
@@ -271,8 +221,8 @@ class LetGo(Message, frozen=True, tag="LetVmGo"):
     hold: int
 
 
-class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
-    """Store the VM's disk as the next version of the image named after it; then answer by `Performed`.
+class Checkpoint(Ask[Performed], frozen=True, tag="TakeCheckpoint"):
+    """Store the VM's disk as the next version of the image named after it.
 
     Data disks are stored too, and the answer's `images` are their versions. `disk` selects one data disk
     alone. Memory is stored for a suspended VM, or with `memory`. With a `hold`, the VM must have stayed
@@ -282,7 +232,6 @@ class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
     is `temporary`. `images` then has its reference, and `version` is 0 for a sealed boot disk.
     """
 
-    call_id: int
     vm: str
     note: str = ""
     hold: int = 0
@@ -293,15 +242,14 @@ class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
     temporary: bool = False
 
 
-class Sample(Message, frozen=True):
-    """Ask for the VMs of this host and their counters; answered by `Sampled`.
+class Sample(Ask["Sampled"], frozen=True):
+    """Ask for the VMs of this host and their counters.
 
     With `period_s`, a port that notices changes keeps answering until the next `Sample`. It answers at the
     end of each period in which a VM came, left, or changed its state or CPU demand. While the total demand is
     within `calm_pct`, it may withhold demands until the sender gets another message. Other ports answer once.
     """
 
-    call_id: int
     period_s: float = 0.0
     calm_pct: tuple[float, float] | None = None
 
@@ -334,7 +282,7 @@ class VmSample(msgspec.Struct, frozen=True):
         return self.incoming and self.migrating
 
 
-class Sampled(Message, frozen=True):
+class Sampled(Answer, frozen=True):
     """A reading that started at `time_s` on the host's monotonic clock, and took `took_s`.
 
     Repeated answers to a `Sample` are `partial`: `vms` has the changed VMs and `gone` the vanished ones.
@@ -344,7 +292,6 @@ class Sampled(Message, frozen=True):
     `numa`: what is free on each NUMA node.
     """
 
-    call_id: int
     time_s: float
     vms: tuple[VmSample, ...] = ()
     error: str = ""
@@ -401,14 +348,13 @@ class Record(msgspec.Struct, frozen=True):
     epoch: int = 0
 
 
-class RegistryGet(Message, frozen=True):
+class RegistryGet(Ask["RegistryReply"], frozen=True):
     """The records whose key starts with `prefix` (a whole key is its own prefix), sorted by key.
 
     With `keys_only` they come without their values. With `exact`, only the record whose key is `prefix`.
     `also` has fewer than `KEYS_AT_ONCE` more prefixes, which are read at the same instant.
     """
 
-    call_id: int
     prefix: str
     keys_only: bool = False
     exact: bool = False
@@ -426,7 +372,7 @@ class RecordChange(msgspec.Struct, frozen=True):
     expected_version: int = 0
 
 
-class RegistryPut(Message, frozen=True):
+class RegistryPut(Ask["RegistryReply"], frozen=True):
     """Write `value` if the record's version is still `expected_version` (0: it must not exist).
 
     `expected_value` must match too, unless it is empty: versions start again after a deletion.
@@ -434,7 +380,6 @@ class RegistryPut(Message, frozen=True):
     If the write creates the record, `holder` gets its lease for `ttl_s`.
     """
 
-    call_id: int
     key: str
     value: bytes
     expected_version: int
@@ -444,21 +389,19 @@ class RegistryPut(Message, frozen=True):
     ttl_s: float = 0.0
 
 
-class RegistryDelete(Message, frozen=True):
+class RegistryDelete(Ask["RegistryReply"], frozen=True):
     """Delete if the record's version is still `expected_version`."""
 
-    call_id: int
     key: str
     expected_version: int
 
 
-class RegistryLease(Message, frozen=True):
+class RegistryLease(Ask["RegistryReply"], frozen=True):
     """Take or renew the lease of a record for `ttl_s` (0 releases it); refused while another holds it.
 
     The lease lasts at least `ttl_s` from the time of the request, and may last longer.
     """
 
-    call_id: int
     key: str
     holder: str
     ttl_s: float
@@ -477,13 +420,12 @@ class RegistryChanged(Reminder, frozen=True):
     """A watch has started, was interrupted, or has seen a put or a delete. Lease changes are not reported."""
 
 
-class RegistryReply(Message, frozen=True):
+class RegistryReply(Answer, frozen=True):
     """On a conflict, `ok` is False and `records` has the current record. `error`: the registry failed.
 
     A failed write may still take effect, even later. Read the record again to find out.
     """
 
-    call_id: int
     ok: bool
     records: tuple[Record, ...] = ()
     error: str = ""
@@ -496,22 +438,20 @@ class Warm(Message, frozen=True):
     """Start the solver, as a problem may come soon. No answer."""
 
 
-class Solve(Message, frozen=True):
+class Solve(Ask["Solved"], frozen=True):
     """Solve a placement problem; answered by one `Solved` within `deadline_s` from now.
 
     Problems are solved one at a time, in the order of arrival.
     """
 
-    call_id: int
     problem: Problem
     budget: Budget
     deadline_s: float
 
 
-class Solved(Message, frozen=True):
+class Solved(Answer, frozen=True):
     """The solution, or why there is none (`kind` is the name of the error class in lucos.common.errors)."""
 
-    call_id: int
     solution: Solution | None = None
     error: str = ""
     kind: ErrorKind = ErrorKind.NONE

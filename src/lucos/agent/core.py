@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from lucos.actors.ports import REGISTRY
 from lucos.agent.operations.rules import enforce_script
 from lucos.agent.web.service import DeviceGranter, UsageMeter, WebService
 from lucos.agent.web.site_gateway import SiteGateway
@@ -31,7 +30,6 @@ from lucos.power.port import Machine, PowerControl, Switches
 from lucos.power.saving.controller import PowerSaver
 from lucos.power.service import PowerService
 from lucos.power.upkeep_waker import UpkeepWaker
-from lucos.registry.client import TIMEOUT_S
 from lucos.sites.copies.controller import SiteCopies
 from lucos.sites.exchange import SiteExchange
 from lucos.sites.handover.controller import SiteHandover
@@ -57,7 +55,7 @@ class Agent(AgentComponents):
     ) -> None:
         self.config, self.node = config, config.agent.node
         self.runtime, self.transport, self.hypervisor, self.events = runtime, transport, hypervisor, events
-        self.roster = Roster(lambda question: runtime.ask(REGISTRY, question, TIMEOUT_S))
+        self.roster = Roster(self)
         self.controllers = ControllerSupervisor(self, self.note)
         self.sites = Sites(self, TlsLink)
         self.journal = Journal(self)

@@ -20,13 +20,7 @@ from lucos.actors import Message, World
 from lucos.actors.jobs import JOBS
 from lucos.actors.policy import POLICY
 from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER
-from lucos.actors.real import (
-    GrpcTransport,
-    RealRuntime,
-    SealedDatagrams,
-    Secrets,
-    SolverProcess,
-)
+from lucos.actors.real import GrpcTransport, RealRuntime, SealedDatagrams, Secrets, SolverProcess
 from lucos.actors.real.policy import PolicyPort
 from lucos.actors.real.tunnel import Tunnel
 from lucos.agent import direct_calls
@@ -42,12 +36,7 @@ from lucos.agent.peers import Peers
 from lucos.agent.standby_images import StandbyImages
 from lucos.agent.status import StatusPort
 from lucos.backups.control.messages import BACKUPS
-from lucos.cluster.disk_service import (
-    LEAVES_TAG,
-    DiskService,
-    hypervisor_settings,
-    open_images,
-)
+from lucos.cluster.disk_service import LEAVES_TAG, DiskService, hypervisor_settings, open_images
 from lucos.cluster.etcd.connection import open_registry
 from lucos.cluster.file_permissions import keep_private
 from lucos.cluster.join.protocol import JOINING_OFFSET
@@ -61,6 +50,7 @@ from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError, UnknownObject, Unreachable
+from lucos.control.calls import call
 from lucos.control.config import AgentConfig
 from lucos.control.controller import Controller
 from lucos.control.event_log import COPIED, EVENTS, EventLog
@@ -102,7 +92,7 @@ from lucos.power.bmc.switches import BmcSwitches, read_watts
 from lucos.power.machine import LinuxMachine
 from lucos.resources.host.actor import Host
 from lucos.resources.host.symptoms import Probed
-from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
+from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.sites.admission import Admissions
 from lucos.sites.copies.boot_gate import BootGate
@@ -406,10 +396,9 @@ class Daemon(Agent):
     async def _step_aside(self) -> str:
         """Prepare the guests to run without an agent. Returns the text of the event."""
         try:
-            aside = await self.runtime.ask(HOST, StepAside, STEP_ASIDE_TIMEOUT_S)
+            aside = await call(self, HOST, StepAside, STEP_ASIDE_TIMEOUT_S)
         except Unreachable as error:
             return f"guests run on; those that may be restarted soon start on other hosts: {error.message}"
-        assert isinstance(aside, SteppedAside)
         if not aside.leased:
             return "guests run on"
         lasts_s = aside.lasts_s

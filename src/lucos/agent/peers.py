@@ -7,14 +7,11 @@ from contextlib import suppress
 from functools import partial
 
 from lucos.actors import World
-from lucos.cluster.disk_service import (
-    STORAGE_TAG,
-    storage_address,
-)
+from lucos.cluster.disk_service import STORAGE_TAG, storage_address
 from lucos.cluster.etcd.releases import ETCD_TAG, installed_release
 from lucos.cluster.key_exchange import KeyExchange
-from lucos.common.errors import Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import try_call
 from lucos.control.queries.trackers import LOOKUP_S, member_of
 from lucos.model.host_port import at_port
 from lucos.networks.tracker import Networks
@@ -74,8 +71,7 @@ class Peers:
 
     async def find(self, node: str) -> None:
         """Look up a host outside the view, so that `resolve` finds it afterwards."""
-        with suppress(Unreachable):
-            await self._agent.runtime.ask(MEMBERSHIP, partial(Lookup, key=node), FIND_TIMEOUT_S)
+        await try_call(self._agent, MEMBERSHIP, partial(Lookup, key=node), FIND_TIMEOUT_S)
 
     def resolve(self, node: str) -> str | None:
         member = self._member(node)

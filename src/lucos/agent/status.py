@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from functools import partial
 
 import lucos
-from lucos.actors import Message
+from lucos.control.calls import Handlers, sending_as, serve
 from lucos.control.components import AgentComponents
 from lucos.control.queries.data_at_risk import AskRisk, risk_of
 from lucos.control.queries.description import AGENT, AskDrives, Describe, Description, Drives
@@ -18,18 +16,15 @@ from lucos.resources.host.symptoms import Space
 
 class StatusPort:
     def __init__(self, agent: AgentComponents, facts: Callable[[], dict[str, Detail]]) -> None:
-        self._agent, self._facts = agent, facts
+        self._facts = facts
         self.drives: tuple[Space, ...] = ()
+        handlers: Handlers = {
+            Describe: self._describe,
+            AskDrives: lambda request, _: Drives(request.call_id, self.drives),
+            AskRisk: lambda request, _: risk_of(agent.hypervisor, request),
+            AskProgress: lambda request, _: progress_of(agent.hypervisor, request),
+        }
+        self.receive = serve(sending_as(agent, AGENT), handlers)
 
-    def receive(self, message: Message, sender: str) -> None:
-        reply = partial(self._agent.runtime.deliver, sender, sender=AGENT)
-        if isinstance(message, Describe):
-            reply(Description(message.call_id, {"luc": lucos.__version__, **self._facts()}))
-        elif isinstance(message, AskDrives):
-            reply(Drives(message.call_id, self.drives))
-        elif isinstance(message, AskRisk):
-            risk = asyncio.ensure_future(risk_of(self._agent.hypervisor, message))
-            risk.add_done_callback(lambda done: reply(done.result()))
-        elif isinstance(message, AskProgress):
-            progress = asyncio.ensure_future(progress_of(self._agent.hypervisor, message))
-            progress.add_done_callback(lambda done: reply(done.result()))
+    def _describe(self, request: Describe, _sender: str) -> Description:
+        return Description(request.call_id, {"luc": lucos.__version__, **self._facts()})

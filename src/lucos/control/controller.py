@@ -9,6 +9,9 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
+from lucos.control.agent import AgentContext
+from lucos.control.calls import Handlers, sending_as, serve
+
 log = logging.getLogger("lucos.agent")
 
 
@@ -32,6 +35,10 @@ class Controller(ABC):
     def start(self) -> None:
         """The supervisor calls this once, before the first step. Override to register ports."""
         self.running = True
+
+    def listen(self, agent: AgentContext, port: str, handlers: Handlers) -> None:
+        """Register a port, and `serve` it with this controller's tasks."""
+        agent.runtime.register_port(port, serve(sending_as(agent, port), handlers, self.spawn))
 
     def cancel(self) -> None:
         """Cancel the steps and the spawned tasks."""

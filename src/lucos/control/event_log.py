@@ -11,9 +11,10 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.actors import Message, address
+from lucos.actors import Answer, Ask, Message, address
 from lucos.common.jsonlines import encode_line
 from lucos.common.plain import one_line
+from lucos.control.calls import Handlers, serve
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS, EventKind
 
@@ -29,16 +30,14 @@ COPIED, COPIES = ("vjob.", "switch.", EventKind.QUEUE_LEADER), 2
 PROGRESS_S = 10.0
 
 
-class QueryEvents(Message, frozen=True):
-    """Ask for the latest `limit` events since `since_s` (Unix time); answered by `Events`."""
+class QueryEvents(Ask["Events"], frozen=True):
+    """Ask for the latest `limit` events since `since_s` (Unix time)."""
 
-    call_id: int
     since_s: float
     limit: int
 
 
-class Events(Message, frozen=True):
-    call_id: int
+class Events(Answer, frozen=True):
     events: tuple[Event, ...]
 
 
@@ -73,6 +72,13 @@ class EventLog:
         self._followers: dict[str, float] = {}
         self._queues: set[asyncio.Queue[Event]] = set()
         self._unwritten: deque[Event] = deque(maxlen=EVENTS_KEPT)
+        handlers: Handlers = {
+            QueryEvents: self._query,
+            FollowEvents: self._add_follower,
+            EventsPushed: self._pushed,
+            EventCopied: self._copied,
+        }
+        self.receive = serve(send, handlers)
         if file:
             self._load(file)
 
@@ -121,20 +127,19 @@ class EventLog:
             if not queue.full():
                 queue.put_nowait(event)
 
-    def receive(self, message: Message, sender: str) -> None:
-        match message:
-            case QueryEvents(call_id=call_id, since_s=since_s, limit=limit):
-                self._send(sender, Events(call_id, tuple(self.since(since_s, limit))))
-            case FollowEvents():
-                self._followers[sender] = self._now_s() + FOLLOW_LEASE_S
-            case EventsPushed(events=events):
-                for event in events:
-                    self._offer(event)
-            case EventCopied(event=event):
-                self._events.append(event)
-                self._write(event)
-            case _:
-                pass
+    def _query(self, request: QueryEvents, _sender: str) -> Events:
+        return Events(request.call_id, tuple(self.since(request.since_s, request.limit)))
+
+    def _add_follower(self, _message: FollowEvents, sender: str) -> None:
+        self._followers[sender] = self._now_s() + FOLLOW_LEASE_S
+
+    def _pushed(self, message: EventsPushed, _sender: str) -> None:
+        for event in message.events:
+            self._offer(event)
+
+    def _copied(self, message: EventCopied, _sender: str) -> None:
+        self._events.append(message.event)
+        self._write(message.event)
 
     def since(self, since_s: float, limit: int) -> list[Event]:
         """The latest `limit` events at or after `since_s`, oldest first."""

@@ -16,6 +16,7 @@ from lucos.actors import address
 from lucos.actors.ports import RunCommand
 from lucos.api.answers import GuestRan
 from lucos.common.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
+from lucos.control.calls import call
 from lucos.control.queries.trackers import reachable_survey, reachable_vms, unseen_vms
 from lucos.environments.name_lookup import host_of, known_vms, locations, resolve_target
 from lucos.model.names import matches
@@ -125,8 +126,8 @@ async def run_in_guest(
             question = partial(
                 RunCommand, vm=vm, line=line, pid=pid, for_s=for_s, data=data, shell=shell, piece=piece
             )
-            answer = await agent.runtime.ask(
-                address(delivery.node, HOST), question, for_s + 2 * COMMAND_MARGIN_S
+            answer = await call(
+                agent, address(delivery.node, HOST), question, for_s + 2 * COMMAND_MARGIN_S, check=False
             )
         assert isinstance(answer, Executed)
         if delivery.repeats(answer):

@@ -11,10 +11,11 @@ from msgspec import UNSET, UnsetType, convert
 from msgspec.structs import replace
 
 from lucos.common.errors import InputError, UnknownObject
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
-from lucos.control.queries.trackers import Emit, explained
+from lucos.control.queries.trackers import Emit
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.messages import ENVIRONMENTS, Managed, StoreImages
+from lucos.environments.messages import ENVIRONMENTS, StoreImages
 from lucos.images.boot_detection import CD, lacks_loader
 from lucos.model import Event, Hardware, VmSpec
 from lucos.model.events import EventKind
@@ -74,10 +75,7 @@ async def with_hardware(
 async def update_images(agent: AgentComponents, images: Iterable[str]) -> None:
     """Flush any `images` that are seals or stopped disks to the store, where they may not exist yet."""
     if names := tuple(sorted(set(filter(may_be_on_host, images)))):
-        answer = await agent.runtime.ask(ENVIRONMENTS, partial(StoreImages, images=names), ACTION_TIMEOUT_S)
-        assert isinstance(answer, Managed)
-        if answer.error:
-            raise await explained(agent, answer.kind, answer.error, answer.hint)
+        await call(agent, ENVIRONMENTS, partial(StoreImages, images=names), ACTION_TIMEOUT_S)
 
 
 async def check_images(agent: AgentComponents, vms: Sequence[VmSpec]) -> Metadata:

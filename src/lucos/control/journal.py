@@ -21,22 +21,22 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors import Message, address
+from lucos.actors import Answer, Ask, address
 from lucos.api.answers import DrainReport, OperationRow, OperationState
 from lucos.api.requests import Request
 from lucos.common.clock import rng
 from lucos.common.errors import (
-    ErrorKind,
     InputError,
     LucError,
     OperationFailed,
     Refused,
+    RegistryFailed,
     UnknownObject,
     Unreachable,
 )
 from lucos.common.jsonlines import Failure, defect
 from lucos.control.agent import AgentContext
-from lucos.control.queries.trackers import explained
+from lucos.control.calls import explained, sending_as, serve, try_call
 from lucos.model import Event, Outcome
 from lucos.model.events import UNDER_WAY
 from lucos.registry.client import ask, overwrite, put
@@ -58,18 +58,16 @@ RECORD_WAIT_S = 1.0
 log = logging.getLogger("lucos.api")
 
 
-class AskOperation(Message, frozen=True):
+class AskOperation(Ask["OperationTold"], frozen=True):
     """Query an operation's state on its host. A non-empty `cancel` reason cancels the operation first."""
 
-    call_id: int
     id: str
     cancel: str = ""
 
 
-class OperationTold(Message, frozen=True):
+class OperationTold(Answer, frozen=True):
     """`row` is an `OperationRow` as JSON. It is empty if the agent does not have the operation."""
 
-    call_id: int
     row: bytes
 
 
@@ -167,6 +165,7 @@ class Journal:
         self._freeing: set[asyncio.Task[None]] = set()
         # One write at a time, so that a hung registry leaves connections free for the host's lease renewals.
         self._writing = asyncio.Lock()
+        self.receive = serve(sending_as(agent, JOURNAL), {AskOperation: self._answer})
 
     # --- running ----------------------------------------------------------------------------------------
 
@@ -314,11 +313,9 @@ class Journal:
 
     # --- queries ----------------------------------------------------------------------------------------
 
-    def receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, AskOperation):
-            row = self._here(message.id, message.cancel)
-            answer = OperationTold(message.call_id, msgspec.json.encode(row) if row else b"")
-            self._agent.runtime.deliver(sender, answer, JOURNAL)
+    def _answer(self, request: AskOperation, _sender: str) -> OperationTold:
+        row = self._here(request.id, request.cancel)
+        return OperationTold(request.call_id, msgspec.json.encode(row) if row else b"")
 
     async def rows(self) -> list[OperationRow]:
         """All operations, the newest last."""
@@ -353,12 +350,9 @@ class Journal:
             silent = _unknown(row, f"{row.node} does not answer")
             if agent.whole and row.node not in agent.present():
                 return silent
-            try:
-                question = partial(AskOperation, id=row.id, cancel=cancel)
-                answer = await agent.runtime.ask(address(row.node, JOURNAL), question, ASK_S)
-            except Unreachable:
+            question = partial(AskOperation, id=row.id, cancel=cancel)
+            if not (answer := await try_call(agent, address(row.node, JOURNAL), question, ASK_S)):
                 return silent
-            assert isinstance(answer, OperationTold)
             if answer.row:
                 return msgspec.json.decode(answer.row, type=OperationRow)
         # It may have ended since the record was read.
@@ -369,7 +363,7 @@ class Journal:
         try:
             records = await OPERATION_RECORDS.records(self._agent, name)
         except Unreachable as error:
-            raise await explained(self._agent, ErrorKind.REGISTRY_FAILED, error.message) from None
+            raise await explained(self._agent, RegistryFailed(error.message)) from None
         return [OPERATION_RECORDS.value(record).row for record in records]
 
 

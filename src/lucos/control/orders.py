@@ -6,35 +6,33 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
-from lucos.actors import address
+from lucos.actors import Ask, Fallible, address
 from lucos.api.answers import Outcome
 from lucos.common.errors import ErrorKind, InputError, LucError, Refused, from_wire
+from lucos.control.agent import AgentContext
+from lucos.control.calls import Question, call, explained
 from lucos.control.context import Context
 from lucos.control.queries.trackers import reachable_survey, reachable_vms
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.messages import (
-    ENVIRONMENTS,
-    ForUser,
-    Withdraw,
-)
-from lucos.environments.name_lookup import (
-    host_of,
-    instances_of,
-    resolve_vm,
-)
+from lucos.environments.messages import ENVIRONMENTS, ForUser, Withdraw
+from lucos.environments.name_lookup import host_of, instances_of, resolve_vm
 from lucos.model import Migrate, VmSpec, VmState
 from lucos.model.events import UNDER_WAY
-from lucos.resources.messages import HOST, Execute, Executed
+from lucos.resources.messages import HOST, Execute, Executed, SetDraining
 from lucos.resources.vm_orders import Delivery
 
 # Keep-alive interval: clients time out if the agent sends nothing.
 QUIET_S = 60.0
 ABORT_RETRY_S = 0.5
+SET_DRAINING_S = 5.0
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Fallible)
 
 
-async def with_progress(context: Context, work: Awaitable[Any], about: set[str]) -> Any:
+async def with_progress(context: Context, work: Awaitable[T], about: set[str]) -> T:
     """Await `work`, forwarding events whose subject is in `about`. `shop.*` and `*.web1` match VMs."""
     subjects = about | {each.partition("@")[0] for each in about}  # a seal reports under its volume's name
     log = context.agent.events
@@ -67,25 +65,27 @@ async def with_progress(context: Context, work: Awaitable[Any], about: set[str])
         log.unfollow(queue)
 
 
-async def ask_tracker(context: Context, question: Callable[[int], Any], about: set[str]) -> Any:
+async def ask_tracker(context: Context, question: Question[F], about: set[str]) -> F:
     """Ask the environments tracker for the caller. A cancellation withdraws a request that still waits."""
-    caller, runtime = context.caller, context.agent.runtime
+    caller, agent = context.caller, context.agent
     unanswered: list[int] = []
 
-    def for_user(call_id: int) -> ForUser:
-        unanswered.append(call_id)
+    def for_user(request: Ask[F]) -> ForUser:
+        unanswered.append(request.call_id)
         confined = bool(caller.confined_to)
-        return ForUser(caller.name, question(call_id), confined, caller.owner, caller.is_automatic)
+        return ForUser(caller.name, request, confined, caller.owner, caller.is_automatic)
 
     def withdraw(_cancelled: object) -> None:
         for call_id in unanswered:
-            runtime.deliver(ENVIRONMENTS, Withdraw(call_id), "api")
+            agent.runtime.deliver(ENVIRONMENTS, Withdraw(call_id), "api")
 
-    async def ask() -> Any:
+    async def ask() -> F:
         cancelled = asyncio.create_task(context.cancellation.asked.wait())
         cancelled.add_done_callback(withdraw)
         try:
-            answer = await runtime.ask(ENVIRONMENTS, for_user, ACTION_TIMEOUT_S)
+            answer = await call(
+                agent, ENVIRONMENTS, question, ACTION_TIMEOUT_S, check=False, envelope=for_user
+            )
             unanswered.clear()
             return answer
         finally:
@@ -94,6 +94,8 @@ async def ask_tracker(context: Context, question: Callable[[int], Any], about: s
     answer = await with_progress(context, ask(), about)
     if answer.kind == ErrorKind.BUSY:
         raise asyncio.CancelledError
+    if error := answer.as_error():
+        raise await explained(agent, error)
     return answer
 
 
@@ -128,10 +130,8 @@ async def order_vm(
     now_s = asyncio.get_running_loop().time
     delivery = Delivery(now_s(), node)
     while True:
-        answer = await context.agent.runtime.ask(
-            address(delivery.node, HOST), partial(question, vm=vm), timeout_s
-        )
-        assert isinstance(answer, Executed)
+        to = address(delivery.node, HOST)
+        answer: Executed = await call(context.agent, to, partial(question, vm=vm), timeout_s, check=False)
         if answer.ok:
             return delivery.node, answer
         if not delivery.repeats(answer):
@@ -143,12 +143,8 @@ async def order_vm(
             raise Refused(f"cancelled while {answer.error}")
 
 
-async def executed(context: Context, node: str, question: Callable[[int], Any], timeout_s: float) -> Executed:
-    answer = await context.agent.runtime.ask(address(node, HOST), question, timeout_s)
-    assert isinstance(answer, Executed)
-    if not answer.ok:
-        raise from_wire(answer.kind, answer.error)
-    return answer
+async def set_draining(agent: AgentContext, host: str, draining: bool, by: str) -> None:
+    await call(agent, address(host, HOST), partial(SetDraining, draining=draining, by=by), SET_DRAINING_S)
 
 
 async def until_abort(context: Context, work: asyncio.Task[Any]) -> bool:
@@ -172,7 +168,7 @@ async def abort_moves(context: Context, node: str, vms: Iterable[str]) -> None:
     async def stay(vm: str) -> None:
         order = partial(Execute, action=Migrate(vm, node, node), cause="asked to stay")
         with suppress(LucError):
-            await executed(context, node, order, ABORT_RETRY_S)
+            await call(context.agent, address(node, HOST), order, ABORT_RETRY_S)
 
     await asyncio.gather(*map(stay, vms), asyncio.sleep(ABORT_RETRY_S))
 

@@ -25,7 +25,7 @@ from lucos.networks.settings import HOST_NETWORKS
 from lucos.networks.spanning import PRESENCE
 from lucos.overlay.members import Member, Status
 from lucos.power.bmc.records import BMCS
-from lucos.registry.client import NO_WRITE, Ask, NoWrite, compare_and_swap, find_record, overwrite, put
+from lucos.registry.client import NO_WRITE, Caller, NoWrite, compare_and_swap, find_record, overwrite, put
 from lucos.registry.encoding import DamagedRecord
 from lucos.registry.table import Table
 from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS, PlatformSet
@@ -116,24 +116,24 @@ REMOVED = Table("removed/", Removal, backed_up=True)
 class Roster:
     """Reads and writes membership records through `ask`. Methods raise `Unreachable` if that fails."""
 
-    def __init__(self, ask: Ask) -> None:
-        self._ask = ask
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
         self.outdated: list[str] = []
         """The last result of `read_outdated`."""
 
     async def invite(self, public: bytes, invitation: Invitation, now_s: float) -> None:
         """Record an invitation, and delete those that expired over `KEPT_S` ago."""
-        for record in await INVITATIONS.records(self._ask):
+        for record in await INVITATIONS.records(self._caller):
             if INVITATIONS.value(record).until_s + KEPT_S < now_s:
                 await self.put(record.key, None, record)
         await self.put(INVITATIONS.key(public.hex()), invitation, None)
 
     async def invitation(self, public: bytes) -> Invitation | None:
-        return await INVITATIONS.get(self._ask, public.hex())
+        return await INVITATIONS.get(self._caller, public.hex())
 
     async def last_invitation(self, node: str) -> float:
         """The latest expiry (Unix time) of the invitations by `node`; 0 if there are none."""
-        found = await INVITATIONS.values(self._ask)
+        found = await INVITATIONS.values(self._caller)
         return max((each.until_s for each in found if each.node == node), default=0.0)
 
     async def claim(self, node: str, named: Named) -> None:
@@ -145,11 +145,11 @@ class Roster:
             return _merged(old, named)
 
         busy = Refused(f"several hosts join as {node} at this moment", hint="give each a name: --host NAME")
-        await compare_and_swap(self._ask, NAMES.key(node), Named, claimed, contended=busy)
+        await compare_and_swap(self._caller, NAMES.key(node), Named, claimed, contended=busy)
 
     async def hold(self, node: str, named: Named) -> None:
         """Record the owner of a name. This also covers hosts whose certificate was made by hand."""
-        record = await NAMES.record(self._ask, node)
+        record = await NAMES.record(self._caller, node)
         old = NAMES.value(record) if record else None
         named = _merged(old, named)
         if old is None or (old != named and old.progress is None):  # else the host itself will `report`
@@ -160,7 +160,7 @@ class Roster:
 
     async def report(self, node: str, named: Named) -> bool:
         """Store a member's current public key and rotation progress. Returns whether they are stored."""
-        record = await NAMES.record(self._ask, node)
+        record = await NAMES.record(self._caller, node)
         if record is None:
             return False
         named = _merged(NAMES.value(record), named)
@@ -178,16 +178,16 @@ class Roster:
         host that is removing itself.
         """
         for table in (PLATFORMS, HOST_NETWORKS, POWER, BMCS, ENERGY, PRESENCE):
-            if report := await table.record(self._ask, node):
+            if report := await table.record(self._caller, node):
                 await self.put(report.key, None, report)
-        if platforms := await PLATFORM_SET.record(self._ask):
-            await overwrite(self._ask, platforms.key, PlatformSet(), platforms.version)
-        if numbers := await NUMBERS.record(self._ask):
+        if platforms := await PLATFORM_SET.record(self._caller):
+            await overwrite(self._caller, platforms.key, PlatformSet(), platforms.version)
+        if numbers := await NUMBERS.record(self._caller):
             others = {host: mine for host, mine in NUMBERS.value(numbers).hosts.items() if host != node}
             await self.put(NUMBERS.prefix, Numbers(others), numbers)
-        if note := await HOSTS.record(self._ask, node):
+        if note := await HOSTS.record(self._caller, node):
             await self.put(note.key, b"", note)
-        name = await NAMES.record(self._ask, node)
+        name = await NAMES.record(self._caller, node)
         owner = NAMES.value(name) if name else Named("", "")
 
         def revoked(before: Removal | None) -> Removal | NoWrite:
@@ -198,15 +198,15 @@ class Roster:
             return Removal(now_s, by, 0.0, serials, address, notice)
 
         busy = Refused(f"{node} is being removed by others, too", hint="luc host ls shows whether it is gone")
-        await compare_and_swap(self._ask, REMOVED.key(node), Removal, revoked, contended=busy)
+        await compare_and_swap(self._caller, REMOVED.key(node), Removal, revoked, contended=busy)
         return name is not None and await self.put(name.key, None, name)
 
     async def knows(self, node: str) -> bool:
-        return await NAMES.record(self._ask, node) is not None
+        return await NAMES.record(self._caller, node) is not None
 
     async def hosts(self) -> dict[str, Named]:
         """The hosts that joined and were not removed."""
-        return {NAMES.name(record.key): NAMES.value(record) for record in await NAMES.records(self._ask)}
+        return {NAMES.name(record.key): NAMES.value(record) for record in await NAMES.records(self._caller)}
 
     async def older_than(self, release: str) -> list[str]:
         """The hosts, running or not, that have not reached `release`."""
@@ -228,22 +228,22 @@ class Roster:
 
     async def removals(self) -> dict[str, Removal]:
         """The removals, by host name."""
-        records = await REMOVED.records(self._ask)
+        records = await REMOVED.records(self._caller)
         return {REMOVED.name(record.key): REMOVED.value(record) for record in records}
 
     async def came_back(self, node: str, now_s: float) -> None:
         """Record that a removed host tried to connect."""
-        record = await REMOVED.record(self._ask, node)
+        record = await REMOVED.record(self._caller, node)
         if record is not None:
             removal = msgspec.structs.replace(REMOVED.value(record), back_s=now_s)
             await self.put(record.key, removal, record)
 
     async def record(self, key: str) -> Record | None:
-        return await find_record(self._ask, key)
+        return await find_record(self._caller, key)
 
     async def put(self, key: str, content: object, old: Record | None) -> bool:
         """Replace `old`, or delete it if `content` is None. Returns False if it has changed meanwhile."""
-        return await put(self._ask, key, content, old.version if old else 0)
+        return await put(self._caller, key, content, old.version if old else 0)
 
 
 def is_joining(record: Record) -> bool:

@@ -7,11 +7,12 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.actors import Reminder
+from lucos.actors import Ask, Reminder
 from lucos.actors.crossing import Arrival
 from lucos.common.errors import Refused, from_wire
 from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext
 from lucos.environments.durability import volumes_of
+from lucos.environments.messages import Managed
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records import disk_claims
 from lucos.environments.records.disk_claims import DISKS
@@ -29,17 +30,15 @@ from lucos.volumes.records import change
 from lucos.volumes.transfers import notify
 
 
-class BootArrival(Reminder, frozen=True):
-    """Boot a held VM on this host, outside its VE's part. Answered by `Managed`, as is `ApplyMove`."""
+class BootArrival(Reminder, Ask[Managed], frozen=True):
+    """Boot a held VM on this host, outside its VE's part."""
 
-    call_id: int
     spec: VmSpec
     arrival: Arrival
     overbook: bool
 
 
-class ApplyMove(Reminder, frozen=True):
-    call_id: int
+class ApplyMove(Reminder, Ask[Managed], frozen=True):
     move: Move
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from math import inf
 
 import msgspec
+from msgspec import UNSET
 
-from lucos.actors import Message, Reminder
-from lucos.common.errors import ErrorKind
+from lucos.actors import Answer, Ask, Fallible, Message, Reminder
+from lucos.actors.attribution import By
 from lucos.model import DataDisk, Node, Outcome, Plan, VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.proposal import Proposal
@@ -37,26 +38,23 @@ class Withdraw(Reminder, frozen=True):
     number: int
 
 
-class ChangeOwner(Reminder, frozen=True):
-    """Change the owner of data disks, and of a VE if one is named; answered by `Managed`."""
+class ChangeOwner(Reminder, Ask["Managed"], frozen=True):
+    """Change the owner of data disks, and of a VE if one is named."""
 
-    call_id: int
     owner: str
     ve: str
     disks: tuple[str, ...]
 
 
-class RunVe(Message, frozen=True):
-    """Place and boot all VMs of a new VE, or none; answered by `Managed`."""
+class RunVe(Ask["Managed"], frozen=True):
+    """Place and boot all VMs of a new VE, or none."""
 
-    call_id: int
     ve: VirtualEnvironment
 
 
-class DeployFleet(Message, frozen=True):
-    """Start as many VMs of a new VE as possible, and wait for their guests; answered by `Managed`."""
+class DeployFleet(Ask["Managed"], frozen=True):
+    """Start as many VMs of a new VE as possible, and wait for their guests."""
 
-    call_id: int
     fleet: Fleet
 
 
@@ -66,8 +64,8 @@ class InterruptFleet(Message, frozen=True):
     ve: str
 
 
-class ManageVms(Message, frozen=True):
-    """pause, unpause, shutdown, kill or remove a VM or all VMs of a VE; answered by `Managed`.
+class ManageVms(Ask["Managed"], frozen=True):
+    """pause, unpause, shutdown, kill or remove a VM or all VMs of a VE.
 
     VMs that are shut down or killed keep their records and disks. Removal moves the disks to the trash. With
     `keep` the disks become images; all VMs must then be off already. `shutdown_s` overrides the VMs' shutdown
@@ -76,7 +74,6 @@ class ManageVms(Message, frozen=True):
     the disks are uploaded. With `tags`, the target must be a VE with these tags.
     """
 
-    call_id: int
     verb: str
     target: str
     keep: bool = False
@@ -85,49 +82,58 @@ class ManageVms(Message, frozen=True):
     tags: tuple[str, ...] = ()
 
 
-class StoreImages(Message, frozen=True):
-    """Update each of the `images` that is the disk of a stopped VM; answered by `Managed`."""
+class StoreImages(Ask["Managed"], frozen=True):
+    """Update each of the `images` that is the disk of a stopped VM."""
 
-    call_id: int
     images: tuple[str, ...]
 
 
-class MoveVm(Message, frozen=True):
-    """Migrate one VM to a named host; answered by `Managed`."""
+class MoveVm(Ask["Managed"], frozen=True):
+    """Migrate one VM to a named host."""
 
-    call_id: int
     vm: str
     node: str
     force: bool = False
 
 
-class AdoptVm(Message, frozen=True):
-    """Make a VE of the unmanaged libvirt VM `vm`; answered by `Managed`.
+class MigrateToSite(Ask["Managed"], frozen=True):
+    """To `HANDOVER` on a VM's host: migrate the VM to another autonomous site.
+
+    An empty `host` lets that site choose. The other fields are as in `Execute`.
+    """
+
+    vm: str
+    site: str
+    cause: str
+    host: str = ""
+    overbook: bool = False
+    by: By = UNSET
+
+
+class AdoptVm(Ask["Managed"], frozen=True):
+    """Make a VE of the unmanaged libvirt VM `vm`.
 
     `node` names its host ("": search all hosts). `ve` names the VE ("": the VM's name).
     """
 
-    call_id: int
     vm: str
     ve: str = ""
     node: str = ""
 
 
-class ReleaseVm(Message, frozen=True):
-    """Return an adopted VM to libvirt without stopping it; answered by `Managed`."""
+class ReleaseVm(Ask["Managed"], frozen=True):
+    """Return an adopted VM to libvirt without stopping it."""
 
-    call_id: int
     vm: str
 
 
-class SwitchVe(Message, frozen=True):
+class SwitchVe(Ask["Managed"], frozen=True):
     """Suspend, resume or start a VE (`event`). Without an event, bring it to the goal in its record.
 
     VMs in `restart` are booted if they run nowhere. VMs in `gone` may be absent. VMs in `lost` ran on a
-    dead host. With the event start, they may continue from the store's copy. Answered by `Managed`.
+    dead host. With the event start, they may continue from the store's copy.
     """
 
-    call_id: int
     ve: str
     event: str = ""
     restart: tuple[str, ...] = ()
@@ -135,15 +141,14 @@ class SwitchVe(Message, frozen=True):
     lost: tuple[str, ...] = ()
 
 
-class CheckpointVe(Message, frozen=True):
-    """Checkpoint all VMs of a VE at one instant, or none; answered by `Managed`.
+class CheckpointVe(Ask["Managed"], frozen=True):
+    """Checkpoint all VMs of a VE at one instant, or none.
 
     `memory` saves their memory too. A checkpoint with a `note` stays until a user removes it. The hosts
     normally supply the timestamp. If the Unix time `time_s` is given, no VM needs to be running.
     With `seal`, replicated disks are sealed on their hosts instead of uploaded.
     """
 
-    call_id: int
     ve: str
     note: str = ""
     memory: bool = False
@@ -151,61 +156,52 @@ class CheckpointVe(Message, frozen=True):
     seal: bool = False
 
 
-class RemoveCheckpoint(Message, frozen=True):
-    """Delete a checkpoint, and the disk versions that only it needs; answered by `Managed`."""
+class RemoveCheckpoint(Ask["Managed"], frozen=True):
+    """Delete a checkpoint, and the disk versions that only it needs."""
 
-    call_id: int
     ve: str
     number: int
 
 
-class RestoreVe(Message, frozen=True):
-    """Stop a VE if it exists, and start it from a checkpoint (0: the newest); answered by `Managed`."""
+class RestoreVe(Ask["Managed"], frozen=True):
+    """Stop a VE if it exists, and start it from a checkpoint (0: the newest)."""
 
-    call_id: int
     ve: str
     number: int = 0
 
 
-class Evacuate(Message, frozen=True):
+class Evacuate(Ask["Managed"], frozen=True):
     """The receiving host shuts down: move its VMs away where that is possible, suspend the others.
 
     No move begins later than `move_s` from now. Answered by `Managed`, with an outcome for each VM that was
     running or paused. A repeated request finishes the rest.
     """
 
-    call_id: int
     move_s: float = inf
 
 
-class WakeVms(Message, frozen=True):
-    """Continue the VMs that went down with the receiving host, or end them if their VE has ended.
+class WakeVms(Ask["Managed"], frozen=True):
+    """Continue the VMs that went down with the receiving host, or end them if their VE has ended."""
 
-    Answered by `Managed`.
-    """
-
-    call_id: int
     ve: str
     vms: tuple[str, ...]
 
 
-class ChangeCd(Message, frozen=True):
-    """Put an `image` into CD drive 1 or 2 of a VM, "" for none; answered by `Managed`."""
+class ChangeCd(Ask["Managed"], frozen=True):
+    """Put an `image` into CD drive 1 or 2 of a VM, "" for none."""
 
-    call_id: int
     vm: str
     image: str
     drive: int
 
 
-class ManageDisk(Message, frozen=True):
-    """create, attach, detach, resize, snapshot, revert or rm a data disk; answered by `Managed`.
+class ManageDisk(Ask["Managed"], frozen=True):
+    """create, attach, detach, resize, snapshot, revert or rm a data disk.
 
     `disk` gives the name and the wanted size. `from_store` attaches the store's copy, even if a dead host had
     newer data. A new disk gets the `tags`.
     """
 
-    call_id: int
     verb: str
     disk: DataDisk
     vm: str = ""
@@ -215,159 +211,137 @@ class ManageDisk(Message, frozen=True):
     tags: tuple[str, ...] = ()
 
 
-class TagVe(Message, frozen=True):
-    """Add and remove tags of a VE; answered by `Managed`."""
+class TagVe(Ask["Managed"], frozen=True):
+    """Add and remove tags of a VE."""
 
-    call_id: int
     ve: str
     add: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
 
 
-class TagDisk(Message, frozen=True):
-    """Add and remove tags of a data disk; answered by `Managed`."""
+class TagDisk(Ask["Managed"], frozen=True):
+    """Add and remove tags of a data disk."""
 
-    call_id: int
     disk: str
     add: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
 
 
-class ManageAside(Message, frozen=True):
-    """recover or rm the volume `id`, or purge the whole trash; answered by `Managed`.
+class ManageAside(Ask["Managed"], frozen=True):
+    """recover or rm the volume `id`, or purge the whole trash.
 
     The volume is recovered as the new data `disk`, or by default under its former name. With `restart`, a VM
     that uses the volume of that name is shut down and restarted.
     """
 
-    call_id: int
     verb: str
     id: str = ""
     disk: str = ""
     restart: bool = False
 
 
-class RenameVe(Reminder, frozen=True):
-    """Rename a VE or a VM; answered by `Managed`. Running VMs need `restart`. `time_s` is Unix time."""
+class RenameVe(Reminder, Ask["Managed"], frozen=True):
+    """Rename a VE or a VM. Running VMs need `restart`. `time_s` is Unix time."""
 
-    call_id: int
     names: NameChange
     restart: bool
     time_s: float
     dry_run: bool = False
 
 
-class FinishRename(Reminder, frozen=True):
-    """Continue the interrupted rename of the VE with this old name; answered by `Managed`."""
+class FinishRename(Reminder, Ask["Managed"], frozen=True):
+    """Continue the interrupted rename of the VE with this old name."""
 
-    call_id: int
     ve: str
 
 
-class UndoVe(Message, frozen=True):
-    """Take back the last removal or restore of a VE or of its VMs; answered by `Managed`."""
+class UndoVe(Ask["Managed"], frozen=True):
+    """Take back the last removal or restore of a VE or of its VMs."""
 
-    call_id: int
     ve: str
 
 
-class EmptyHost(Message, frozen=True):
-    """Wait until a host has handed over the disks that none of its VMs uses; answered by `Managed`.
+class EmptyHost(Ask["Managed"], frozen=True):
+    """Wait until a host has handed over the disks that none of its VMs uses.
 
     Each disk that must stay gets an outcome. `evacuate` includes the disks in the trash.
     """
 
-    call_id: int
     node: str
     evacuate: bool = False
 
 
-class ForgetHost(Message, frozen=True):
-    """Take a host that was removed out of the records of volumes and VMs; answered by `Managed`."""
+class ForgetHost(Ask["Managed"], frozen=True):
+    """Take a host that was removed out of the records of volumes and VMs."""
 
-    call_id: int
     node: str
 
 
-class ListLosses(Message, frozen=True):
+class ListLosses(Ask["Managed"], frozen=True):
     """What would be lost with a host; answered by `Managed`, with a `note` for each volume."""
 
-    call_id: int
     node: str
 
 
-class PlanVe(Message, frozen=True, omit_defaults=True):
-    """Plan the changes that make `ve` match its file (None: end all violations); answered by `Planned`.
+class PlanVe(Ask["Planned"], frozen=True, omit_defaults=True):
+    """Plan the changes that make `ve` match its file (None: end all violations).
 
     With `keep_stopped`, stopped VMs do not start.
     """
 
-    call_id: int
     ve: VirtualEnvironment | None
     keep_stopped: bool = False
 
 
-class Planned(Message, frozen=True):
+class Planned(Fallible, frozen=True):
     """The proposal, or `error` (with `kind` and `hint`) when there is none."""
 
-    call_id: int
     proposal: Proposal | None = None
-    error: str = ""
-    kind: ErrorKind = ErrorKind.NONE
-    hint: str = ""
 
 
-class ApplyVe(Message, frozen=True):
-    """Apply exactly this plan to `ve`, if it is still valid; answered by `Managed`.
+class ApplyVe(Ask["Managed"], frozen=True):
+    """Apply exactly this plan to `ve`, if it is still valid.
 
     The VE's record must have the `revision`, if one is given. The other fields are as in `PlanVe`.
     """
 
-    call_id: int
     ve: VirtualEnvironment
     plan: Plan
     revision: str = ""
     keep_stopped: bool = False
 
 
-class RebootVms(Reminder, frozen=True):
-    """Shut VMs down, and boot them with their pending changes; answered by `Managed`.
+class RebootVms(Reminder, Ask["Managed"], frozen=True):
+    """Shut VMs down, and boot them with their pending changes.
 
     `no_place` begins the error if no host could start them. They then keep running.
     """
 
-    call_id: int
     ve: str
     vms: tuple[str, ...]
     no_place: str = ""
 
 
-class Managed(Message, frozen=True):
+class Managed(Fallible, frozen=True):
     """`error` (with `kind` and `hint`) when nothing was done or all was undone; else an outcome per VM."""
 
-    call_id: int
     outcomes: tuple[Outcome, ...] = ()
-    error: str = ""
-    kind: ErrorKind = ErrorKind.NONE
-    hint: str = ""
 
 
-class Survey(Message, frozen=True):
-    """Ask for the state of the whole cluster, as its live hosts report it; answered by `Surveyed`."""
+class Survey(Ask["Surveyed"], frozen=True):
+    """Ask for the state of the whole cluster, as its live hosts report it."""
 
-    call_id: int
     ve: str = ""  # a partial survey with this VE is enough
     quick: bool = False  # hosts that do not answer at once count as silent
     records: bool = True  # False: the registry has no quorum, so ask only the hosts
 
 
-class SurveyPart(Message, frozen=True):
+class SurveyPart(Ask["PartSurveyed"], frozen=True):
     """Collect snapshots of the hosts between the receiver and the host `until` on the ring.
 
     Answered by `PartSurveyed`, within `within_s`.
     """
 
-    call_id: int
     until: str
     within_s: float
 
@@ -379,20 +353,19 @@ class HostTold(msgspec.Struct, frozen=True, array_like=True):
     snapshot: bytes
 
 
-class PartSurveyed(Message, frozen=True):
+class PartSurveyed(Answer, frozen=True):
     """The snapshots (`told`), the `silent` hosts and the `departed` hosts of one part of the ring.
 
     `gaps` has the ranges that could not be surveyed, as the host before each -> the host after it.
     """
 
-    call_id: int
     told: tuple[HostTold, ...]
     silent: tuple[Member, ...]
     departed: tuple[Member, ...]
     gaps: dict[str, str]
 
 
-class Surveyed(Message, frozen=True):
+class Surveyed(Answer, frozen=True):
     """Snapshots of the hosts that answered, the names of the `silent` ones, and the VEs in the registry.
 
     `coming`: VMs about to start, with their hosts, which may not report them yet.
@@ -405,7 +378,6 @@ class Surveyed(Message, frozen=True):
     `off`: all hosts that were switched off, also by an administrator.
     """
 
-    call_id: int
     snapshots: dict[str, Snapshot]
     silent: tuple[str, ...]
     ves: tuple[VirtualEnvironment, ...]

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from lucos.actors import Calls, Message, World
+from lucos.actors import Answer, Ask, Calls, Message, World
 from lucos.common.errors import Refused
 from lucos.common.plain import lasted, listed
 from lucos.environments.messages import Surveyed
@@ -29,18 +29,16 @@ class ExpectSleepers(Message, frozen=True):
     expected: bool
 
 
-class AskSleepers(Message, frozen=True):
-    """To the local `POWER_SAVER`: start to wake the hosts in `wake`. Answered by `Sleepers`."""
+class AskSleepers(Ask["Sleepers"], frozen=True):
+    """To the local `POWER_SAVER`: start to wake the hosts in `wake`."""
 
-    call_id: int
     wake: tuple[str, ...] = ()
     cause: str = ""
 
 
-class Sleepers(Message, frozen=True):
+class Sleepers(Answer, frozen=True):
     """The `hosts` that may be woken or are `waking`, and the error of each host that `failed` to wake."""
 
-    call_id: int
     hosts: dict[str, Node]
     waking: tuple[str, ...]
     failed: dict[str, str]

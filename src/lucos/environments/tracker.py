@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
+from lucos.actors import Actor, Ask, Message, Reminder, Timer, UnderWay, World, perform
 from lucos.common.errors import LucError, Stale
 from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
 from lucos.environments.backups.restore import (
@@ -25,13 +25,7 @@ from lucos.environments.backups.restore import (
 )
 from lucos.environments.cluster_rules.change import apply_rules, plan_rules
 from lucos.environments.cluster_rules.followers import catch_up, follow
-from lucos.environments.cluster_rules.messages import (
-    ApplyRules,
-    CatchUp,
-    FollowRules,
-    PlanRules,
-    RulesPlanned,
-)
+from lucos.environments.cluster_rules.messages import ApplyRules, CatchUp, FollowRules, PlanRules
 from lucos.environments.context import BootHold, TrackerContext
 from lucos.environments.drive_relief import DriveRelief
 from lucos.environments.handover import ApplyMove, BootArrival, apply_move, boot_arrival
@@ -54,7 +48,6 @@ from lucos.environments.messages import (
     ManageDisk,
     ManageVms,
     MoveVm,
-    Planned,
     PlanVe,
     RebootVms,
     ReleaseVm,
@@ -94,15 +87,7 @@ from lucos.environments.workflows.disks.trash import manage_trash
 from lucos.environments.workflows.evacuate import empty_host, evacuate, forget_host, list_losses
 from lucos.environments.workflows.fleets.deploy import deploy
 from lucos.environments.workflows.host_return import wake
-from lucos.environments.workflows.parts import (
-    LaidOut,
-    LayOut,
-    LeaveSpan,
-    RecordSpan,
-    lay_out,
-    leave_span,
-    record_span,
-)
+from lucos.environments.workflows.parts import LayOut, LeaveSpan, RecordSpan, lay_out, leave_span, record_span
 from lucos.environments.workflows.power import manage, move, update_images
 from lucos.environments.workflows.reboot import reboot
 from lucos.environments.workflows.restore import restore
@@ -159,11 +144,6 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     TagVe: tag_ve,
     UndoVe: undo_command,
     WakeVms: wake,
-}
-_ANSWERS: dict[type[Message], Callable[..., Message]] = {
-    LayOut: LaidOut,
-    PlanVe: Planned,
-    PlanRules: RulesPlanned,
 }
 UNDER_WAY_S = 10.0
 
@@ -248,7 +228,7 @@ class Environments(Actor):
         self._tickets.pop(request.call_id, None)
 
     async def _answer(self, ctx: TrackerContext, request: Any, sender: str) -> None:
-        answer = _ANSWERS.get(type(request), Managed)
+        answer = request.reply_type() if isinstance(request, Ask) else Managed
         at_work = _StillAtWork(sender, request.call_id)
         self._at_work[at_work] = self.world.after(UNDER_WAY_S, at_work)
         try:

@@ -6,11 +6,12 @@ import asyncio
 from functools import partial
 from pathlib import Path
 
-from lucos.actors import Message
+from lucos.actors import Ask, Fallible
 from lucos.api.answers import Finding, Status
 from lucos.api.requests.nodes import AddDevices, DeviceRow, RemoveDevices
 from lucos.common.errors import LucError
 from lucos.control.agent import AgentContext
+from lucos.control.calls import sending_as, serve
 from lucos.control.controller import Controller
 from lucos.hypervisors.devices import classes
 from lucos.hypervisors.devices.assignment import Holders, HostDevices, Passthrough
@@ -21,22 +22,18 @@ DEVICES = "devices"
 _DOCTOR_S = 5.0
 
 
-class AskDevices(Message, frozen=True):
-    """Apply the change, if any. Answered by `DevicesFound`."""
+class AskDevices(Ask["DevicesFound"], frozen=True):
+    """Apply the change, if any."""
 
-    call_id: int
     add: AddDevices | None = None
     remove: RemoveDevices | None = None
     dry_run: bool = False
 
 
-class DevicesFound(Message, frozen=True):
+class DevicesFound(Fallible, frozen=True):
     """`rows` has all devices, or the members that a removal concerns."""
 
-    call_id: int
     rows: tuple[DeviceRow, ...] = ()
-    error: str = ""
-    hint: str = ""
 
 
 class DeviceMonitor(Controller):
@@ -47,6 +44,7 @@ class DeviceMonitor(Controller):
         super().__init__()
         self._agent = agent
         self._driver = hypervisor if isinstance(hypervisor, Passthrough) else None
+        self.receive = serve(sending_as(agent, DEVICES), {AskDevices: self._answer}, self.spawn)
 
     def start(self) -> None:
         super().start()
@@ -56,18 +54,8 @@ class DeviceMonitor(Controller):
         if self._driver:
             await self._driver.on_devices(HostDevices.refresh)
 
-    def receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, AskDevices):
-            self.spawn(self._answer(message, sender))
-
-    async def _answer(self, request: AskDevices, sender: str) -> None:
-        self._agent.runtime.deliver(sender, await self._ask(request), DEVICES)
-
-    async def _ask(self, request: AskDevices) -> DevicesFound:
-        try:
-            rows = await self._driver.on_devices(partial(_carry_out, request)) if self._driver else []
-        except LucError as error:
-            return DevicesFound(request.call_id, error=error.message, hint=error.hint)
+    async def _answer(self, request: AskDevices, _sender: str) -> DevicesFound:
+        rows = await self._driver.on_devices(partial(_carry_out, request)) if self._driver else []
         return DevicesFound(request.call_id, tuple(rows))
 
     async def findings(self) -> list[Finding]:

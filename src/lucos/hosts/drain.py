@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 
 from lucos.common.errors import Unreachable
 from lucos.common.plain import counted, listed
 from lucos.control.context import Context
-from lucos.control.orders import abort_moves, executed
+from lucos.control.orders import abort_moves, set_draining
 from lucos.control.queries.trackers import survey_of
-from lucos.resources.messages import SetDraining, Snapshot
+from lucos.resources.messages import Snapshot
 
 IDLE_S = 300.0
 """A drain gives up after this time without `work_ahead`."""
@@ -39,7 +38,7 @@ async def undo_drain(context: Context, before: Snapshot) -> str:
     node = before.node.name
     if before.node.draining:
         return f"{node} was drained before, so its VMs continue to leave: luc host undrain {node} stops that"
-    await executed(context, node, partial(SetDraining, draining=False, by=context.caller.name), 5.0)
+    await set_draining(context.agent, node, False, context.caller.name)
     quiet = kept = 0
     while quiet < _QUIET_ROUNDS:  # after an aborted migration, the scheduler may start the next one
         if (now := (await survey_of(context.agent)).snapshots.get(node)) is None:

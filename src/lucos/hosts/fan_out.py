@@ -3,30 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
-from lucos.actors import Message, address
+from lucos.actors import Fallible
 from lucos.common.errors import Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.control.agent import AgentContext
+from lucos.control.calls import NoAnswer, Question, call_each
 from lucos.control.queries.trackers import member_of
 from lucos.environments.name_lookup import unknown
+from lucos.overlay import Member
 
-NO_ANSWER = "the host does not answer"
 _AT_ONCE = 64
 
-
-class _Answer(Protocol):
-    @property
-    def error(self) -> str: ...
-
-    @property
-    def hint(self) -> str: ...
-
-
-A = TypeVar("A", bound=_Answer)
+F = TypeVar("F", bound=Fallible)
 
 
 async def selected_hosts(agent: AgentContext, named: Collection[str]) -> list[str]:
@@ -38,28 +30,30 @@ async def selected_hosts(agent: AgentContext, named: Collection[str]) -> list[st
     return sorted({*named} or hosts)
 
 
-async def ask_hosts(
-    agent: AgentContext,
-    hosts: Collection[str],
-    port: str,
-    question: Callable[[int], Message],
-    timeout_s: float,
-    silence: A,
-) -> dict[str, A]:
+async def known_members(agent: AgentContext, hosts: Collection[str]) -> dict[str, Member]:
+    """The membership records of those `hosts` that the overlay can find."""
     turns = asyncio.Semaphore(_AT_ONCE)
 
-    async def ask(host: str) -> A:
-        answer: object = None
-        async with turns:
-            with suppress(Unreachable):
-                if (member := await member_of(agent, host)) and member.present:
-                    answer = await agent.runtime.ask(address(host, port), question, timeout_s)
-        return answer if isinstance(answer, type(silence)) else silence
+    async def look_up(host: str) -> Member | None:
+        with suppress(Unreachable):
+            async with turns:
+                return await member_of(agent, host)
+        return None
 
-    return dict(zip(hosts, await asyncio.gather(*map(ask, hosts)), strict=True))
+    return {member.node: member for member in await asyncio.gather(*map(look_up, hosts)) if member}
 
 
-def checked(answers: Mapping[str, A], hint: str) -> Mapping[str, A]:
+async def ask_hosts(
+    agent: AgentContext, hosts: Collection[str], port: str, question: Question[F], timeout_s: float
+) -> dict[str, F]:
+    """Like `call_each`, but it does not wait for absent hosts, and silence counts as an error reply."""
+    present = [host for host, member in (await known_members(agent, hosts)).items() if member.present]
+    replies = await call_each(agent, present, port, question, timeout_s)
+    silence = question(0).reply_type().of_error(0, NoAnswer("the host does not answer"))
+    return {host: replies.get(host, silence) for host in hosts}
+
+
+def checked(answers: Mapping[str, F], hint: str) -> Mapping[str, F]:
     if failed := [host for host, answer in answers.items() if answer.error]:
         first = answers[failed[0]]
         others = f" (also failed: {listed(failed[1:], 5)})" if failed[1:] else ""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from lucos.actors import Message
+from lucos.actors import Ask, Fallible
 from lucos.cluster.disk_service import disks_dir
-from lucos.common.errors import LucError, Unreachable
+from lucos.common.errors import Unreachable
 from lucos.control.agent import AgentContext
 from lucos.control.controller import Controller
 from lucos.disks.pools.table import PoolChange
@@ -21,18 +21,14 @@ SERVICE_S = 20.0
 POLL_S, IDLE_S = 3.0, 60.0
 
 
-class AskPools(Message, frozen=True):
-    """Apply the `change`, if any. Answered by `HostPools`."""
+class AskPools(Ask["HostPools"], frozen=True):
+    """Apply the `change`, if any."""
 
-    call_id: int
     change: PoolChange | None = None
 
 
-class HostPools(Message, frozen=True):
-    call_id: int
+class HostPools(Fallible, frozen=True):
     pools: tuple[PoolRow, ...] = ()
-    error: str = ""
-    hint: str = ""
 
 
 class PoolMonitor(Controller):
@@ -50,7 +46,7 @@ class PoolMonitor(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(POOLS, self._receive)
+        self.listen(self._agent, POOLS, {AskPools: self._answer})
 
     async def step(self) -> None:
         self.period_s = POLL_S
@@ -68,15 +64,9 @@ class PoolMonitor(Controller):
             self._agent.runtime.deliver(HOST, PoolsMeasured(pools), POOLS)
         return pools
 
-    def _receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, AskPools):
-            self.spawn(self._answer(message, sender))
-
-    async def _answer(self, request: AskPools, sender: str) -> None:
+    async def _answer(self, request: AskPools, _sender: str) -> HostPools:
         try:
-            answer = HostPools(request.call_id, await self._ask(request.change))
-        except LucError as error:
-            answer = HostPools(request.call_id, error=error.message, hint=error.hint)
-        self._agent.runtime.deliver(sender, answer, POOLS)
-        if request.change:
-            self.wake()
+            return HostPools(request.call_id, await self._ask(request.change))
+        finally:
+            if request.change:
+                self.wake()

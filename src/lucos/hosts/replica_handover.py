@@ -11,6 +11,7 @@ from lucos.actors.keeping import LocalDisk
 from lucos.cluster.disk_service import LEAVES_TAG
 from lucos.common.errors import Refused
 from lucos.common.plain import amount, listed
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.queries.description import AGENT
 from lucos.control.queries.trackers import NAMED_MAX, Emit, lineages_of, reports_of, survey_of
@@ -20,7 +21,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.pools import DEFAULT_POOL
-from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
+from lucos.resources.messages import HOST, KEEPER, TakeSnapshot
 from lucos.volumes.lineage import Lineage, said
 from lucos.volumes.messages import CheckVolumes
 
@@ -43,8 +44,8 @@ async def stay_if_undrained(agent: AgentComponents) -> None:
     Raises `Unreachable`.
     """
     if any(member.node == agent.node and LEAVES_TAG in member.tags for member in agent.members()):
-        snapshot = await agent.runtime.ask(HOST, TakeSnapshot, POLL_S)
-        if isinstance(snapshot, Snapshot) and not snapshot.node.draining:
+        snapshot = await call(agent, HOST, TakeSnapshot, POLL_S)
+        if not snapshot.node.draining:
             agent.mark_leaving(False)
 
 

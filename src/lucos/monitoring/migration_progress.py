@@ -4,22 +4,20 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from lucos.actors import Message
+from lucos.actors import Answer, Ask
 from lucos.common.errors import LucError
 from lucos.hypervisors.adapters import Guests
 
 
-class AskProgress(Message, frozen=True):
-    """Ask a migration's source host for its progress; answered by `Progress`."""
+class AskProgress(Ask["Progress"], frozen=True):
+    """Ask a migration's source host for its progress."""
 
-    call_id: int
     vm: str
 
 
-class Progress(Message, frozen=True):
+class Progress(Answer, frozen=True):
     """The share of memory already copied (None: no migration), and the time left (None: unknown)."""
 
-    call_id: int
     done_pct: float | None = None
     rate_mibps: float = 0.0
     left_s: float | None = None

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from lucos.actors import Message, Reminder
+from lucos.actors import Answer, Ask, Message, Reminder
 from lucos.actors.links import LanGuest
 from lucos.model import Interface, VmSpec
 from lucos.model.ve.network import TCP, Protocol
@@ -18,13 +18,12 @@ PORTS = "ports"
 """The name of the actor that knows the published ports of all VEs."""
 
 
-class Prepare(Message, frozen=True):
+class Prepare(Ask["Prepared"], frozen=True):
     """Set up the network of a VM that is about to arrive on this host, and keep it until `Unprepare`.
 
-    `lans` are the VM's NICs on LANs, which may be its only NICs. Answered by `Prepared`.
+    `lans` are the VM's NICs on LANs, which may be its only NICs.
     """
 
-    call_id: int
     interface: Interface | None
     lans: tuple[LanGuest, ...] = ()
     vm: str = ""
@@ -59,8 +58,7 @@ class MigratedAway(Message, frozen=True):
     destination: str
 
 
-class Prepared(Message, frozen=True):
-    call_id: int
+class Prepared(Answer, frozen=True):
     error: str = ""
 
 
@@ -176,22 +174,20 @@ class NeedNumber(Message, frozen=True):
     numbers: tuple[int, ...]
 
 
-class Enter(Message, frozen=True):
-    """This host needs an address in the network of `interface` until `Exit`; answered by `Entered`.
+class Enter(Ask["Entered"], frozen=True):
+    """This host needs an address in the network of `interface` until `Exit`.
 
     If the network spans cells, `ve` is its VE, and `slot` this cell's share of the addresses.
     """
 
-    call_id: int
     interface: Interface
     ve: str = ""
     slot: Slot | None = None
 
 
-class Entered(Message, frozen=True):
+class Entered(Answer, frozen=True):
     """`address` is this host's own address in the network, with its prefix length."""
 
-    call_id: int
     address: str = ""
     error: str = ""
 

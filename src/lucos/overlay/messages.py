@@ -5,7 +5,7 @@ The first record of every datagram's gossip is the sender's own.
 
 from __future__ import annotations
 
-from lucos.actors import Datagram, Message, Reminder
+from lucos.actors import Answer, Ask, Datagram, Message, Reminder
 from lucos.overlay.members import Change, Member
 
 MEMBERSHIP = "membership"
@@ -56,36 +56,32 @@ class HasLeft(Message, frozen=True):
     """The departure has been announced, so the agent may exit."""
 
 
-class Lookup(Message, frozen=True):
-    """Which nodes hold `key`? Answered by `LookedUp` to the sender. A node's name is the key that it owns."""
+class Lookup(Ask["LookedUp"], frozen=True):
+    """Which nodes hold `key`? A node's name is the key that it owns."""
 
-    call_id: int
     key: str
 
 
-class LookedUp(Message, frozen=True):
+class LookedUp(Answer, frozen=True):
     """`holders` are the key's owner, which answered, and up to three of its successors.
 
     `holders` is empty if the lookup failed. `hops` counts the queries to other hosts.
     """
 
-    call_id: int
     holders: tuple[Member, ...]
     hops: int
 
 
-class Remove(Message, frozen=True):
-    """Mark `node` as having left, at an admin's request. Answered by `Removed`.
+class Remove(Ask["Removed"], frozen=True):
+    """Mark `node` as having left, at an admin's request.
 
     Refused for a host that answers a probe. A host that is started again can still join.
     """
 
-    call_id: int
     node: str
 
 
-class Removed(Message, frozen=True):
-    call_id: int
+class Removed(Answer, frozen=True):
     ok: bool
     error: str = ""
 

@@ -7,35 +7,27 @@ from collections.abc import Callable
 from functools import partial
 
 from lucos.common.clock import now_s
-from lucos.common.errors import from_wire
 from lucos.common.plain import counted, listed
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
+from lucos.control.orders import set_draining
 from lucos.control.power_states import SAVER
 from lucos.control.queries.trackers import survey_of
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.messages import ENVIRONMENTS, EmptyHost, Managed
+from lucos.environments.messages import ENVIRONMENTS, EmptyHost
 from lucos.hosts.drain import IDLE_S, work_ahead, work_on
 from lucos.hosts.replica_handover import hand_replicas_over
 from lucos.model import Event
 from lucos.power.port import PowerControl
 from lucos.power.safety import remaining_data
 from lucos.power.workflow import ANSWER_S, POLL_S, check_safety, gather_facts, stays_on
-from lucos.resources.messages import HOST, Executed, SetDraining, Snapshot, TakeSnapshot
+from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 
 RECHECK_S = 15.0
 
 
 async def own_snapshot(agent: AgentComponents) -> Snapshot:
-    snapshot = await agent.runtime.ask(HOST, TakeSnapshot, ANSWER_S)
-    assert isinstance(snapshot, Snapshot)
-    return snapshot
-
-
-async def set_draining(agent: AgentComponents, draining: bool, by: str) -> None:
-    answer = await agent.runtime.ask(HOST, partial(SetDraining, draining=draining, by=by), ANSWER_S)
-    assert isinstance(answer, Executed)
-    if not answer.ok:
-        raise from_wire(answer.kind, answer.error)
+    return await call(agent, HOST, TakeSnapshot, ANSWER_S)
 
 
 async def vacate(agent: AgentComponents, by: str, tell: Callable[[str], None]) -> None:
@@ -45,15 +37,14 @@ async def vacate(agent: AgentComponents, by: str, tell: Callable[[str], None]) -
         await _drained_snapshot(agent)
         tell(event.text)
 
-    await set_draining(agent, True, by)
+    await set_draining(agent, agent.node, True, by)
     agent.mark_leaving(True)
     await _await_migrations(agent, tell)
     tell("moving replicas to other hosts")
     await hand_replicas_over(agent, emit)
     tell("moving disks and checkpoints to other hosts")
     empty = partial(EmptyHost, node=agent.node, evacuate=True)
-    answer = await agent.runtime.ask(ENVIRONMENTS, empty, ACTION_TIMEOUT_S)
-    assert isinstance(answer, Managed)
+    answer = await call(agent, ENVIRONMENTS, empty, ACTION_TIMEOUT_S, check=False)
     if why := answer.error or next((stuck.error for stuck in answer.outcomes), ""):
         raise stays_on(agent.node, f"cannot hand its disks over: {why}")
     await _check_again(agent, by, tell)

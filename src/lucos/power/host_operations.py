@@ -46,7 +46,7 @@ async def host_power_off(context: Context, request: requests.HostPowerOff) -> st
         await asyncio.gather(work, return_exceptions=True)
     await workflow.begin_on(agent, host, by, "the command was cancelled")
     context.cancellation.outcome = f"{host} stays on, or is woken again"
-    if before and not ((record := await POWER.get(agent, host)) and record.boot):
+    if before and not ((latest := await POWER.get(agent, host)) and latest.boot):
         context.cancellation.outcome = f"{host} stays on; {await undo_drain(context, before)}"
     raise asyncio.CancelledError
 

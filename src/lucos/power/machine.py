@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from functools import partial
 from urllib.parse import urlsplit
 
-from lucos.actors import address
 from lucos.actors.boot import boot_id
 from lucos.actors.links import FindPlace
 from lucos.backups.control.service import ask_service
@@ -17,9 +16,9 @@ from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.upgrade import package
 from lucos.cluster.upgrade.installer import is_packaged
 from lucos.control.backup_targets import targets
+from lucos.control.calls import call_each
 from lucos.control.components import AgentComponents
 from lucos.control.power_states import PowerState, power_records
-from lucos.control.queries.questions import Questions
 from lucos.environments.publishing.floating_ips import ADDRESSES, PLACE_S
 from lucos.images.blobs.intents import Intent
 from lucos.images.blobs.maintenance.garbage_collection import collecting_host
@@ -63,9 +62,9 @@ class LinuxMachine:
             yield f"the backup target {target.name}", hosts - (await hosts_without(agent, target.name)).keys()
         for record in await ADDRESSES.records(agent):
             find = partial(FindPlace, address=(ip := ADDRESSES.name(record.key)))
-            places = await Questions(agent).replies({it: (address(it, PORTS), find) for it in hosts}, PLACE_S)
-            able = {host for host, place in places.items() if place and place.device}
-            yield f"the floating IP {ip}", able if places[agent.node] else able | {agent.node}
+            places = await call_each(agent, hosts, PORTS, find, PLACE_S)
+            able = {host for host, place in places.items() if place.device}
+            yield f"the floating IP {ip}", able if agent.node in places else able | {agent.node}
 
     async def shut_down(self) -> None:
         if not is_packaged():  # the hosts of a lab share the init system of their machine

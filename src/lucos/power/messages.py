@@ -1,48 +1,39 @@
-"""Messages to the power service of a host. The reply is `PowerAnswer`."""
+"""Messages to the power service of a host."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from typing import Self
 
-from lucos.actors import Message, address
+from lucos.actors import Answer, Ask
+from lucos.common.errors import LucError
 from lucos.common.jsonlines import Failure
-from lucos.control.agent import AgentContext
 
 POWER_SERVICE = "power"
 
 
-class FollowPower(Message, frozen=True):
+class FollowPower(Ask["PowerAnswer"], frozen=True):
     """Act on your power record now, and report your `progress`."""
 
-    call_id: int
 
-
-class CheckShutdown(Message, frozen=True):
+class CheckShutdown(Ask["PowerAnswer"], frozen=True):
     """Fails if the host knows of a reason to stay on."""
 
-    call_id: int
 
-
-class UseSwitch(Message, frozen=True):
+class UseSwitch(Ask["PowerAnswer"], frozen=True):
     """Report whether `host` `was_on`. With `switch_on`, then switch it on if needed."""
 
-    call_id: int
     host: str
     switch_on: bool = False
 
 
-class PowerAnswer(Message, frozen=True):
-    call_id: int
+class PowerAnswer(Answer, frozen=True):
     progress: str = ""
     was_on: bool | None = None
     failure: Failure | None = None
 
+    @classmethod
+    def of_error(cls, call_id: int, error: LucError) -> Self:
+        return cls(call_id, failure=Failure.of(error))
 
-async def ask_power(
-    agent: AgentContext, host: str, question: Callable[[int], Message], timeout_s: float
-) -> PowerAnswer:
-    answer = await agent.runtime.ask(address(host, POWER_SERVICE), question, timeout_s)
-    assert isinstance(answer, PowerAnswer)
-    if answer.failure:
-        raise answer.failure.error()
-    return answer
+    def as_error(self) -> LucError | None:
+        return self.failure.error() if self.failure else None

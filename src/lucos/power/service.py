@@ -7,15 +7,15 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from lucos.actors import Message
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Unreachable
-from lucos.common.jsonlines import Failure
+from lucos.control.calls import Handlers
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
+from lucos.control.orders import set_draining
 from lucos.control.power_states import POWER, HostPower, PowerState, power_records
-from lucos.power.departure import own_snapshot, set_draining, vacate
+from lucos.power.departure import own_snapshot, vacate
 from lucos.power.messages import POWER_SERVICE, CheckShutdown, FollowPower, PowerAnswer, UseSwitch
 from lucos.power.port import Machine, Switches
 from lucos.power.upkeep import certificate_obstacle
@@ -42,7 +42,8 @@ class PowerService(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(POWER_SERVICE, self._receive)
+        handlers: Handlers = {FollowPower: self._report, UseSwitch: self._switch, CheckShutdown: self._check}
+        self.listen(self._agent, POWER_SERVICE, handlers)
 
     def watch(self, host: str) -> None:
         self._watches = {name: task for name, task in self._watches.items() if not task.done()}
@@ -111,30 +112,25 @@ class PowerService(Controller):
             return
         agent.mark_leaving(False)
         if record.undrain and not record.is_borrowed:
-            await set_draining(agent, False, record.by)
+            await set_draining(agent, agent.node, False, record.by)
         await advance(agent, record, record.back(unix_s(), rebooted=rebooted))
         self._tell("")
 
     def _tell(self, progress: str) -> None:
         self._progress = progress
 
-    def _receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, FollowPower | CheckShutdown | UseSwitch):
-            self.spawn(self._answer(message, sender))
+    def _report(self, request: FollowPower, _sender: str) -> PowerAnswer:
+        self.wake()
+        return PowerAnswer(request.call_id, self._progress)
 
-    async def _answer(self, question: FollowPower | CheckShutdown | UseSwitch, sender: str) -> None:
-        answer = PowerAnswer(question.call_id, self._progress)
-        try:
-            if isinstance(question, FollowPower):
-                self.wake()
-            elif isinstance(question, UseSwitch):
-                answer = replace(answer, was_on=await self.switches.is_on(question.host))
-                if question.switch_on and not answer.was_on:
-                    await self.switches.switch_on(question.host)
-            elif why := await self.machine.obstacle() or certificate_obstacle(
-                self._agent.services[Renewer].certificate_left_s()
-            ):
-                raise stays_on(self._agent.node, why)
-        except LucError as error:
-            answer = replace(answer, failure=Failure.of(error))
-        self._agent.runtime.deliver(sender, answer, POWER_SERVICE)
+    async def _switch(self, request: UseSwitch, _sender: str) -> PowerAnswer:
+        was_on = await self.switches.is_on(request.host)
+        if request.switch_on and not was_on:
+            await self.switches.switch_on(request.host)
+        return PowerAnswer(request.call_id, was_on=was_on)
+
+    async def _check(self, request: CheckShutdown, _sender: str) -> PowerAnswer:
+        renewer = self._agent.services[Renewer]
+        if why := await self.machine.obstacle() or certificate_obstacle(renewer.certificate_left_s()):
+            raise stays_on(self._agent.node, why)
+        return PowerAnswer(request.call_id)

@@ -7,13 +7,15 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from lucos.actors import address
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import lasted
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.power_states import POWER, SAVER, WAKE_S, HostPower, PowerState
 from lucos.control.queries.trackers import member_of
-from lucos.power.messages import FollowPower, ask_power
+from lucos.power.messages import POWER_SERVICE, FollowPower
 from lucos.power.port import PowerControl
 from lucos.power.workflow import ANSWER_S, advance, use_switch
 
@@ -51,7 +53,9 @@ async def _next_record(agent: AgentComponents, record: HostPower, waited_s: floa
     if (member := await member_of(agent, host)) and member.present:
         why = "its agent does not answer"
         with suppress(Unreachable):
-            why = (await ask_power(agent, host, FollowPower, ANSWER_S)).progress or "it has not reported back"
+            why = (
+                await call(agent, address(host, POWER_SERVICE), FollowPower, ANSWER_S)
+            ).progress or "it has not reported back"
         return record.failed(unix_s(), f"{failure}: {why}") if late and record.boot else record
     if not record.boot:  # it has failed during its drain, like any other host
         lost = waking and waited_s > SILENT_S

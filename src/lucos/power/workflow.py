@@ -9,8 +9,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.actors import address
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context
 from lucos.control.maintenance import Work, blocker_of
@@ -19,7 +21,7 @@ from lucos.control.queries.trackers import Emit, lineages_of, survey_of
 from lucos.hosts.fan_out import selected_hosts
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.power.messages import CheckShutdown, FollowPower, UseSwitch, ask_power
+from lucos.power.messages import POWER_SERVICE, CheckShutdown, FollowPower, UseSwitch
 from lucos.power.neighbours import neighbours
 from lucos.power.port import PowerControl
 from lucos.power.safety import Facts, reasons_to_stay
@@ -64,7 +66,9 @@ async def use_switch(agent: AgentComponents, host: str, site: str, *, switch_on:
     question, errors = partial(UseSwitch, host=host, switch_on=switch_on), []
     for neighbour in (asked := await neighbours(agent, host, site)):
         try:
-            if (was_on := (await ask_power(agent, neighbour, question, SWITCH_S)).was_on) is not None:
+            if (
+                was_on := (await call(agent, address(neighbour, POWER_SERVICE), question, SWITCH_S)).was_on
+            ) is not None:
                 return was_on
         except Unreachable as error:
             errors.append(error)
@@ -100,7 +104,7 @@ async def begin_off(agent: AgentComponents, host: str, by: str, cause: str = "")
     if before and before.state is not PowerState.ON:
         raise Refused(f"{host} is not back yet", hint=f"luc host power on {host} waits for that")
     await check_safety(facts, host, by)
-    await ask_power(agent, host, CheckShutdown, SWITCH_S)
+    await call(agent, address(host, POWER_SERVICE), CheckShutdown, SWITCH_S)
     node = facts.survey.snapshots[host].node
     if await use_switch(agent, host, node.site) is False:
         why = f"the BMC of {host} says that the power is off, so it belongs to another machine"
@@ -196,7 +200,9 @@ async def _follow(
 
 async def _progress(agent: AgentComponents, record: HostPower) -> str:
     if not record.boot:
-        return (await ask_power(agent, record.node.name, FollowPower, ANSWER_S)).progress or "draining"
+        return (
+            await call(agent, address(record.node.name, POWER_SERVICE), FollowPower, ANSWER_S)
+        ).progress or "draining"
     if record.state is PowerState.ASLEEP:
         return "shutting down"
     last_time = f" (last time: {record.wake_s:.0f} s)" if record.wake_s else ""

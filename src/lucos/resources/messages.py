@@ -7,7 +7,7 @@ from enum import StrEnum
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from lucos.actors import Message, Reminder
+from lucos.actors import Answer, Ask, Message, Reminder
 from lucos.actors.attribution import By
 from lucos.actors.crossing import Arrival
 from lucos.actors.keeping import Attachment
@@ -31,8 +31,8 @@ HANDOVER = "handover"
 # --- the host actor: everything that touches this host's VMs goes through it -----------------------
 
 
-class Execute(Message, frozen=True):
-    """Run `action` on the receiving host; answered by `Executed`.
+class Execute(Ask["Executed"], frozen=True):
+    """Run `action` on the receiving host.
 
     `cause` appears in events. `partition` is the requesting scheduler partition, "" for users and the
     environments tracker. A VM suspended with `rest` stays suspended until it is resumed; without, a long
@@ -42,7 +42,6 @@ class Execute(Message, frozen=True):
     `controller`: `by` names a controller, such as power saving.
     """
 
-    call_id: int
     action: AnyAction
     cause: str
     spec: VmSpec | None = None
@@ -92,14 +91,13 @@ class Executed(Performed, frozen=True):
         return self.ok or self.kind == ErrorKind.UNKNOWN_OBJECT
 
 
-class Reserve(Message, frozen=True):
-    """The source of a migration asks the destination to admit the VM; answered by `Reserved`.
+class Reserve(Ask["Reserved"], frozen=True):
+    """The source of a migration asks the destination to admit the VM.
 
     The reservation lasts `lease_s`, or until the VM arrives or `Unreserve`. `overbook` is as in `Execute`.
     `disk_mib` is what the migration copies to the default pool, and `pool_mib` to the other pools.
     """
 
-    call_id: int
     spec: VmSpec
     demand: Resources
     source: str
@@ -110,8 +108,7 @@ class Reserve(Message, frozen=True):
     pool_mib: dict[str, int] | UnsetType = UNSET
 
 
-class Reserved(Message, frozen=True):
-    call_id: int
+class Reserved(Answer, frozen=True):
     ok: bool
     error: str = ""
     migration_address: str = ""
@@ -153,21 +150,16 @@ class CheckBoots(Message, frozen=True):
     vms: tuple[str, ...]
 
 
-class AskTurn(Message, frozen=True):
+class AskTurn(Ask["Turn"], frozen=True):
     """Request boot slots; answered by `Turn` as soon as the host may start more guests."""
 
-    call_id: int
 
-
-class Turn(Message, frozen=True):
-    call_id: int
+class Turn(Answer, frozen=True):
     count: int
 
 
-class TakeSnapshot(Message, frozen=True):
-    """Ask the host actor for its host's state; answered by `Snapshot`."""
-
-    call_id: int
+class TakeSnapshot(Ask["Snapshot"], frozen=True):
+    """Ask the host actor for its host's state."""
 
 
 class VmView(msgspec.Struct, frozen=True):
@@ -199,7 +191,7 @@ class VmView(msgspec.Struct, frozen=True):
         return bool(self.trouble) and cause_of(self.cause, self.trouble) is ErrorKind.DISK_FAILED
 
 
-class Snapshot(Message, frozen=True):
+class Snapshot(Answer, frozen=True):
     """The state of a host. `reserved` is the capacity reserved for the `incoming` VMs.
 
     `busy` counts actions in flight and reservations. `violation` says what is wrong, and `partition` names
@@ -209,7 +201,6 @@ class Snapshot(Message, frozen=True):
     `recovers` is set for a while after a host restart. `crossing_in`: the `incoming` VMs of other cells.
     """
 
-    call_id: int
     node: Node
     vms: tuple[VmView, ...]
     reserved: Resources
@@ -232,49 +223,30 @@ class Snapshot(Message, frozen=True):
         return tuple(view.instance for view in self.vms)
 
 
-class SetDraining(Message, frozen=True):
-    """Set whether all VMs must leave the host; answered by `Executed`.
+class SetDraining(Ask[Executed], frozen=True):
+    """Set whether all VMs must leave the host.
 
     With `closing`, the mark ends with the agent, and the sender moves the VMs itself.
     """
 
-    call_id: int
     draining: bool
     closing: bool = False
     by: By = UNSET
 
 
-class StepAside(Message, frozen=True):
-    """The agent is about to stop, and its VMs run on without it; answered by `SteppedAside`."""
-
-    call_id: int
+class StepAside(Ask["SteppedAside"], frozen=True):
+    """The agent is about to stop, and its VMs run on without it."""
 
 
-class SteppedAside(Message, frozen=True):
+class SteppedAside(Answer, frozen=True):
     """Other hosts will restart this host's `leased` VMs if it has no agent for `lasts_s`.
 
     `error` says why that time is shorter than configured.
     """
 
-    call_id: int
     leased: int
     lasts_s: float
     error: str = ""
-
-
-class MigrateToSite(Message, frozen=True):
-    """To `HANDOVER` on a VM's host: migrate the VM to another autonomous site; answered by `Managed`.
-
-    An empty `host` lets that site choose. The other fields are as in `Execute`.
-    """
-
-    call_id: int
-    vm: str
-    site: str
-    cause: str
-    host: str = ""
-    overbook: bool = False
-    by: By = UNSET
 
 
 class SiteFull(Reminder, frozen=True):
@@ -297,13 +269,12 @@ class Purpose(StrEnum):
     UNTRACK = "untrack"
 
 
-class PrepareVolumes(Message, frozen=True):
-    """Write the records of a VM's volumes, or `only` some, before an action; answered by `VolumesPrepared`.
+class PrepareVolumes(Ask["VolumesPrepared"], frozen=True):
+    """Write the records of a VM's volumes, or `only` some, before an action.
 
     `image` is as in `Perform`, and `source` the host that the VM moves from. `VolumesDone` must follow.
     """
 
-    call_id: int
     purpose: Purpose
     spec: VmSpec
     image: str = ""
@@ -311,8 +282,7 @@ class PrepareVolumes(Message, frozen=True):
     source: str = ""
 
 
-class VolumesPrepared(Message, frozen=True):
-    call_id: int
+class VolumesPrepared(Answer, frozen=True):
     volumes: dict[str, Attachment] = {}
     error: str = ""
     kind: ErrorKind = ErrorKind.NONE
@@ -362,16 +332,13 @@ class PoolsMeasured(Message, frozen=True):
 # --- between the host actor and the watcher of the cluster rules -------------------------------------
 
 
-class ReadRules(Message, frozen=True):
+class ReadRules(Ask["RulesRead"], frozen=True):
     """Check whether the cluster rules have changed; answered by `RulesRead`, after any `NewTerms`."""
 
-    call_id: int
 
-
-class RulesRead(Message, frozen=True):
+class RulesRead(Answer, frozen=True):
     """The answer to `ReadRules`. With an `error` from the registry, the host keeps its previous rules."""
 
-    call_id: int
     error: str = ""
 
 

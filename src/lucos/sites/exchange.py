@@ -24,6 +24,7 @@ from lucos.common.clock import now_s, rng, unix_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import one_line
 from lucos.control.agent import AgentContext
+from lucos.control.calls import HEALTH_S
 from lucos.control.controller import Controller
 from lucos.control.federation.directory import DIRECTORY, Entry, record_name
 from lucos.control.federation.service import CALL_S, Sites
@@ -43,7 +44,7 @@ from lucos.control.federation.summary import (
 )
 from lucos.control.power_states import power_records
 from lucos.control.queries.listings import node_rows, ve_rows, vm_rows
-from lucos.control.queries.trackers import HEALTH_S, lineages_of, survey_of
+from lucos.control.queries.trackers import lineages_of, survey_of
 from lucos.environments.accounts import ACCOUNTS
 from lucos.model.vm.exposure import Exposure
 from lucos.networks.settings import OTHER_SITES

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from lucos.actors import Message
+from lucos.actors import Answer, Ask, Message
 from lucos.actors.keeping import LocalDisk
 
 ANSWER_S = 15.0
 
 
-class CheckVolumes(Message, frozen=True):
+class CheckVolumes(Ask["VolumesChecked"], frozen=True):
     """Compare these volumes' records with this host's disks now. With a `call_id`, `VolumesChecked` answers.
 
     With `everything`, the answer lists all disks of the host. The host uploads the closed disks of the
@@ -16,7 +16,6 @@ class CheckVolumes(Message, frozen=True):
     outside the trash. `evacuate` includes the trash. `seals` are the ids of seals to upload.
     """
 
-    call_id: int
     names: tuple[str, ...] = ()
     store: tuple[str, ...] = ()
     everything: bool = False
@@ -29,13 +28,12 @@ class StopKeeping(Message, frozen=True):
     """Stop the volume manager, because this host has left its cluster. Its disks stay unchanged."""
 
 
-class VolumesChecked(Message, frozen=True):
+class VolumesChecked(Answer, frozen=True):
     """The host's disks of these volumes, and by volume name or seal why the last step has `failed`.
 
     `replicas`, in the answer to `everything`: see `FetchReport`.
     """
 
-    call_id: int
     disks: tuple[LocalDisk, ...] = ()
     failed: dict[str, str] = {}
     error: str = ""

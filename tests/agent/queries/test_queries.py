@@ -10,11 +10,12 @@ import pytest
 
 from lucos.actors import Message
 from lucos.actors.ports import REGISTRY, RegistryReply
-from lucos.common.errors import LucError, Unreachable
+from lucos.common.errors import LucError, Unreachable, from_wire
+from lucos.control.calls import explained
 from lucos.control.config import AgentConfig, Identity, RegistryConfig
 from lucos.control.event_log import Events
 from lucos.control.queries.event_history import past_events
-from lucos.control.queries.trackers import all_hosts, explained, member_of
+from lucos.control.queries.trackers import all_hosts, member_of
 from lucos.model import Event
 from lucos.overlay import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
@@ -27,7 +28,7 @@ def told(folder: Path, kind: str, error: str) -> LucError:
         agent=Identity("h1", "127.0.0.1"), registry=RegistryConfig(path=str(folder / "registry.db"))
     )
     agent = SimulatedAgent(SimulatedCluster.small(1, 1), "h1", config=config)
-    return asyncio.run(explained(agent, kind, error))
+    return asyncio.run(explained(agent, from_wire(kind, error)))
 
 
 def test_trouble_with_the_registry_names_the_way_out(tmp_path: Path) -> None:

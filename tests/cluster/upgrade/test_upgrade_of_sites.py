@@ -63,7 +63,8 @@ async def three_sites(folder, monkeypatch):
     async def ask(site, simulated, to, question, timeout_s):
         if "installer" not in to:
             return await simulated(to, question, timeout_s)
-        await net.hosts[site, re.search(r"h\d", to)[0]]._answer(question(0), reply := asyncio.Future())
+        net.hosts[site, re.search(r"h\d", to)[0]].receive(question(0), reply := asyncio.Future())
+        await asyncio.wait([reply])
         net.after_order()
         return await reply
 

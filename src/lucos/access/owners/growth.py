@@ -33,10 +33,11 @@ from lucos.common.errors import Forbidden, InputError, Refused, UnknownObject
 from lucos.control import backup_targets as registry
 from lucos.control.arguments.selection import selected
 from lucos.control.arguments.ve_files import fleet_from, launched, ve_from, vjobs_from
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, drop_event
 from lucos.control.image_checks import update_images, with_memory
-from lucos.control.queries.trackers import SURVEY_TIMEOUT_S, documents_of, explained
+from lucos.control.queries.trackers import SURVEY_TIMEOUT_S, documents_of
 from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.checkpoints import choose
@@ -47,7 +48,7 @@ from lucos.model.entities import pools_of
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import published_names
 from lucos.resources.messages import SCHEDULER
-from lucos.resources.schedulers.queue import ListVjobs, Queued
+from lucos.resources.schedulers.queue import ListVjobs
 from lucos.storage.jobfiles import JobFiles
 from lucos.volumes.lineage import Why
 
@@ -295,10 +296,7 @@ async def all_jobs(agent: AgentComponents) -> Sequence[VjobRow]:
     """The jobs of all owners, including finished jobs."""
     if agent.config.scheduler.strategy != "queue":
         return ()
-    answer = await agent.runtime.ask(SCHEDULER, partial(ListVjobs, ended=True), 3 * SURVEY_TIMEOUT_S)
-    assert isinstance(answer, Queued)
-    if answer.error:
-        raise await explained(agent, answer.kind, answer.error, answer.hint)
+    answer = await call(agent, SCHEDULER, partial(ListVjobs, ended=True), 3 * SURVEY_TIMEOUT_S)
     return answer.vjobs
 
 

@@ -21,6 +21,7 @@ from lucos.actors import Message
 from lucos.actors.jobs import KeepJobFiles, RunTasks, Task, TaskChanged, TaskState, TaskStates
 from lucos.actors.ports import Ran
 from lucos.common.errors import EnvironmentMissing, LucError, UnknownObject
+from lucos.control.calls import serve
 from lucos.model.ve.vjob import GUEST_FILES, LOG_BYTES_MAX, RESULTS_BYTES_MAX, Exit
 from lucos.storage.jobfiles import JobFiles
 
@@ -85,19 +86,17 @@ class Jobs:
         self._send = send
         self._leader = ""
         self._runs: dict[tuple[str, str, int], _Run] = {}
+        self.receive = serve(send, {RunTasks: self._run_tasks, KeepJobFiles: self._keep})
 
-    def receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, RunTasks):
-            self._leader = sender
-            tasks = {(task.vm, task.key, task.attempt): task for task in message.tasks}
-            for key in self._runs.keys() - tasks.keys():
-                self._runs.pop(key).work.cancel()
-            for key, task in tasks.items():
-                self._runs[key] = self._runs.get(key) or _Run(self, task)
-                self._runs[key].task = task
-            self._send(sender, TaskStates(message.call_id, {r.task.vm: r.state for r in self._runs.values()}))
-        elif isinstance(message, KeepJobFiles):
-            asyncio.get_running_loop().run_in_executor(None, self._keep, set(message.keys))
+    def _run_tasks(self, request: RunTasks, sender: str) -> TaskStates:
+        self._leader = sender
+        tasks = {(task.vm, task.key, task.attempt): task for task in request.tasks}
+        for key in self._runs.keys() - tasks.keys():
+            self._runs.pop(key).work.cancel()
+        for key, task in tasks.items():
+            self._runs[key] = self._runs.get(key) or _Run(self, task)
+            self._runs[key].task = task
+        return TaskStates(request.call_id, {run.task.vm: run.state for run in self._runs.values()})
 
     def changed(self) -> None:
         self._send(self._leader, TaskChanged())
@@ -107,9 +106,9 @@ class Jobs:
             run.work.cancel()
         self.files.close()
 
-    def _keep(self, keys: set[str]) -> None:
+    async def _keep(self, message: KeepJobFiles, _sender: str) -> None:
         try:
-            self.files.keep_only(keys)
+            await asyncio.to_thread(self.files.keep_only, set(message.keys))
         except LucError as error:
             log.warning("old files of jobs were not deleted: %s", error)
 

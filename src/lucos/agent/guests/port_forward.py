@@ -16,6 +16,7 @@ import msgspec
 
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.common.streams import ByteStream, SocketStream
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.streams import pump
 from lucos.environments.records.spans import SPANS
@@ -23,7 +24,7 @@ from lucos.hostnet.links import host_device
 from lucos.hostnet.vm_connections import connect
 from lucos.model import Interface
 from lucos.model.ve.network import TcpPort
-from lucos.networks.messages import NETWORKS, Enter, Entered, Exit
+from lucos.networks.messages import NETWORKS, Enter, Exit
 from lucos.sites.networks.peers import grant_of
 
 CALL = "call"
@@ -43,7 +44,7 @@ class Called(msgspec.Struct, frozen=True):
 async def call_from(agent: AgentComponents, node: str, called: Called) -> ByteStream:
     """Connect to the VM through its host `node`."""
     if node == agent.node:
-        return await call(agent, called)
+        return await call_here(agent, called)
     tunnel = await agent.transport.tunnel(node, CALL, msgspec.json.encode(called).decode())
     try:
         if not await tunnel.read():
@@ -60,7 +61,7 @@ async def answer_call(agent: AgentComponents, argument: str, tunnel: ByteStream)
         called = msgspec.json.decode(argument, type=Called)
     except msgspec.MsgspecError as error:
         raise InputError(f"invalid forwarding request: {error}") from None
-    vm = await call(agent, called)
+    vm = await call_here(agent, called)
     await tunnel.write(b"answered")
     await pump(tunnel, vm, SILENCE_S)
 
@@ -79,7 +80,7 @@ class _Visit(SocketStream):
         self._agent.runtime.deliver(NETWORKS, Exit(self._network), CALL)
 
 
-async def call(agent: AgentComponents, called: Called) -> ByteStream:
+async def call_here(agent: AgentComponents, called: Called) -> ByteStream:
     """Connect to the VM from this host. Raises `Refused` if the VM does not accept."""
     link, port = called.interface, called.port
     address = link.addresses[0].partition("/")[0]
@@ -90,8 +91,7 @@ async def call(agent: AgentComponents, called: Called) -> ByteStream:
             if span and (grant := grant_of(span, agent.sites.name, link.network)):
                 enter = partial(enter, ve=grant.ve, slot=grant.slot)
     try:
-        entered = await agent.runtime.ask(NETWORKS, enter, ENTER_S)
-        assert isinstance(entered, Entered)
+        entered = await call(agent, NETWORKS, enter, ENTER_S)
         if entered.error:
             raise OperationFailed(f"{agent.node} cannot talk to {called.vm}: {entered.error}")
         try:

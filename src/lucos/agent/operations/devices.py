@@ -19,7 +19,7 @@ from lucos.control.table import operation
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records.ves import VES
 from lucos.hosts.devices import DEVICES, AskDevices, DevicesFound
-from lucos.hosts.fan_out import NO_ANSWER, ask_hosts, checked, selected_hosts
+from lucos.hosts.fan_out import ask_hosts, checked, selected_hosts
 from lucos.hypervisors.devices.classes import is_selected
 from lucos.power.workflow import woken_hosts
 
@@ -71,10 +71,7 @@ async def _change(
 
 async def _ask(agent: AgentContext, hosts: Collection[str], question: AskDevices) -> Answers:
     timeout_s = _CHANGE_S if question.add or question.remove else _LIST_S
-    silence = DevicesFound(0, error=NO_ANSWER)
-    return await ask_hosts(
-        agent, hosts, DEVICES, lambda call: replace(question, call_id=call), timeout_s, silence
-    )
+    return await ask_hosts(agent, hosts, DEVICES, lambda call: replace(question, call_id=call), timeout_s)
 
 
 def _rows(answers: Answers, name: str = "") -> list[DeviceRow]:

@@ -14,23 +14,18 @@ from lucos.api import requests
 from lucos.api.answers import Info
 from lucos.common.errors import UnknownObject
 from lucos.control.arguments.ve_files import file_of
+from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import power_records
 from lucos.control.queries.data_at_risk import risk_facts
-from lucos.control.queries.description import AGENT, Describe, Description
+from lucos.control.queries.description import AGENT, Describe
 from lucos.control.queries.filter_drops import filter_drops
 from lucos.control.queries.listings import node_rows, ve_rows, vm_rows, ways_to
 from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.control.queries.vjobs import vjobs_of
 from lucos.control.roster import NAMES, forgotten
 from lucos.control.table import operation
-from lucos.environments.name_lookup import (
-    find_ve,
-    instances_of,
-    known_vms,
-    resolve_vm,
-    unknown,
-)
+from lucos.environments.name_lookup import find_ve, instances_of, known_vms, resolve_vm, unknown
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import revision_of
 from lucos.model import Detail
@@ -66,7 +61,7 @@ async def info(context: Context, request: requests.Info) -> Info:
             facts |= {"owner": row.owner, "tags": list(row.tags)}
             if row.node:
                 facts |= await risk_facts(
-                    context.agent.runtime, row.vm, row.node, name, at_risk=AT_RISK in row.safety
+                    context.agent, row.vm, row.node, name, at_risk=AT_RISK in row.safety
                 )
     return Info("disk", name, facts=facts)
 
@@ -122,8 +117,7 @@ async def _describe(context: Context, name: str) -> Info:
     if name in nodes:
         facts = {}
         if name in survey.snapshots:
-            described = await context.agent.runtime.ask(address(name, AGENT), Describe, 3.0)
-            assert isinstance(described, Description)
+            described = await call(context.agent, address(name, AGENT), Describe, 3.0)
             facts = described.facts
             if strangers := survey.snapshots[name].strangers:
                 facts["other_vms"] = [f"{vm.spec.id} ({vm.state})" for vm in strangers]
@@ -149,6 +143,6 @@ async def _describe(context: Context, name: str) -> Info:
     if vm_row is None:
         facts["node"] = f"none that answers; luc info {spec.ve} shows the state of its VE"
     elif vm_row.node and not spec.adopted:
-        facts |= await risk_facts(context.agent.runtime, vm, vm_row.node, at_risk=bool(vm_row.at_risk))
+        facts |= await risk_facts(context.agent, vm, vm_row.node, at_risk=bool(vm_row.at_risk))
     drops = await filter_drops(context.whole_agent, [running] if running else [])
     return Info("vm", vm, vm_row, spec, spec.constraints, facts=facts, drops=drops or UNSET)

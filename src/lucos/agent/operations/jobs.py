@@ -19,21 +19,16 @@ from lucos.api import requests
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.common.plain import counted
 from lucos.control.arguments.ve_files import vjobs_from
+from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.image_checks import check_images, with_hardware, with_memory
-from lucos.control.queries.trackers import explained, survey_of
+from lucos.control.queries.trackers import survey_of
 from lucos.control.queries.vjobs import ANSWER_TIMEOUT_S, ask_queue, check_strategy
 from lucos.control.table import operation
-from lucos.environments.addresses.job_networks import AddressVjobs, VjobsAddressed
+from lucos.environments.addresses.job_networks import AddressVjobs
 from lucos.environments.machine_state import with_board
-from lucos.environments.messages import (
-    ENVIRONMENTS,
-)
-from lucos.environments.name_lookup import (
-    check_placeable,
-    find_ve,
-    unknown,
-)
+from lucos.environments.messages import ENVIRONMENTS
+from lucos.environments.name_lookup import check_placeable, find_ve, unknown
 from lucos.environments.sleepers import as_awake
 from lucos.model import VirtualEnvironment, Vjob, VjobRow
 from lucos.model.ve.vjob import INPUT_BYTES_MAX, PIECE_BYTES, VJOBS_MAX, meant_by
@@ -89,10 +84,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
             )
     if any(vjob.network for vjob in vjobs):
         question = partial(AddressVjobs, vjobs=vjobs)
-        answer = await context.agent.runtime.ask(ENVIRONMENTS, question, ANSWER_TIMEOUT_S)
-        assert isinstance(answer, VjobsAddressed)
-        if answer.error:
-            raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+        answer = await call(context.agent, ENVIRONMENTS, question, ANSWER_TIMEOUT_S)
         vjobs = answer.vjobs
     limited = bool(context.caller.confined_to)
     order = partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:], by=context.caller.name, limited=limited)

@@ -18,15 +18,7 @@ from lucos.access.owners.rules import own_events, rule
 from lucos.actors.ports import HYPERVISOR, AbortMigration
 from lucos.agent.direct_calls import invite_host
 from lucos.api import requests
-from lucos.api.answers import (
-    DrainReport,
-    Exposure,
-    Finding,
-    Invitation,
-    KeyState,
-    NodeRow,
-    Outcome,
-)
+from lucos.api.answers import DrainReport, Exposure, Finding, Invitation, KeyState, NodeRow, Outcome
 from lucos.backups.control.targets import hosts_without
 from lucos.cluster.disk_service import DiskService, shares_images
 from lucos.cluster.etcd.state_file import known_voters
@@ -37,8 +29,9 @@ from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.plain import counted
 from lucos.control.backup_targets import targets
+from lucos.control.calls import call
 from lucos.control.context import Context, Permission
-from lucos.control.orders import executed, until_abort, with_progress
+from lucos.control.orders import set_draining, until_abort, with_progress
 from lucos.control.power_states import HostPower, check_awake, power_records
 from lucos.control.queries.event_history import report_events
 from lucos.control.queries.listings import node_rows
@@ -52,16 +45,8 @@ from lucos.control.queries.trackers import (
     without_witness,
 )
 from lucos.control.table import Owners, operation
-from lucos.environments.messages import (
-    ENVIRONMENTS,
-    EmptyHost,
-    Evacuate,
-    ForgetHost,
-)
-from lucos.environments.name_lookup import (
-    locations,
-    unknown,
-)
+from lucos.environments.messages import ENVIRONMENTS, EmptyHost, Evacuate, ForgetHost
+from lucos.environments.name_lookup import locations, unknown
 from lucos.hosts.address_book import read_addresses
 from lucos.hosts.drain import IDLE_S, undo_drain, work_ahead, work_on
 from lucos.hosts.pinned_vms import settle_pinned
@@ -75,9 +60,9 @@ from lucos.monitoring.doctor.connectivity import Doctor
 from lucos.networks.encryption import RELAY_TAG
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay import Member, Status
-from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
+from lucos.overlay.messages import MEMBERSHIP, Remove
 from lucos.power.saving.drains import wake_for_drain
-from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView
+from lucos.resources.messages import HOST, Snapshot, TakeSnapshot, VmView
 from lucos.sites.split.record import SPLIT, Phase
 from lucos.volumes.messages import TendVolumes
 
@@ -236,7 +221,7 @@ async def _hand_disks_over(context: Context) -> None:
     """Wait until this host has no disk and no replica. Raises `Refused` if it cannot go safely."""
     me = context.agent.node
     check_primaries(me, await survey_of(context.agent), await lineages_of(context.agent))
-    await executed(context, me, lambda c: SetDraining(c, True, by=context.caller.name), 5.0)
+    await set_draining(context.agent, me, True, context.caller.name)
     try:
         await hand_replicas_over(context.agent, context.emit)
     except Refused as error:
@@ -262,8 +247,7 @@ async def remove(context: Context, request: requests.Remove) -> None:
     if node == context.agent.node:
         raise Refused(f"{node} cannot remove itself", hint=f"run luc cluster leave on {node}")
     if member:
-        answer = await context.agent.runtime.ask(MEMBERSHIP, lambda c: Remove(c, node), REMOVAL_TIMEOUT_S)
-        assert isinstance(answer, Removed)
+        answer = await call(context.agent, MEMBERSHIP, lambda c: Remove(c, node), REMOVAL_TIMEOUT_S)
         if not answer.ok:
             raise Refused(
                 answer.error, hint=f"for a live host: luc host drain {node}, then luc cluster leave on it"
@@ -366,7 +350,7 @@ async def _drained(
 ) -> DrainReport:
     queue = context.agent.events.follow()
     try:
-        await executed(context, node, lambda c: SetDraining(c, True, by=context.caller.name), 5.0)
+        await set_draining(context.agent, node, True, context.caller.name)
         if not wait:
             return DrainReport(node, (), {})
         stuck = await _await_vms(context, node, before, queue, timeout_s)
@@ -416,15 +400,13 @@ async def _next_verdict(events: asyncio.Queue[Event], node: str) -> Event | None
 @operation(requests.Undrain, needs=Permission.GOVERN)
 async def undrain(context: Context, request: requests.Undrain) -> None:
     await _snapshot_of(context, request.node)
-    await executed(context, request.node, lambda c: SetDraining(c, False, by=context.caller.name), 5.0)
+    await set_draining(context.agent, request.node, False, context.caller.name)
 
 
 @operation(requests.Evacuate, needs=Permission.GOVERN, interruptible=True, local=True)
 async def evacuate(context: Context, request: requests.Evacuate) -> list[Outcome]:
     move_s = inf if request.move_s is None else request.move_s
-    snapshot = await _snapshot(
-        context,
-    )
+    snapshot = await call(context.agent, HOST, TakeSnapshot, 5.0)
     about = {instance.spec.id for instance in snapshot.instances}
     limit = asyncio.create_task(_end_migrations(context, move_s))
     found: dict[str, Outcome] = {}
@@ -453,20 +435,10 @@ async def evacuate(context: Context, request: requests.Evacuate) -> list[Outcome
     return list(found.values())
 
 
-async def _snapshot(context: Context) -> Snapshot:
-    answer = await context.agent.runtime.ask(HOST, TakeSnapshot, 5.0)
-    assert isinstance(answer, Snapshot)
-    return answer
-
-
 async def _end_migrations(context: Context, after_s: float) -> None:
     """Abort the migrations that are still running after `after_s`."""
     await asyncio.sleep(after_s)
-    for view in (
-        await _snapshot(
-            context,
-        )
-    ).vms:
+    for view in (await call(context.agent, HOST, TakeSnapshot, 5.0)).vms:
         if view.migrating_to:
             context.agent.runtime.deliver(HYPERVISOR, AbortMigration(view.instance.spec.id), HOST)
 

@@ -21,7 +21,7 @@ from lucos.control.table import operation
 from lucos.disks.pools.table import PoolChange
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records.ves import VES
-from lucos.hosts.fan_out import NO_ANSWER, ask_hosts, checked, selected_hosts
+from lucos.hosts.fan_out import ask_hosts, checked, selected_hosts
 from lucos.hosts.pools import POOLS, SERVICE_S, AskPools, HostPools
 from lucos.model import Event
 from lucos.model.events import EventKind
@@ -131,7 +131,7 @@ async def _change(agent: AgentContext, hosts: Collection[str], change: PoolChang
 
 async def _ask(agent: AgentContext, hosts: Collection[str], change: PoolChange | None = None) -> Answers:
     question, timeout_s = partial(AskPools, change=change), _LIST_S + SERVICE_S * bool(change)
-    return await ask_hosts(agent, hosts, POOLS, question, timeout_s, HostPools(0, error=NO_ANSWER))
+    return await ask_hosts(agent, hosts, POOLS, question, timeout_s)
 
 
 def _rows(answers: Answers, name: str) -> list[PoolRow]:

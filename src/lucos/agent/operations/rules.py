@@ -17,15 +17,16 @@ from lucos.api.answers import Outcome
 from lucos.api.networks import NetworkStatus
 from lucos.common.errors import InputError, LucError, Stale
 from lucos.common.texts import cleaned
+from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import sleeping_hosts
-from lucos.control.queries.trackers import documents_of, explained, survey_of
+from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.control.table import operation
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.cluster_rules.change import not_there
 from lucos.environments.cluster_rules.conflicts import Standing
 from lucos.environments.cluster_rules.followers import names_of, rebound
-from lucos.environments.cluster_rules.messages import ApplyRules, PlanRules, RulesPlanned
+from lucos.environments.cluster_rules.messages import ApplyRules, PlanRules
 from lucos.environments.cluster_rules.record import CLUSTER_RULES, compiled
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
@@ -83,10 +84,8 @@ def _behind(rules: ClusterRules, survey: Surveyed) -> Iterator[str]:
 async def plan_rules(context: Context, request: requests.PlanRules) -> RulesProposal:
     change, copy = await _read(request.change), await read_copy(context.agent)
     question = partial(PlanRules, change=change, removed=await _removed(context), shared=bool(copy))
-    answer = await context.agent.runtime.ask(ENVIRONMENTS, question, ACTION_TIMEOUT_S)
-    assert isinstance(answer, RulesPlanned)
-    if answer.proposal is None:
-        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    answer = await call(context.agent, ENVIRONMENTS, question, ACTION_TIMEOUT_S)
+    assert answer.proposal
     if copy and change.text not in (None, script_in(copy.log.entries).text):
         note = "all sites get this script, and migrate their own VMs; this plan covers only this site"
         return replace(answer.proposal, changes=True, notes=(*answer.proposal.notes, note))

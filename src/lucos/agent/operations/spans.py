@@ -17,10 +17,12 @@ from lucos.access.owners.scope import Scope
 from lucos.agent.operations.ves import checked, proposal_for
 from lucos.api import requests
 from lucos.common.errors import InputError, Refused, Stale
+from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
-from lucos.environments.messages import ApplyVe
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.messages import ENVIRONMENTS, ApplyVe
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS, Span, check_not_moving, part_of
 from lucos.environments.records.ves import VES
@@ -34,7 +36,6 @@ from lucos.networks.underlay import guest_mtu, spanning_mtu
 from lucos.sites.networks.hooks import spans_changed
 from lucos.sites.spans.images import missing_images
 from lucos.sites.spans.members import add_member, drop_members
-from lucos.sites.spans.parts import ask_tracker
 
 _step = partial(operation, needs=Permission.OPERATE, local=True, forwarded=True)
 """Only a coordinating agent sends a step, never a client over HTTPS."""
@@ -94,7 +95,8 @@ async def record_part(context: Context, request: requests.RecordPart) -> list[st
                 await held.enter_async_context(admitted(agent, ve.owner, [ve.name], {}, dry_run=dry_run))
             elif not dry_run:
                 await take_names(agent, {ve.name})
-        await ask_tracker(agent, lambda c: RecordSpan(c, span, request.revision, request.vms, dry_run))
+        record = partial(RecordSpan, span=span, revision=request.revision, vms=request.vms, dry_run=dry_run)
+        await call(agent, ENVIRONMENTS, record, ACTION_TIMEOUT_S)
     if dry_run:
         return await missing_images(context, ve)
     spans_changed(agent)
@@ -118,7 +120,8 @@ async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outc
 
 @_step(requests.DetachPart, owners=rule("revision vms", ve=Scope.ve), recorded=False)
 async def detach_part(context: Context, request: requests.DetachPart) -> None:
-    await ask_tracker(context.agent, lambda c: LeaveSpan(c, request.ve, request.revision, request.vms))
+    leave = partial(LeaveSpan, ve=request.ve, revision=request.revision, vms=request.vms)
+    await call(context.agent, ENVIRONMENTS, leave, ACTION_TIMEOUT_S)
     spans_changed(context.agent)
 
 

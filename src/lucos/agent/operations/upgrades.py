@@ -11,7 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.forwarding.origin import is_other_site
-from lucos.actors import Message, address
+from lucos.actors import Ask, address
 from lucos.api import requests
 from lucos.api.answers import Finding
 from lucos.api.protocol import OUTAGE_S
@@ -23,7 +23,6 @@ from lucos.cluster.upgrade.messages import (
     BeginInstall,
     InstallerState,
     PackagePiece,
-    PackageState,
     PassPiece,
     PlanReboot,
 )
@@ -32,11 +31,12 @@ from lucos.common.backoff import Backoff
 from lucos.common.errors import InputError, Unreachable
 from lucos.common.plain import amount
 from lucos.common.retries import Attempts
+from lucos.control.calls import Question, call
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.maintenance import LOCK, Work, take_lock
-from lucos.control.queries.description import AGENT, Describe, Description
-from lucos.control.queries.examination import DOCTOR, EXAMINE_S, Examine, Examined
+from lucos.control.queries.description import AGENT, Describe
+from lucos.control.queries.examination import DOCTOR, EXAMINE_S, Examine
 from lucos.control.queries.trackers import member_of
 from lucos.control.streams import OPENED
 from lucos.control.table import operation
@@ -83,8 +83,7 @@ async def _release_of(context: Context, node: str) -> HostRelease:
     member = await member_of(context.agent, node)
     if member is None or not member.present:
         return HostRelease(node)
-    described = await context.agent.runtime.ask(address(node, AGENT), Describe, DESCRIBE_S)
-    assert isinstance(described, Description)
+    described = await call(context.agent, address(node, AGENT), Describe, DESCRIBE_S)
     version, pid = str(described.facts["luc"]), int(str(described.facts["pid"]))
     # Only packages with an installer have a commit in their version.
     if "+" in version or VOLUMES_TAG in member.tags:
@@ -102,8 +101,7 @@ async def _release_of(context: Context, node: str) -> HostRelease:
 @operation(requests.ExamineHost, needs=Permission.GOVERN, recorded=False)
 async def examine_host(context: Context, request: requests.ExamineHost) -> list[Finding]:
     question = partial(Examine, others=tuple({context.agent.node} - {request.node}))
-    answer = await context.agent.runtime.ask(address(request.node, DOCTOR), question, EXAMINE_S)
-    assert isinstance(answer, Examined)
+    answer = await call(context.agent, address(request.node, DOCTOR), question, EXAMINE_S)
     return [*answer.findings]
 
 
@@ -137,10 +135,7 @@ async def sites_to_upgrade(context: Context, request: requests.SitesToUpgrade) -
 
 @operation(requests.ShowPackage, needs=Permission.GOVERN, reads=True, local=True, forwarded=True)
 async def show_package(context: Context, request: requests.ShowPackage) -> HeldPackage:
-    answer = await context.agent.runtime.ask(address(request.node, INSTALLER), AskPackage, ORDER_S)
-    if isinstance(answer, InstallerState) and answer.failure:
-        raise answer.failure.error()
-    assert isinstance(answer, PackageState)
+    answer = await call(context.agent, address(request.node, INSTALLER), AskPackage, ORDER_S)
     return answer.held
 
 
@@ -186,7 +181,7 @@ async def restart_host(context: Context, request: requests.RestartHost) -> str:
 
 
 async def _send_piece(
-    context: Context, node: str, offset: int, piece: Callable[..., Message], source: str = ""
+    context: Context, node: str, offset: int, piece: Callable[..., Ask[InstallerState]], source: str = ""
 ) -> None:
     """Retries through an outage. A host refuses a piece that it has already, so a retry asks first."""
     await context.progress(node, f"has {amount(offset)} of the package")
@@ -203,10 +198,6 @@ async def _send_piece(
 
 
 async def _order(
-    context: Context, node: str, order: Callable[[int], Message], timeout_s: float = ORDER_S
+    context: Context, node: str, order: Question[InstallerState], timeout_s: float = ORDER_S
 ) -> InstallerState:
-    answer = await context.agent.runtime.ask(address(node, INSTALLER), order, timeout_s)
-    assert isinstance(answer, InstallerState)
-    if answer.failure:
-        raise answer.failure.error()
-    return answer
+    return await call(context.agent, address(node, INSTALLER), order, timeout_s)

@@ -26,7 +26,7 @@ from lucos.control.image_checks import check_images, warn_of_firmware, with_hard
 from lucos.control.orders import ask_tracker, with_progress
 from lucos.control.queries.listings import ve_rows
 from lucos.control.queries.nearness import nearness_of
-from lucos.control.queries.trackers import documents_of, explained, lineages_of, survey_of
+from lucos.control.queries.trackers import documents_of, lineages_of, survey_of
 from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.backups.records import TARGETS
@@ -37,7 +37,6 @@ from lucos.environments.messages import (
     ApplyVe,
     DeployFleet,
     InterruptFleet,
-    Planned,
     PlanVe,
     RunVe,
     TagVe,
@@ -163,9 +162,7 @@ async def proposal_for(
 ) -> Proposal:
     question = partial(PlanVe, ve=ve, keep_stopped=keep_stopped)
     answer = await ask_tracker(context, question, {ve.name} if ve else set())
-    assert isinstance(answer, Planned)
-    if answer.proposal is None:
-        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    assert answer.proposal
     return answer.proposal
 
 

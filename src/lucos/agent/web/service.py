@@ -18,15 +18,16 @@ from lucos.access.messages import WEB, AccessChanged, AskAudit, AskWeb, WebTold
 from lucos.access.quotas.hours import METER
 from lucos.access.records import read_records
 from lucos.access.urls import SPARES_MAX, host_url
-from lucos.actors import Message, address
+from lucos.actors import address
 from lucos.agent.catalog import TABLE
 from lucos.agent.web.gate import Gate
 from lucos.api.requests import Audit
 from lucos.api.web import Offer, ServerTask, WebHost, WebSettings, has_web_ui
 from lucos.common.clock import unix_s
-from lucos.common.errors import LucError, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.jsonlines import encode_line
 from lucos.control.agent import AgentContext
+from lucos.control.calls import Handlers, call, sending_as, serve
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
 from lucos.control.web_settings import SETTINGS
@@ -89,10 +90,9 @@ class DeviceGranter(Controller):
 
     async def step(self) -> None:
         from lucos.access.owners.device_grants import grant_devices
-        from lucos.resources.schedulers.queue.vjob import AskQueueClock, QueueChanged, QueueClock
+        from lucos.resources.schedulers.queue.vjob import AskQueueClock, QueueChanged
 
-        clock = await self._agent.runtime.ask(SCHEDULER, AskQueueClock, self.period_s)
-        assert isinstance(clock, QueueClock)
+        clock = await call(self._agent, SCHEDULER, AskQueueClock, self.period_s)
         if clock.now_s and await grant_devices(self._agent):  # only the leader's clock runs
             self._agent.runtime.deliver(SCHEDULER, QueueChanged(), self.name)
 
@@ -115,6 +115,12 @@ class WebService(Controller):
         self._trouble = ""
         self._is_spare = True
         self._changing = asyncio.Lock()
+        handlers: Handlers = {
+            AskWeb: self._answer,
+            AskAudit: self._answer,
+            AccessChanged: self._access_changed,
+        }
+        self.receive = serve(sending_as(agent, WEB), handlers, self.spawn)
 
     @property
     def configured(self) -> bool:
@@ -136,10 +142,8 @@ class WebService(Controller):
                 if self._certificate.pair() != self._pair:
                     await self._restart(self._settings)
 
-    def receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, AskWeb | AskAudit):
-            self.spawn(self._answer(message, sender))
-        elif isinstance(message, AccessChanged) and self._gate:
+    def _access_changed(self, message: AccessChanged, _sender: str) -> None:
+        if self._gate:
             self._gate.known.note_change()
             self.spawn(self._warm_caches(spreads=message.spreads))
 
@@ -154,7 +158,7 @@ class WebService(Controller):
                         agent.runtime.deliver(address(host, WEB), AccessChanged(), WEB)
                 await gate.known.fresh()
 
-    async def _answer(self, message: AskWeb | AskAudit, sender: str) -> None:
+    async def _answer(self, message: AskWeb | AskAudit, _sender: str) -> WebTold:
         found: object
         try:
             if isinstance(message, AskWeb):
@@ -163,10 +167,9 @@ class WebService(Controller):
             else:
                 request = msgspec.json.decode(message.request, type=Audit)
                 found = await asyncio.to_thread(audit.read, Path(self._agent.config.agent.state_dir), request)
-            reply = WebTold(message.call_id, msgspec.json.encode(found))
-        except (LucError, OSError, msgspec.MsgspecError) as error:
-            reply = WebTold(message.call_id, b"", str(error))
-        self._agent.runtime.deliver(sender, reply, WEB)
+            return WebTold(message.call_id, msgspec.json.encode(found))
+        except (OSError, msgspec.MsgspecError) as error:
+            raise OperationFailed(str(error)) from error
 
     def _state(self) -> WebHost:
         if self._settings is None or not self.serves():

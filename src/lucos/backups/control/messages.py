@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-from lucos.actors import Message
+from typing import Self
+
+from lucos.actors import Answer, Ask, Message
+from lucos.common.errors import LucError
 from lucos.common.jsonlines import Failure
 from lucos.model import Event
 
 BACKUPS = "backups"
 
 
-class ProbeTarget(Message, frozen=True):
-    """Whether the receiver can open a target; answered by `BackupsTold`."""
+class ProbeTarget(Ask["BackupsTold"], frozen=True):
+    """Whether the receiver can open a target."""
 
-    call_id: int
     target: str
 
 
-class AskBackups(Message, frozen=True):
-    """Carry out a request (JSON) for a host that does not reach the target; answered by `BackupsTold`."""
+class AskBackups(Ask["BackupsTold"], frozen=True):
+    """Carry out a request (JSON) for a host that does not reach the target."""
 
-    call_id: int
     id: str
     user: str
     op: str
@@ -30,8 +31,14 @@ class AbortBackups(Message, frozen=True):
     id: str
 
 
-class BackupsTold(Message, frozen=True):
-    call_id: int
+class BackupsTold(Answer, frozen=True):
     result: bytes = b"null"
     error: Failure | None = None
     warnings: tuple[Event, ...] = ()
+
+    @classmethod
+    def of_error(cls, call_id: int, error: LucError) -> Self:
+        return cls(call_id, error=Failure.of(error))
+
+    def as_error(self) -> LucError | None:
+        return self.error.error() if self.error else None

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from math import inf
 from typing import Any
@@ -16,7 +17,7 @@ from typing import Any
 import msgspec
 
 from lucos.access import dispatch
-from lucos.actors import Message, UnderWay, address, node_of
+from lucos.actors import address, node_of
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control.health import overview
@@ -30,8 +31,9 @@ from lucos.backups.operations.snapshots import forget_abandoned
 from lucos.backups.operations.upkeep import prune_by_schedules, scrub_target
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused
-from lucos.common.jsonlines import Failure, defect
+from lucos.common.jsonlines import defect
 from lucos.control import backup_targets as registry
+from lucos.control.calls import Handlers, sending_as, serve
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, drop_event
 from lucos.control.controller import Controller
@@ -72,24 +74,18 @@ class BackupRunner(Controller):
         self._defect: Exception | None = None
         self._tidied_s: dict[str, float] = {}
         self._swept_s = -inf
+        self._relays: dict[str, asyncio.Task[object]] = {}
+        handlers: Handlers = {ProbeTarget: self._probe, AskBackups: self._relayed, AbortBackups: self._abort}
+        self.receive = serve(
+            sending_as(agent, BACKUPS),
+            handlers,
+            self.spawn,
+            dict.fromkeys((ProbeTarget, AskBackups), UNDER_WAY_S),
+        )
 
     @property
     def enabled(self) -> bool:
         return not self._agent.config.agent.witness
-
-    def receive(self, message: Message, sender: str) -> None:
-        match message:
-            case ProbeTarget():
-                key = "+probe", f"{sender} {message.call_id}"
-                self._begin(key, self._tell(message.call_id, sender, self._probe(message), []))
-            case AskBackups():
-                warnings: list[Event] = []
-                work = self._carry_out(message, sender, warnings)
-                self._begin(("+asked", message.id), self._tell(message.call_id, sender, work, warnings))
-            case AbortBackups() if task := self._tasks.get(("+asked", message.id)):
-                task.cancel()
-            case _:
-                pass
 
     def _begin(self, key: tuple[str, str], work: Coroutine[Any, Any, None]) -> None:
         if key in self._tasks:
@@ -210,9 +206,22 @@ class BackupRunner(Controller):
 
     # --- for other hosts --------------------------------------------------------------------------------
 
-    async def _probe(self, message: ProbeTarget) -> None:
-        await probe((await registry.find_target(self._agent, message.target)).record.access)
-        await self._hand_over(await registry.targets(self._agent))
+    async def _relayed(self, message: AskBackups, sender: str) -> BackupsTold | None:
+        if message.id in self._relays:
+            return None
+        warnings: list[Event] = []
+        self._relays[message.id] = asyncio.create_task(self._carry_out(message, sender, warnings))
+        try:
+            with _defects_as_errors():
+                result = msgspec.json.encode(await self._relays[message.id])
+        finally:
+            del self._relays[message.id]
+        return BackupsTold(message.call_id, result, warnings=tuple(warnings))
+
+    async def _abort(self, message: AbortBackups, _sender: str) -> None:
+        """A coroutine, so that it cannot overtake the start of `_relayed`."""
+        if task := self._relays.get(message.id):
+            task.cancel()
 
     async def _carry_out(self, message: AskBackups, asker: str, warnings: list[Event]) -> object:
         async def emit(event: Event) -> None:
@@ -228,18 +237,19 @@ class BackupRunner(Controller):
         context = Context(self._agent, replace(SCHEDULER, name=message.user, acts_for=owner), emit)
         return await dispatch.answer(context, msgspec.json.decode(message.request, type=kind))
 
-    async def _tell(
-        self, call_id: int, asker: str, work: Coroutine[Any, Any, object], warnings: list[Event]
-    ) -> None:
-        deliver, task = self._agent.runtime.deliver, asyncio.create_task(work)
-        try:
-            while not (await asyncio.wait([task], timeout=UNDER_WAY_S))[0]:
-                deliver(asker, UnderWay(call_id), BACKUPS)
-            answer = BackupsTold(call_id, msgspec.json.encode(task.result()), warnings=tuple(warnings))
-        except Exception as error:
-            answer = BackupsTold(
-                call_id, error=Failure.of(error if isinstance(error, LucError) else defect(error))
-            )
-        finally:
-            task.cancel()
-        deliver(asker, answer, BACKUPS)
+    async def _probe(self, message: ProbeTarget, _sender: str) -> BackupsTold:
+        with _defects_as_errors():
+            await probe((await registry.find_target(self._agent, message.target)).record.access)
+            await self._hand_over(await registry.targets(self._agent))
+        return BackupsTold(message.call_id)
+
+
+@contextmanager
+def _defects_as_errors() -> Iterator[None]:
+    try:
+        yield
+    except LucError:
+        raise
+    except Exception as error:
+        log.exception("backups")
+        raise defect(error) from error

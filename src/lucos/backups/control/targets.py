@@ -13,14 +13,14 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from lucos.actors import address
 from lucos.api.backups import TargetAccess
 from lucos.backups.control import service
-from lucos.backups.control.messages import BACKUPS, BackupsTold, ProbeTarget
+from lucos.backups.control.messages import BACKUPS, ProbeTarget
 from lucos.backups.rows import target_of
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.plain import amount
+from lucos.control.calls import call_each
 from lucos.control.components import AgentComponents
 from lucos.control.queries.trackers import all_hosts
 from lucos.disks.service import control
@@ -72,26 +72,19 @@ def _silent(where: str) -> Unreachable:
     return Unreachable(f"the target {where} does not answer", hint="see whether its server runs")
 
 
-async def trouble_of(agent: AgentComponents, node: str, target: str) -> str:
-    """Why a host cannot open the target; "" if it can."""
-    try:
-        answer = await agent.runtime.ask(
-            address(node, BACKUPS), partial(ProbeTarget, target=target), PROBE_S + 5.0
-        )
-    except Unreachable:
-        return "it does not answer, or runs an earlier release"
-    assert isinstance(answer, BackupsTold)
-    return answer.error.message if answer.error else ""
+async def probe_from(agent: AgentComponents, hosts: list[str], target: str) -> dict[str, str]:
+    """Those of `hosts` that cannot open the target, with their errors."""
+    replies = await call_each(agent, hosts, BACKUPS, partial(ProbeTarget, target=target), PROBE_S + 5.0)
+    errors = {host: reply.error.message for host, reply in replies.items() if reply.error}
+    errors |= {host: "it does not answer" for host in hosts if host not in replies}
+    return dict(sorted(errors.items()))
 
 
 async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
     """The hosts that cannot open the target, with their errors. A witness is not asked."""
     hosts, unknown = await all_hosts(agent)
     hosts = sorted({*hosts} - await agent.roster.witnesses())
-    found = zip(
-        hosts, await asyncio.gather(*(trouble_of(agent, node, target) for node in hosts)), strict=True
-    )
-    return {node: why for node, why in found if why} | dict.fromkeys(unknown, "unknown")
+    return await probe_from(agent, hosts, target) | dict.fromkeys(unknown, "unknown")
 
 
 async def job(agent: AgentComponents, subject: str, request: Callable[[str], control.Request[T]]) -> T:

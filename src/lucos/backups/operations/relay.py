@@ -15,11 +15,12 @@ from lucos.actors import address
 from lucos.api import requests
 from lucos.api.backups import BackupRow
 from lucos.api.protocol import op_at
-from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold
+from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups
 from lucos.backups.control.targets import hosts_without, in_repository, probe
 from lucos.backups.rows import rows_of
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.control import backup_targets as registry
+from lucos.control.calls import call
 from lucos.control.context import Context
 from lucos.control.journal import Cancellation
 from lucos.control.orders import until_abort, with_progress
@@ -98,15 +99,12 @@ async def relay(context: Context, request: requests.Request[T], node: str) -> T:
         AskBackups, id=name, user=context.caller.name, op=op, request=msgspec.json.encode(request)
     )
     try:
-        answer = await runtime.ask(to, asked, SILENCE_S)
+        answer = await call(context.agent, to, asked, SILENCE_S)
     except asyncio.CancelledError:
         runtime.deliver(to, AbortBackups(name), BACKUPS)
         raise
-    assert isinstance(answer, BackupsTold)
     for warning in answer.warnings:
         await context.emit(warning)
-    if answer.error:
-        raise answer.error.error()
     return msgspec.json.decode(answer.result, type=request.result_type())
 
 

@@ -13,7 +13,7 @@ from lucos.access.quotas.backups import MANUAL, SCHEDULED, check_room, is_own, s
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import cluster_backup
-from lucos.backups.control.targets import in_repository, job, note, trouble_of
+from lucos.backups.control.targets import in_repository, job, note, probe_from
 from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, relay, rows_at
 from lucos.backups.operations.snapshots import Snapshot, needs_checkpoint, snapshot
@@ -98,7 +98,7 @@ async def _nearer_host(context: Context, target: TargetRecord, name: str) -> str
     if sites.get(agent.node) in homes or needs_checkpoint(ve):
         return ""
     for node in sorted(node for node, site in sites.items() if site in homes)[:PROBES_MAX]:
-        if not await trouble_of(context.agent, node, target.name):
+        if not await probe_from(context.agent, [node], target.name):
             return node
     return ""
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from functools import partial
 from ssl import SSLContext
 
-from lucos.actors import Message, address
+from lucos.actors import Answer, Ask, Fallible, address
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.cluster.etcd.defragmentation import Note, Upkeep
@@ -17,8 +17,9 @@ from lucos.cluster.etcd.releases import releases_of, too_old
 from lucos.cluster.etcd.survey import MemberState, survey
 from lucos.cluster.member_plan import Do, MemberChange, next_step
 from lucos.common import clock
-from lucos.common.errors import Unreachable
+from lucos.common.errors import LucError
 from lucos.control.agent import AgentContext
+from lucos.control.calls import call
 from lucos.control.config import AgentConfig
 from lucos.model.events import EventKind
 from lucos.networks.encryption import RELAY_TAG
@@ -36,42 +37,37 @@ log = logging.getLogger("lucos.registry")
 KEEPER = "registry-keeper"
 
 
-class WhichRegistry(Message, frozen=True):
-    """Ask another host which registry it uses; answered by `ThisRegistry`."""
-
-    call_id: int
+class WhichRegistry(Ask["ThisRegistry"], frozen=True):
+    """Ask another host which registry it uses."""
 
 
-class ThisRegistry(Message, frozen=True):
+class ThisRegistry(Answer, frozen=True):
     """Identifies the registry that a host uses. `id` is "" until the host knows it.
 
     `members` has a managed registry's URLs by host. `before` has the ids of the registries that it was
     recovered from.
     """
 
-    call_id: int
     id: str
     place: str = ""
     members: dict[str, str] = {}
     before: tuple[str, ...] = ()
 
 
-class KeepRegistry(Message, frozen=True):
-    """Ask a host to start its etcd member, which has the id `member`; answered by `Keeping`.
+class KeepRegistry(Ask["Keeping"], frozen=True):
+    """Ask a host to start its etcd member, which has the id `member`.
 
     `peers` has the URLs of all members by host. `authority_key` is the CA key, needed to admit new hosts.
     A witness gets no key.
     """
 
-    call_id: int
     member: int
     peers: dict[str, str]
     authority_key: bytes
 
 
-class Keeping(Message, frozen=True):
-    call_id: int
-    error: str = ""
+class Keeping(Fallible, frozen=True):
+    pass
 
 
 class MemberManager:
@@ -151,25 +147,19 @@ class MemberManager:
     async def _start(self, host: str, member: int, peers: dict[str, str], witness: bool) -> None:
         key = authority_key(self._config)
         secret = key.read_bytes() if key.exists() and not witness else b""
-        asking = asyncio.create_task(
-            self._agent.runtime.ask(
-                address(host, KEEPER), lambda call: KeepRegistry(call, member, peers, secret), START_TIMEOUT_S
-            )
-        )
+        order = partial(KeepRegistry, member=member, peers=peers, authority_key=secret)
+        asking = asyncio.create_task(call(self._agent, address(host, KEEPER), order, START_TIMEOUT_S))
         try:
             # Other changes wait for this one, so stop waiting for a host that is gone.
             while not asking.done():
                 if host not in self._agent.present():
                     return
                 await asyncio.wait([asking], timeout=POLL_S)
-            answer = asking.result()
-            error = answer.error if isinstance(answer, Keeping) else ""
-        except Unreachable as unreachable:
-            error = unreachable.message
+            asking.result()
+        except LucError as error:
+            self._give_up(host, error.message)
         finally:
             asking.cancel()
-        if error:
-            self._give_up(host, error)
 
     def _watch_learner(self, states: list[MemberState], now_s: float, *, refused: bool = False) -> None:
         """Give up a learner that stays unreachable, or whose promotion etcd has `refused`, for `LEARN_S`."""

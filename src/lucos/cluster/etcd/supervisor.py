@@ -14,7 +14,6 @@ from typing import TypeVar
 
 import msgspec
 
-from lucos.actors import Message, address
 from lucos.actors.ports import Record
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember
@@ -42,9 +41,10 @@ from lucos.cluster.etcd.state_file import (
 )
 from lucos.cluster.etcd.survey import survey
 from lucos.common.clock import now_s, rng, unix_s
-from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.common.retries import Attempts
 from lucos.control.agent import AgentContext
+from lucos.control.calls import call_each
 from lucos.control.controller import Controller
 from lucos.control.queries.trackers import member_of
 from lucos.overlay import Member
@@ -109,7 +109,7 @@ class RegistrySupervisor(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(KEEPER, self._receive)
+        self.listen(self._agent, KEEPER, {WhichRegistry: self._describe, KeepRegistry: self._keep})
 
     # --- leaving ------------------------------------------------------------------------------------------
 
@@ -354,7 +354,8 @@ class RegistrySupervisor(Controller):
         """
         voters = (known(self._config).members.keys() - {self._node}) & {*self._agent.present()}
         self._confirmed &= voters
-        for host, answer in (await self._ask_each(sorted(voters - self._confirmed), ROUND_S)).items():
+        returned = sorted(voters - self._confirmed)
+        for host, answer in (await call_each(self._agent, returned, KEEPER, WhichRegistry, ROUND_S)).items():
             if self._id in answer.before:
                 path = await asyncio.to_thread(save_replaced, self._config)
                 log.warning("%s has recovered the registry; the replaced records are in %s", host, path)
@@ -368,14 +369,7 @@ class RegistrySupervisor(Controller):
         others = [other.node for other in self._agent.members() if other.present and other.node != self._node]
         asked = rng().sample(others, min(ASKED_MAX, len(others)))
         self._tries += bool(asked)
-        return await self._ask_each(asked, ASK_TIMEOUT_S)
-
-    async def _ask_each(self, asked: list[str], timeout_s: float) -> dict[str, ThisRegistry]:
-        questions = [
-            self._agent.runtime.ask(address(host, KEEPER), WhichRegistry, timeout_s) for host in asked
-        ]
-        answers = await asyncio.gather(*questions, return_exceptions=True)
-        return {h: a for h, a in zip(asked, answers, strict=True) if isinstance(a, ThisRegistry)}
+        return await call_each(self._agent, asked, KEEPER, WhichRegistry, ASK_TIMEOUT_S)
 
     async def _identify(self) -> str:
         """The registry's id, which is created if it has none."""
@@ -404,28 +398,16 @@ class RegistrySupervisor(Controller):
 
     # --- requests from other hosts ------------------------------------------------------------------------
 
-    def _receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, WhichRegistry | KeepRegistry):
-            self.spawn(self._answer(message, sender))
-
-    async def _answer(self, message: WhichRegistry | KeepRegistry, sender: str) -> None:
-        reply: Message
-        if isinstance(message, KeepRegistry):
-            reply = Keeping(message.call_id, await self._keep(message))
-        else:
-            reply = await self._describe(message.call_id)
-        self._agent.runtime.deliver(sender, reply, KEEPER)
-
-    async def _describe(self, call_id: int) -> ThisRegistry:
+    async def _describe(self, request: WhichRegistry, _sender: str) -> ThisRegistry:
         members = known(self._config).members if self._managed else {}
         if not self._id:
             await self._attempt(self._identify())
-        return ThisRegistry(call_id, self._id, place_of(self._config), members, self._before)
+        return ThisRegistry(request.call_id, self._id, place_of(self._config), members, self._before)
 
-    async def _keep(self, order: KeepRegistry) -> str:
-        """Become a member of the registry. Returns an error text, or ""."""
+    async def _keep(self, order: KeepRegistry, _sender: str) -> Keeping:
+        """Become a member of the registry."""
         if not self._managed:
-            return "its configuration names another registry"
+            raise Refused("its configuration names another registry")
         async with self.changing:
             self._became_member = True
             try:
@@ -433,7 +415,7 @@ class RegistrySupervisor(Controller):
                     member.become, self._config, order.member, order.peers, order.authority_key
                 )
             except LucError as error:
-                return f"{error.message}; {error.hint}" if error.hint else error.message
+                raise OperationFailed(error.in_full) from error
             except OSError as error:
-                return str(error)
-        return ""
+                raise OperationFailed(str(error)) from error
+        return Keeping(order.call_id)

@@ -7,14 +7,15 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 
 from cryptography import x509
 
-from lucos.actors import Message, address
+from lucos.actors import Ask, Fallible, Message, address
 from lucos.actors.message import node_of
 from lucos.cluster import pki
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.common.clock import unix_s
-from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import NoAnswer, Question, call
 
 ASK_TIMEOUT_S = 5.0
 ASKED_MAX = 6
@@ -27,40 +28,35 @@ class KeysStepped(Message, frozen=True):
     """The record of the renewal has changed: read it now."""
 
 
-class FetchSecret(Message, frozen=True):
-    """Ask for the secret of a key, by its id; answered by `KeyHandedOver`."""
+class FetchSecret(Ask["KeyHandedOver"], frozen=True):
+    """Ask for the secret of a key, by its id."""
 
-    call_id: int
     key: str
 
 
-class RenewCertificate(Message, frozen=True):
-    """Ask `authority` for a successor of the sender's `certificate`; answered by `KeyHandedOver`.
+class RenewCertificate(Ask["KeyHandedOver"], frozen=True):
+    """Ask `authority` for a successor of the sender's `certificate`.
 
     `web` asks for a web certificate instead. 0.3.0 ignores the field.
     """
 
-    call_id: int
     authority: str
     certificate: bytes
     request: bytes
     web: bool = False
 
 
-class SignWebCa(Message, frozen=True):
-    """Ask for a root certificate of `authority` that is limited to `names`; answered by `KeyHandedOver`."""
+class SignWebCa(Ask["KeyHandedOver"], frozen=True):
+    """Ask for a root certificate of `authority` that is limited to `names`."""
 
-    call_id: int
     authority: str
     names: tuple[str, ...]
 
 
-class KeyHandedOver(Message, frozen=True):
+class KeyHandedOver(Fallible, frozen=True):
     """The secret or the certificate, unless there is an `error`."""
 
-    call_id: int
     content: bytes = b""
-    error: str = ""
 
 
 class Exchange:
@@ -75,9 +71,7 @@ class Exchange:
 
     async def fetch(self, key: str, hosts: Iterable[str]) -> bytes:
         """Fetch the secret with the id `key` from the first of `hosts` that has it. Raises `Unreachable`."""
-        return await _ask(
-            self._agent, hosts, lambda call: FetchSecret(call, key), "no host hands it the new key"
-        )
+        return await _ask(self._agent, hosts, lambda c: FetchSecret(c, key), "no host hands it the new key")
 
     async def renew_certificate(self, authority: str, hosts: Iterable[str]) -> x509.Certificate:
         """Install a new host key and certificate, signed locally or by one of `hosts`. Raises `LucError`."""
@@ -90,7 +84,7 @@ class Exchange:
             text = await _ask(
                 self._agent,
                 hosts,
-                lambda call: RenewCertificate(call, authority, own, request),
+                lambda c: RenewCertificate(c, authority, own, request),
                 "no host signs for it",
             )
         new = x509.load_pem_x509_certificate(text)
@@ -103,21 +97,20 @@ class Exchange:
         await asyncio.to_thread(self._files.replace_pair, text, key_text)
         return new
 
-    async def answer(self, message: FetchSecret | RenewCertificate | SignWebCa, sender: str) -> None:
+    async def answer(self, message: FetchSecret | RenewCertificate | SignWebCa, sender: str) -> KeyHandedOver:
         host = node_of(sender)
+        if not await self._agent.roster.knows(host):
+            raise Refused(f"{host} is no member")
         try:
-            if not await self._agent.roster.knows(host):
-                raise Refused(f"{host} is no member")
             if isinstance(message, FetchSecret):
-                reply = KeyHandedOver(message.call_id, await self._secret(message.key, host))
+                content = await self._secret(message.key, host)
             elif isinstance(message, SignWebCa):
-                root = pki.web_authority(self._signer(message.authority), message.names)
-                reply = KeyHandedOver(message.call_id, root)
+                content = pki.web_authority(self._signer(message.authority), message.names)
             else:
-                reply = KeyHandedOver(message.call_id, self._sign(message, host))
-        except (LucError, OSError, ValueError) as error:
-            reply = KeyHandedOver(message.call_id, error=str(error))
-        self._agent.runtime.deliver(sender, reply, RENEWER)
+                content = self._sign(message, host)
+        except (OSError, ValueError) as error:
+            raise OperationFailed(str(error)) from error
+        return KeyHandedOver(message.call_id, content)
 
     async def _secret(self, key: str, host: str) -> bytes:
         if secret := self._files.keyring().get(key):
@@ -159,7 +152,7 @@ async def request_web_certificate(agent: AgentContext, files: KeyFiles) -> bytes
     text = await _ask(
         agent,
         holders(agent),
-        lambda call: RenewCertificate(call, authority, own, request, web=True),
+        lambda c: RenewCertificate(c, authority, own, request, web=True),
         _NO_SIGNER,
     )
     new = x509.load_pem_x509_certificate(text)
@@ -176,21 +169,18 @@ async def request_web_ca(agent: AgentContext, names: tuple[str, ...]) -> bytes:
     authority = files.authorities().used
     if signer := files.signers().get(authority):
         return pki.web_authority(signer, names)
-    return await _ask(agent, holders(agent), lambda call: SignWebCa(call, authority, names), _NO_SIGNER)
+    return await _ask(agent, holders(agent), lambda c: SignWebCa(c, authority, names), _NO_SIGNER)
 
 
 async def _ask(
-    agent: AgentContext, hosts: Iterable[str], question: Callable[[int], Message], failure: str
+    agent: AgentContext, hosts: Iterable[str], question: Question[KeyHandedOver], failure: str
 ) -> bytes:
     whys = []
     for host in [host for host in dict.fromkeys(hosts) if host != agent.node][:ASKED_MAX]:
         try:
-            answer = await agent.runtime.ask(address(host, RENEWER), question, ASK_TIMEOUT_S)
-        except Unreachable:
+            return (await call(agent, address(host, RENEWER), question, ASK_TIMEOUT_S)).content
+        except NoAnswer:
             whys.append(f"{host} does not answer")
-            continue
-        assert isinstance(answer, KeyHandedOver)
-        if not answer.error:
-            return answer.content
-        whys.append(f"{host}: {answer.error}")
+        except LucError as error:
+            whys.append(f"{host}: {error.message}")
     raise Unreachable(f"{failure} ({'; '.join(whys)})" if whys else failure)

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from lucos.actors import Message, address
+from lucos.actors import address
 from lucos.actors.real import Secrets
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.api.answers import KeyState
@@ -38,6 +38,7 @@ from lucos.cluster.site_entry import publish_authorities
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import Handlers
 from lucos.control.controller import Controller
 from lucos.control.maintenance import Work, check_may_start
 from lucos.control.queries.trackers import without_witness
@@ -89,7 +90,8 @@ class Renewer(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(RENEWER, self._receive)
+        for_keys: Handlers = dict.fromkeys((FetchSecret, RenewCertificate, SignWebCa), self._exchange.answer)
+        self.listen(self._agent, RENEWER, {KeysStepped: self._stepped, **for_keys})
 
     def hurry(self) -> None:
         """Tell all hosts to read the rotation record now."""
@@ -120,12 +122,9 @@ class Renewer(Controller):
             if await read.write(replace(asked, membership_s=unix_s())):
                 return self.hurry()
 
-    def _receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, KeysStepped):
-            self._hurried_s = now_s() + HURRIED_S
-            self.wake()
-        elif isinstance(message, FetchSecret | RenewCertificate | SignWebCa):
-            self.spawn(self._exchange.answer(message, sender))
+    def _stepped(self, _message: KeysStepped, _sender: str) -> None:
+        self._hurried_s = now_s() + HURRIED_S
+        self.wake()
 
     # --- rounds -------------------------------------------------------------------------------------------
 

@@ -8,12 +8,13 @@ import os
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import get_args
 
 import msgspec
 from msgspec.structs import replace
 
 import lucos
-from lucos.actors import Message, address
+from lucos.actors import address
 from lucos.actors.boot import boot_id
 from lucos.api.answers import Status
 from lucos.api.releases import HeldPackage, HostRelease
@@ -44,12 +45,12 @@ from lucos.cluster.upgrade.package import (
 )
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
-from lucos.common.jsonlines import Failure
 from lucos.control.agent import AgentContext
+from lucos.control.calls import call, sending_as, serve
 from lucos.control.controller import Controller
-from lucos.control.queries.examination import DOCTOR, EXAMINE_S, Examine, Examined
+from lucos.control.queries.examination import DOCTOR, EXAMINE_S, Examine
 from lucos.disks.service import control
-from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot
+from lucos.resources.messages import HOST, SetDraining, TakeSnapshot
 from lucos.storage import protocol
 
 PACKAGE_BYTES_MAX = 1 << 30
@@ -92,27 +93,22 @@ class Installer(Controller):
         self._unhealthy = ""
         self._turn = asyncio.Lock()
         self._last_reboot = self._read_reboot()
+        handlers = dict.fromkeys(get_args(_Order), self._answer)
+        self.receive = serve(sending_as(agent, INSTALLER), handlers, self.spawn)
 
     @property
     def enabled(self) -> bool:
         return not self._last_reboot.done and self._last_reboot.boot not in ("", boot_id())
 
-    def receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, _Order):
-            self.spawn(self._answer(message, sender))
-
-    async def _answer(self, order: _Order, to: str) -> None:
-        answer = InstallerState(order.call_id)
+    async def _answer(self, order: _Order, _sender: str) -> InstallerState | PackageState:
         try:
             async with self._turn:
                 if isinstance(order, AskInstaller):
-                    answer = replace(answer, release=await asyncio.to_thread(self._release))
-                elif isinstance(order, AskPackage):
-                    held = PackageState(order.call_id, await asyncio.to_thread(self._held))
-                    self._agent.runtime.deliver(to, held, INSTALLER)
-                    return
-                elif isinstance(order, PassPiece):
-                    answer = replace(answer, failure=await self._pass(order))
+                    return InstallerState(order.call_id, await asyncio.to_thread(self._release))
+                if isinstance(order, AskPackage):
+                    return PackageState(order.call_id, await asyncio.to_thread(self._held))
+                if isinstance(order, PassPiece):
+                    await self._pass(order)
                 elif not is_packaged():
                     raise Refused(self._release().obstacle, hint="upgrade it as it was installed")
                 elif await asyncio.to_thread(self._unit_state) == "active":
@@ -125,10 +121,8 @@ class Installer(Controller):
                     await self._reboot(order)
         except OSError as error:
             why = f"{self._agent.node} cannot write to {self._folder}: {error.strerror}"
-            answer = replace(answer, failure=Failure.of(OperationFailed(why, hint="luc doctor --all")))
-        except LucError as error:
-            answer = replace(answer, failure=Failure.of(error))
-        self._agent.runtime.deliver(to, answer, INSTALLER)
+            raise OperationFailed(why, hint="luc doctor --all") from error
+        return InstallerState(order.call_id)
 
     def _release(self) -> HostRelease:
         node = self._agent.node
@@ -180,15 +174,13 @@ class Installer(Controller):
             return HeldPackage(file.tell(), sha256)
         return HeldPackage()
 
-    async def _pass(self, order: PassPiece) -> Failure | None:
+    async def _pass(self, order: PassPiece) -> None:
         def read() -> bytes:
             with (self._folder / FILE).open("rb") as file:
                 return os.pread(file.fileno(), order.size_bytes, order.offset)
 
         piece = partial(PackagePiece, offset=order.offset, data=await asyncio.to_thread(read))
-        answer = await self._agent.runtime.ask(address(order.node, INSTALLER), piece, PASS_S)
-        assert isinstance(answer, InstallerState)
-        return answer.failure
+        await call(self._agent, address(order.node, INSTALLER), piece, PASS_S)
 
     def _write(self, piece: PackagePiece) -> None:
         self._folder.mkdir(mode=0o700, exist_ok=True)
@@ -213,8 +205,7 @@ class Installer(Controller):
 
     async def _reboot(self, order: PlanReboot) -> None:
         node, planned = self._agent.node, self._read_reboot()
-        snapshot = await self._agent.runtime.ask(HOST, TakeSnapshot, ASK_S)
-        assert isinstance(snapshot, Snapshot)
+        snapshot = await call(self._agent, HOST, TakeSnapshot, ASK_S)
         # A drain left by an interrupted upgrade must be undone too.
         undrain = not snapshot.node.draining or (planned.undrain and not planned.done)
         planned = _Reboot(lucos.__version__, undrain)
@@ -235,15 +226,14 @@ class Installer(Controller):
         """
         reboot, self.period_s = self._last_reboot, min(1.5 * self.period_s, RETRY_MAX_S)
         try:
-            examined = await self._agent.runtime.ask(DOCTOR, partial(Examine, others=()), EXAMINE_S)
-            assert isinstance(examined, Examined)
+            examined = await call(self._agent, DOCTOR, partial(Examine, others=()), EXAMINE_S)
             errors = (f for f in examined.findings if f.status is Status.ERROR)
             self._unhealthy = next(
                 (f"{f.check}: {f.text}" for f in errors if f.check not in reboot.ignore), ""
             )
             if not self._unhealthy:
                 if reboot.undrain:
-                    await self._agent.runtime.ask(HOST, partial(SetDraining, draining=False), ASK_S)
+                    await call(self._agent, HOST, partial(SetDraining, draining=False), ASK_S)
                 self._write_reboot(replace(reboot, done=True))
                 self._last_reboot = replace(reboot, done=True)
         except (LucError, OSError) as error:

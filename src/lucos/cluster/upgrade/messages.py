@@ -1,59 +1,64 @@
-"""Messages to the installer of a host. The reply is `InstallerState`, or `PackageState` to `AskPackage`."""
+"""Messages to the installer of a host."""
 
 from __future__ import annotations
 
-from lucos.actors import Message
+from typing import Self
+
+from lucos.actors import Answer, Ask
 from lucos.api.releases import HeldPackage, HostRelease
+from lucos.common.errors import LucError
 from lucos.common.jsonlines import Failure
 
 INSTALLER = "installer"
 
 
-class AskInstaller(Message, frozen=True):
-    call_id: int
+class AskInstaller(Ask["InstallerState"], frozen=True):
+    pass
 
 
-class PackagePiece(Message, frozen=True):
-    call_id: int
+class PackagePiece(Ask["InstallerState"], frozen=True):
     offset: int
     data: bytes
 
 
-class AskPackage(Message, frozen=True):
-    call_id: int
+class AskPackage(Ask["PackageState"], frozen=True):
+    def error_reply(self, error: LucError) -> InstallerState:
+        return InstallerState.of_error(self.call_id, error)
 
 
-class PassPiece(Message, frozen=True):
+class PassPiece(Ask["InstallerState"], frozen=True):
     """Send a piece of the held package to the installer of `node`."""
 
-    call_id: int
     node: str
     offset: int
     size_bytes: int
 
 
-class PackageState(Message, frozen=True):
-    call_id: int
+class PackageState(Answer, frozen=True):
     held: HeldPackage
 
 
-class BeginInstall(Message, frozen=True):
-    call_id: int
+class BeginInstall(Ask["InstallerState"], frozen=True):
     sha256: str
 
 
-class PlanReboot(Message, frozen=True):
+class PlanReboot(Ask["InstallerState"], frozen=True):
     """Prepare or start an upgrade reboot; see the request `RebootHost`."""
 
-    call_id: int
     now: bool = False
     ignore: tuple[str, ...] = ()
     downtime: bool = False
 
 
-class InstallerState(Message, frozen=True):
+class InstallerState(Answer, frozen=True):
     """The installer's reply. `release` is set only in reply to `AskInstaller`."""
 
-    call_id: int
     release: HostRelease | None = None
     failure: Failure | None = None
+
+    @classmethod
+    def of_error(cls, call_id: int, error: LucError) -> Self:
+        return cls(call_id, failure=Failure.of(error))
+
+    def as_error(self) -> LucError | None:
+        return self.failure.error() if self.failure else None

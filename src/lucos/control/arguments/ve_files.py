@@ -13,12 +13,13 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.ports import REGISTRY, RegistryPut, RegistryReply
+from lucos.actors.ports import REGISTRY, RegistryPut
 from lucos.api import requests
 from lucos.api.protocol import REQUEST_BYTES_MAX
-from lucos.common.errors import ErrorKind, InputError, LucError, Refused
+from lucos.common.errors import InputError, LucError, Refused, RegistryFailed
+from lucos.control.calls import call, explained
 from lucos.control.context import Context, Permission
-from lucos.control.queries.trackers import documents_of, explained, survey_of
+from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.environments.cluster_rules.change import first_rules
 from lucos.environments.cluster_rules.followers import follows, names_of, rebound
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
@@ -142,12 +143,11 @@ async def _record(context: Context, first: ClusterRules, ve: VirtualEnvironment)
     if not follows(ve):
         return
     put = partial(RegistryPut, key=CLUSTER_RULES.prefix, value=msgspec.json.encode(first), expected_version=0)
-    reply = await context.agent.runtime.ask(REGISTRY, put, TIMEOUT_S)
-    assert isinstance(reply, RegistryReply)
+    reply = await call(context.agent, REGISTRY, put, TIMEOUT_S)
     if not reply.ok:
         found = await documents_of(context.agent, CLUSTER_RULES)
         if not found:
-            raise await explained(context.agent, ErrorKind.REGISTRY_FAILED, reply.error)
+            raise await explained(context.agent, RegistryFailed(reply.error))
         if rebound(ve, names_of(found[0])) is not ve:
             raise Refused(f"the rules of the cluster changed while {ve.name} was read", hint="try again")
 

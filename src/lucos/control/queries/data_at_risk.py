@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 
-from lucos.actors import Message, address
+from lucos.actors import Answer, Ask, address
 from lucos.common.errors import LucError
-from lucos.control.agent import Runtime
+from lucos.control.agent import AgentContext
+from lucos.control.calls import try_call
 from lucos.control.queries.description import AGENT
 from lucos.environments.durability import volumes_of
 from lucos.hypervisors.adapters import Guests
@@ -68,21 +70,19 @@ class ClusterRedundancy:
         return next(filter(None, map(self.volume_risk, kept)), "")
 
 
-class AskRisk(Message, frozen=True):
-    """Ask a VM's host for the unsaved data of all its disks, or of one data `disk`; answered by `Risk`."""
+class AskRisk(Ask["Risk"], frozen=True):
+    """Ask a VM's host for the unsaved data of all its disks, or of one data `disk`."""
 
-    call_id: int
     vm: str
     disk: str = ""
 
 
-class Risk(Message, frozen=True):
+class Risk(Answer, frozen=True):
     """The image store lacks `size_bytes` of the VM's disks; the oldest write is from `since_s` (Unix time).
 
     `known` is False if the host cannot tell. `replicas` names the hosts that have copies of its writes.
     """
 
-    call_id: int
     size_bytes: int = 0
     since_s: float = 0.0
     known: bool = False
@@ -103,12 +103,11 @@ async def risk_of(hypervisor: Guests, question: AskRisk) -> Risk:
 
 
 async def risk_facts(
-    runtime: Runtime, vm: str, node: str, disk: str = "", *, at_risk: bool = False
+    agent: AgentContext, vm: str, node: str, disk: str = "", *, at_risk: bool = False
 ) -> dict[str, str]:
     """The facts about unsaved data for `luc info`; empty if the host does not report them."""
-    with suppress(LucError):  # an older release
-        risk = await runtime.ask(address(node, AGENT), lambda c: AskRisk(c, vm, disk), _ANSWER_S)
-        if isinstance(risk, Risk) and risk.known:
-            lost = "unknown while it is degraded" if at_risk and not risk.size_bytes else str(risk)
-            return {"lost with its host": lost} | ({"replicated to": risk.replicas} if risk.replicas else {})
-    return {}
+    risk = await try_call(agent, address(node, AGENT), partial(AskRisk, vm=vm, disk=disk), _ANSWER_S)
+    if not (risk and risk.known):
+        return {}
+    lost = "unknown while it is degraded" if at_risk and not risk.size_bytes else str(risk)
+    return {"lost with its host": lost} | ({"replicated to": risk.replicas} if risk.replicas else {})

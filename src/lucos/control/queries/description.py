@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-from lucos.actors import Message
+from lucos.actors import Answer, Ask
 from lucos.model import Detail
 from lucos.resources.host.symptoms import Space
 
 AGENT = "agent"
 
 
-class Describe(Message, frozen=True):
-    call_id: int
+class Describe(Ask["Description"], frozen=True):
+    pass
 
 
-class Description(Message, frozen=True):
-    call_id: int
+class Description(Answer, frozen=True):
     facts: dict[str, Detail]
 
 
-class AskDrives(Message, frozen=True):
-    call_id: int
+class AskDrives(Ask["Drives"], frozen=True):
+    pass
 
 
-class Drives(Message, frozen=True):
-    call_id: int
+class Drives(Answer, frozen=True):
     drives: tuple[Space, ...]

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from functools import partial
 
 from lucos.actors import address
 from lucos.api import requests
-from lucos.common.errors import Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import as_answered
 from lucos.control.components import AgentComponents
-from lucos.control.event_log import EVENTS, Events, QueryEvents
+from lucos.control.event_log import EVENTS, QueryEvents
 from lucos.control.queries.trackers import Emit, all_hosts, warn_of_silent
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
@@ -49,25 +48,16 @@ async def past_events(
     agent: AgentContext, hosts: Sequence[str], since_s: float, limit: int, timeout_s: float = EVENTS_S
 ) -> tuple[list[Event], list[str]]:
     """The last `limit` events of these hosts in order of time, and the hosts that did not answer."""
-
-    async def ask(host: str) -> tuple[str, tuple[Event, ...] | None]:
-        try:
-            question = partial(QueryEvents, since_s=since_s, limit=limit)
-            answer = await agent.runtime.ask(address(host, EVENTS), question, timeout_s)
-        except Unreachable:
-            return host, None
-        assert isinstance(answer, Events)
-        return host, answer.events
-
+    question = partial(QueryEvents, since_s=since_s, limit=limit)
+    questions = {host: (address(host, EVENTS), question) for host in hosts}
     past: list[Event] = []
     silent = []
     # Merge each answer as it arrives, to bound the memory in a large cluster.
-    for answered in asyncio.as_completed([ask(host) for host in hosts]):
-        host, found = await answered
-        if found is None:
+    async for host, reply in as_answered(agent, questions, timeout_s):
+        if reply is None:
             silent.append(host)
-        elif found:
+        elif reply.events:
             known = {(e.time_s, e.node, e.kind, e.subject) for e in past}  # some are copies
-            new = [e for e in found if (e.time_s, e.node, e.kind, e.subject) not in known]
+            new = [e for e in reply.events if (e.time_s, e.node, e.kind, e.subject) not in known]
             past = sorted([*past, *new], key=lambda event: event.time_s)[-limit:]
     return past, sorted(silent)

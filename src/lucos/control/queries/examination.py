@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from lucos.actors import Message
+from lucos.actors import Answer, Ask
 from lucos.actors.message import Datagram
 from lucos.api.answers import Finding
 
@@ -41,14 +41,11 @@ class Sight(msgspec.Struct, frozen=True):
     packet_bytes: int = -1
 
 
-class Meet(Message, frozen=True):
-    """Start a connectivity test with the sender, in both directions; answered by `Met`."""
-
-    call_id: int
+class Meet(Ask["Met"], frozen=True):
+    """Start a connectivity test with the sender, in both directions."""
 
 
-class Met(Message, frozen=True):
-    call_id: int
+class Met(Answer, frozen=True):
     about: About
     sight: Sight
 
@@ -57,13 +54,11 @@ class Knock(Datagram, frozen=True):
     """A test datagram."""
 
 
-class Examine(Message, frozen=True):
-    """Ask a host to check itself and its connections to `others`; answered by `Examined`."""
+class Examine(Ask["Examined"], frozen=True):
+    """Ask a host to check itself and its connections to `others`."""
 
-    call_id: int
     others: tuple[str, ...]
 
 
-class Examined(Message, frozen=True):
-    call_id: int
+class Examined(Answer, frozen=True):
     findings: tuple[Finding, ...]

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable
 from functools import partial
 
 from lucos.actors import address
-from lucos.actors.links import Drops, FindDrops
-from lucos.common.errors import Unreachable
+from lucos.actors.links import FindDrops
 from lucos.control.agent import AgentContext
+from lucos.control.calls import as_answered
 from lucos.model import Instance
 from lucos.model.vm.lan_filter import FilterDrop, explain_drops
 from lucos.networks.messages import NETWORKS
@@ -19,14 +18,10 @@ _TIMEOUT_S = 3.0
 
 
 async def filter_drops(agent: AgentContext, instances: Iterable[Instance]) -> tuple[FilterDrop, ...]:
-    async def of(vm: Instance) -> Iterable[FilterDrop]:
-        question = partial(FindDrops, macs=tuple(link.mac for link in vm.spec.links))
-        try:
-            answer = await agent.runtime.ask(address(vm.node or "", NETWORKS), question, _TIMEOUT_S)
-        except Unreachable:  # also a host of 0.3.0, which records no drops
-            return ()
-        assert isinstance(answer, Drops)
-        return explain_drops(vm.spec, answer.dropped)
-
-    on_lans = [vm for vm in instances if vm.node and vm.spec.lan_names][:VMS_MAX]
-    return tuple(drop for drops in await asyncio.gather(*map(of, on_lans)) for drop in drops)
+    on_lans = [(vm.node, vm.spec) for vm in instances if vm.node and vm.spec.lan_names][:VMS_MAX]
+    questions = {
+        vm.id: (address(host, NETWORKS), partial(FindDrops, macs=tuple(link.mac for link in vm.links)))
+        for host, vm in on_lans
+    }
+    dropped = {vm: reply.dropped async for vm, reply in as_answered(agent, questions, _TIMEOUT_S) if reply}
+    return tuple(drop for _, vm in on_lans for drop in explain_drops(vm, dropped.get(vm.id, ())))

@@ -7,19 +7,19 @@ from functools import partial
 from lucos.actors import address
 from lucos.common.errors import Refused, Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import call
 from lucos.control.queries.trackers import documents_of
 from lucos.environments.name_lookup import unknown, ve_of
-from lucos.environments.near.messages import ExplainNear, NearExplained
+from lucos.environments.near.messages import ExplainNear
 from lucos.environments.records.ves import VES
 from lucos.model.ve.nearness import Nearness, NearVm
 from lucos.networks.traffic import NEAR
-from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
+from lucos.overlay.messages import MEMBERSHIP, Lookup
 from lucos.registry.client import TIMEOUT_S
 
 
 async def follower_of(agent: AgentContext, ve: str) -> str:
-    found = await agent.runtime.ask(MEMBERSHIP, partial(Lookup, key=ve), TIMEOUT_S)
-    assert isinstance(found, LookedUp)
+    found = await call(agent, MEMBERSHIP, partial(Lookup, key=ve), TIMEOUT_S)
     return found.holders[0].node if found.holders else agent.node
 
 
@@ -33,12 +33,11 @@ async def nearness_of(agent: AgentContext, name: str) -> Nearness:
         raise Refused(f"no VM of {ve.name} has the rule near", hint=hint)
     node = await follower_of(agent, ve.name)
     try:
-        answer = await agent.runtime.ask(address(node, NEAR), partial(ExplainNear, ve=ve.name), TIMEOUT_S)
+        answer = await call(agent, address(node, NEAR), partial(ExplainNear, ve=ve.name), TIMEOUT_S)
     except Unreachable:
         why = f"{node} decides for {ve.name}, and does not answer"
         raise Unreachable(
             why, hint=f"luc info @{node} shows it; an earlier release lacks the rule near"
         ) from None
-    assert isinstance(answer, NearExplained)
     waiting = (NearVm(vm.id, vm.near_to, "", "", f"{node} has yet to read the rule") for vm in ruled)
     return answer.nearness or Nearness(ve.name, node, tuple(waiting), ())

@@ -5,37 +5,35 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from lucos.actors import address
-from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
-from lucos.common.errors import ErrorKind, LucError, Unreachable, from_wire
+from lucos.actors.ports import REGISTRY, RegistryGet
+from lucos.common.errors import RegistryFailed, Unreachable
 from lucos.common.plain import counted, listed
-from lucos.control.agent import AgentContext, RegistryProbe
+from lucos.control.agent import AgentContext
+from lucos.control.calls import HEALTH_S, call, call_each, explained, outage_text
 from lucos.control.power_states import POWER
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.environments.name_lookup import locations, ve_of
 from lucos.model import Event, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.names import matches
-from lucos.model.overload import Overload, overload_of
+from lucos.model.overload import overload_of
 from lucos.overlay import Member
-from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
+from lucos.overlay.messages import MEMBERSHIP, Lookup
 from lucos.registry.client import TIMEOUT_S
 from lucos.registry.encoding import decode
 from lucos.registry.table import Table
-from lucos.resources.host.snapshots import AskRoom, Room
-from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
+from lucos.resources.host.snapshots import AskRoom
+from lucos.resources.messages import HOST, KEEPER, TakeSnapshot
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.messages import CheckVolumes, VolumesChecked
 from lucos.volumes.records import VOLUMES
 
 SURVEY_TIMEOUT_S = 6.0
-HEALTH_S = 1.0
 # A survey that takes longer may be waiting for a registry without a quorum.
 SLOW_S = 0.5
 LOOKUP_S = 5.0
@@ -51,7 +49,7 @@ async def survey_of(agent: AgentContext, ve: str = "") -> Surveyed:
     """Survey the reachable hosts and registered VEs; `ve` may narrow the survey. Raises `Unreachable`."""
     answer = await _survey(agent, ve)
     if answer.error:
-        raise await explained(agent, ErrorKind.REGISTRY_FAILED, answer.error)
+        raise await explained(agent, RegistryFailed(answer.error))
     return answer
 
 
@@ -66,7 +64,9 @@ async def reachable_survey(agent: AgentContext, ve: str = "", *, quick: bool = F
         answer = await full
     finally:
         full.cancel()
-    return replace(answer, error=await _describe_outage(agent, answer.error)) if answer.error else answer
+    if answer.error:
+        return replace(answer, error=outage_text(await agent.probe_registry(HEALTH_S), answer.error))
+    return answer
 
 
 async def _without_quorum(
@@ -81,7 +81,7 @@ async def _without_quorum(
     bare = await _survey(agent, quick=quick, records=False)
     if full.done() and not full.exception() and not full.result().error:
         return None
-    return replace(bare, error=_outage_text(probe.result(), bare.error))
+    return replace(bare, error=outage_text(probe.result(), bare.error))
 
 
 def reachable_vms(survey: Surveyed, name: str) -> list[str]:
@@ -126,16 +126,8 @@ async def warn_of_silent(agent: AgentContext, silent: Sequence[str], emit: Emit)
 
 async def warn_of_overloads(agent: AgentContext, nodes: Iterable[str], emit: Emit) -> None:
     """Warn about CPU overload on hosts that have just received VMs, the worst first."""
-
-    async def ask(node: str) -> Overload | None:
-        try:
-            room = await agent.runtime.ask(address(node, HOST), AskRoom, ROOM_TIMEOUT_S)
-        except LucError:
-            return None  # the operation itself has succeeded
-        assert isinstance(room, Room)
-        return overload_of(node, room.load_pct, room.capacity_pct)
-
-    found = [over for over in await asyncio.gather(*map(ask, sorted(set(nodes)))) if over]
+    loads = await call_each(agent, sorted({*nodes}), HOST, AskRoom, ROOM_TIMEOUT_S)
+    found = [over for host, it in loads.items() if (over := overload_of(host, it.load_pct, it.capacity_pct))]
     found.sort(key=lambda over: over.capacity_pct / over.load_pct)
     for over in found[:NAMED_MAX]:
         await emit(Event(time.time(), agent.node, EventKind.WARNING, over.node, str(over)))
@@ -171,8 +163,7 @@ async def member_of(agent: AgentContext, node: str) -> Member | None:
     known = next((member for member in agent.members() if member.node == node), None)
     if known or agent.whole:
         return known
-    found = await agent.runtime.ask(MEMBERSHIP, partial(Lookup, key=node), LOOKUP_S)
-    assert isinstance(found, LookedUp)
+    found = await call(agent, MEMBERSHIP, partial(Lookup, key=node), LOOKUP_S)
     if not found.holders:
         why = f"it is unknown whether {node} runs: its neighbours on the ring do not answer"
         raise Unreachable(why, hint="try again in a moment; luc host ls shows which hosts do not answer")
@@ -184,11 +175,10 @@ async def documents_of(
 ) -> tuple[T, ...]:
     """A table's values, for users: a failure raises `Unreachable` with a diagnosis of the registry."""
     question = partial(RegistryGet, prefix=table.key(name_prefix), exact=exact)
-    reply = await agent.runtime.ask(REGISTRY, question, TIMEOUT_S)
-    assert isinstance(reply, RegistryReply)
+    reply = await call(agent, REGISTRY, question, TIMEOUT_S)
     found, error = decode(reply, table.kind)
     if error:
-        raise await explained(agent, ErrorKind.REGISTRY_FAILED, error)
+        raise await explained(agent, RegistryFailed(error))
     return found
 
 
@@ -196,31 +186,7 @@ async def _survey(
     agent: AgentContext, ve: str = "", *, quick: bool = False, records: bool = True
 ) -> Surveyed:
     question = partial(Survey, ve=ve, quick=quick, records=records)
-    answer = await agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S)
-    assert isinstance(answer, Surveyed)
-    return answer
-
-
-async def explained(agent: AgentContext, kind: str, error: str, hint: str = "") -> LucError:
-    """Turn a tracker's error into one for users. A registry failure names the members that are down."""
-    if kind == ErrorKind.REGISTRY_FAILED:
-        return Unreachable(await _describe_outage(agent, error), hint=hint or "luc doctor says what to do")
-    return from_wire(kind, error, hint)
-
-
-async def _describe_outage(agent: AgentContext, error: str) -> str:
-    """The error text, naming the unreachable etcd members if there are any."""
-    return _outage_text(await agent.probe_registry(HEALTH_S), error)
-
-
-def _outage_text(found: RegistryProbe, error: str) -> str:
-    silent = found.unreachable
-    if not silent:
-        return error
-    about = error.partition("registry: ")[0]
-    return (
-        f"{about}{len(silent)} of {found.voters} members of the registry do not answer ({', '.join(silent)})"
-    )
+    return await call(agent, ENVIRONMENTS, question, SURVEY_TIMEOUT_S)
 
 
 async def lineages_of(agent: AgentContext) -> dict[str, Lineage]:
@@ -229,29 +195,12 @@ async def lineages_of(agent: AgentContext) -> dict[str, Lineage]:
 
 async def specs_on(agent: AgentContext, hosts: Iterable[str]) -> list[VmSpec]:
     """The specs with which VMs run on those of the hosts that answer."""
-    found: list[VmSpec] = []
-
-    async def ask(host: str) -> None:
-        with suppress(LucError):
-            snapshot = await agent.runtime.ask(address(host, HOST), TakeSnapshot, REPORT_S)
-            assert isinstance(snapshot, Snapshot)
-            found.extend(instance.spec for instance in snapshot.instances)
-
-    await asyncio.gather(*map(ask, sorted({*hosts})))
-    return found
+    snapshots = await call_each(agent, sorted({*hosts}), HOST, TakeSnapshot, REPORT_S)
+    return [instance.spec for snapshot in snapshots.values() for instance in snapshot.instances]
 
 
 async def reports_of(agent: AgentContext, hosts: Iterable[str]) -> dict[str, VolumesChecked]:
     """Disk reports by host. Hosts that fail to report are omitted."""
-    found = {}
-
-    async def ask(host: str) -> None:
-        with suppress(LucError):
-            answer = await agent.runtime.ask(
-                address(host, KEEPER), partial(CheckVolumes, everything=True), REPORT_S
-            )
-            if isinstance(answer, VolumesChecked) and not answer.error:
-                found[host] = answer
-
-    await asyncio.gather(*map(ask, sorted({*hosts})))
-    return found
+    question = partial(CheckVolumes, everything=True)
+    reports = await call_each(agent, sorted({*hosts}), KEEPER, question, REPORT_S)
+    return {host: report for host, report in reports.items() if not report.error}

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from lucos.actors import Message
 from lucos.common.errors import AlreadyExists, Refused
+from lucos.control.calls import Question, call
 from lucos.control.context import Context
-from lucos.control.queries.trackers import explained
 from lucos.model import VjobRow
 from lucos.model.names import spelled
 from lucos.model.ve.vjob import VJOBS_MAX
@@ -41,12 +38,7 @@ def check_strategy(context: Context) -> None:
         )
 
 
-async def ask_queue(context: Context, question: Callable[[int], Message]) -> list[VjobRow]:
-    check_strategy(
-        context,
-    )
-    answer = await context.agent.runtime.ask(SCHEDULER, question, ANSWER_TIMEOUT_S)
-    assert isinstance(answer, Queued)
-    if answer.error:
-        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+async def ask_queue(context: Context, question: Question[Queued]) -> list[VjobRow]:
+    check_strategy(context)
+    answer = await call(context.agent, SCHEDULER, question, ANSWER_TIMEOUT_S)
     return list(answer.vjobs)

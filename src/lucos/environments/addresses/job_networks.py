@@ -4,27 +4,20 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from lucos.actors import Message
-from lucos.common.errors import ErrorKind, LucError, Refused
+from lucos.actors import Ask, Fallible
+from lucos.common.errors import LucError, Refused
 from lucos.environments.addresses.subnet_pool import read_pool
 from lucos.environments.addresses.ve_networks import give_addresses
 from lucos.environments.context import TrackerContext
 from lucos.model import VirtualEnvironment, Vjob
 
 
-class AddressVjobs(Message, frozen=True):
-    """Answered by `VjobsAddressed`."""
-
-    call_id: int
+class AddressVjobs(Ask["VjobsAddressed"], frozen=True):
     vjobs: tuple[Vjob, ...]
 
 
-class VjobsAddressed(Message, frozen=True):
-    call_id: int
+class VjobsAddressed(Fallible, frozen=True):
     vjobs: tuple[Vjob, ...] = ()
-    error: str = ""
-    kind: ErrorKind = ErrorKind.NONE
-    hint: str = ""
 
 
 async def address_vjobs(ctx: TrackerContext, request: AddressVjobs, sender: str) -> None:
@@ -41,5 +34,5 @@ async def address_vjobs(ctx: TrackerContext, request: AddressVjobs, sender: str)
             vjobs.append(replace(vjob, vms=ve.vms, network=ve.network))
         answer = VjobsAddressed(request.call_id, tuple(vjobs))
     except LucError as error:
-        answer = VjobsAddressed(request.call_id, (), error.message, error.kind, error.hint)
+        answer = VjobsAddressed.of_error(request.call_id, error)
     ctx.world.send(sender, answer)

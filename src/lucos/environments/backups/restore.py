@@ -14,7 +14,7 @@ from math import inf
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.actors import Reminder
+from lucos.actors import Ask, Reminder
 from lucos.actors.conversation import together
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import counted
@@ -24,7 +24,7 @@ from lucos.environments.backups.contents import kept_volumes
 from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import TrackerContext
 from lucos.environments.machine_state import with_boards
-from lucos.environments.messages import ManageVms, Surveyed, SwitchVe
+from lucos.environments.messages import Managed, ManageVms, Surveyed, SwitchVe
 from lucos.environments.name_lookup import check_placeable, find_ve
 from lucos.environments.placement import solution_of, with_rules
 from lucos.environments.records import disk_claims
@@ -44,27 +44,24 @@ from lucos.volumes.records import AT_ONCE, change, finish_tasks, look_up, read_n
 _AS_COPY = "--as NAME restores a copy beside it"
 
 
-class CheckNewVe(Reminder, frozen=True):
-    """Whether `CreateVe` could make this VE now; answered by `Managed`."""
+class CheckNewVe(Reminder, Ask[Managed], frozen=True):
+    """Whether `CreateVe` could make this VE now."""
 
-    call_id: int
     ve: VirtualEnvironment
     clone_of: str = ""
 
 
-class CreateVe(Reminder, frozen=True):
-    """Create and start a VE with volumes based on `sources` (`IMAGE@N`); answered by `Managed`."""
+class CreateVe(Reminder, Ask[Managed], frozen=True):
+    """Create and start a VE with volumes based on `sources` (`IMAGE@N`)."""
 
-    call_id: int
     ve: VirtualEnvironment
     sources: dict[str, str]
     clone_of: str = ""
 
 
-class DiscardVe(Reminder, frozen=True):
-    """Delete a VE and its disks permanently, bypassing the trash; answered by `Managed`."""
+class DiscardVe(Reminder, Ask[Managed], frozen=True):
+    """Delete a VE and its disks permanently, bypassing the trash."""
 
-    call_id: int
     ve: str
 
 

@@ -2,33 +2,27 @@
 
 from __future__ import annotations
 
-from lucos.actors import Reminder
-from lucos.common.errors import ErrorKind
+from lucos.actors import Ask, Fallible, Reminder
+from lucos.environments.messages import Managed
 from lucos.model import Plan
 from lucos.model.rules.script import RulesChange, RulesProposal
 
 
-class PlanRules(Reminder, frozen=True):
-    """Plan a rule change; answered by `RulesPlanned`. `removed` has the hosts removed from the cluster."""
+class PlanRules(Reminder, Ask["RulesPlanned"], frozen=True):
+    """Plan a rule change. `removed` has the hosts removed from the cluster."""
 
-    call_id: int
     change: RulesChange
     removed: tuple[str, ...] = ()
     shared: bool = False
 
 
-class RulesPlanned(Reminder, frozen=True):
-    call_id: int
+class RulesPlanned(Reminder, Fallible, frozen=True):
     proposal: RulesProposal | None = None
-    error: str = ""
-    kind: ErrorKind = ErrorKind.NONE
-    hint: str = ""
 
 
-class ApplyRules(Reminder, frozen=True):
-    """Put a change in force if the rules still have this `revision`, and move VMs; answered by `Managed`."""
+class ApplyRules(Reminder, Ask[Managed], frozen=True):
+    """Put a change in force if the rules still have this `revision`, and move VMs."""
 
-    call_id: int
     change: RulesChange
     revision: int
     plan: Plan
@@ -36,14 +30,11 @@ class ApplyRules(Reminder, frozen=True):
     shared: bool = False
 
 
-class FollowRules(Reminder, frozen=True):
-    """Add this host to the host sets, and recompile the rules of VEs; answered by `Managed`."""
+class FollowRules(Reminder, Ask[Managed], frozen=True):
+    """Add this host to the host sets, and recompile the rules of VEs."""
 
-    call_id: int
     site: str
 
 
-class CatchUp(Reminder, frozen=True):
-    """Apply the rule changes that this host's VMs missed while it was unreachable; answered by `Managed`."""
-
-    call_id: int
+class CatchUp(Reminder, Ask[Managed], frozen=True):
+    """Apply the rule changes that this host's VMs missed while it was unreachable."""

@@ -14,7 +14,7 @@ from lucos.common.errors import LucError
 from lucos.common.plain import lasted
 from lucos.common.recent import put_recent
 from lucos.environments.context import TrackerContext, outcome_of
-from lucos.environments.messages import Managed
+from lucos.environments.messages import Managed, MigrateToSite
 from lucos.environments.near.distances import Sites, round_trips_s
 from lucos.environments.near.messages import (
     USES_MAX,
@@ -32,7 +32,7 @@ from lucos.model.migration_cost import move_cost
 from lucos.model.ve.nearness import Nearness, NearVm, Sighting
 from lucos.model.vm.near import USERS, range_in, site_in
 from lucos.overlay.members import Member
-from lucos.resources.messages import HANDOVER, MigrateToSite, Snapshot
+from lucos.resources.messages import HANDOVER, Snapshot
 
 POLL_S = 30.0
 WAIT_MAX_S = 600.0

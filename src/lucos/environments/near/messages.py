@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.actors import Message, Reminder
+from lucos.actors import Answer, Ask, Message, Reminder
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.nearness import Nearness
 from lucos.networks.traffic import Seconds
@@ -42,15 +42,13 @@ class NotFollowed(Message, frozen=True):
     ve: str
 
 
-class FindRoundTrips(Message, frozen=True):
-    """Ask for a host's round-trip times to these addresses or ranges; answered by `RoundTripsFound`."""
+class FindRoundTrips(Ask["RoundTripsFound"], frozen=True):
+    """Ask for a host's round-trip times to these addresses or ranges."""
 
-    call_id: int
     addresses: tuple[str, ...]
 
 
-class RoundTripsFound(Message, frozen=True):
-    call_id: int
+class RoundTripsFound(Answer, frozen=True):
     rtt_s: dict[str, Seconds]
 
 
@@ -61,43 +59,37 @@ class SiteUsers(msgspec.Struct, frozen=True):
     rtt_s: dict[str, Seconds] = {}
 
 
-class FindUsers(Message, frozen=True):
-    """To the follower of `ve`, on behalf of another cell; answered by `UsersFound`."""
+class FindUsers(Ask["UsersFound"], frozen=True):
+    """To the follower of `ve`, on behalf of another cell."""
 
-    call_id: int
     ve: str
     addresses: tuple[str, ...]
 
 
-class UsersFound(Message, frozen=True):
-    call_id: int
+class UsersFound(Answer, frozen=True):
     users: SiteUsers
 
 
-class FindRemoteUsers(Reminder, frozen=True):
-    """To `HANDOVER`: ask the other cells of `ve`; answered by `RemoteUsersFound`."""
+class FindRemoteUsers(Reminder, Ask["RemoteUsersFound"], frozen=True):
+    """To `HANDOVER`: ask the other cells of `ve`."""
 
-    call_id: int
     ve: str
 
 
-class RemoteUsersFound(Reminder, frozen=True):
+class RemoteUsersFound(Reminder, Answer, frozen=True):
     """`rtt_s` has the round trip from this host to each cell."""
 
-    call_id: int
     cells: dict[str, SiteUsers]
     rtt_s: dict[str, Seconds] = {}
 
 
-class ExplainNear(Message, frozen=True):
-    """To the follower of `ve`; answered by `NearExplained`."""
+class ExplainNear(Ask["NearExplained"], frozen=True):
+    """To the follower of `ve`."""
 
-    call_id: int
     ve: str
 
 
-class NearExplained(Message, frozen=True):
+class NearExplained(Answer, frozen=True):
     """None if the receiver does not follow that VE."""
 
-    call_id: int
     nearness: Nearness | None

@@ -8,8 +8,8 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.actors import Reminder
-from lucos.common.errors import AlreadyExists, ErrorKind, Refused, Stale
+from lucos.actors import Ask, Fallible, Reminder
+from lucos.common.errors import AlreadyExists, Refused, Stale
 from lucos.environments.addresses.lans import with_lans
 from lucos.environments.addresses.ve_networks import (
     check_range,
@@ -20,7 +20,7 @@ from lucos.environments.addresses.ve_networks import (
 from lucos.environments.context import TrackerContext
 from lucos.environments.durability import with_durability
 from lucos.environments.machine_state import keep_sizes, with_boards
-from lucos.environments.messages import Surveyed
+from lucos.environments.messages import Managed, Surveyed
 from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.ownership import with_owner
 from lucos.environments.placement import with_rules
@@ -35,41 +35,34 @@ from lucos.model.ve.span import SpanChange, SpanRef
 from lucos.volumes.records import clear_tombstones
 
 
-class LayOut(Reminder, frozen=True):
-    """Assign addresses, UUIDs and sizes of a whole VE, keeping those of `known`; answered by `LaidOut`."""
+class LayOut(Reminder, Ask["LaidOut"], frozen=True):
+    """Assign addresses, UUIDs and sizes of a whole VE, keeping those of `known`."""
 
-    call_id: int
     ve: VirtualEnvironment
     known: VirtualEnvironment | None
     mtu: int
     dry_run: bool
 
 
-class LaidOut(Reminder, frozen=True):
-    call_id: int
+class LaidOut(Reminder, Fallible, frozen=True):
     ve: VirtualEnvironment | None = None
-    error: str = ""
-    kind: ErrorKind = ErrorKind.NONE
-    hint: str = ""
 
 
-class RecordSpan(Reminder, frozen=True):
+class RecordSpan(Reminder, Ask[Managed], frozen=True):
     """Store a span record, if the part is still at `revision` and owns exactly `vms` (None: any).
 
-    Creates an empty part if there is none. Answered by `Managed`, as is `LeaveSpan`.
+    Creates an empty part if there is none.
     """
 
-    call_id: int
     span: Span
     revision: str = ""
     vms: tuple[str, ...] | None = None
     dry_run: bool = False
 
 
-class LeaveSpan(Reminder, frozen=True):
+class LeaveSpan(Reminder, Ask[Managed], frozen=True):
     """Turn a part that is at `revision` with exactly `vms` into an ordinary VE. An empty part is deleted."""
 
-    call_id: int
     ve: str
     revision: str
     vms: tuple[str, ...]

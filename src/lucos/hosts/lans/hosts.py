@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import suppress
 from typing import NamedTuple
 
-from lucos.actors import address
-from lucos.common.errors import Refused, Unreachable
+from lucos.common.errors import Refused
 from lucos.control.agent import AgentContext
-from lucos.control.queries.trackers import member_of
+from lucos.control.calls import call_each
 from lucos.environments.records.ves import VES
+from lucos.hosts.fan_out import known_members, selected_hosts
 from lucos.hosts.lans.records import LAN_SYNC, AskLans, HostLans
 from lucos.model import VirtualEnvironment
 from lucos.model.vm.lan_filter import vlan_ids
 
 _ASK_S = 5.0
-_AT_ONCE = 64
 
 
 class Host(NamedTuple):
@@ -29,19 +26,11 @@ class Host(NamedTuple):
 
 async def all_hosts(agent: AgentContext) -> list[Host]:
     """All hosts except witnesses, by name."""
-    turns = asyncio.Semaphore(_AT_ONCE)
-
-    async def ask(name: str) -> Host:
-        member = answer = None
-        async with turns:
-            with suppress(Unreachable):
-                if (member := await member_of(agent, name)) and member.present:
-                    answer = await agent.runtime.ask(address(name, LAN_SYNC), AskLans, _ASK_S)
-        return Host(name, member.site if member else None, answer if isinstance(answer, HostLans) else None)
-
-    joined = await agent.roster.hosts()
-    names = {*joined, *agent.present()} - {name for name, host in joined.items() if host.witness}
-    return await asyncio.gather(*map(ask, sorted(names)))
+    names = await selected_hosts(agent, ())
+    members = await known_members(agent, names)
+    present = [name for name, member in members.items() if member.present]
+    lans = await call_each(agent, present, LAN_SYNC, AskLans, _ASK_S)
+    return [Host(name, members[name].site if name in members else None, lans.get(name)) for name in names]
 
 
 def trunks_of(*ves: VirtualEnvironment) -> set[tuple[str, str, tuple[str, ...]]]:

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import secrets
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors import address
 from lucos.api import requests
 from lucos.api.requests.nodes import LanHost, LanRow
-from lucos.common.errors import AlreadyExists, InputError, Refused, Unreachable
+from lucos.common.errors import AlreadyExists, InputError, Refused
 from lucos.common.plain import listed
-from lucos.control.agent import AgentContext
+from lucos.control.calls import call_each
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import sleeping_hosts
 from lucos.control.queries.trackers import documents_of
@@ -157,10 +154,12 @@ async def _change(context: Context, name: str, lan: Lan | None, version: int, ho
         and host not in local
         and has.devices.get(name, "") != (lan.device(host, lan.site) if lan else "")
     ]
+    request = partial(TryLan, trial=trial, name=name, lan=lan)
+    silence = LanTried(0, error="it did not answer during the trial, and rolls back by itself")
     try:
         for wave in (changing[:1], changing[1:]):
-            answers = await asyncio.gather(*(_try(agent, host, TryLan(0, trial, name, lan)) for host in wave))
-            if failed := {host: it for host, it in zip(wave, answers, strict=True) if it.error}:
+            answers = dict.fromkeys(wave, silence) | await call_each(agent, wave, LAN_SYNC, request, _TRIAL_S)
+            if failed := {host: answer for host, answer in answers.items() if answer.error}:
                 host, first = next(iter(failed.items()))
                 others = f" (also failed: {listed([*failed][1:], 5)})" if len(failed) > 1 else ""
                 way = f"--interface {host}=NAME names another interface for that host" if lan else ""
@@ -169,24 +168,8 @@ async def _change(context: Context, name: str, lan: Lan | None, version: int, ho
         if not await LANS.put(agent, name, lan, version):
             raise Refused(f"the LAN {name} has changed meanwhile", hint="repeat the command")
     finally:
-        await asyncio.gather(*(_end(agent, host, trial) for host in changing))
+        await call_each(agent, changing, LAN_SYNC, partial(EndLanTrial, trial=trial), _END_S)
     if local:
         await context.warn(name, f"agent.toml still defines {name} on {listed(local, 3)}")
     if absent := [host.name for host in hosts if not host.lans]:
         await context.warn(name, f"no answer from {listed(absent, 3)}: hosts follow when they return")
-
-
-async def _try(agent: AgentContext, host: str, request: TryLan) -> LanTried:
-    try:
-        answer = await agent.runtime.ask(
-            address(host, LAN_SYNC), lambda call: replace(request, call_id=call), _TRIAL_S
-        )
-    except Unreachable:
-        return LanTried(0, "it did not answer during the trial, and rolls back by itself")
-    assert isinstance(answer, LanTried)
-    return answer
-
-
-async def _end(agent: AgentContext, host: str, trial: str) -> None:
-    with suppress(Unreachable):
-        await agent.runtime.ask(address(host, LAN_SYNC), partial(EndLanTrial, trial=trial), _END_S)

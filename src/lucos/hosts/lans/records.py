@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from lucos.actors import Message
+from lucos.actors import Answer, Ask, Fallible
 from lucos.model.safe_strings import InterfaceName, LanName
 from lucos.registry.table import Table
 
@@ -29,39 +29,32 @@ class Lan(msgspec.Struct, frozen=True, omit_defaults=True):
 LANS = Table("network/lan/", Lan, backed_up=True)
 
 
-class AskLans(Message, frozen=True):
+class AskLans(Ask["HostLans"], frozen=True):
     """Answered by `HostLans`."""
 
-    call_id: int
 
-
-class HostLans(Message, frozen=True):
+class HostLans(Answer, frozen=True):
     """By LAN: the working `devices`, those of agent.toml (`local`), `problems`, and `trunk_obstacles`."""
 
-    call_id: int
     devices: dict[str, str] = {}
     local: dict[str, str] = {}
     problems: dict[str, str] = {}
     trunk_obstacles: dict[str, dict[int, str]] = {}
 
 
-class TryLan(Message, frozen=True):
-    """Change the LAN `name` to `lan` (None: remove it) until `EndLanTrial`. Answered by `LanTried`."""
+class TryLan(Ask["LanTried"], frozen=True):
+    """Change the LAN `name` to `lan` (None: remove it) until `EndLanTrial`."""
 
-    call_id: int
     trial: str
     name: LanName
     lan: Lan | None
 
 
-class EndLanTrial(Message, frozen=True):
-    """Keep the change if the registry has it, or else roll it back. Answered by `LanTried`."""
+class EndLanTrial(Ask["LanTried"], frozen=True):
+    """Keep the change if the registry has it, or else roll it back."""
 
-    call_id: int
     trial: str
 
 
-class LanTried(Message, frozen=True):
-    call_id: int
-    error: str = ""
-    hint: str = ""
+class LanTried(Fallible, frozen=True):
+    pass

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,6 +19,7 @@ from lucos.common.atomic_files import write_durably
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import Handlers, sending_as
 from lucos.control.controller import Controller
 from lucos.hostnet.lan_bridges import all_links, trunk_obstacles
 from lucos.hostnet.lans import Lans
@@ -80,7 +82,12 @@ class LanSync(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(LAN_SYNC, self.receive)
+        handlers: Handlers = {
+            AskLans: self._describe,
+            TryLan: self._begin_trial,
+            EndLanTrial: self._end_trial,
+        }
+        self.listen(self._agent, LAN_SYNC, handlers)
 
     async def close(self) -> None:
         await super().close()
@@ -155,31 +162,21 @@ class LanSync(Controller):
             why = "the host no longer reached the registry: the change was rolled back"
             raise OperationFailed(why, hint="do its firewall rules name the interface?") from None
 
-    def receive(self, message: Message, sender: str) -> None:
-        def answer(reply: Message) -> None:
-            self._agent.runtime.deliver(sender, reply, LAN_SYNC)
+    def _begin_trial(self, request: TryLan, sender: str) -> None:
+        """The trial itself replies, because it continues afterwards."""
+        if self._trial and not self._trial.task.done():
+            raise Refused("another change of a LAN is on trial", hint="try again in a moment")
+        ended, answer = asyncio.Event(), partial(sending_as(self._agent, LAN_SYNC), sender)
+        self._trial = _Trial(request.trial, ended, self.spawn(self._try(request, ended, answer)))
 
-        trial = self._trial
-        match message:
-            case AskLans():
-                self.spawn(self._describe(message, answer))
-            case TryLan() if trial and not trial.task.done():
-                answer(
-                    LanTried(message.call_id, "another change of a LAN is on trial", "try again in a moment")
-                )
-            case TryLan():
-                ended = asyncio.Event()
-                self._trial = _Trial(message.trial, ended, self.spawn(self._try(message, ended, answer)))
-            case EndLanTrial(call_id=call_id) if trial and trial.id == message.trial:
-                trial.ended.set()
-                trial.task.add_done_callback(lambda _: answer(LanTried(call_id)))
-            case EndLanTrial():
-                answer(LanTried(message.call_id))
-            case _:
-                pass
+    async def _end_trial(self, request: EndLanTrial, _sender: str) -> LanTried:
+        if (trial := self._trial) and trial.id == request.trial:
+            trial.ended.set()
+            await asyncio.wait([trial.task])
+        return LanTried(request.call_id)
 
-    async def _describe(self, request: AskLans, answer: Callable[[Message], None]) -> None:
-        answer(replace(await self._state(), call_id=request.call_id))
+    async def _describe(self, request: AskLans, _sender: str) -> HostLans:
+        return replace(await self._state(), call_id=request.call_id)
 
     async def findings(self) -> list[Finding]:
         """For `luc doctor`, which checks the LANs of agent.toml by itself."""
@@ -217,7 +214,7 @@ class LanSync(Controller):
                     await self._await_record(lan, device, ended)
             except LucError as error:
                 if not answered:
-                    answer(LanTried(request.call_id, error.message, error.hint))
+                    answer(request.error_reply(error))
 
     async def _await_record(self, lan: str, device: str, ended: asyncio.Event) -> None:
         """Keeps reading, so that a host that is cut off later also rolls back in time."""

@@ -8,25 +8,24 @@ is the first tagged host on the ring. It replicates its ledger to the next hosts
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors import Message, address
+from lucos.actors import address
 from lucos.actors.ports import REGISTRY, RegistryGet
 from lucos.api.alerts import AlertRow
 from lucos.backups.control.health import overview
 from lucos.common.clock import unix_s
 from lucos.common.errors import Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import Handlers, call_each, try_call
 from lucos.control.controller import Controller
 from lucos.control.power_states import POWER
 from lucos.control.roster import NAMES, is_joining
-from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
+from lucos.environments.messages import ENVIRONMENTS, Survey
 from lucos.model.events import EventKind
 from lucos.monitoring.alerts.ledger import Entry, Ledger
 from lucos.monitoring.alerts.messages import (
@@ -95,34 +94,22 @@ class Alerter(Controller):
 
     def start(self) -> None:
         super().start()
-        self._runtime.register_port(ALERTER, self.receive)
+        handlers: Handlers = {
+            MembersChanged: lambda message, _: self._members_changed(message),
+            ReadReceivers: lambda *_: self._read(),
+            ShareLedger: self._take_share,
+            AskAlerts: lambda request, _: self.status(request),
+            SendAlerts: self._send,
+        }
+        self.listen(self._agent, ALERTER, handlers)
         self._runtime.deliver(MEMBERSHIP, Watch(), ALERTER)
 
-    def receive(self, message: Message, sender: str) -> None:
-        match message:
-            case MembersChanged():
-                self._members_changed(message)
-            case ReadReceivers():
-                self._read()
-            case ShareLedger() if self._receivers:
-                self.spawn(self._take_share(message, sender))
-            case AskAlerts():
-                self.spawn(self._answer(message, sender))
-            case SendAlerts():
-                self.spawn(self._send(message, sender))
-            case _:
-                pass
-
-    async def _take_share(self, message: ShareLedger, sender: str) -> None:
+    async def _take_share(self, message: ShareLedger, _sender: str) -> LedgerShared | None:
+        if not self._receivers:
+            return None
         self._unshared |= message.pass_on
         self._merge(message.entries)
-        self._runtime.deliver(sender, LedgerShared(message.call_id, self._saved.entries), ALERTER)
-
-    async def _ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Any:
-        """The answer, or None after a timeout."""
-        with suppress(Unreachable):
-            return await self._runtime.ask(to, question, timeout_s)
-        return None
+        return LedgerShared(message.call_id, self._saved.entries)
 
     def _save(self) -> None:
         entries = tuple(self._ledger.entries.values())
@@ -211,14 +198,14 @@ class Alerter(Controller):
         if self._unshared:
             entries = self._saved.entries
             question = partial(ShareLedger, entries=entries, pass_on=True)
-            if answer := await self._ask(address(self._line()[0], ALERTER), question, ANSWER_S):
+            if answer := await try_call(self._agent, address(self._line()[0], ALERTER), question, ANSWER_S):
                 self._unshared = entries != self._saved.entries
                 self._merge(answer.entries)
 
     async def _poll(self) -> Sight | None:
-        survey: Surveyed | None = await self._ask(ENVIRONMENTS, Survey, SURVEY_S)
-        reply = await self._ask(
-            REGISTRY, partial(RegistryGet, prefix=NAMES.prefix, keys_only=True), TIMEOUT_S
+        survey = await try_call(self._agent, ENVIRONMENTS, Survey, SURVEY_S)
+        reply = await try_call(
+            self._agent, REGISTRY, partial(RegistryGet, prefix=NAMES.prefix, keys_only=True), TIMEOUT_S
         )
         roster = {NAMES.name(it.key) for it in reply.records} if reply and not reply.error else None
         if survey is None:
@@ -257,9 +244,9 @@ class Alerter(Controller):
 
     async def _share(self) -> None:
         question = partial(ShareLedger, entries=self._saved.entries)
-        standbys = [address(node, ALERTER) for node in self._line() if node != self._node]
-        answers = await asyncio.gather(*(self._ask(to, question, ANSWER_S) for to in standbys))
-        self._merge(tuple(entry for answer in answers if answer for entry in answer.entries))
+        standbys = [node for node in self._line() if node != self._node]
+        answers = await call_each(self._agent, standbys, ALERTER, question, ANSWER_S)
+        self._merge(tuple(entry for answer in answers.values() for entry in answer.entries))
 
     # --- Delivery ---------------------------------------------------------------------------------------
 
@@ -295,20 +282,17 @@ class Alerter(Controller):
         """Deliver alerts through the host `node`. Returns an error text, or ""."""
         if node != self._node:
             question = partial(SendAlerts, receiver=name, rows=rows)
-            sent = await self._ask(address(node, ALERTER), question, DELIVERY_S + 2 * ANSWER_S)
+            sent = await try_call(self._agent, address(node, ALERTER), question, DELIVERY_S + 2 * ANSWER_S)
             return sent.error if sent else "that host does not answer"
         if name not in self._receivers:
             return "it does not know this receiver yet"
         order = partial(Deliver, receiver=self._receivers[name], rows=rows)
-        sent = await self._ask(COURIER, order, DELIVERY_S + ANSWER_S)
+        sent = await try_call(self._agent, COURIER, order, DELIVERY_S + ANSWER_S)
         return sent.error if sent else "the delivery did not end in time"
 
-    async def _send(self, request: SendAlerts, asker: str) -> None:
+    async def _send(self, request: SendAlerts, _sender: str) -> AlertsSent:
         error = await self._deliver_from(self._node, request.receiver, request.rows)
-        self._runtime.deliver(asker, AlertsSent(request.call_id, error), ALERTER)
-
-    async def _answer(self, request: AskAlerts, asker: str) -> None:
-        self._runtime.deliver(asker, await self.status(request), ALERTER)
+        return AlertsSent(request.call_id, error)
 
     async def status(self, request: AskAlerts) -> AlertsTold:
         if not self._receivers:
@@ -316,7 +300,9 @@ class Alerter(Controller):
         elif (first := self._line()[0]) == self._node:
             answer = AlertsTold(0, first, tuple(self._ledger.rows()), dict(self._failing))
         else:  # cannot loop: each hop goes to an earlier host on the ring
-            answer = await self._ask(address(first, ALERTER), AskAlerts, ANSWER_S) or AlertsTold(0)
+            answer = await try_call(self._agent, address(first, ALERTER), AskAlerts, ANSWER_S) or AlertsTold(
+                0
+            )
         if request.look and not answer.node and (sight := await self._poll()):
             answer = AlertsTold(0, self._node, tuple(Ledger().glance(sight)))
         return replace(answer, call_id=request.call_id)

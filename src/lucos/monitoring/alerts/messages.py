@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.actors import Message, Reminder
+from lucos.actors import Answer, Ask, Reminder
 from lucos.api.alerts import AlertRow
 from lucos.monitoring.alerts.ledger import Entry
 from lucos.monitoring.alerts.receivers import Receiver
@@ -16,54 +16,47 @@ class ReadReceivers(Reminder, frozen=True):
     """The record of the receivers may have changed."""
 
 
-class ShareLedger(Message, frozen=True):
+class ShareLedger(Ask["LedgerShared"], frozen=True):
     """Merge ledgers; `LedgerShared` returns the result. `pass_on`: forward the entries to the sender."""
 
-    call_id: int
     entries: tuple[Entry, ...]
     pass_on: bool = False
 
 
-class LedgerShared(Message, frozen=True):
-    call_id: int
+class LedgerShared(Answer, frozen=True):
     entries: tuple[Entry, ...]
 
 
-class AskAlerts(Message, frozen=True):
-    """Ask any alerter for the alerts; it forwards to the sender. Answered by `AlertsTold`.
+class AskAlerts(Ask["AlertsTold"], frozen=True):
+    """Ask any alerter for the alerts; it forwards to the sender.
 
     With `look`, the asked host evaluates the rules itself if no sender answers.
     """
 
-    call_id: int
     look: bool = False
 
 
-class AlertsTold(Message, frozen=True):
+class AlertsTold(Answer, frozen=True):
     """`node` sends the alerts; "" if no host does. `failing` has the last error of receivers."""
 
-    call_id: int
     node: str = ""
     rows: tuple[AlertRow, ...] = ()
     failing: dict[str, str] = {}
 
 
-class SendAlerts(Message, frozen=True):
-    """Ask an alerter to deliver alerts to the named receiver. Answered by `AlertsSent`."""
+class SendAlerts(Ask["AlertsSent"], frozen=True):
+    """Ask an alerter to deliver alerts to the named receiver."""
 
-    call_id: int
     receiver: str
     rows: tuple[AlertRow, ...]
 
 
-class Deliver(Reminder, frozen=True):
+class Deliver(Reminder, Ask["AlertsSent"], frozen=True):
     """Ask the courier to send `rows`, or a test if empty. Answered by `AlertsSent` within `DELIVERY_S`."""
 
-    call_id: int
     receiver: Receiver
     rows: tuple[AlertRow, ...] = ()
 
 
-class AlertsSent(Message, frozen=True):
-    call_id: int
+class AlertsSent(Answer, frozen=True):
     error: str = ""

@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 
 from lucos.api.answers import Finding, Status
-from lucos.common.errors import Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import try_call
 from lucos.monitoring.alerts.messages import ALERTER, AlertsTold, AskAlerts
 
 ANSWER_S, EVALUATE_S = 4.0, 40.0
 
 
 async def ask_sender(agent: AgentContext, *, look: bool = False) -> AlertsTold:
-    with suppress(Unreachable):
-        answer = await agent.runtime.ask(
-            ALERTER, partial(AskAlerts, look=look), EVALUATE_S if look else ANSWER_S
-        )
-        assert isinstance(answer, AlertsTold)
-        return answer
-    return AlertsTold(0)
+    timeout_s = EVALUATE_S if look else ANSWER_S
+    return await try_call(agent, ALERTER, partial(AskAlerts, look=look), timeout_s) or AlertsTold(0)
 
 
 async def examine_alerts(agent: AgentContext) -> list[Finding]:

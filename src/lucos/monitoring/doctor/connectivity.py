@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Collection, Coroutine, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import chain
@@ -14,7 +14,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 import lucos
-from lucos.actors import Message, address
+from lucos.actors import address
 from lucos.actors.boot import boot_id
 from lucos.actors.message import node_of
 from lucos.api.answers import Finding, Status
@@ -28,6 +28,7 @@ from lucos.cluster.member_plan import seats_wanted
 from lucos.cluster.renewal.status import examine_keys
 from lucos.common.errors import LucError
 from lucos.control.agent import AgentContext
+from lucos.control.calls import Handlers, call, sending_as, serve, try_call
 from lucos.control.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
 from lucos.control.queries.examination import (
     DOCTOR,
@@ -69,7 +70,7 @@ from lucos.networks.encryption import encrypts, endpoint_of
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL, WIREGUARD_BYTES
 from lucos.overlay import Member
 from lucos.overlay import Status as MemberStatus
-from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
+from lucos.resources.messages import HOST, TakeSnapshot
 from lucos.sites.health import examine_sites
 from lucos.sites.networks.controller import SiteNetworks
 from lucos.sites.networks.ranges import examine_pools
@@ -144,18 +145,11 @@ class Doctor:
         self._site_networks = site_networks
         self._lans, self._devices = lans, devices
         self._knocked: dict[str, float] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        handlers: Handlers = {Knock: self._note_knock, Meet: self._meet, Examine: self._answer_examination}
+        self.receive = serve(sending_as(agent, DOCTOR), handlers)
 
-    def receive(self, message: Message, sender: str) -> None:
-        match message:
-            case Knock():
-                self._knocked[node_of(sender)] = time.monotonic()
-            case Meet():
-                self._begin(self._answer_meeting(message, sender))
-            case Examine():
-                self._begin(self._answer_examination(message, sender))
-            case _:
-                pass
+    def _note_knock(self, _message: Knock, sender: str) -> None:
+        self._knocked[node_of(sender)] = time.monotonic()
 
     async def examine(self, everyone: bool) -> list[Finding]:
         """Check this host and its connections. With `everyone`, collect the findings of all hosts."""
@@ -189,10 +183,9 @@ class Doctor:
             if node == self._agent.node:
                 return await self._examine(others)
             question = partial(Examine, others=tuple(others[:OTHERS_MAX]))
-            answer = await self._agent.runtime.ask(address(node, DOCTOR), question, EXAMINE_S)
+            answer = await call(self._agent, address(node, DOCTOR), question, EXAMINE_S)
         except LucError:
             return [Finding(node, "agent", Status.ERROR, "its agent did not answer", f"luc doctor on {node}")]
-        assert isinstance(answer, Examined)
         return answer.findings
 
     def _keepers(self, members: Collection[Member]) -> list[Finding]:
@@ -241,10 +234,9 @@ class Doctor:
         """Findings on this host's conditions and VMs. A condition replaces the check of the same name."""
         node = self._agent.node
         try:
-            snapshot = await self._agent.runtime.ask(address(node, HOST), TakeSnapshot, MEET_S)
+            snapshot = await call(self._agent, address(node, HOST), TakeSnapshot, MEET_S)
         except LucError as error:
             return [Finding(node, "vms", Status.WARNING, f"not checked: {error.message}", "luc doctor")]
-        assert isinstance(snapshot, Snapshot)
         return [*judge_conditions(snapshot.node), *judge_vms(node, snapshot.vms)]
 
     async def _member(self, node: str) -> Member | None:
@@ -272,26 +264,21 @@ class Doctor:
         if not member.present:
             return None, 0.0
         began_s = time.time()
-        try:
-            met = await self._agent.runtime.ask(address(member.node, DOCTOR), Meet, MEET_S)
-        except LucError:
+        if not (met := await try_call(self._agent, address(member.node, DOCTOR), Meet, MEET_S)):
             return None, 0.0
-        assert isinstance(met, Met)
         # The other host read its clock between these two times, so report the smallest possible offset.
         early_s, late_s = began_s - met.about.clock_s, time.time() - met.about.clock_s
         return met, max(0.0, early_s) + min(0.0, late_s)
 
-    async def _answer_meeting(self, message: Meet, sender: str) -> None:
-        member = await self._member(node_of(sender))
-        if member is not None:
-            rounds = asyncio.ensure_future(asyncio.sleep(ROUND_S * ROUNDS))
-            sight = await self._look_at(member, rounds)
-            about = await asyncio.to_thread(about_this_host, self._agent.config)
-            self._agent.runtime.deliver(sender, Met(message.call_id, about, sight), DOCTOR)
+    async def _meet(self, request: Meet, sender: str) -> Met | None:
+        if not (member := await self._member(node_of(sender))):
+            return None
+        rounds = asyncio.ensure_future(asyncio.sleep(ROUND_S * ROUNDS))
+        sight = await self._look_at(member, rounds)
+        return Met(request.call_id, await asyncio.to_thread(about_this_host, self._agent.config), sight)
 
-    async def _answer_examination(self, message: Examine, sender: str) -> None:
-        found = await self._examine(message.others)
-        self._agent.runtime.deliver(sender, Examined(message.call_id, tuple(found)), DOCTOR)
+    async def _answer_examination(self, request: Examine, _sender: str) -> Examined:
+        return Examined(request.call_id, tuple(await self._examine(request.others)))
 
     async def _look_at(self, member: Member, meanwhile: asyncio.Future[Any]) -> Sight:
         """Try another host's TCP ports, and exchange datagrams with it until `meanwhile` is done."""
@@ -328,11 +315,6 @@ class Doctor:
 
     def _encrypts(self, member: Member) -> bool:
         return self._encryption is not None and encrypts(self._encryption.keys.me, endpoint_of(member))
-
-    def _begin(self, work: Coroutine[object, object, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
 
 def _next_half(names: Sequence[str], node: str) -> list[str]:

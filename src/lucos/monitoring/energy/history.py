@@ -7,13 +7,12 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from lucos.actors import address
 from lucos.api.energy import HostHistory, PowerHistory
 from lucos.api.power_saving import SavingSettings
 from lucos.common.clock import unix_s
 from lucos.common.plain import amount, listed
+from lucos.control.calls import call_each
 from lucos.control.components import AgentComponents
-from lucos.control.queries.questions import Questions
 from lucos.model import VmSpec
 from lucos.model.migration_cost import move_cost
 from lucos.monitoring.energy.report import read_accounts
@@ -30,8 +29,7 @@ async def collect_history(agent: AgentComponents, settings: SavingSettings) -> P
     facts = await gather_facts(agent)
     accounts, snapshots, until_s = await read_accounts(agent, facts.records), facts.survey.snapshots, unix_s()
     question = partial(AskLoads, vm=OF_HOST, span="week", until_s=until_s)
-    asked = {host: (address(host, LOADS), question) for host in sorted(snapshots) if host in accounts}
-    answers = await Questions(agent).replies(asked, ANSWER_S)
+    answers = await call_each(agent, sorted(snapshots.keys() & accounts.keys()), LOADS, question, ANSWER_S)
     obstacles: dict[str, list[str]] = {host: [] for host in snapshots}
     for host, why in _obstacles(facts, settings):
         obstacles[host].append(why)
@@ -48,7 +46,6 @@ async def collect_history(agent: AgentComponents, settings: SavingSettings) -> P
             () if obstacles[host] else tuple(lasting_reasons(facts, host)),
         )
         for host, answer in answers.items()
-        if answer
     ]
     missing = {*facts.roster, *facts.survey.silent, *snapshots} - {host.node for host in hosts}
     wake_s = max((record.wake_s for record in facts.records.values()), default=0.0)

@@ -12,6 +12,7 @@ from lucos.api import requests
 from lucos.api.alerts import AlertRow, ReceiverRow
 from lucos.common.clock import unix_s
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.queries.description import AGENT
 from lucos.control.queries.trackers import documents_of
@@ -20,7 +21,7 @@ from lucos.environments.name_lookup import unknown
 from lucos.model import Event
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
-from lucos.monitoring.alerts.messages import ALERTER, COURIER, DELIVERY_S, AlertsSent, Deliver, ReadReceivers
+from lucos.monitoring.alerts.messages import ALERTER, COURIER, DELIVERY_S, Deliver, ReadReceivers
 from lucos.monitoring.alerts.receivers import RECEIVERS, RECEIVERS_MAX, Receiver, Receivers
 from lucos.monitoring.alerts.status import ask_sender
 
@@ -53,8 +54,7 @@ async def _change(context: Context, change: Callable[[ByName], None], name: str,
 
 
 async def _try(context: Context, receiver: Receiver, hint: str) -> None:
-    sent = await context.agent.runtime.ask(COURIER, partial(Deliver, receiver=receiver), DELIVERY_S + 3.0)
-    assert isinstance(sent, AlertsSent)
+    sent = await call(context.agent, COURIER, partial(Deliver, receiver=receiver), DELIVERY_S + 3.0)
     if sent.error:
         raise OperationFailed(f"a test from {context.agent.node} failed: {sent.error}", hint=hint)
 

@@ -10,6 +10,7 @@ from lucos.backups.control.health import overview
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
 from lucos.control.agent import AgentContext
+from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import power_records
 from lucos.control.queries.trackers import documents_of
@@ -19,7 +20,7 @@ from lucos.model.host_port import at_port
 from lucos.monitoring.energy.report import read_accounts
 from lucos.monitoring.metrics import Series, exposition, of_host, of_records, of_sleep
 from lucos.overlay.ring import Ring
-from lucos.resources.host.snapshots import AskLastSample, LastSample
+from lucos.resources.host.snapshots import AskLastSample
 from lucos.resources.messages import HOST
 
 # The sum stays below Prometheus's scrape timeout of 10 s.
@@ -30,8 +31,7 @@ SAMPLE_S, RECORDS_S = 3.0, 5.0
 async def metrics(context: Context, _: requests.Metrics) -> str:
     """This host's metrics. Only the first host on the ring adds cluster-wide series, to avoid duplicates."""
     agent = context.agent
-    sample = await agent.runtime.ask(HOST, AskLastSample, SAMPLE_S)
-    assert isinstance(sample, LastSample)
+    sample = await call(agent, HOST, AskLastSample, SAMPLE_S)
     first = Ring(agent.present()).names[0] == agent.node
     return exposition([*of_host(sample), *(await _of_registry(agent) if first else ())])
 

@@ -8,11 +8,12 @@ from statistics import fmean
 
 from msgspec.structs import replace
 
-from lucos.actors import address
 from lucos.api import requests
 from lucos.api.answers import NodeRow
 from lucos.api.overview import CONCERNS_SHOWN, SITES_SHOWN, HostRows, LoadSeries, LucOverview, VmRows
+from lucos.common.clock import now_s
 from lucos.common.errors import Forbidden, InputError, UnknownObject, Unreachable
+from lucos.control.calls import call_each
 from lucos.monitoring.overview.census import Owner
 from lucos.monitoring.overview.history import OF_HOST, SPANS, series_of
 from lucos.monitoring.overview.messages import LOADS, AskLoads
@@ -40,11 +41,11 @@ class Answers:
 
     async def overview(self, request: requests.Overview) -> LucOverview:
         picture, summary = await self._poll(fresh=request.fresh)
-        hosts, here = summary.shown.get(request.site, []), self._watcher.questions
+        hosts = summary.shown.get(request.site, [])
         return LucOverview(
-            node=here.node,
+            node=self._watcher.agent.node,
             time_s=time.time(),
-            age_s=0.0 if picture.began_s is None else round(here.now_s() - picture.began_s, 1),
+            age_s=0.0 if picture.began_s is None else round(now_s() - picture.began_s, 1),
             complete=picture.began_s is not None,
             simulated=self._simulated,
             totals=summary.totals,
@@ -95,9 +96,10 @@ class Answers:
             return series_of([watcher.history.read(OF_HOST, request.span, until_s)], span, until_s, sum), []
         subject = picture.census.subjects.get(request.vm, request.vm)
         question = partial(AskLoads, vm=subject, span=request.span, until_s=until_s)
-        asked = {host: (address(host, LOADS), question) for host in hosts if picture.census.answers(host)}
-        answer = await watcher.questions.replies(asked, WAIT_S)
-        parts = (each.steps for each in answer.values() if each)
+        answer = await call_each(
+            watcher.agent, filter(picture.census.answers, hosts), LOADS, question, WAIT_S
+        )
+        parts = (each.steps for each in answer.values())
         if request.vm:
             return series_of(parts, span, until_s, fmean), []
         return series_of(parts, span, until_s, sum), [host for host in hosts if not answer.get(host)]

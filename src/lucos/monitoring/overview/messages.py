@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from lucos.actors import Message
+from lucos.actors import Answer, Ask
 
 LOADS = "loads"
 
 
-class AskLoads(Message, frozen=True):
-    """The `span` up to the Unix time `until_s`, of a `vm` or else of the host; answered by `Loads`.
+class AskLoads(Ask["Loads"], frozen=True):
+    """The `span` up to the Unix time `until_s`, of a `vm` or else of the host.
 
     `vm` is as `subject_of` gives it.
     """
 
-    call_id: int
     vm: str
     span: str
     until_s: float
 
 
-class Loads(Message, frozen=True):
+class Loads(Answer, frozen=True):
     """For each step the values of a `Load`, or none."""
 
-    call_id: int
     steps: list[tuple[float, ...]]

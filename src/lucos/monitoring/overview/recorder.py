@@ -9,11 +9,11 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.actors import Message, address
+from lucos.actors import address
 from lucos.common.atomic_files import write_atomically
 from lucos.common.clock import now_s, unix_s
-from lucos.common.errors import Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import try_call
 from lucos.control.controller import Controller
 from lucos.monitoring.overview.history import SPANS, History
 from lucos.monitoring.overview.messages import LOADS, AskLoads, Loads
@@ -37,7 +37,7 @@ class Recorder(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(LOADS, self.receive)
+        self.listen(self._agent, LOADS, {AskLoads: self._answer})
 
     async def close(self) -> None:
         await super().close()
@@ -45,10 +45,8 @@ class Recorder(Controller):
             with suppress(TimeoutError):
                 await asyncio.wait_for(asyncio.to_thread(self._save), LAST_SAVE_S)
 
-    def receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, AskLoads):
-            steps = self._history.read(message.vm, message.span, message.until_s)
-            self._agent.runtime.deliver(sender, Loads(message.call_id, steps), LOADS)
+    def _answer(self, request: AskLoads, _sender: str) -> Loads:
+        return Loads(request.call_id, self._history.read(request.vm, request.span, request.until_s))
 
     async def step(self) -> None:
         if self._saved_s is None:
@@ -73,9 +71,4 @@ class Recorder(Controller):
 
 
 async def sample_of(agent: AgentContext, node: str) -> LastSample | None:
-    try:
-        sample = await agent.runtime.ask(address(node, HOST), AskLastSample, SAMPLE_S)
-    except Unreachable:
-        return None
-    assert isinstance(sample, LastSample)
-    return sample
+    return await try_call(agent, address(node, HOST), AskLastSample, SAMPLE_S)

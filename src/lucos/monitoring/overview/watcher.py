@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Hashable, Iterable
+import types
+from collections.abc import Awaitable, Callable, Generator, Hashable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,16 +22,17 @@ from lucos.actors import address
 from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
 from lucos.api.overview import HOSTS_SHOWN, MOVES_SHOWN, MoveRow
 from lucos.backups.control.health import troubles_of
+from lucos.common.clock import now_s
 from lucos.control.agent import AgentContext
+from lucos.control.calls import as_answered
 from lucos.control.event_log import EVENTS, QueryEvents
 from lucos.control.power_states import POWER
 from lucos.control.queries.description import AGENT
-from lucos.control.queries.questions import Questions
 from lucos.control.roster import NAMES, forgotten
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import left_behind, once_each
 from lucos.environments.records.ves import VES, decode
-from lucos.environments.surveyor import Found
+from lucos.environments.surveyor import Found, Surveyor
 from lucos.model import Event, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.ready import ready
@@ -85,8 +87,8 @@ class _Records:
 class Moves:
     """Derives live migrations, their reasons, and failovers from the hosts' events."""
 
-    def __init__(self, questions: Questions) -> None:
-        self._questions = questions
+    def __init__(self, agent: AgentContext) -> None:
+        self._agent = agent
         self._read_s: dict[str, float] = {}
         self._moving: dict[tuple[str, str], MoveRow] = {}
         self.ended: list[MoveRow] = []
@@ -108,7 +110,7 @@ class Moves:
         query = partial(QueryEvents, limit=EVENTS_ASKED)
         asked = {h: (address(h, EVENTS), partial(query, since_s=self._read_s.get(h, 0.0))) for h in hosts}
         earlier = list(self._moving.values())
-        for host, answer in (await self._questions.replies(asked, ANSWER_S)).items():
+        async for host, answer in as_answered(self._agent, asked, ANSWER_S):
             if answer and (own := [event for event in answer.events if event.node == host]):
                 self._read_s[host] = own[-1].time_s
                 self._take(own)
@@ -140,7 +142,7 @@ class Moves:
     async def _ask_progress(self, census: Census) -> None:
         rows = {r.vm: r for r in self.shown(census, None) if r.state == MOVING and census.answers(r.source)}
         asked = {vm: (address(row.source, AGENT), partial(AskProgress, vm=vm)) for vm, row in rows.items()}
-        for vm, answer in (await self._questions.replies(asked, ANSWER_S)).items():
+        async for vm, answer in as_answered(self._agent, asked, ANSWER_S):
             if answer and answer.done_pct is not None:
                 detail = f"{answer.done_pct:.0f} % of its memory is copied"
                 self._moving[vm, rows[vm].source] = replace(rows[vm], detail=detail)
@@ -155,9 +157,8 @@ class Watcher:
     """Runs the surveys. `history` has the total cluster load that they measured."""
 
     def __init__(self, agent: AgentContext) -> None:
-        self._agent = agent
-        self.questions = Questions(agent)
-        self.moves = Moves(self.questions)
+        self.agent = agent
+        self.moves = Moves(self.agent)
         self.history = History()
         self._picture, self._records = Picture(), _Records()
         # Not the loop's thread pool, whose threads may all be blocked on the disks of a dead host.
@@ -174,14 +175,14 @@ class Watcher:
         self._threads.shutdown(wait=False)
 
     async def poll(self, *, fresh: bool = False) -> Picture:
-        self._polled_s = now_s = self.questions.now_s()
+        self._polled_s = polled_s = now_s()
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._watch())
         if fresh:
             self._hurry.set()
 
         def good() -> bool:
-            return (began_s := self._picture.began_s) is not None and (began_s >= now_s or not fresh)
+            return (began_s := self._picture.began_s) is not None and (began_s >= polled_s or not fresh)
 
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S), self._surveyed:
@@ -208,7 +209,7 @@ class Watcher:
             async with asyncio.TaskGroup() as tasks:
                 reading = tasks.create_task(self._read_records())
                 backups = tasks.create_task(self._follow_backups(reading))
-                while self.questions.now_s() < self._polled_s + IDLE_S:
+                while now_s() < self._polled_s + IDLE_S:
                     if reading.done():
                         reading = tasks.create_task(self._read_records())
                     cpu_s = await self._survey(reading)
@@ -220,15 +221,15 @@ class Watcher:
                 backups.cancel()
         except Exception:
             log.exception("the survey for the web UI failed")
-        self._picture, self._records, self.moves = Picture(), _Records(), Moves(self.questions)
+        self._picture, self._records, self.moves = Picture(), _Records(), Moves(self.agent)
 
     async def _survey(self, reading: asyncio.Task[None]) -> float:
         """Run one survey and publish the result. Returns the CPU time used."""
         self._hurry.clear()
-        began_s, first = self.questions.now_s(), self._picture.began_s is None
-        found = await self.questions.survey(self._in_thread)
+        began_s, first = now_s(), self._picture.began_s is None
+        found = await _survey_hosts(self.agent, self._in_thread)
         until_s = began_s + (FIRST_RECORDS_S if first else RECORDS_S)
-        await asyncio.wait([reading], timeout=max(0.0, until_s - self.questions.now_s()))
+        await asyncio.wait([reading], timeout=max(0.0, until_s - now_s()))
         picture, load, cpu_s = await self._in_thread(partial(self._build_picture, found, began_s))
         self.history.add(OF_HOST, time.time(), load)
         await self.moves.follow(picture.census)
@@ -261,7 +262,8 @@ class Watcher:
             prefix: (REGISTRY, partial(RegistryGet, prefix=prefix))
             for prefix in (VES.prefix, HOSTS.prefix, NAMES.prefix, POWER.prefix)
         }
-        replies, records = await self.questions.replies(asked, TIMEOUT_S), self._records
+        replies = {prefix: reply async for prefix, reply in as_answered(self.agent, asked, TIMEOUT_S)}
+        records = self._records
         ves, records.error = await self._in_thread(lambda: decode(replies[VES.prefix]))
         if ves or not records.error:
             records.ves, records.hosts = ves, replies[HOSTS.prefix]
@@ -274,5 +276,35 @@ class Watcher:
         await asyncio.wait([reading])
         while True:
             if not self._records.error:
-                self._records.backups = await troubles_of(self._agent, self._records.ves)
+                self._records.backups = await troubles_of(self.agent, self._records.ves)
             await asyncio.sleep(BACKUPS_S)
+
+
+async def _survey_hosts(
+    agent: AgentContext, in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]
+) -> Found:
+    """Survey all hosts. The steps run in a thread, because one of them decodes all snapshots."""
+    world = types.SimpleNamespace(node=agent.node, now_s=asyncio.get_running_loop().time)
+    surveyor = Surveyor(world, types.SimpleNamespace(replies=_handed_out))  # type: ignore[arg-type]
+    surveyor.members = {member.node: member for member in agent.members()}
+    surveyor.whole = agent.whole
+    steps = surveyor.all_hosts(quick=surveyor.whole)
+
+    def step(answers: dict[str, Any] | None) -> Any:
+        try:
+            return steps.send(answers)
+        except StopIteration as end:
+            return end.value
+
+    asked = step(None)
+    while not isinstance(asked, Found):
+        questions, timeout_s = asked
+        answers: dict[str, Any] = dict.fromkeys(questions)
+        answers |= {key: reply async for key, reply in as_answered(agent, questions, timeout_s)}
+        asked = await in_thread(partial(step, answers))
+    return asked
+
+
+@types.coroutine
+def _handed_out(*arguments: object) -> Generator[object, object, object]:
+    return (yield arguments)

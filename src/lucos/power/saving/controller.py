@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from lucos.actors import Message
 from lucos.api.power_saving import SavingSettings
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
 from lucos.control.power_states import POWER, SAVER, HostPower, PowerState, power_records
 from lucos.control.queries.trackers import survey_of
 from lucos.control.supervisor import LEASE_PERIODS
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.messages import ENVIRONMENTS, ForUser, Managed, MoveVm
-from lucos.environments.sleepers import POWER_SAVER, AskSleepers, ExpectSleepers
+from lucos.environments.messages import ENVIRONMENTS, ForUser, MoveVm
+from lucos.environments.sleepers import POWER_SAVER, AskSleepers, ExpectSleepers, Sleepers
 from lucos.model import Resources
 from lucos.power.safety import Facts, lasting_reasons, reasons_to_stay
 from lucos.power.saving.settings import SAVING, SAVING_LEADER
@@ -80,18 +80,15 @@ class PowerSaver(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(POWER_SAVER, self._receive)
+        self.listen(self._agent, POWER_SAVER, {AskSleepers: self._answer})
 
-    def _receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, AskSleepers):
-            self.spawn(self._answer(message, sender))
-
-    async def _answer(self, request: AskSleepers, sender: str) -> None:
+    async def _answer(self, request: AskSleepers, _sender: str) -> Sleepers | None:
         with suppress(Unreachable):
             if request.wake:
                 await self._wake_hosts(dict.fromkeys(request.wake, request.cause))
             answer = sleepers_of(await power_records(self._agent), request.call_id)
-            self._agent.runtime.deliver(sender, await refreshed(self._agent, answer), POWER_SAVER)
+            return await refreshed(self._agent, answer)
+        return None
 
     async def _wake_hosts(self, causes: Mapping[str, str]) -> None:
         sleepers = sleepers_of(await power_records(self._agent))
@@ -171,12 +168,9 @@ class PowerSaver(Controller):
             self.wake()
 
     async def _migrate(self, vm: str, destination: str) -> None:
-        answer = await self._agent.runtime.ask(
-            ENVIRONMENTS,
-            lambda call_id: ForUser(SAVER, MoveVm(call_id, vm, destination), automatic=True),
-            ACTION_TIMEOUT_S,
-        )
-        assert isinstance(answer, Managed)
+        move = partial(MoveVm, vm=vm, node=destination)
+        as_saver = partial(ForUser, SAVER, automatic=True)
+        answer = await call(self._agent, ENVIRONMENTS, move, ACTION_TIMEOUT_S, check=False, envelope=as_saver)
         if error := answer.error or answer.outcomes[0].error:
             raise OperationFailed(f"{vm} did not migrate to {destination}: {error}")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import UNSET
 
-from lucos.actors import Message, Reminder
+from lucos.actors import Answer, Ask, Reminder
 from lucos.actors.ports import VmSample
 from lucos.model.energy import PowerDraw, WattsSource
 from lucos.model.vm.pools import PoolRow
@@ -18,16 +18,13 @@ from lucos.resources.load.violations import Monitor
 from lucos.resources.messages import Snapshot, VmView
 
 
-class AskRoom(Message, frozen=True):
-    """Ask the host actor for its CPU capacity and load; answered by `Room`."""
-
-    call_id: int
+class AskRoom(Ask["Room"], frozen=True):
+    """Ask the host actor for its CPU capacity and load."""
 
 
-class Room(Message, frozen=True):
+class Room(Answer, frozen=True):
     """The VMs of the host want `load_pct`, and may use `capacity_pct`."""
 
-    call_id: int
     capacity_pct: float
     load_pct: float
 
@@ -39,16 +36,13 @@ class PowerMeasured(Reminder, frozen=True):
     used_j: dict[WattsSource, float]
 
 
-class AskLastSample(Reminder, frozen=True):
-    """Ask the local host actor for its cached hypervisor reading; answered by `LastSample`."""
-
-    call_id: int
+class AskLastSample(Reminder, Ask["LastSample"], frozen=True):
+    """Ask the local host actor for its cached hypervisor reading."""
 
 
-class LastSample(Reminder, frozen=True):
+class LastSample(Reminder, Answer, frozen=True):
     """A snapshot with its VMs' counters (`vms`), read from the hypervisor `age_s` ago."""
 
-    call_id: int
     snapshot: Snapshot
     vms: tuple[VmSample, ...]
     age_s: float

@@ -15,6 +15,7 @@ from lucos.actors import Message, address
 from lucos.agent.core import Agent
 from lucos.agent.status import StatusPort
 from lucos.common.errors import Unreachable
+from lucos.control.calls import sending_as, serve
 from lucos.control.config import EnergyConfig
 from lucos.control.event_log import EVENTS, EventLog, EventsPushed
 from lucos.control.queries.description import AGENT
@@ -67,7 +68,9 @@ class ServedAgent(SimulatedAgent):
         ports[address(node, WEB)] = self.web.receive
         for name, log in self._logs.items():
             ports[address(name, EVENTS)] = log.receive
-            ports[address(name, LOADS)] = partial(self._answer_loads, name)
+            ports[address(name, LOADS)] = serve(
+                sending_as(self, LOADS), {AskLoads: partial(self._loads, name)}
+            )
         self.events.record = self._record  # type: ignore[method-assign]
         cluster.simulation.listeners.append(self._record)
 
@@ -104,14 +107,13 @@ class ServedAgent(SimulatedAgent):
             log.record(event)
         self.events.receive(EventsPushed((event,)), EVENTS)
 
-    def _answer_loads(self, node: str, asked: Message, sender: str) -> None:
-        assert isinstance(asked, AskLoads)
+    def _loads(self, node: str, asked: AskLoads, _sender: str) -> Loads:
         # In a large cluster, only the most recently viewed hosts record a load history.
         history = self._histories[node] = self._histories.pop(node, History())
         if len(self._histories) > HISTORIES_MAX:
             del self._histories[next(iter(self._histories))]
         steps = history.read(asked.vm, asked.span, asked.until_s)
-        self.runtime.deliver(sender, Loads(asked.call_id, steps), LOADS)
+        return Loads(asked.call_id, steps)
 
 
 def add_host_ports(agent: SimulatedAgent) -> None:
@@ -133,12 +135,12 @@ def _empty_answer(asked: Message) -> Message | None:
         case AskLans():
             return HostLans(asked.call_id)
         case TryLan() | EndLanTrial():
-            return LanTried(asked.call_id, "a simulated host has no interfaces")
+            return LanTried(asked.call_id, error="a simulated host has no interfaces")
         case AskPools():
             return HostPools(asked.call_id, error="a simulated host has no drives" if asked.change else "")
         case AskAudit():
             return WebTold(asked.call_id, b"[]")
         case AskWeb():
-            return WebTold(asked.call_id, b"", "is simulated")
+            return WebTold(asked.call_id, error="is simulated")
         case _:
             return None

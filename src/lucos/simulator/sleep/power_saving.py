@@ -17,8 +17,9 @@ from msgspec.structs import replace
 
 from lucos.api.power_saving import SavingSettings
 from lucos.common.errors import OperationFailed
+from lucos.control.calls import call
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.messages import ENVIRONMENTS, Managed, RunVe
+from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.hypervisors.simulated.energy import watts_at
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Event, Reliability, Resources, Restart, VirtualEnvironment, VmSpec
@@ -124,8 +125,8 @@ class _Run:
         leader = self._power.agents[self.agent.node]
         await asyncio.sleep(SETTLE_S)
         for ve in _replicated_ves(self._vms.values()) if replicated else ():
-            answer = await leader.runtime.ask(ENVIRONMENTS, partial(RunVe, ve=ve), ACTION_TIMEOUT_S)
-            if isinstance(answer, Managed) and answer.error:
+            answer = await call(leader, ENVIRONMENTS, partial(RunVe, ve=ve), ACTION_TIMEOUT_S, check=False)
+            if answer.error:
                 raise OperationFailed(answer.error)
         for vm in self._vms:
             self._invariants.expect(vm)

@@ -11,16 +11,18 @@ from msgspec.structs import replace
 from lucos.access.owners.admission import admitted
 from lucos.access.owners.stock import images_in, sizes_of
 from lucos.access.quotas.amounts import of_vms
-from lucos.actors.crossing import DescribeVm, VmDescribed
+from lucos.actors.crossing import DescribeVm
 from lucos.actors.ports import HYPERVISOR
-from lucos.common.errors import Busy, Refused, UnknownObject, from_wire
+from lucos.common.errors import Busy, Refused, UnknownObject
 from lucos.control import backup_targets as backups
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.queries.trackers import SURVEY_TIMEOUT_S, survey_of
 from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.backups.schedules import duties
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.durability import has_kept_disks, volumes_of
+from lucos.environments.messages import MigrateToSite
 from lucos.environments.name_lookup import known_vms, unknown, ve_of
 from lucos.environments.near.relocation import BUSY_MAX
 from lucos.environments.records.moves import MOVES
@@ -31,7 +33,7 @@ from lucos.model import Resources, VeState, VmSpec
 from lucos.model.migration_cost import MoveCost, pool_shortage
 from lucos.model.vm.counted import shortage
 from lucos.model.vm.features import lacked_feature
-from lucos.resources.messages import HOST, MigrateToSite, Snapshot, TakeSnapshot
+from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 from lucos.resources.repair_problem import POLICY, holding
 from lucos.sites.handover.messages import Offer
 from lucos.sites.handover.protocol import unfinished
@@ -41,9 +43,7 @@ HOSTS_TRIED_MAX = 3
 
 
 async def own_snapshot(agent: AgentComponents) -> Snapshot:
-    snapshot = await agent.runtime.ask(HOST, TakeSnapshot, SURVEY_TIMEOUT_S)
-    assert isinstance(snapshot, Snapshot)
-    return snapshot
+    return await call(agent, HOST, TakeSnapshot, SURVEY_TIMEOUT_S)
 
 
 async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -> Offer:
@@ -65,10 +65,8 @@ async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -
     if described(spec) != described(span.spec(vm)):
         hint = f"luc ve add-site {name} {peer} updates the other sites"
         raise Refused(f"{vm} has changed since its other sites recorded it", hint=hint)
-    answer = await agent.runtime.ask(HYPERVISOR, partial(DescribeVm, vm=vm), ACTION_TIMEOUT_S)
-    assert isinstance(answer, VmDescribed)
-    if answer.machine is None:
-        raise from_wire(answer.kind, answer.error)
+    answer = await call(agent, HYPERVISOR, partial(DescribeVm, vm=vm), ACTION_TIMEOUT_S)
+    assert answer.machine
     place, load = (request.site.lower(), request.host), (instance.demand.cpu_pct, instance.disk_mib)
     key, backed_up = secrets.token_hex(16), await _is_backed_up(agent, spec)
     return Offer(

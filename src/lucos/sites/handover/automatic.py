@@ -15,17 +15,13 @@ from lucos.common.backoff import Backoff
 from lucos.common.clock import now_s, rng
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.streams import ByteStream
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.federation.link import unreachable
 from lucos.control.federation.service import CALL_S, Sites
 from lucos.control.queries.nearness import follower_of
-from lucos.environments.near.messages import (
-    FindRemoteUsers,
-    FindUsers,
-    RemoteUsersFound,
-    SiteUsers,
-    UsersFound,
-)
+from lucos.environments.messages import MigrateToSite
+from lucos.environments.near.messages import FindRemoteUsers, FindUsers, RemoteUsersFound, SiteUsers
 from lucos.environments.records.spans import SPANS, shared_with
 from lucos.model import Instance, Outcome, Resources, VmState
 from lucos.model.migration_cost import move_cost
@@ -33,7 +29,7 @@ from lucos.model.vm.near import range_in
 from lucos.networks.traffic import NEAR
 from lucos.registry.client import TIMEOUT_S
 from lucos.resources.load.demand import IDLE_CPU_PCT
-from lucos.resources.messages import HANDOVER, MigrateToSite, Snapshot
+from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import holding
 from lucos.sites.handover.admission import own_snapshot
 
@@ -93,7 +89,7 @@ class UsersQuery(msgspec.Struct, frozen=True):
     span_id: str
 
 
-async def remote_users(agent: AgentComponents, request: FindRemoteUsers, sender: str) -> None:
+async def remote_users(agent: AgentComponents, request: FindRemoteUsers, _sender: str) -> RemoteUsersFound:
     found: dict[str, SiteUsers] = {}
     rtt_s: dict[str, float] = {}
 
@@ -111,7 +107,7 @@ async def remote_users(agent: AgentComponents, request: FindRemoteUsers, sender:
             query = UsersQuery(request.ve, span.id)
             others = [site for site in span.members if site != agent.sites.name]
             await asyncio.gather(*(ask(site, query) for site in others), *map(measure, others))
-    agent.runtime.deliver(sender, RemoteUsersFound(request.call_id, found, rtt_s), HANDOVER)
+    return RemoteUsersFound(request.call_id, found, rtt_s)
 
 
 async def round_trip_s(sites: Sites, site: str) -> float:
@@ -138,6 +134,5 @@ async def own_users(agent: AgentComponents, peer: str, query: UsersQuery) -> Sit
     span = await shared_with(agent, query.ve, query.span_id, peer)
     addresses = tuple(sorted({vm.near_to for vm in span.ve.vms if range_in(vm.near_to)}))
     follower = address(await follower_of(agent, query.ve), NEAR)
-    found = await agent.runtime.ask(follower, partial(FindUsers, ve=query.ve, addresses=addresses), TIMEOUT_S)
-    assert isinstance(found, UsersFound)
+    found = await call(agent, follower, partial(FindUsers, ve=query.ve, addresses=addresses), TIMEOUT_S)
     return found.users

@@ -10,18 +10,19 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors import Message
 from lucos.actors.crossing import Arrival, ContinueVm, SendVm
-from lucos.actors.ports import HYPERVISOR, Performed
+from lucos.actors.ports import HYPERVISOR
 from lucos.common.clock import now_s
-from lucos.common.errors import LucError, Refused, UnknownObject, from_wire
+from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import one_line
 from lucos.common.streams import ByteStream
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.federation.link import read_message
 from lucos.control.federation.service import CALL_S, REQUEST_S
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.handover import ApplyMove, BootArrival
+from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.moves import MOVES, Move
 from lucos.environments.records.spans import SPANS, begin_move, end_move
@@ -32,7 +33,6 @@ from lucos.registry.client import update
 from lucos.resources.messages import HANDOVER, HOST, Execute
 from lucos.sites.handover.admission import leftovers_of
 from lucos.sites.handover.messages import IS_OPEN, OFFER, TELL, Accepted, Decision, Inquiry, Offer
-from lucos.sites.spans.parts import ask_tracker
 from lucos.volumes.handover import Handover
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.records import key_of
@@ -40,14 +40,6 @@ from lucos.volumes.records import key_of
 WARM_S = REQUEST_S / 4
 """How often the source renews the connection that waits for its decision."""
 WARM_ANSWER_S = 2.0
-
-
-async def performed(agent: AgentComponents, to: str, question: Callable[[int], Message]) -> Performed:
-    answer = await agent.runtime.ask(to, question, ACTION_TIMEOUT_S)
-    assert isinstance(answer, Performed)
-    if not answer.ok:
-        raise from_wire(answer.kind, answer.error)
-    return answer
 
 
 class AgentCell:
@@ -70,7 +62,7 @@ class AgentCell:
         return lineage.handover if lineage else None
 
     async def update_part(self, move: Move) -> None:
-        await ask_tracker(self._agent, partial(ApplyMove, move=move))
+        await call(self._agent, ENVIRONMENTS, partial(ApplyMove, move=move), ACTION_TIMEOUT_S)
 
     async def unlock(self, move: Move) -> None:
         await end_move(self._agent, move.vm)
@@ -89,7 +81,7 @@ class AgentCell:
         return await self._agent.sites.call(move.peer, IS_OPEN, Inquiry(move.vm, move.key), bool)
 
     async def run_guest(self, move: Move) -> None:
-        await performed(self._agent, HYPERVISOR, partial(ContinueVm, vm=move.vm, key=move.key))
+        await call(self._agent, HYPERVISOR, partial(ContinueVm, vm=move.vm, key=move.key), ACTION_TIMEOUT_S)
 
     async def release(self, move: Move) -> None:
         try:
@@ -116,7 +108,7 @@ class AgentCell:
         )
         order = partial(Execute, action=Kill(move.vm, move.host), cause=cause)
         with suppress(UnknownObject):
-            await performed(self._agent, HOST, order)
+            await call(self._agent, HOST, order, ACTION_TIMEOUT_S)
 
 
 class TargetCell(AgentCell):
@@ -130,7 +122,8 @@ class TargetCell(AgentCell):
         spec = offer.machine.fit(span.spec(move.vm))
         leftovers = await leftovers_of(self._agent, spec, span.id)
         arrival = Arrival(move.key, move.peer, offer.machine, leftovers.get(move.host, {}))
-        await ask_tracker(self._agent, lambda c: BootArrival(c, spec, arrival, offer.overbook))
+        boot = partial(BootArrival, spec=spec, arrival=arrival, overbook=offer.overbook)
+        await call(self._agent, ENVIRONMENTS, boot, ACTION_TIMEOUT_S)
 
 
 class SourceCell(AgentCell):
@@ -155,7 +148,8 @@ class SourceCell(AgentCell):
         warming = asyncio.create_task(self._keep_warm(move.peer))
         order = partial(SendVm, vm=move.vm, key=move.key, cell=move.peer, host=self.host)
         try:
-            sent = await performed(self._agent, HOST, partial(order, automatic=not self._offer.by_user))
+            order = partial(order, automatic=not self._offer.by_user)
+            sent = await call(self._agent, HOST, order, ACTION_TIMEOUT_S)
         finally:
             warming.cancel()
         self._paused_s = now_s() - sent.downtime_ms / 1000

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+from lucos.actors import address
 from lucos.actors.crossing import Machine
 from lucos.common.errors import Refused, UnknownObject
 from lucos.common.plain import listed
+from lucos.control.calls import call
 from lucos.control.context import Context
 from lucos.control.orders import with_progress
 from lucos.control.queries.trackers import survey_of
-from lucos.environments.messages import Surveyed
+from lucos.environments.messages import MigrateToSite, Surveyed
 from lucos.environments.name_lookup import host_of, instances_of, resolve_ve, ve_of
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import check_movable
 from lucos.model import Outcome, VmState
-from lucos.resources.messages import MigrateToSite
-from lucos.sites.handover.controller import ask_handover
+from lucos.resources.messages import HANDOVER
 from lucos.sites.spans.coordinator import HandoverWait
 from lucos.sites.spans.members import add_member
 
@@ -68,4 +69,5 @@ async def migrate_to_site(context: Context, survey: Surveyed, vm: str, site: str
     def request(call_id: int) -> MigrateToSite:
         return MigrateToSite(call_id, vm, site, "asked to migrate", host, bool(host), context.caller.name)
 
-    return [*await with_progress(context, ask_handover(context.agent, source, request, SILENCE_S), {vm})]
+    migration = call(context.agent, address(source, HANDOVER), request, SILENCE_S)
+    return [*(await with_progress(context, migration, {vm})).outcomes]

@@ -10,28 +10,21 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-from lucos.actors import Message, UnderWay, address
+from lucos.actors import address
 from lucos.cluster.etcd.member import authority_key
 from lucos.common.clock import now_s
-from lucos.common.errors import (
-    Busy,
-    LucError,
-    OperationFailed,
-    Refused,
-    UnknownObject,
-    Unreachable,
-    from_wire,
-)
+from lucos.common.errors import Busy, LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.control.calls import Handlers, call, sending_as, serve
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
 from lucos.control.roster import REMOVED
-from lucos.environments.messages import Managed
+from lucos.environments.messages import Managed, MigrateToSite
 from lucos.environments.near.messages import FindRemoteUsers
 from lucos.environments.records.moves import MOVES, Move, Owner
 from lucos.model import Detail, Outcome, VmState
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
-from lucos.resources.messages import HANDOVER, MigrateToSite, SiteFull
+from lucos.resources.messages import HANDOVER, SiteFull
 from lucos.sites.handover import protocol
 from lucos.sites.handover.admission import hosts_for, offer_for, quota_for
 from lucos.sites.handover.automatic import ECHO, USERS, Overflow, UsersQuery, echo, own_users, remote_users
@@ -57,16 +50,6 @@ UNDER_WAY_S = 2.0
 log = logging.getLogger("lucos.sites")
 
 
-async def ask_handover(
-    agent: AgentComponents, host: str, question: Callable[[int], Message], silence_s: float = SILENCE_S
-) -> tuple[Outcome, ...]:
-    answer = await agent.runtime.ask(address(host, HANDOVER), question, silence_s)
-    assert isinstance(answer, Managed)
-    if answer.error:
-        raise from_wire(answer.kind, answer.error, answer.hint)
-    return answer.outcomes
-
-
 class SiteHandover(Controller):
     """Every host serves requests. The few hosts with the CA key also poll for unfinished moves."""
 
@@ -88,7 +71,17 @@ class SiteHandover(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(HANDOVER, self._receive)
+        long = MigrateToSite, AdmitOffer, SettleMove
+        handlers: Handlers = {
+            **dict.fromkeys(long, self._answer),
+            ArrivalBroken: lambda arrival, _: self._once(arrival, partial(self._abandon, arrival)),
+            FindRemoteUsers: partial(remote_users, self._agent),
+            SiteFull: self._relieve,
+        }
+        receive = serve(
+            sending_as(self._agent, HANDOVER), handlers, self.spawn, dict.fromkeys(long, UNDER_WAY_S)
+        )
+        self._agent.runtime.register_port(HANDOVER, lambda *mail: receive(*mail) if self.running else None)
 
     @property
     def enabled(self) -> bool:
@@ -115,36 +108,15 @@ class SiteHandover(Controller):
     def _lock(self, vm: str) -> asyncio.Lock:
         return self._locks.setdefault(vm, asyncio.Lock())
 
-    def _receive(self, message: Message, sender: str) -> None:
-        match message:
-            case _ if not self.running:
-                pass
-            case MigrateToSite() | AdmitOffer() | SettleMove():
-                self.spawn(self._answer(message, sender))
-            case ArrivalBroken():
-                self._once(message, partial(self._abandon, message))
-            case FindRemoteUsers():
-                self.spawn(remote_users(self._agent, message, sender))
-            case SiteFull() if self._agent.sites.federated:
-                self._once(SiteFull, self._overflow.relieve)
+    def _relieve(self, _message: SiteFull, _sender: str) -> None:
+        if self._agent.sites.federated:
+            self._once(SiteFull, self._overflow.relieve)
 
-    async def _answer(self, request: MigrateToSite | AdmitOffer | SettleMove, sender: str) -> None:
-        async def keep_alive() -> None:
-            while True:
-                await asyncio.sleep(UNDER_WAY_S)
-                self._agent.runtime.deliver(sender, UnderWay(request.call_id), HANDOVER)
-
-        beating, answer = self.spawn(keep_alive()), Managed(request.call_id)
-        try:
-            if isinstance(request, MigrateToSite):
-                answer = Managed(request.call_id, (await self._migrate(request),))
-            else:
-                await (self._admit(request) if isinstance(request, AdmitOffer) else self._resume(request))
-        except LucError as error:
-            answer = Managed(request.call_id, error=error.message, kind=error.kind, hint=error.hint)
-        finally:
-            beating.cancel()
-        self._agent.runtime.deliver(sender, answer, HANDOVER)
+    async def _answer(self, request: MigrateToSite | AdmitOffer | SettleMove, _sender: str) -> Managed:
+        if isinstance(request, MigrateToSite):
+            return Managed(request.call_id, (await self._migrate(request),))
+        await (self._admit(request) if isinstance(request, AdmitOffer) else self._resume(request))
+        return Managed(request.call_id)
 
     # --- the source ---------------------------------------------------------------------------------------
 
@@ -192,9 +164,9 @@ class SiteHandover(Controller):
         *others, last = await hosts_for(self._agent, peer, offer)
         for host in others:
             with suppress(Refused):
-                await ask_handover(self._agent, host, admit)
+                await call(self._agent, address(host, HANDOVER), admit, SILENCE_S)
                 return Accepted(host)
-        await ask_handover(self._agent, last, admit)
+        await call(self._agent, address(last, HANDOVER), admit, SILENCE_S)
         return Accepted(last)
 
     async def _admit(self, request: AdmitOffer) -> None:
@@ -214,7 +186,8 @@ class SiteHandover(Controller):
         move = await protocol.learn(AgentCell(self._agent, decision.vm), peer, decision.key, decision.given)
         try:
             if move:
-                await ask_handover(self._agent, move.host, partial(SettleMove, move=move, wait=decision.wait))
+                settle = partial(SettleMove, move=move, wait=decision.wait)
+                await call(self._agent, address(move.host, HANDOVER), settle, SILENCE_S)
         except LucError as error:
             return error.message
         return ""
@@ -229,7 +202,7 @@ class SiteHandover(Controller):
         agent = self._agent
         try:
             # A short stall of the host must not abort a transfer of hours.
-            await ask_handover(agent, move.host, partial(SettleMove, move=move), 2 * SILENCE_S)
+            await call(agent, address(move.host, HANDOVER), partial(SettleMove, move=move), 2 * SILENCE_S)
         except Unreachable:
             removed = await REMOVED.record(agent, move.host) and not await agent.roster.knows(move.host)
             role = Role.FOR_REMOVED if removed else Role.FOR_SILENT

@@ -7,8 +7,9 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from lucos.actors import Message, Reminder
+from lucos.actors import Ask, Reminder
 from lucos.actors.crossing import Machine
+from lucos.environments.messages import Managed
 from lucos.environments.records.moves import Move
 from lucos.model.safe_strings import VmId
 
@@ -55,10 +56,9 @@ class Inquiry(msgspec.Struct, frozen=True):
     key: _Key
 
 
-class AdmitOffer(Message, frozen=True):
-    """To the target host. Answered by `Managed`, as is `SettleMove`."""
+class AdmitOffer(Ask[Managed], frozen=True):
+    """To the target host."""
 
-    call_id: int
     peer: str
     offer: Offer
 
@@ -71,9 +71,8 @@ class ArrivalBroken(Reminder, frozen=True):
     peer: str
 
 
-class SettleMove(Message, frozen=True):
+class SettleMove(Ask[Managed], frozen=True):
     """To the move's host. Without `wait`, the host answers as soon as a VM that has arrived runs."""
 
-    call_id: int
     move: Move
     wait: bool = False

@@ -15,7 +15,7 @@ from typing import Annotated, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors import Message, node_of
+from lucos.actors import node_of
 from lucos.api.answers import Finding, Status
 from lucos.common.atomic_files import write_durably
 from lucos.common.backoff import Backoff
@@ -94,22 +94,23 @@ class SiteNetworks(Controller):
 
     def start(self) -> None:
         super().start()
-        self._agent.runtime.register_port(SITE_NETWORKS, self._receive)
+        self.listen(self._agent, SITE_NETWORKS, {ReadSpans: self._read_again, LocalNetworks: self._set_local})
         self._sites.answer(HOSTS, bytes, self._list_hosts)
         self._sites.answer(UPDATE, Update, self._answer)
 
-    def _receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, ReadSpans):
-            self._versions = {}
+    def _read_again(self, _message: ReadSpans, _sender: str) -> None:
+        self._versions = {}
+        self.wake()
+
+    def _set_local(self, message: LocalNetworks, sender: str) -> None:
+        if node_of(sender) != self._agent.node or message == self._local:
+            return
+        before, self._local = self._local, message
+        self._peers.own = message.reports
+        self._apply()
+        same = before and replace(before, reports=message.reports) == message
+        if not same or self._peers.presence() != self._presence:
             self.wake()
-        elif isinstance(message, LocalNetworks) and node_of(sender) == self._agent.node:
-            before, self._local = self._local, message
-            if message != before:
-                self._peers.own = message.reports
-                self._apply()
-                same = before and replace(before, reports=message.reports) == message
-                if not same or self._peers.presence() != self._presence:
-                    self.wake()
 
     # --- this cell's records ------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple
 
@@ -12,14 +13,14 @@ from lucos.api.answers import VeRow
 from lucos.api.requests import ApplyPart, PlanPart
 from lucos.common.clock import now_s
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Stale
+from lucos.control.calls import call
 from lucos.control.context import Context
-from lucos.control.queries.trackers import explained
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, ForUser
 from lucos.environments.records.spans import Span, check_divisible, unfinished
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.spec_diff import digest_of
-from lucos.environments.workflows.parts import LaidOut, LayOut
+from lucos.environments.workflows.parts import LayOut
 from lucos.model import Interface, Outcome, Plan, PlannedAction, VirtualEnvironment, VmSpec
 from lucos.model.ve.changes import Change
 from lucos.model.ve.proposal import Proposal
@@ -262,14 +263,15 @@ def _known(
 
 
 async def _laid_out(context: Context, request: LayOut) -> VirtualEnvironment:
-    answer = await context.agent.runtime.ask(
+    for_user = partial(ForUser, context.caller.name, owner=context.caller.owner)
+    answer = await call(
+        context.agent,
         ENVIRONMENTS,
-        lambda c: ForUser(context.caller.name, replace(request, call_id=c), owner=context.caller.owner),
+        lambda c: replace(request, call_id=c),
         ACTION_TIMEOUT_S,
+        envelope=for_user,
     )
-    assert isinstance(answer, LaidOut)
-    if answer.ve is None:
-        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    assert answer.ve
     return answer.ve
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -14,8 +13,9 @@ from lucos.actors.records import Write
 from lucos.cluster.disk_service import DiskService
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.common.clock import unix_s
-from lucos.common.errors import Busy, LucError, Unreachable
+from lucos.common.errors import Busy, LucError
 from lucos.common.plain import listed
+from lucos.control.calls import call, try_call
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
 from lucos.control.queries.trackers import survey_of
@@ -25,7 +25,7 @@ from lucos.model.events import EventKind
 from lucos.networks.messages import PORTS
 from lucos.overlay import MEMBERSHIP
 from lucos.overlay.messages import Remove
-from lucos.resources.messages import HOST, KEEPER, StepAside, SteppedAside
+from lucos.resources.messages import HOST, KEEPER, StepAside
 from lucos.sites.admission import introduce
 from lucos.sites.split.fates import name_of
 from lucos.sites.split.participant import POLL_S, Participant
@@ -122,8 +122,7 @@ class Splitter(Controller):
     async def _step_aside(self, split: Split) -> None:
         """Only a restart ends the long lease, so the agent also stops if the split aborts here."""
         agent = self._agent
-        aside = await agent.runtime.ask(HOST, StepAside, ANSWER_S)
-        assert isinstance(aside, SteppedAside)
+        aside = await call(agent, HOST, StepAside, ANSWER_S)
         if aside.error:
             after = split.aborted(f"{agent.node} got no long lease: {aside.error}")
             await SPLIT.update(agent, "", lambda now: after if now == split else now)
@@ -159,8 +158,8 @@ class Splitter(Controller):
             await introduce(sites, split.entry)
         await asyncio.to_thread(self.participant.drop_moved_records, split)
         for host in split.moving:
-            with suppress(Unreachable):  # gossip forgets the host within an hour
-                await agent.runtime.ask(MEMBERSHIP, partial(Remove, node=host), ANSWER_S)
+            # If this fails, gossip forgets the host within an hour.
+            await try_call(agent, MEMBERSHIP, partial(Remove, node=host), ANSWER_S)
             await asyncio.to_thread(agent.services[DiskService].forget_host, host)
             await agent.roster.remove(
                 host, agent.node, at_s := unix_s(), agent.services[Renewer].notice(host, at_s)

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from lucos.common.errors import LucError
 from lucos.hosts.devices import DEVICES, DeviceMonitor
 from lucos.hypervisors.devices.assignment import HostDevices
 from lucos.resources.schedulers.strategies import SchedulerSettings
@@ -24,7 +25,10 @@ def hosts(tmp_path, monkeypatch):
     async def ask(to, question, timeout_s):
         host, _, port = to.partition("/")
         if port == DEVICES:
-            return await DeviceMonitor(agent, drivers[host])._ask(question(1))
+            try:
+                return await DeviceMonitor(agent, drivers[host])._answer(question(1), "")
+            except LucError as error:
+                return question(1).error_reply(error)
         return await others(to, question, timeout_s)
 
     monkeypatch.setattr(agent.runtime, "ask", ask)

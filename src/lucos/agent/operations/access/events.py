@@ -19,8 +19,9 @@ from lucos.api import requests
 from lucos.api.web import EventPage
 from lucos.common.errors import InputError, Unreachable
 from lucos.control.agent import AgentContext
+from lucos.control.calls import as_answered
 from lucos.control.context import Context, Permission
-from lucos.control.event_log import EVENTS, Events, QueryEvents
+from lucos.control.event_log import EVENTS, QueryEvents
 from lucos.control.power_states import PowerState, power_records
 from lucos.control.queries.event_history import EVENTS_S, MANY_EVENTS_S
 from lucos.control.queries.trackers import all_hosts
@@ -70,26 +71,17 @@ async def _page(agent: AgentContext, hosts: list[str], cursor: Cursor) -> EventP
     def place(host: str) -> float:
         return cursor.places.get(host, cursor.floor_s)
 
-    async def ask(host: str) -> tuple[str, tuple[Event, ...] | None]:
-        question = partial(QueryEvents, since_s=place(host), limit=BACKLOG_MAX)
-        try:
-            reply = await agent.runtime.ask(
-                address(host, EVENTS), question, EVENTS_S if agent.whole else MANY_EVENTS_S
-            )
-        except Unreachable:
-            return host, None
-        assert isinstance(reply, Events)
-        return host, reply.events
-
+    query = partial(QueryEvents, limit=BACKLOG_MAX)
+    questions = {host: (address(host, EVENTS), partial(query, since_s=place(host))) for host in hosts}
     known = {member.node for member in agent.members()}
     with suppress(Unreachable):
         known = {*await agent.roster.addresses()} or known
     silent, missed, events = known - {*hosts}, set(), list[Event]()
-    for answered in asyncio.as_completed([ask(host) for host in hosts]):
-        host, found = await answered
-        if found is None:
+    async for host, reply in as_answered(agent, questions, EVENTS_S if agent.whole else MANY_EVENTS_S):
+        if reply is None:
             silent.add(host)
             continue
+        found = reply.events
         if len(found) >= BACKLOG_MAX and found[0].time_s > place(host):
             missed.add(host)
         # A host also has copies of some events of others.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,13 +15,14 @@ from cryptography import x509
 from lucos.access import urls
 from lucos.access.messages import WEB, AskAudit, AskWeb, WebTold
 from lucos.access.records import read_records
-from lucos.actors import Message, address
+from lucos.actors import address
 from lucos.api import requests
 from lucos.api.tls import server_context
 from lucos.api.web import DOMAIN_PATTERN, AuditRow, WebHost, WebSettings, WebState
 from lucos.cluster.renewal.exchange import request_web_ca
-from lucos.common.errors import InputError, Refused, Unreachable
+from lucos.common.errors import InputError, Refused
 from lucos.common.plain import listed
+from lucos.control.calls import Question, as_answered
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import sleeping_hosts
 from lucos.control.queries.trackers import all_hosts, warn_of_silent
@@ -31,7 +32,6 @@ from lucos.hostnet.firewall.host_rules import HOST_PORTS
 
 ANSWER_S = 100.0
 """A host answers when its server has started, or has failed to."""
-AT_ONCE = 256
 
 
 @operation(requests.EnableWeb, needs=Permission.GOVERN, always_audited=True)
@@ -135,27 +135,13 @@ async def _state(context: Context, settings: WebSettings | None) -> WebState:
 
 
 async def _ask_all(
-    context: Context, question: Callable[[int], Message], but: list[str]
+    context: Context, question: Question[WebTold], but: list[str]
 ) -> AsyncIterator[tuple[str, WebTold]]:
-    agent, turns, silent = context.agent, asyncio.Semaphore(AT_ONCE), WebTold(0, b"", "does not answer")
-
-    async def ask(host: str) -> tuple[str, WebTold]:
-        try:
-            async with turns:
-                reply = await agent.runtime.ask(address(host, WEB), question, ANSWER_S)
-        except Unreachable:
-            return host, silent
-        assert isinstance(reply, WebTold)
-        return host, reply
-
+    agent, silent = context.agent, WebTold(0, error="does not answer")
     hosts, unlisted = await all_hosts(agent)
     await warn_of_silent(agent, unlisted, context.emit)
     for host in sorted((await agent.roster.addresses()).keys() - {*hosts, *but}):
         yield host, silent
-    asking = [asyncio.create_task(ask(host)) for host in {*hosts} - {*but}]
-    try:
-        for answered in asyncio.as_completed(asking):
-            yield await answered
-    finally:
-        for task in asking:
-            task.cancel()
+    questions = {host: (address(host, WEB), question) for host in hosts if host not in but}
+    async for host, reply in as_answered(agent, questions, ANSWER_S):
+        yield host, reply or silent

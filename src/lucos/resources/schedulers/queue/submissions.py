@@ -66,7 +66,7 @@ class Desk:
             if not isinstance(request, ListVjobs):
                 self._wake(queue.leader)
         except LucError as error:
-            answer = Queued(request.call_id, (), error.message, error.kind, error.hint)
+            answer = Queued.of_error(request.call_id, error)
         self._world.send(sender, answer)
 
     async def _rows(self, request: Request, queue: QueueRecords) -> list[VjobRow]:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from lucos.actors import Message
+from lucos.actors import Answer, Ask, Fallible, Message
 from lucos.actors.attribution import By
-from lucos.common.errors import ErrorKind
 from lucos.model import VeState, Vjob, VjobRow
 from lucos.model.ve.vjob import Exit
 
@@ -144,47 +143,42 @@ class Head(msgspec.Struct, frozen=True):
     strays: dict[str, tuple[str, ...]] = {}
 
 
-class SubmitVjob(Message, frozen=True):
-    """Put a vjob and `more` at the end of the queue, all or none; answered by `Queued`.
+class SubmitVjob(Ask["Queued"], frozen=True):
+    """Put a vjob and `more` at the end of the queue, all or none.
 
     `limited`: their devices count against the quota of their user.
     """
 
-    call_id: int
     vjob: Vjob
     more: tuple[Vjob, ...] = ()
     by: By = msgspec.UNSET
     limited: bool = False
 
 
-class CancelVjob(Message, frozen=True):
-    """Take a vjob or an array out of the queue, and kill its VMs; answered by `Queued`."""
+class CancelVjob(Ask["Queued"], frozen=True):
+    """Take a vjob or an array out of the queue, and kill its VMs."""
 
-    call_id: int
     name: str
     by: By = msgspec.UNSET
 
 
-class PrioritizeVjob(Message, frozen=True):
-    """Give a vjob or an array another priority; answered by `Queued`."""
+class PrioritizeVjob(Ask["Queued"], frozen=True):
+    """Give a vjob or an array another priority."""
 
-    call_id: int
     name: str
     priority: int
     by: By = msgspec.UNSET
 
 
-class ForgetVjob(Message, frozen=True):
-    """Delete a vjob or an array from the history; answered by `Queued`."""
+class ForgetVjob(Ask["Queued"], frozen=True):
+    """Delete a vjob or an array from the history."""
 
-    call_id: int
     name: str
 
 
-class ListVjobs(Message, frozen=True):
-    """Ask for the queue in order, and for the vjobs that have `ended`; answered by `Queued`."""
+class ListVjobs(Ask["Queued"], frozen=True):
+    """Ask for the queue in order, and for the vjobs that have `ended`."""
 
-    call_id: int
     ended: bool = False
 
 
@@ -192,22 +186,15 @@ class QueueChanged(Message, frozen=True):
     """To the leader: do not wait for the next period."""
 
 
-class AskQueueClock(Message, frozen=True):
-    """To the leader; answered by `QueueClock`."""
-
-    call_id: int
+class AskQueueClock(Ask["QueueClock"], frozen=True):
+    """To the leader."""
 
 
-class QueueClock(Message, frozen=True):
-    call_id: int
+class QueueClock(Answer, frozen=True):
     now_s: float
 
 
-class Queued(Message, frozen=True):
+class Queued(Fallible, frozen=True):
     """The vjobs concerned, or `error` (with `kind` and `hint`) when nothing was done."""
 
-    call_id: int
     vjobs: tuple[VjobRow, ...] = ()
-    error: str = ""
-    kind: ErrorKind = ErrorKind.NONE
-    hint: str = ""
