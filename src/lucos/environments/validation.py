@@ -18,24 +18,18 @@ from lucos.model.tags import checked_tags
 from lucos.model.ve.network import TCP, UDP, of_protocol
 from lucos.model.vm.data_disk import DISKS_MAX, DiskGib
 from lucos.model.vm.durability import Durability
-from lucos.model.vm.fields import Cpu, MemoryMib, Notes, ShutdownTimeoutS
+from lucos.model.vm.fields import FILE_KEYS
 from lucos.model.vm.hardware import CD_DRIVES
 from lucos.model.vm.near import USERS, checked_near
 from lucos.model.vm.tuning import tuning_fault
 from lucos.model.vm.workload import check_workload
 from lucos.placement.constraints import KINDS
 
-# The types of these fields in a VE file. The optional fields may be empty.
-_NEEDED = {"cpu": Cpu, "memory_mib": MemoryMib, "durability": Durability}
-_OPTIONAL = {
-    "image": Image,
-    "cpu_model": CpuModel,
-    "disk_gib": DiskGib,
-    "cpu_max": Cpu,
-    "notes": Notes,
-    "memory_max_mib": MemoryMib,
-    "shutdown_timeout_s": ShutdownTimeoutS,
-}
+# The types of these fields in a VE file. A record has its devices in another form.
+_KINDS = {name: row.kind for name, row in FILE_KEYS.items() if name != "devices"}
+_KINDS |= {"durability": Durability, "image": Image, "cpu_model": CpuModel}
+_NEEDED = ("cpu", "memory_mib", "durability")
+"""The other fields may be empty."""
 
 
 def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
@@ -106,7 +100,7 @@ def _checked_vms(ve: str, vms: Sequence[VmSpec]) -> tuple[VmSpec, ...]:
 def _check_fields(vm: VmSpec) -> None:
     if vm.devices and [*vm.devices] != sorted(dict(vm.devices).items()):
         raise InputError(f"{vm.id}: devices must name each class once, in alphabetical order")
-    for field, kind in (_NEEDED | _OPTIONAL).items():
+    for field, kind in _KINDS.items():
         if (value := getattr(vm, field)) or field in _NEEDED:
             _check(vm.id, field, value, kind)
     for field, maximum in (("cpu", "cpu_max"), ("memory_mib", "memory_max_mib")):

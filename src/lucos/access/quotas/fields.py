@@ -20,6 +20,7 @@ from lucos.model.entities import CloudInit, Reliability
 from lucos.model.ve.network import GRANTS, LanLink, Network, Publish
 from lucos.model.ve.span import SpanRef
 from lucos.model.ve.vjob import KEEP_S, Command
+from lucos.model.vm.fields import SETTINGS, Owners
 from lucos.model.vm.limits import USUAL_SHARES, Limits
 from lucos.model.vm.near import USERS, site_in
 from lucos.model.vm.pools import DEFAULT_POOL
@@ -50,6 +51,13 @@ def _closed(names: str) -> dict[str, Rule]:
     return dict.fromkeys(names.split(), lambda *_: _ADMIN_HINT)
 
 
+def _of_settings(record: type) -> dict[str, Rule]:
+    def names(owners: Owners) -> str:
+        return " ".join(row.name for row in SETTINGS if row.record is record and row.owners is owners)
+
+    return _free(names(Owners.ANY)) | _closed(names(Owners.NONE))
+
+
 def _only(allows: Callable[[Reach, Any], object], hint: str = _ADMIN_HINT) -> Rule:
     return lambda reach, value: "" if allows(reach, value) else hint
 
@@ -75,10 +83,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         **_closed("renaming"),
     },
     VmSpec: {
-        **_free("id ve cpu memory_mib workload constraints leased heartbeat_s cloud_init cpu_model fresh"),
-        **_free("disk_gib lan disks durability hardware cards cpu_max memory_max_mib limits lan_allow"),
-        **_free("unset shutdown_timeout_s waits_for_host other_site notes protected devices"),
-        **_closed("interface machine adopted leases uuid vendor image_hardware"),
+        **_of_settings(VmSpec),
         "image": _image,
         "cdroms": _image,
         "pool": _pool,
@@ -114,12 +119,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         **dict.fromkeys(("cpu_shares", "disk_shares", "network_shares"), _shares),
     },
     SpanRef: _closed("id revision"),
-    Hardware: {
-        **_free("firmware tpm machine disk_bus card_model clock os sockets threads network_boot"),
-        **_free("huge_pages numa_nodes"),
-        # Quotas of vCPUs assume that idle guests leave their cores to others.
-        **_closed("dedicated_cores"),
-    },
+    Hardware: _of_settings(Hardware),
     CloudInit: {
         **_free("user_data ssh_keys user"),
         **_closed("host_seed identity copied clone_of nic_numbers"),

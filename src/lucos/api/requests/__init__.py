@@ -26,4 +26,7 @@ from lucos.api.requests.vms import *
 from lucos.api.requests.volumes import *
 from lucos.api.requests.web import *
 
-REQUESTS: dict[str, type[Request[Any]]] = {kind.__name__.lower(): kind for kind in Request.__subclasses__()}
+# By name, as a decorator may have extended the class.
+REQUESTS: dict[str, type[Request[Any]]] = {
+    kind.__name__.lower(): globals()[kind.__name__] for kind in Request.__subclasses__()
+}

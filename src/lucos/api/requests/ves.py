@@ -22,7 +22,7 @@ from lucos.model.ve.rename import Renamed
 from lucos.model.ve.span import PartState, SpanChange
 from lucos.model.vefile import VeFile as VeFile
 from lucos.model.vm.counted import DeviceTable
-from lucos.model.vm.hardware import NumaNodes, PageSize
+from lucos.model.vm.fields import WITH_OPTION, with_settings
 
 
 class Ves(Request[list[VeRow]], frozen=True):
@@ -42,6 +42,7 @@ class Run(Request[VeRow], frozen=True):
     file: VeFile | None = None
 
 
+@with_settings(WITH_OPTION, lambda row: (bool, False) if row.kind is bool else (row.kind | None, None))
 class Launch(Request[VeRow], frozen=True):
     """Start a VE with one VM. `publish`: each is `PORT` or `PORT:PORT`, and for UDP ends in `/udp`.
 
@@ -62,9 +63,6 @@ class Launch(Request[VeRow], frozen=True):
     ipv6: bool = False
     pool: str = ""
     devices: DeviceTable | None = None
-    dedicated_cores: bool = False
-    huge_pages: PageSize | None = None
-    numa_nodes: NumaNodes | None = None
 
 
 class Deploy(Request[list[Outcome]], frozen=True):

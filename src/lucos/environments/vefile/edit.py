@@ -20,7 +20,7 @@ from lucos.environments.vefile.text import VeText, names_in, put, short
 from lucos.model import VirtualEnvironment, VmSpec
 from lucos.model.ve.edits import DiskEdit, Edits, NicEdit, PortEdit, VeSettings, VmSettings
 from lucos.model.ve.network import port_name
-from lucos.model.vm.hardware import TUNING
+from lucos.model.vm.fields import WITH_OPTION
 
 S = TypeVar("S", bound=msgspec.Struct)
 _STATE = ("state", "settled", "leaving", "life", "restored", "sleep", "off", "stopping", "deleting", "span")
@@ -45,7 +45,7 @@ def settings_of(ve: VirtualEnvironment, vms: Sequence[VmSpec], revision: str) ->
             protected=bool(vm.protected),
             pool=vm.pool_of(),
             devices=dict(vm.devices or ()) or UNSET,
-            **{key: getattr(vm.hardware, key) for key in vm.hardware.tuning},
+            **{key: row.value_in(vm) or UNSET for key, row in WITH_OPTION.items()},
         )
         for vm in vms
     )
@@ -106,14 +106,14 @@ def _edit_vms(text: VeText, ve: VirtualEnvironment, vms: Sequence[VmSpec], edits
     if replace(edits, disks=(), ports=(), restart=UNSET, backup=UNSET) == Edits():
         return
     specs, given = {short(vm.id): vm for vm in vms}, plain(edits)
-    tuning = {key: given[key] or None for key in TUNING if key in given}
-    for key, value in tuning.items():
+    options = {key: given[key] or None for key in WITH_OPTION if key in given}
+    for key, value in options.items():
         if value is None and key in text.data["ve"]:  # a [[vm]] cannot turn off what [ve] sets
             shared = text.data["ve"].pop(key)
             for table in text.data["vm"]:
                 table.setdefault(key, shared)
     for table in text.tables_of(specs):
-        put(table, tuning)
+        put(table, options)
         vm = specs[names_in(table)[0]]
         if edits.cpu and isinstance(table.get("cpu"), str):
             table["cpu_model"] = table["cpu"]

@@ -16,8 +16,7 @@ from lucos.model.ve.network import TCP, LanLink, Protocol, Publish, TcpPort
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.counted import DeviceTable
 from lucos.model.vm.data_disk import DataDisk, DiskGib, DiskName
-from lucos.model.vm.fields import Cpu, MemoryMib, Notes
-from lucos.model.vm.hardware import NumaNodes, PageSize
+from lucos.model.vm.fields import WITH_OPTION, Cpu, MemoryMib, Notes, with_settings
 from lucos.model.vm.pools import DEFAULT_POOL, PoolName
 
 
@@ -65,6 +64,9 @@ class PortEdit(_Edit, frozen=True):
     remove: bool = False
 
 
+@with_settings(
+    WITH_OPTION, lambda row: (bool | UnsetType if row.kind is bool else row.kind | UnsetType | None, UNSET)
+)
 class Edits(_Edit, frozen=True):
     """Omitted settings stay as they are. `restart` and `backup` apply to the whole VE.
 
@@ -90,11 +92,9 @@ class Edits(_Edit, frozen=True):
     protected: bool | UnsetType = UNSET
     pool: PoolName | UnsetType = UNSET
     devices: DeviceTable | UnsetType = UNSET
-    dedicated_cores: bool | UnsetType = UNSET
-    huge_pages: PageSize | UnsetType | None = UNSET
-    numa_nodes: NumaNodes | UnsetType | None = UNSET
 
 
+@with_settings(WITH_OPTION, lambda row: (row.bare_kind | UnsetType, UNSET))
 class VmSettings(msgspec.Struct, frozen=True):
     """`disk_gib`: 0 for the size of the image. `nics`: the NICs on LANs. `allow`: null without a firewall."""
 
@@ -110,9 +110,6 @@ class VmSettings(msgspec.Struct, frozen=True):
     protected: bool
     pool: str = DEFAULT_POOL
     devices: dict[str, int] | UnsetType = UNSET
-    dedicated_cores: bool | UnsetType = UNSET
-    huge_pages: PageSize | UnsetType = UNSET
-    numa_nodes: int | UnsetType = UNSET
 
 
 class VeSettings(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ import typer
 from lucos.api import requests
 from lucos.cli.commands.vms.device_options import device_counts, device_option
 from lucos.cli.commands.vms.lifecycle import begin
-from lucos.cli.commands.vms.tuning_options import DedicatedCores, HugePages, NumaNodes, tuning_keys
+from lucos.cli.commands.vms.setting_options import SettingOptions
 from lucos.cli.invocation import Cli
 from lucos.cli.options import NewTags, WaitS, Watch, mib_of, tags_of
 from lucos.cli.output.render import say
@@ -48,9 +48,8 @@ def launch(
     lan: Annotated[str, "Put it on this LAN of the hosts."] = "",
     pool: Annotated[str, "The storage pool for its disk."] = "",
     device: Annotated[list[str] | None, device_option("Give it host devices, such as a100=2.")] = None,
-    dedicated_cores: DedicatedCores = None,
-    huge_pages: HugePages = None,
-    numa_nodes: NumaNodes = None,
+    *,
+    options: SettingOptions,
     restart: Restarts = None,
     tag: NewTags = None,
     watch: Watch = False,
@@ -76,7 +75,7 @@ def launch(
         ssh_keys=tuple(keys),
         tags=tags_of(tag),
         timeout_s=timeout_s,
-        **tuning_keys(dedicated_cores, huge_pages, numa_nodes),
+        **options.fields,
     )
     try:
         begin(cli, request, name, watch)

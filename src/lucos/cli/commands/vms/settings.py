@@ -14,8 +14,8 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.commands.vms.device_options import device_counts, device_option
 from lucos.cli.commands.vms.plan_apply import proposal_lines
+from lucos.cli.commands.vms.setting_options import SettingOptions, shown_settings
 from lucos.cli.commands.vms.status import pending_text
-from lucos.cli.commands.vms.tuning_options import DedicatedCores, HugePages, NumaNodes, tuning_keys
 from lucos.cli.invocation import Cli
 from lucos.cli.options import WaitS, Yes, confirm, gib_of, mib_of
 from lucos.cli.output.render import say, working
@@ -61,9 +61,8 @@ def set_(
     disk: Annotated[Many, _option("[NAME=]SIZE", "Grow the boot disk, or add or grow a data disk.")] = None,
     pool: Annotated[Many, _option("[NAME=]POOL", "Move the VM's disks, or a data disk, to a pool.")] = None,
     device: Annotated[Many, device_option("Set the number of host devices of a class; 0 for none.")] = None,
-    dedicated_cores: DedicatedCores = None,
-    huge_pages: HugePages = None,
-    numa_nodes: NumaNodes = None,
+    *,
+    options: SettingOptions,
     attach_disk: Annotated[Many, _option("NAME", "Attach an existing data disk.")] = None,
     detach_disk: Annotated[Many, _option("NAME", "Detach a data disk, and keep its data.")] = None,
     add_nic: Annotated[Many, _option("LAN[,KEY=VALUE]", "Add a NIC, with the keys of --nic.")] = None,
@@ -122,7 +121,7 @@ def set_(
     }
     given = {key: value for key, value in given.items() if value not in (None, [])}
     given |= {"allow": None} if no_firewall else {}
-    given |= tuning_keys(dedicated_cores, huge_pages, numa_nodes)
+    given |= options.fields
     for attempt in range(1, ATTEMPTS_MAX + 1):
         settings = cli.call(requests.GetSettings(target))
         if backup is not None:
@@ -248,9 +247,7 @@ def _lines(client: Client, settings: VeSettings) -> list[str]:
             ("memory", f"{vm.memory_mib} MiB"),
             *((name, f"{gib} GiB" if gib else "its original size") for name, gib in sizes.items()),
             *([("devices", devices_text(vm.devices.items()))] if vm.devices else []),
-            *([("cores", "dedicated")] if vm.dedicated_cores else []),
-            *([("huge pages", vm.huge_pages)] if vm.huge_pages else []),
-            *([("numa nodes", str(vm.numa_nodes))] if vm.numa_nodes else []),
+            *shown_settings(vm),
             *([("pool", vm.pool)] if vm.pool != DEFAULT_POOL else []),
             *((f"pool of {disk.name}", disk.pool) for disk in vm.disks if disk.pool),
             *((f"nic {number}", f"{link} {link.mac}") for number, link in enumerate(vm.nics, 1)),
