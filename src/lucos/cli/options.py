@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
+from collections.abc import Iterable
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
@@ -53,6 +55,10 @@ WaitS = Annotated[
     typer.Option("--timeout", min=1, help="Stop waiting after this many seconds; the operation continues."),
 ]
 TimeoutS = Annotated[float, typer.Option("--timeout", min=1, help="Give up after this many seconds.")]
+RestartVms = Annotated[
+    bool,
+    typer.Option("--restart-vms", help="Restart VMs with host devices on other hosts. They cannot migrate."),
+]
 
 
 class HelpfulGroup(TyperGroup):
@@ -124,6 +130,20 @@ def memory_option(
         return mib
 
     return typer.Option(name, parser=size, metavar="SIZE", help=f"{meaning} In MiB, or such as 2g.")
+
+
+def device_option(text: str) -> Any:
+    return typer.Option("--device", metavar="CLASS[=N]", help=f"{text} May be repeated.", show_default=False)
+
+
+def device_counts(texts: Iterable[str] | None) -> dict[str, int] | None:
+    counts: dict[str, int] = {}
+    for text in texts or ():
+        if not (found := re.fullmatch(r"([a-z][a-z0-9-]{0,31})(?:=([0-9]{1,6}))?", text)):
+            hint = "write it as --device a100=2; luc device ls lists the classes"
+            raise InputError(f"--device {text!r} is not CLASS or CLASS=N", hint=hint)
+        counts[found[1]] = counts.get(found[1], 0) + int(found[2] or 1)
+    return counts or None
 
 
 def role_of(text: str) -> str:

@@ -116,6 +116,15 @@ def fact_lines(title: str, facts: Mapping[str, str]) -> list[str]:
     return [title, *(f"  {key:<{width}}  {one_line(value)}" for key, value in facts.items() if value)]
 
 
+def section_lines(title: str, sections: Mapping[str, Sequence[str]]) -> list[str]:
+    """A title, and below it each section that has lines."""
+    lines = [one_line(title)]
+    for heading, texts in sections.items():
+        if texts:
+            lines += ["", heading, *(f"  {one_line(text)}" for text in texts)]
+    return lines
+
+
 def say(line: str) -> None:
     """Print a progress message on standard error, so that standard output stays clean."""
     print(with_site(line), file=sys.stderr, flush=True)

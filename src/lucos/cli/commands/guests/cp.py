@@ -8,14 +8,13 @@ from typing import Annotated
 
 import typer
 
-from lucos.cli.commands.guests.exec import named
 from lucos.cli.guest_files import copy_from, copy_to, is_windows
 from lucos.cli.invocation import PlainCli
 from lucos.cli.options import TimeoutS
 from lucos.cli.output.render import byte_bar, say
 from lucos.cli.signatures import command
 from lucos.common.errors import InputError, OperationFailed
-from lucos.common.plain import one_line
+from lucos.common.plain import listed, one_line
 
 app = typer.Typer()
 
@@ -56,9 +55,9 @@ def cp(
     for special in copied.left_out:
         say(one_line(f"left out {special}: it is a link or a special file"))
     if copied.done:
-        print(f"copied {'to' if sent else 'from'} {named(copied.done)}")
+        print(f"copied {'to' if sent else 'from'} {listed(copied.done)}")
     alike: dict[str, list[str]] = {}
     for vm, why in copied.failed.items():
         alike.setdefault(why.removeprefix(f"{vm}: "), []).append(vm)
     if alike:
-        raise OperationFailed("\n".join(f"failed for {named(vms)}: {why}" for why, vms in alike.items()))
+        raise OperationFailed("\n".join(f"failed for {listed(vms)}: {why}" for why, vms in alike.items()))

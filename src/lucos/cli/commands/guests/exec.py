@@ -24,12 +24,11 @@ from lucos.cli.output.render import say
 from lucos.cli.signatures import command
 from lucos.common.child_processes import ProgramTimedOut, run_program
 from lucos.common.errors import InputError, OperationFailed, UnknownObject
-from lucos.common.plain import one_line, plain
+from lucos.common.plain import listed, one_line, plain
 from lucos.model.names import matches
 
 app = typer.Typer()
 
-NAMED_MAX = 8
 NOT_FOUND = 127
 # Each ssh session takes two local processes and a connection to the agent.
 SSH_AT_ONCE = 32
@@ -83,7 +82,7 @@ def execute(
     Needs qemu-guest-agent in the guest, but no network. With one VM, luc returns the command's exit code.
     The command gets no standard input. The shell is sh, and PowerShell on Windows.
     """
-    words = command[command[0] == "--" :]
+    words = command[1:] if command[0] == "--" else command
     if not words or (command[0] != "--" and words[0].startswith("-")):
         hint = f"write luc exec {shlex.quote(target)} --timeout 60 -- COMMAND"
         raise InputError("a command must follow the VMs", hint=hint)
@@ -146,11 +145,6 @@ def _by_ssh(
         return list(pool.map(one, vms or [client.call(requests.Login(name)).vm]))
 
 
-def named(vms: list[str]) -> str:
-    more = f" and {len(vms) - NAMED_MAX} more" if len(vms) > NAMED_MAX else ""
-    return ", ".join(vms[:NAMED_MAX]) + more
-
-
 def _print(ran: GuestRan) -> None:
     for text, stream in ((ran.out, sys.stdout), (ran.err, sys.stderr)):
         stream.write(plain(text) if stream.isatty() else text)
@@ -162,7 +156,10 @@ def _print(ran: GuestRan) -> None:
 
 
 def _error(ran: GuestRan) -> str:
-    return ran.error.removeprefix(f"{ran.vm}: ").replace(f"{ran.vm} ", "it ", ran.error.startswith(ran.vm))
+    """The error without the VM's name, so that those of several VMs compare equal."""
+    if not ran.error.startswith(ran.vm):
+        return ran.error
+    return ran.error.removeprefix(f"{ran.vm}: ").replace(f"{ran.vm} ", "it ", 1)
 
 
 def _ending(code: int | None) -> str:
@@ -189,5 +186,5 @@ def _folded(results: Iterable[GuestRan]) -> list[str]:
     lines = []
     for (code, output), vms in alike.items():
         ended = "" if code == 0 else f" (exit code {code})" if code is not None else " (failed)"
-        lines += [f"{named(vms)}{ended}:", *(f"  {line}" for line in output)]
+        lines += [f"{listed(vms)}{ended}:", *(f"  {line}" for line in output)]
     return lines

@@ -17,7 +17,6 @@ from lucos.cli.commands.hosts.keys import announce_ca_rotation, follow_change, p
 from lucos.cli.commands.hosts.rules import DryRun, change_rules
 from lucos.cli.commands.power.bmc import bmc
 from lucos.cli.commands.power.host_power import power
-from lucos.cli.commands.vms.device_options import RestartVms
 from lucos.cli.commands.vms.lifecycle import Selection, rm, run
 from lucos.cli.commands.vms.status import find_info, show_info
 from lucos.cli.invocation import Cli, PlainCli
@@ -26,6 +25,7 @@ from lucos.cli.options import (
     AddedTags,
     Local,
     RemovedTags,
+    RestartVms,
     Tagged,
     WaitS,
     Watch,
@@ -207,9 +207,8 @@ def readdress(
 @command(node, "luc host stop-agent --yes --socket /run/luc/agent.sock", name="stop-agent")
 def leave(cli: PlainCli, yes: Yes = False) -> None:
     """Stop the agent. To remove its host from the cluster, use luc cluster leave."""
-    client = cli.client
-    confirm(f"take the host of {client.path} out of the cluster?", yes)
-    client.call(requests.Leave())
+    confirm(f"take the host of {cli.client.path} out of the cluster?", yes)
+    cli.call(requests.Leave())
     print("the host left")
 
 

@@ -10,9 +10,8 @@ import typer
 
 from lucos.api import requests
 from lucos.api.web import NAME_PATTERN
-from lucos.cli.commands.vms.device_options import device_counts, device_option
 from lucos.cli.invocation import Cli, PlainCli
-from lucos.cli.options import Local, group, memory_option
+from lucos.cli.options import Local, device_counts, device_option, group, memory_option
 from lucos.cli.output.columns import GROUP_COLUMNS
 from lucos.cli.output.render import Column, rows_for_people, say, warn
 from lucos.cli.signatures import command

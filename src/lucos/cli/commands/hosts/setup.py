@@ -14,10 +14,9 @@ from lucos.api import requests
 from lucos.api.answers import Invitation
 from lucos.api.client import Client, find_login
 from lucos.cli.backup_access import KeyFile, access_to
-from lucos.cli.commands.hosts import recover, upgrade
 from lucos.cli.commands.hosts.driver import Driver, Program
 from lucos.cli.invocation import Cli
-from lucos.cli.options import CONFIG, DIRECTORY, Yes, confirm, group
+from lucos.cli.options import CONFIG, DIRECTORY, RestartVms, Socket, Yes, confirm, group
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import say
 from lucos.cli.signatures import OptionGroup, command
@@ -214,6 +213,70 @@ def leave(
     admin.leave(DIRECTORY, print, force=force, images=images)
 
 
+@command(
+    cluster,
+    "luc cluster upgrade ./luc_*.deb",
+    "luc cluster upgrade luc.deb --reboot",
+    "luc cluster upgrade luc.deb --ignore clock",
+)
+def upgrade(
+    file: Annotated[list[Path], "The .deb package of LUC OS. Of several, the newest is used."],
+    reboot: Annotated[bool, "Afterwards drain and reboot each host."] = False,
+    restart_vms: RestartVms = False,
+    ignore: Annotated[
+        list[str] | None,
+        typer.Option(metavar="CHECK", help="Continue even if this check of luc doctor fails."),
+    ] = None,
+    timeout_s: Annotated[
+        float | None,
+        typer.Option(
+            "--health-timeout",
+            min=1,
+            help="Seconds in which a host must be healthy; 300, and 1800 after a reboot.",
+        ),
+    ] = None,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SITE", help="Upgrade only this autonomous site. May be repeated."),
+    ] = None,
+    socket: Socket = "",
+) -> None:
+    """Upgrade one host at a time, this one last, while the VMs run (rolling upgrade).
+
+    The upgrade stops at the first host that does not come back healthy. Repeat the command to continue.
+    Autonomous sites take turns, this one last. Other sites need luc site login.
+    """
+
+    def tell(line: str) -> None:
+        say(one_line(line))
+
+    checks = tuple(check.strip().lower() for each in ignore or () for check in each.split(","))
+    try:
+        print(admin.upgrade(file, socket, tell, reboot, checks, timeout_s, only or (), restart_vms))
+    except KeyboardInterrupt:
+        say(
+            "interrupted; a host that has started its upgrade continues, or stays drained. The same "
+            "command does the rest"
+        )
+        raise
+
+
+@command(cluster, "luc cluster recover", "luc cluster recover --yes")
+def recover(
+    yes: Yes = False,
+    config: Annotated[Path, "The configuration of this host."] = CONFIG,
+    witness_retired: Annotated[bool, "The witness has left the cluster, or was erased."] = False,
+) -> None:
+    """Make this host the registry's only voter, after a permanent loss of quorum.
+
+    VEs and VMs stay as this host has recorded them. Other hosts become voters automatically.
+    The lost hosts must be off: VMs that still run there would run twice (split brain).
+    """
+    question = "are the other voters permanently off?"
+    admin.recover_registry(config, lambda: confirm(question, yes), witness_retired=witness_retired)
+    print("the registry works again; luc host rm HOST takes each lost host out")
+
+
 def _init_from_backup(address: str, backup: str, key_file: Path | None, options: admin.HostOptions) -> str:
     """Create the cluster from a backup. Returns the socket of the new agent."""
     from lucos.environments.backups.retention import describe
@@ -247,6 +310,3 @@ def _check() -> None:
     from lucos.cli.commands.hosts.doctor import check_after_setup
 
     check_after_setup(CONFIG)
-
-
-cluster.registered_commands += upgrade.app.registered_commands + recover.app.registered_commands

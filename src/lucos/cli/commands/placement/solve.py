@@ -229,8 +229,7 @@ def check(
         lines = [one_line(str(fault)) for fault in faults[:ROWS_MAX]]
         lines += [f"... {len(faults) - ROWS_MAX} more"] if len(faults) > ROWS_MAX else []
         lines += [one_line(f"not known: {gap}") for gap in gaps]
-        count = len(judged.actions)
-        counts = f"{_size(problem)}, {count} action{'s'[: count != 1]} in {judged.makespan_s:.6g} s"
+        counts = f"{_size(problem)}, {counted(len(judged.actions), 'action')} in {judged.makespan_s:.6g} s"
         print("\n".join(lines or [f"everything holds: {counts}"]))
     if faults or gaps:
         raise typer.Exit(BROKEN if faults else UNKNOWN)

@@ -10,7 +10,7 @@ from lucos.api import requests
 from lucos.api.requests.rules import SettingsStatus
 from lucos.cli.invocation import Cli
 from lucos.cli.options import Yes, confirm
-from lucos.cli.output.render import say
+from lucos.cli.output.render import say, section_lines
 from lucos.cli.signatures import command
 from lucos.common.plain import one_line
 
@@ -35,10 +35,9 @@ def _status_lines(status: SettingsStatus) -> list[str]:
         "lost changes (repeat those that you need, then: luc site settings --dismiss)": status.lost,
         "warnings": status.troubles,
     }
-    lines = [one_line(f"{status.site} has change {status.number}; the primary site is {status.primary}")]
-    for title, texts in parts.items():
-        lines += ["", title, *(f"  {one_line(text)}" for text in texts)] if texts else []
-    return lines
+    return section_lines(
+        f"{status.site} has change {status.number}; the primary site is {status.primary}", parts
+    )
 
 
 @command(app, "luc site promote", "luc site promote --new-token")

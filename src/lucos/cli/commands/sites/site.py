@@ -27,6 +27,7 @@ site = group("Sites, and the faults that each survives.", "luc site ls")
 app.add_typer(site, name="site")
 
 
+@command(site, "luc site login < token.txt", "luc site login --user anna")
 def login(cli: PlainCli, user: Annotated[str, "Log in with this user's password."] = "") -> None:
     """Let root on this host control other sites and change shared settings, for 12 hours.
 
@@ -46,14 +47,13 @@ def login(cli: PlainCli, user: Annotated[str, "Log in with this user's password.
     print(one_line(f"logged in to all sites as {session.user}, with the role {role}, until {until}"))
 
 
+@command(site, "luc site logout")
 def logout(cli: PlainCli) -> None:
     """End the session of luc site login. Root keeps control of this site."""
     cli.call(requests.SiteLogout())
     print("logged out of other sites")
 
 
-command(site, "luc site login < token.txt", "luc site login --user anna")(login)
-command(site, "luc site logout")(logout)
 command(site, "luc site split nantes", "luc site split nantes --yes")(split)
 site.registered_commands += settings.app.registered_commands + standby.app.registered_commands
 

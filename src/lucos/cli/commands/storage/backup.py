@@ -42,28 +42,25 @@ Target = Annotated[
 Id = Annotated[str, typer.Option("--backup", metavar="ID", help="This backup, from luc backup ls.")]
 Disk = Annotated[str, typer.Argument(help="A VM, such as shop.db, or a data disk.")]
 
+
+def _note(row: BackupRow) -> str:
+    notes = (
+        "damaged" if row.damaged else "",
+        f"of the cluster {row.luc}" if row.foreign else "",
+        f"host {row.host}" if row.foreign and row.host else "",
+        f"of an earlier {row.name}" if row.earlier else "",
+        row.note,
+    )
+    return ", ".join(filter(None, notes))
+
+
 _COLUMNS = (
     Column("ID", lambda r: r.id, keep=True),
     Column("VE", lambda r: settings.name_of(r.name), keep=True),
     Column("TIME", lambda r: moment(r.time_s) if r.name else "unknown", keep=True),
     Column("DATA", lambda r: size(r.data_bytes), right=True),
     Column("SENT", lambda r: size(r.sent_bytes), right=True),
-    Column(
-        "NOTE",
-        lambda r: ", ".join(
-            filter(
-                None,
-                (
-                    "damaged" if r.damaged else "",
-                    f"of the cluster {r.luc}" if r.foreign else "",
-                    f"host {r.host}" if r.foreign and r.host else "",
-                    f"of an earlier {r.name}" if r.earlier else "",
-                    r.note,
-                ),
-            )
-        ),
-        lambda r: "red" if r.damaged else "",
-    ),
+    Column("NOTE", _note, lambda r: "red" if r.damaged else ""),
 )
 _RETAINED = Column("STAYS", lambda r: ", ".join(r.kept) or "no", lambda r: "" if r.kept else "red", keep=True)
 _FILES = (

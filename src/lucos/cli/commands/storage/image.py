@@ -12,19 +12,19 @@ import typer
 
 from lucos.api import requests
 from lucos.api.answers import ImageDetails, ImageRow, ImageVersion
+from lucos.api.client import Client
 from lucos.cli.commands.storage.image_disks import Reference, add_to
-from lucos.cli.commands.storage.image_pull import pull
 from lucos.cli.commands.storage.image_sites import remove_in_all_sites, warn_of_sites
 from lucos.cli.commands.storage.image_sources import fetch, source
 from lucos.cli.commands.storage.salvage import Salvage, fail_if_unreadable
 from lucos.cli.image_client import ImageClient
-from lucos.cli.options import Format, Local, Output, Yes, confirm, group
+from lucos.cli.invocation import PlainCli
+from lucos.cli.options import Format, Local, Output, Yes, confirm, group, tags_of
 from lucos.cli.output.columns import moment, size
-from lucos.cli.output.render import Column, byte_bar, fact_lines, say, show, show_rows
+from lucos.cli.output.render import Column, byte_bar, fact_lines, say, show, show_rows, working
 from lucos.cli.signatures import command
 from lucos.common.errors import InputError, OperationFailed, UnknownObject
 from lucos.common.plain import counted, one_line
-from lucos.model.tags import checked_tags
 
 app = typer.Typer()
 image = group("Versioned disk images, from which VMs boot.", "luc image ls")
@@ -149,7 +149,7 @@ def import_(
 
     title = name_in(file)
     name, note = name or _name_of(Path(title)), f"from {title}"
-    request = requests.ImportImage(name, (), as_version, codec, note, checked_tags(tags or ()))
+    request = requests.ImportImage(name, (), as_version, codec, note, tags_of(tags))
     with ImageClient() as images, ExitStack() as held:
         images.import_disks(request, [])  # before a long download
         progress = held.enter_context(byte_bar(title))
@@ -241,9 +241,9 @@ def image_ls(
 ) -> None:
     """List the images of this host's cluster. Outside a cluster, list the local images."""
     with ImageClient() as images:
-        found = images.call(requests.Images(everything, room, checked_tags(tags or ())))
+        found = images.call(requests.Images(everything, room, tags_of(tags)))
         if not local:
-            others = images.of_other_sites(requests.SiteImages(everything, checked_tags(tags or ())))
+            others = images.of_other_sites(requests.SiteImages(everything, tags_of(tags)))
             found.images.extend(others.images)
             warn_of_sites(others.errors)
     empty = "no image; luc image import FILE makes one of a disk file, luc image build mini a tiny Linux"
@@ -283,7 +283,7 @@ def _disk_lines(found: ImageDetails) -> list[str]:
 def clone(source: Reference, name: Annotated[str, "The new image's name."], tags: NewTags = None) -> None:
     """Copy an image instantly, without using more space."""
     with ImageClient() as images:
-        found = images.call(requests.CloneImage(source, name, checked_tags(tags or ())))
+        found = images.call(requests.CloneImage(source, name, tags_of(tags)))
     _report_omissions(found)
     print(f"cloned {found.name}@{found.version} as {name}")
 
@@ -353,7 +353,7 @@ def tag(
             found = images.call(requests.TagVersion(reference, tag))
             print(f"{found.name}@{tag} is version {found.version}")
         else:
-            tags = images.call(requests.TagImage(name, checked_tags(add or ()), checked_tags(remove or ())))
+            tags = images.call(requests.TagImage(name, tags_of(add), tags_of(remove)))
             print(f"{name} has the tags {', '.join(tags)}" if tags else f"{name} has no tags")
 
 
@@ -428,7 +428,28 @@ def verify(
         )
 
 
-command(image, "luc image pull debian --from paris")(pull)
+@command(image, "luc image pull debian --from paris")
+def pull(
+    cli: PlainCli,
+    reference: Reference,
+    site: Annotated[str, typer.Option("--from", help="The autonomous site that has the image.")],
+    name: Annotated[str, "The image's name in this site. Default: the same name."] = "",
+    as_version: Annotated[bool, "Make it the next version of the image of that name."] = False,
+) -> None:
+    """Copy an image from another autonomous site. Repeat the command to resume an interrupted copy."""
+    if not site:
+        raise InputError("--from needs the name of a site", hint="luc site ls lists the sites")
+    here, there, name = cli.client, Client(cli.socket, site=site), name or reference.partition("@")[0]
+    with working(f"pulling {name}") as tell:
+        offer = there.call(requests.OfferImage(reference, here.site), on_event=tell)
+        request = requests.PullImage(site, offer.ticket, name, offer.size_bytes, offer.note, as_version)
+        pulled = here.call(request, on_event=tell)
+    copied = (
+        f"copied {name}@{pulled.version}: {size(offer.size_bytes)}, {size(pulled.sent_bytes)} transferred"
+    )
+    print(copied if pulled.changed else f"{name} is up to date")
+
+
 command(image, "luc image fetch debian:13 --update")(fetch)
 image.add_typer(source, name="source")
 add_to(image)

@@ -8,14 +8,13 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
-from lucos.cli.commands.guests.exec import named
 from lucos.cli.invocation import Cli
 from lucos.cli.options import ForAll, Watch, memory_option
 from lucos.cli.output.render import say, working
 from lucos.cli.signatures import command
 from lucos.cli.ve_files import packed
 from lucos.common.errors import InputError, OperationFailed
-from lucos.common.plain import counted, one_line
+from lucos.common.plain import counted, listed, one_line
 from lucos.environments.vefile.options import reading_of
 from lucos.model import Outcome
 
@@ -82,6 +81,6 @@ def _summary(name: str, outcomes: list[Outcome], host: str) -> list[str]:
         alike.setdefault(outcome.error or outcome.note, []).append(outcome.vm)
     hosts, took_s = counted(len({each.node for each in up}), host), max(each.duration_s for each in up)
     return [
-        *(f"{named(vms)}: {one_line(why)}" for why, vms in alike.items() if why),
+        *(f"{listed(vms)}: {one_line(why)}" for why, vms in alike.items() if why),
         f"{name}: {counted(len(up), 'VM')} up on {hosts} after {took_s:.1f} s",
     ]

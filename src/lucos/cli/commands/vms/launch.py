@@ -8,11 +8,10 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
-from lucos.cli.commands.vms.device_options import device_counts, device_option
 from lucos.cli.commands.vms.lifecycle import begin
 from lucos.cli.commands.vms.setting_options import SettingOptions
 from lucos.cli.invocation import Cli
-from lucos.cli.options import NewTags, WaitS, Watch, mib_of, tags_of
+from lucos.cli.options import NewTags, WaitS, Watch, device_counts, device_option, mib_of, tags_of
 from lucos.cli.output.render import say
 from lucos.cli.restart_option import RestartCommand, Restarts
 from lucos.cli.signatures import command

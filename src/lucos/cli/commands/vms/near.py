@@ -45,10 +45,9 @@ def near(cli: Cli, ve: Annotated[str, "A VE whose VMs have the rule near."]) -> 
 
 
 def _lines(found: Nearness) -> list[str]:
-    moves = [one_line(f"{row.vm} moved {row.last_move}") for row in found.vms if row.last_move]
-    parts = (
-        rows_for_people(found.vms, _VMS),
-        found.sightings and rows_for_people(found.sightings, _SIGHTINGS),
-        moves,
-    )
-    return [line for part in parts if part for line in ("", *part)][1:]
+    lines = rows_for_people(found.vms, _VMS)
+    if found.sightings:
+        lines += ["", *rows_for_people(found.sightings, _SIGHTINGS)]
+    if moves := [one_line(f"{row.vm} moved {row.last_move}") for row in found.vms if row.last_move]:
+        lines += ["", *moves]
+    return lines

@@ -153,16 +153,14 @@ def _change_lines(changes: Iterable[Change], sign: str = "") -> list[str]:
     """One line for each change. VMs with the same change share a line."""
     alike: dict[tuple[Change, bool], list[Change]] = {}
     for change in changes:
-        alike.setdefault((msgspec.structs.replace(change, subject=""), "." in change.subject), []).append(
-            change
-        )
+        is_of_vm = "." in change.subject
+        alike.setdefault((msgspec.structs.replace(change, subject=""), is_of_vm), []).append(change)
     lines = []
     for first, *others in alike.values():
-        text = first.old or first.new if first.field == "rule" else str(first)
+        text = (first.old or first.new) if first.field == "rule" else str(first)
         also = f"; also {listed([each.subject for each in others], 8)}" if others else ""
-        lines.append(
-            f"  {sign or ('+' if not first.old else '~' if first.new else '-')} {one_line(text + also)}"
-        )
+        own_sign = "+" if not first.old else "~" if first.new else "-"
+        lines.append(f"  {sign or own_sign} {one_line(text + also)}")
     return lines
 
 

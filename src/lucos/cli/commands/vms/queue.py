@@ -139,17 +139,12 @@ def queue_ls(
     ] = False,
 ) -> None:
     """List jobs in order of submission, with their state, and why a job does not run."""
-    client = cli.client
-
-    def rows() -> list[VjobRow]:
-        return client.call(requests.Queue())
-
     if watch and cli.for_people and sys.stdout.isatty():
         from lucos.cli.output import live_view
 
-        live_view.watch(lambda: _table(rows()))
+        live_view.watch(lambda: _table(cli.call(requests.Queue())))
     else:
-        found = rows()
+        found = cli.call(requests.Queue())
         cli.show(found, lambda: _table(found))
 
 

@@ -55,8 +55,9 @@ def _rename(cli: PlainCli, target: str, name: str, *, yes: bool, watch: bool = F
 
 
 def _check_started(done: Renamed) -> None:
-    for outcome in (each for each in done.outcomes if not each.ok):
-        raise OperationFailed(f"{outcome.vm}: {outcome.error}", hint=f"luc info {outcome.vm} says more")
+    for outcome in done.outcomes:
+        if not outcome.ok:
+            raise OperationFailed(f"{outcome.vm}: {outcome.error}", hint=f"luc info {outcome.vm} says more")
 
 
 def rename_first(cli: PlainCli, proposal: Proposal, given: Sequence[str], *, yes: bool) -> bool:

@@ -12,12 +12,11 @@ from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.cli.commands.vms.device_options import device_counts, device_option
 from lucos.cli.commands.vms.plan_apply import proposal_lines
 from lucos.cli.commands.vms.setting_options import SettingOptions, shown_settings
 from lucos.cli.commands.vms.status import pending_text
 from lucos.cli.invocation import Cli
-from lucos.cli.options import WaitS, Yes, confirm, gib_of, mib_of
+from lucos.cli.options import WaitS, Yes, confirm, device_counts, device_option, gib_of, mib_of
 from lucos.cli.output.render import say, working
 from lucos.cli.restart_option import RestartCommand, Restarts
 from lucos.cli.signatures import command

@@ -13,7 +13,6 @@ import typer
 
 from lucos.api import requests
 from lucos.api.answers import Info, VmRow
-from lucos.cli.commands.guests.exec import named
 from lucos.cli.invocation import Cli, PlainCli
 from lucos.cli.options import Format, Local, Tagged, tags_of
 from lucos.cli.output.columns import COLUMNS, VM_COLUMNS, workload_word
@@ -22,8 +21,8 @@ from lucos.cli.output.render import event_line, fact_lines, rows_for_people, war
 from lucos.cli.signatures import command
 from lucos.cli.site_choice import with_site
 from lucos.common.errors import InputError, UnknownObject
-from lucos.common.plain import one_line, plain
-from lucos.model import Event
+from lucos.common.plain import listed, one_line, plain
+from lucos.model import Event, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.counted import devices_text
 from lucos.model.vm.data_disk import OF_DISK
@@ -100,11 +99,11 @@ def ps(
             print(with_site(f"luc screen {stuck[0].id} -o shot.png writes a picture of its screen"))
     if cli.for_people:
         for why in sorted({row.no_heartbeat for row in rows} - {""}):
-            print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
+            print(one_line(f"no heartbeat of {listed([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
         for why in sorted({row.at_risk for row in rows} - {""}):
-            print(one_line(f"{named([r.id for r in rows if r.at_risk == why])} degraded: {why}"))
+            print(one_line(f"{listed([r.id for r in rows if r.at_risk == why])} degraded: {why}"))
         for what in sorted({*map(pending_text, rows)} - {""}):
-            print(one_line(f"{named([r.id for r in rows if pending_text(r) == what])} pending: {what}"))
+            print(one_line(f"{listed([r.id for r in rows if pending_text(r) == what])} pending: {what}"))
         for name, why in sorted({(row.ve, row.backup) for row in rows if row.backup}):
             print(one_line(f"{name}: {why}"))
 
@@ -154,6 +153,37 @@ def _setting(value: str | int) -> str:
     return "" if value in (False, 1, "other") else str(value)
 
 
+def _spec_facts(spec: VmSpec) -> dict[str, str]:
+    hardware = spec.hardware
+    chosen = (hardware.settled() if spec.machine else hardware).chosen().items()
+    pairs = {key.replace("_", " "): _setting(value) for key, value in chosen}
+    pairs |= {"cpu model": spec.cpu_model, "machine": spec.machine}
+    pairs["uuid"] = spec.uuid
+    pairs["near"] = spec.near_to and f"{spec.near_to}; luc near {spec.ve} says more"
+    pairs["shutdown"] = f"may take {spec.shutdown_timeout_s:g} s (shutdown_timeout_s)"
+    pairs |= {f"cd drive {drive}": cd or "empty" for drive, cd in enumerate(spec.cdroms, 1)}
+    if link := spec.interface:
+        pairs |= {"address": ", ".join(link.addresses), "mac address": link.card_mac}
+    if spec.disk_gib:
+        pairs["disk"] = f"at least {spec.disk_gib} GiB"
+    if spec.disks:
+        pairs["data disks"] = ", ".join(disk.name for disk in spec.disks)
+    if spec.devices:
+        pairs["devices"] = devices_text(spec.devices)
+    if spec.pools:
+        pairs["pool"] = spec.pool_of()
+        pairs |= {f"pool of {disk.name}": disk.pool for disk in spec.disks if disk.pool}
+    for number, nic in enumerate(spec.links, 1):
+        known = nic.address or spec.address_on(nic) or "no address by DHCP yet"
+        known += nic.grants_text
+        pairs[f"nic {number}"] = f"{nic.mac} on {nic.lan}: {known}" if nic.lan else f"{nic.mac}, no LAN"
+    most = {"CPUs": spec.cpu_max, "MiB": spec.memory_max_mib}
+    pairs["can grow to"] = ", ".join(f"{amount} {unit}" for unit, amount in most.items() if amount)
+    if spec.limits != NO_LIMITS:
+        pairs["limits"] = str(spec.limits)
+    return pairs
+
+
 def _info_lines(found: Info) -> list[str]:
     row = found.row
     pairs: dict[str, str] = {}
@@ -168,33 +198,7 @@ def _info_lines(found: Info) -> list[str]:
         pairs["degraded"] = row.at_risk
         pairs["heartbeat"] = row.no_heartbeat and f"none: {row.no_heartbeat}"
     if found.spec:
-        hardware = found.spec.hardware
-        chosen = (hardware.settled() if found.spec.machine else hardware).chosen().items()
-        pairs |= {key.replace("_", " "): _setting(value) for key, value in chosen}
-        pairs |= {"cpu model": found.spec.cpu_model, "machine": found.spec.machine}
-        pairs["uuid"] = found.spec.uuid
-        pairs["near"] = found.spec.near_to and f"{found.spec.near_to}; luc near {found.spec.ve} says more"
-        pairs["shutdown"] = f"may take {found.spec.shutdown_timeout_s:g} s (shutdown_timeout_s)"
-        pairs |= {f"cd drive {drive}": cd or "empty" for drive, cd in enumerate(found.spec.cdroms, 1)}
-        if link := found.spec.interface:
-            pairs |= {"address": ", ".join(link.addresses), "mac address": link.card_mac}
-        if found.spec.disk_gib:
-            pairs["disk"] = f"at least {found.spec.disk_gib} GiB"
-        if found.spec.disks:
-            pairs["data disks"] = ", ".join(disk.name for disk in found.spec.disks)
-        if found.spec.devices:
-            pairs["devices"] = devices_text(found.spec.devices)
-        if found.spec.pools:
-            pairs["pool"] = found.spec.pool_of()
-            pairs |= {f"pool of {disk.name}": disk.pool for disk in found.spec.disks if disk.pool}
-        for number, nic in enumerate(found.spec.links, 1):
-            known = nic.address or found.spec.address_on(nic) or "no address by DHCP yet"
-            known += nic.grants_text
-            pairs[f"nic {number}"] = f"{nic.mac} on {nic.lan}: {known}" if nic.lan else f"{nic.mac}, no LAN"
-        most = {"CPUs": found.spec.cpu_max, "MiB": found.spec.memory_max_mib}
-        pairs["can grow to"] = ", ".join(f"{amount} {unit}" for unit, amount in most.items() if amount)
-        if found.spec.limits != NO_LIMITS:
-            pairs["limits"] = str(found.spec.limits)
+        pairs |= _spec_facts(found.spec)
     pairs |= {_LABELS.get(key, key): fact(value) for key, value in found.facts.items()}
     if found.kind == "ve" and len(found.vms) == 1:
         pairs["its vm"] = f"luc info {found.vms[0].id} says more"
