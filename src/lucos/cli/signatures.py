@@ -63,7 +63,7 @@ def _parameters(function: Callable[..., object]) -> list[Parameter]:
     ]
 
 
-_members: Callable[[type[OptionGroup]], list[Parameter]] = cache(_parameters)
+_members: Callable[..., list[Parameter]] = cache(_parameters)
 
 
 def _typer_annotation(parameter: Parameter) -> Any:

@@ -45,7 +45,7 @@ def settings_of(ve: VirtualEnvironment, vms: Sequence[VmSpec], revision: str) ->
             protected=bool(vm.protected),
             pool=vm.pool_of(),
             devices=dict(vm.devices or ()) or UNSET,
-            **{key: row.value_in(vm) or UNSET for key, row in WITH_OPTION.items()},
+            **{key: value for key, row in WITH_OPTION.items() if (value := row.value_in(vm))},
         )
         for vm in vms
     )
