@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 
@@ -88,6 +89,33 @@ class _Outdated(LucError):
     """An action has begun or ended since the disks were listed."""
 
 
+@dataclass
+class _DiskState:
+    """What the manager remembers of a disk between scans."""
+
+    listed: LocalDisk | None = None  # None: the disk is gone, but its upload has not ended
+    current: bool = False  # it is not in the trash
+    crowded: bool = False  # its drive is nearly full
+    doubted_s: float = inf  # since when it has been doubtful and unchanged
+    evacuating: bool = False  # an evacuation must upload it
+    upload_s: float = inf  # when to upload it; 0: due; inf: a VM uses it
+    retry_s: float = 0.0  # when to repeat its failed upload; 0: none has failed
+    uploading: bool = False
+    aborted: bool = False  # this actor has aborted the running upload
+
+    def update(self, disk: LocalDisk, now_s: float) -> None:
+        if not is_doubtful(disk):
+            self.doubted_s = inf
+        elif not (self.doubted and self.listed and _state(self.listed) == _state(disk)):
+            self.doubted_s = now_s
+        self.upload_s = inf if disk.vm else min(self.upload_s, now_s + REST_S)
+        self.listed = disk
+
+    @property
+    def doubted(self) -> bool:
+        return self.doubted_s < inf
+
+
 class VolumeManager(Actor):
     """The volume manager. It delays the upload of stopped VMs' disks only while `may_rest` returns True.
 
@@ -100,7 +128,7 @@ class VolumeManager(Actor):
         super().__init__(world)
         self._quiet_s = quiet_s
         self._may_rest = may_rest
-        self._rest_s: dict[str, float] = {}  # unused disk -> time of its upload; 0: due
+        self._disks: dict[str, _DiskState] = {}
         self._calls = Calls(world)
         self._releases = SealReleases(world, self._calls, self._look_again)
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
@@ -109,21 +137,13 @@ class VolumeManager(Actor):
         self._givers: dict[str, dict[str, str]] = {}  # VM -> volume -> the host whose disk it takes over
         self._at_work: dict[_StillAtWork, Timer] = {}
         self._seen: dict[str, tuple[object, float]] = {}  # volume -> its disks, when to read it again
-        self._listed: dict[str, LocalDisk] = {}
         self._due: set[str] = set()
-        self._doubts: dict[str, tuple[object, float]] = {}  # disk -> how it was, since when
-        self._storing: dict[str, str] = {}  # disk -> image
         self._arrivals: dict[str, dict[str, str]] = {}  # VM whose first upload runs -> its volumes' ids
-        self._aborted: set[str] = set()  # disks in `_storing` whose upload this actor aborted
         self._wanted: set[str] = set()  # ids of volumes in the trash that must be uploaded
-        self._evacuating: set[str] = set()  # disks that an evacuation must upload
         self._undoable: set[str] = set()  # volumes whose local trash may be purged for space
-        self._current: set[str] = set()  # the disks here that are not in the trash
         self._failed: dict[str, str] = {}
-        self._again_s: dict[str, float] = {}  # disk -> when to try to store it again
         self._asking: list[tuple[str, CheckVolumes]] = []
         self._polling = self._stopped = False
-        self._crowded: set[str] = set()  # disks whose drive is nearly full
         self._drive = DriveMeasured({})
         self._poll_s = inf
         self._timer: Timer | None = None
@@ -212,13 +232,14 @@ class VolumeManager(Actor):
     async def _done(self, vm: str, *, failed: bool) -> None:
         names, slept = self._pinned.pop(vm, set()), self._slept.pop(vm, {})
         self._touched |= names
-        if failed:
-            self._due |= names
         self._poll_in(0.0 if failed else SOON_S)
         givers = self._givers.pop(vm, {})
-        for name, giver in givers.items() if failed else ():  # fall back to the store
+        if not failed:
+            return
+        self._due |= names
+        for name, giver in givers.items():  # fall back to the store
             self.world.send(address(giver, KEEPER), CheckVolumes(0, (name,), store=(name,)))
-        for name, disk in slept.items() if failed else ():
+        for name, disk in slept.items():
             with suppress(LucError):  # then its VM boots
                 await change(self._calls, name, partial(_still_asleep, disk))
 
@@ -242,67 +263,85 @@ class VolumeManager(Actor):
         report: DisksListed | None = await self._calls.reply(HYPERVISOR, ListDisks, STORE_S)
         error = report.error if report else "its disk service does not answer"
         disks = report.disks if report and not error else ()
-        # An old reading of a full drive must not keep VMs away.
-        self._drive = (
-            _measured(report, self._current) if report and not error else replace(self._drive, room_mib=None)
-        )
-        self.world.send(HOST, self._drive)
-        if report and not error:
-            self._schedule_uploads(report, [question for _, question in asking])
-            self._releases.listed(disks)
-        for _, question in asking:
-            self._due.update(question.names, (disk.volume for disk in disks if question.evacuate))
+        questions = [question for _, question in asking]
+        for question in questions:
+            self._due.update(question.names)
             self._wanted.update({*question.store} - {*question.names})
-            self._evacuating.update(disk.disk for disk in disks if question.evacuate)
-        if not error:
+        if report and not error:
+            self._drive = _measured(report, {name for name, state in self._disks.items() if state.current})
+            self.world.send(HOST, self._drive)
+            self._track(report, evacuate=any(question.evacuate for question in questions))
+            self._schedule_uploads(disks, questions)
+            self._releases.listed(disks)
             await self._compare(disks)
-            self._releases.upload(disks, {seal for _, question in asking for seal in question.seals})
-        unreleased = self._releases.failed
+            self._releases.upload(disks, {seal for question in questions for seal in question.seals})
+        else:  # an old reading of a full drive must not keep VMs away
+            self._drive = replace(self._drive, room_mib=None)
+            self.world.send(HOST, self._drive)
         for sender, question in (each for each in asking if each[1].call_id):
             mine = tuple(disk for disk in disks if question.everything or disk.volume in question.names)
-            names = {*question.names, *(disk.volume for disk in mine)}
-            names -= {disk.volume for disk in mine if disk.disk in self._storing}  # this try may succeed
-            failed = {name: why for name, why in self._failed.items() if name in names}
-            for disk, seal in ((it, seal) for it in mine for seal in it.seals if seal in unreleased):
-                failed |= dict.fromkeys((seal, disk.volume), unreleased[seal])
+            failed = self._failures(question.names, mine)
             replicas = report.replicas if report and question.everything else {}
             self._answer(sender, VolumesChecked(question.call_id, mine, failed, error, replicas))
-        if any(it.disk in self._crowded and it.volume in self._undoable for it in disks):
-            spared = frozenset(it.disk for it in disks) - self._crowded
+        if any(self._disks[it.disk].crowded and it.volume in self._undoable for it in disks):
+            spared = frozenset(it.disk for it in disks if not self._disks[it.disk].crowded)
             self.world.send(ENVIRONMENTS, TendVolumes(self.world.node, spared))
-        again, self._polling = self._poll_s == 0.0, False
-        self._poll_s = inf if again else self._poll_s
-        if again or error or self._due or disks or self._drive.room_mib is not None:
-            moving = error or self._due or self._doubts or any(map(_is_changing, disks))
-            self._poll_in(0.0 if again else SOON_S if moving else self._quiet_s)
+        self._polling = False
+        if self._poll_s == 0.0:  # a scan fell due during this one
+            self._poll_s = inf
+            self._poll_in(0.0)
+        elif error or self._due or any(self._disks[it.disk].doubted or _is_changing(it) for it in disks):
+            self._poll_in(SOON_S)
+        elif disks or self._drive.room_mib is not None:
+            self._poll_in(self._quiet_s)
 
-    def _schedule_uploads(self, report: DisksListed, questions: list[CheckVolumes]) -> None:
-        now_s, idle = self.world.now_s(), [disk for disk in report.disks if not disk.vm]
-        self._rest_s = {disk.disk: self._rest_s.get(disk.disk, now_s + REST_S) for disk in idle}
-        crowded = {it.disk for it in report.disks if (report.full if it.pool_full is None else it.pool_full)}
-        self._due.update(it.volume for it in idle if it.disk in crowded and it.disk not in self._crowded)
-        self._crowded = crowded
+    def _failures(self, asked: Iterable[str], disks: tuple[LocalDisk, ...]) -> dict[str, str]:
+        """The last errors of these volumes and disks, by volume or seal."""
+        names = {*asked, *(disk.volume for disk in disks)}
+        names -= {disk.volume for disk in disks if self._disks[disk.disk].uploading}  # this try may succeed
+        failed = {name: why for name, why in self._failed.items() if name in names}
+        unreleased = self._releases.failed
+        for disk, seal in ((it, seal) for it in disks for seal in it.seals if seal in unreleased):
+            failed[seal] = failed[disk.volume] = unreleased[seal]
+        return failed
+
+    def _track(self, report: DisksListed, *, evacuate: bool) -> None:
+        listed = {disk.disk: disk for disk in report.disks}
+        for name in self._disks.keys() - listed.keys():
+            if (gone := self._disks.pop(name)).uploading:
+                self._disks[name] = _DiskState(uploading=True, aborted=gone.aborted)
+        for name, disk in listed.items():
+            state = self._disks.setdefault(name, _DiskState())
+            state.update(disk, self.world.now_s())
+            crowded = report.full if disk.pool_full is None else disk.pool_full
+            if evacuate or (crowded and not state.crowded and not disk.vm):
+                self._due.add(disk.volume)
+            state.crowded = crowded
+            state.evacuating |= evacuate
+
+    def _schedule_uploads(self, disks: Iterable[LocalDisk], questions: list[CheckVolumes]) -> None:
+        now_s = self.world.now_s()
         everything = any(question.stopped for question in questions) or not self._may_rest()
         named = {name for question in questions for name in question.store}
-        for disk in (disk for disk in idle if self._rest_s[disk.disk]):
-            rested = now_s >= self._rest_s[disk.disk]
-            if (
-                everything
-                or self._must_leave(disk)
-                or disk.volume in named
-                or (rested and not disk.is_redundant)
-            ):
+        for disk in disks:
+            state = self._disks[disk.disk]
+            if disk.vm or not state.upload_s:
+                continue
+            urgent = everything or self._must_leave(disk) or disk.volume in named
+            rested = now_s >= state.upload_s
+            if urgent or (rested and not disk.is_redundant):
                 self._end_rest(disk)
             elif rested:
-                self._rest_s[disk.disk] = now_s + REST_S
+                state.upload_s = now_s + REST_S
                 perform(self._probe_replica(disk))
 
     def _must_leave(self, disk: LocalDisk) -> bool:
         """Another pool is not relieved by uploads: its data would fill the hosts' default pools."""
-        return disk.disk in self._crowded and disk.pool_full is None
+        return self._disks[disk.disk].crowded and disk.pool_full is None
 
     def _end_rest(self, disk: LocalDisk) -> None:
-        self._rest_s[disk.disk] = 0.0
+        if state := self._disks.get(disk.disk):
+            state.upload_s = 0.0
         self._due.add(disk.volume)
 
     async def _probe_replica(self, disk: LocalDisk) -> None:
@@ -318,19 +357,12 @@ class VolumeManager(Actor):
         now_s, by_name = self.world.now_s(), dict[str, list[LocalDisk]]()
         for disk in disks:
             by_name.setdefault(disk.volume, []).append(disk)
-        here = self._listed = {disk.disk: disk for mine in by_name.values() for disk in mine}
-        doubts = {name: _state(disk) for name, disk in here.items() if is_doubtful(disk)}
-        known = {name: doubt for name, doubt in self._doubts.items() if doubts.get(name) == doubt[0]}
-        self._doubts = {name: known.get(name, (state, now_s)) for name, state in doubts.items()}
-        self._evacuating &= here.keys()
-        self._current &= here.keys()
-        self._again_s = {disk: due_s for disk, due_s in self._again_s.items() if disk in here}
         pinned = {name for names in self._pinned.values() for name in names}
         work = []
         for name in sorted({*by_name, *self._seen, *self._due} - pinned):
             mine = by_name.get(name, [])
             state, (before, reread_s) = [*map(_state, mine)], self._seen.get(name, (None, 0.0))
-            doubted = any(disk.disk in self._doubts for disk in mine)
+            doubted = any(self._disks[disk.disk].doubted for disk in mine)
             if name in self._due or state != before or now_s >= reread_s or doubted:
                 self._seen[name] = state, now_s + REREAD_S
                 work.append(partial(self._reconcile, name, mine))
@@ -339,7 +371,7 @@ class VolumeManager(Actor):
     async def _reconcile(self, name: str, disks: list[LocalDisk]) -> None:
         self._due.discard(name)
         since_s = self.world.now_s() - SOON_S + 1e-6
-        lasting = {disk.disk for disk in disks if self._doubts.get(disk.disk, (0, inf))[1] <= since_s}
+        lasting = {disk.disk for disk in disks if self._disks[disk.disk].doubted_s <= since_s}
         try:
             lineage = await self._report(name, disks, lasting)
             if lineage.tasks and any(disk.ended or disk.left or disk.seals for disk in disks):
@@ -355,7 +387,7 @@ class VolumeManager(Actor):
             self._due.add(name)
             self._failed[name] = error.message
         else:
-            if not any(disk.disk in self._again_s for disk in disks):
+            if not any(self._disks[disk.disk].retry_s for disk in disks):
                 self._failed.pop(name, None)
 
     async def _try_tasks(self, lineage: Lineage) -> None:
@@ -409,8 +441,8 @@ class VolumeManager(Actor):
         lineages = (await read_lineages(self._calls)).values()
         new = {it: name for it in unknown if (name := name_of(it, self.world.node, lineages)) != it.volume}
         for disk, name in new.items():
-            if disk.disk in self._storing:
-                self._aborted.add(disk.disk)
+            state = self._disks[disk.disk]
+            state.aborted = state.uploading
             await self._order(partial(RelabelDisk, disk=disk.disk, volume=name))
         if new:
             raise _Outdated("")
@@ -418,8 +450,8 @@ class VolumeManager(Actor):
     def _check_labels(self, lineage: Lineage) -> None:
         """A disk that still has its label from before a rename must not be reported as missing."""
         own = (name for it in lineage.volumes if self.world.node in it.hosts for name in (it.disk, it.former))
-        for disk in filter(None, map(self._listed.get, own)):
-            if disk.volume != lineage.name and not (disk.fresh or disk.arriving):
+        for disk in (self._disks[name].listed for name in own if name in self._disks):
+            if disk and disk.volume != lineage.name and not (disk.fresh or disk.arriving):
                 self._due.add(disk.volume)
                 raise OperationFailed(why) if (why := self._failed.get(disk.volume)) else _Outdated("")
 
@@ -431,17 +463,16 @@ class VolumeManager(Actor):
         node, name = self.world.node, lineage.name
         self._check_untouched(name)
         volume = lineage.of_disk(disk.disk, node)
-        self._current.discard(disk.disk)
-        if volume and not volume.why:
-            self._current.add(disk.disk)
+        state = self._disks[disk.disk]
+        state.current = volume is not None and not volume.why
         if self._releases.revert(lineage, disk):
             self._due.add(name)
             return
-        wanted = disk.disk in self._evacuating or (volume is not None and volume.id in self._wanted)
+        wanted = state.evacuating or (volume is not None and volume.id in self._wanted)
         if volume and volume is lineage.spare:
-            wanted |= disk.disk in self._crowded
-        elif volume and not volume.why:
-            wanted |= not self._rest_s.get(disk.disk, inf)
+            wanted |= state.crowded
+        elif state.current:
+            wanted |= state.upload_s == 0.0
         if volume and volume.came_from and not volume.why and _needs_first_upload(disk):
             self._due.add(name)
             if disk.vm not in self._arrivals:
@@ -455,9 +486,9 @@ class VolumeManager(Actor):
         if task is Duty.CLOSE and disk.ended and self._releases.is_reading(lineage, disk):
             task = Duty.NOTHING
         if task is not Duty.STORE:
-            self._again_s.pop(disk.disk, None)
-        if task in (Duty.CLOSE, Duty.DROP) and disk.disk in self._storing:
-            self._aborted.add(disk.disk)
+            state.retry_s = 0.0
+        if task in (Duty.CLOSE, Duty.DROP):
+            state.aborted = state.uploading
         match task:
             case Duty.END_VM:
                 self.world.emit(
@@ -476,10 +507,9 @@ class VolumeManager(Actor):
                 self._due.add(name)
                 for host in volume.hosts[volume.hosts.index(node) + 1 :]:
                     self.world.send(address(host, KEEPER), CheckVolumes(0, (name,)))
-            case Duty.STORE if volume and disk.disk not in self._storing:
-                if (lineage.tasks if volume.why else lineage.busy) or self.world.now_s() < self._again_s.get(
-                    disk.disk, 0.0
-                ):
+            case Duty.STORE if volume and not state.uploading:
+                blocked = lineage.tasks if volume.why else lineage.busy
+                if blocked or self.world.now_s() < state.retry_s:
                     self._due.add(name)
                 else:
                     perform(self._store(name, volume, disk.disk, lineage.image_of(volume)))
@@ -513,7 +543,7 @@ class VolumeManager(Actor):
 
     async def _store(self, name: str, volume: Volume, disk: str, image: str) -> None:
         node = self.world.node
-        self._storing[disk] = image
+        self._disks[disk].uploading = True
         answer: DiskStored | None = await self._calls.reply(
             HYPERVISOR, partial(StoreDisk, disk=disk, image=image), STORE_S
         )
@@ -537,20 +567,20 @@ class VolumeManager(Actor):
             await change(self._calls, name, step)
         except LucError as error:
             # A VM that starts again with the disk ends its upload, too, here or on another host.
-            ended = disk in self._aborted or any(name in names for names in self._pinned.values())
+            ended = self._disks[disk].aborted or any(name in names for names in self._pinned.values())
             with suppress(LucError):
                 now = (await change(self._calls, name, lambda unchanged: unchanged)).find(volume.id)
                 ended |= now is not None and now.disk != volume.disk
             if not ended:
-                if disk not in self._again_s and not volume.why:
+                if not self._disks[disk].retry_s and not volume.why:
                     text = f"{said(name)} is only on {node}: {error.message}"
                     self.world.emit(EventKind.VOLUME_UNSAVED, name, text)
-                self._failed[name], self._again_s[disk] = error.message, self.world.now_s() + SOON_S
+                self._failed[name] = error.message
+                self._disks[disk].retry_s = self.world.now_s() + SOON_S
         else:
             self._wanted.discard(volume.id)
-            self._again_s.pop(disk, None)
-        del self._storing[disk]
-        self._aborted.discard(disk)
+            self._disks[disk].retry_s = 0.0
+        self._disks[disk].uploading = self._disks[disk].aborted = False
         self._touched.add(name)
         self._due.add(name)
         self._poll_in(0.0)
