@@ -22,6 +22,7 @@ from lucos.actors.keeping import ImageTask, Verb
 from lucos.images.stores.wire import Dialler
 from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.model.vm.volume import seal_image
+from lucos.storage import protocol
 
 ROUNDS = 3
 
@@ -34,7 +35,7 @@ def one_round(host: Host, disk: str, size_mib: int, *, ours_first: bool) -> tupl
             file.write(os.urandom(MIB))
     uri = host.attach(disk, disk, size_mib * MIB, HOST)
     subprocess.run(["qemu-img", "convert", "-n", "-t", "writeback", "-f", "raw", source, uri], check=True)
-    host.disks.prepare(disk, disk, disk)
+    host.disks.ask(protocol.Prepare(disk, disk, disk))
     subprocess.run(["sync", source], check=True)
 
     def copy() -> None:
@@ -43,8 +44,8 @@ def one_round(host: Host, disk: str, size_mib: int, *, ours_first: bool) -> tupl
         subprocess.run(["sync", *copies], check=True)
 
     def checkpoint() -> None:
-        host.disks.mark(disk, "")
-        host.disks.kept(disk)
+        host.disks.ask(protocol.Mark(disk, ""))
+        host.disks.ask(protocol.Kept(disk))
 
     took_s = {work: timed(work) for work in ((checkpoint, copy) if ours_first else (copy, checkpoint))}
     for path in (source, *copies):
@@ -74,9 +75,9 @@ def show_checkpoint(console: Console) -> None:
 
 
 def _seal(host: Host, seal: str) -> None:
-    host.disks.change(ImageTask(Verb.SEAL, seal_image(seal), "disk"))
-    host.disks.prepare("disk", "disk", "disk")
-    if not host.disks.seal("disk", seal, temporary=False):
+    host.disks.ask(protocol.Change(ImageTask(Verb.SEAL, seal_image(seal), "disk")))
+    host.disks.ask(protocol.Prepare("disk", "disk", "disk"))
+    if not host.disks.ask(protocol.Seal("disk", seal, temporary=False)):
         raise RuntimeError("the replica has not confirmed the seal")
 
 

@@ -144,7 +144,7 @@ class Host:
 
     def replica(self, disk: str) -> str:
         """The host whose replica of a disk is in step, or ""."""
-        return next(each.replica for each in self.disks.local({})[0] if each.disk == disk)
+        return next(each.replica for each in self.disks.ask(protocol.ListDisks({}))[0] if each.disk == disk)
 
     def protected(self, disk: str, hosts: list[Host]) -> Host:
         """Wait for that host."""
@@ -416,7 +416,7 @@ class Cuts:
     def _promote(self, dead: Host) -> None:
         host = self._chance.choice([other for other in self._hosts if other is not dead])
         fence, began_s = f"life{self._life + 1:04}", time.monotonic()
-        _, (node,) = host.disks.change(ImageTask(Verb.PROMOTE, "db", fence=fence))
+        _, (node,) = host.disks.ask(protocol.Change(ImageTask(Verb.PROMOTE, "db", fence=fence)))
         self._host, self._life = host, self._life + 2
         source = "" if node == host.name else node
         host.attach(self._disk, "db", BLOCKS * BLOCK, REPLICATED, former=fence, source=source)

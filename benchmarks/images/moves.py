@@ -184,7 +184,9 @@ def move_and_cut(host: Host, other: Host, hosts: list[Host]) -> dict[str, float]
     precopy(host, other.settings.port)
     control.ask(host.folder, protocol.Send(disk="disk", address=there))
     with guest(other) as write:
-        found["a move: the new host takes the disk, ms"] = 1000 * timed(partial(other.disks.take, "disk"))
+        found["a move: the new host takes the disk, ms"] = 1000 * timed(
+            partial(other.disks.ask, protocol.Take("disk"))
+        )
         found["a move: the first flush, ms"] = 1000 * timed(write)
     if other.protected("disk", hosts) is not host:
         raise RuntimeError("the former host does not keep the replica")

@@ -15,8 +15,10 @@ from benchmarks.images.durability import three_hosts
 from rich.console import Console
 
 from lucos.model.vm.durability import HOST
+from lucos.storage import protocol
 
 VMS, REST_S, LISTS = int(os.environ.get("LUC_BENCH_VMS", "200")), 10.0, 5
+LIST = protocol.ListDisks({})
 
 
 def proportional_mib(pids: list[int]) -> float:
@@ -37,6 +39,6 @@ def show_workers(console: Console) -> None:
         console.print(f"for each of {VMS} VMs\nattach a disk: {start_ms:.0f} ms of CPU")
         console.print(f"at rest: {cpu_ms(lambda: time.sleep(REST_S)) / REST_S:.2f} ms of CPU a second")
         console.print(
-            f"list: {cpu_ms(lambda: [host.disks.local({}) for _ in range(LISTS)]) / LISTS:.1f} ms of CPU"
+            f"list: {cpu_ms(lambda: [host.disks.ask(LIST) for _ in range(LISTS)]) / LISTS:.1f} ms of CPU"
         )
         console.print(f"memory: {(proportional_mib(host.pids) - before_mib) / VMS:.1f} MiB")

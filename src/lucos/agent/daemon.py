@@ -100,6 +100,7 @@ from lucos.sites.crossing import link_crossings
 from lucos.sites.networks.controller import SiteNetworks
 from lucos.sites.split.controller import Splitter
 from lucos.sites.split.services import seeds_of
+from lucos.storage import protocol
 from lucos.storage.jobfiles import JobFiles
 from lucos.volumes.manager import VOLUMES_TAG, VolumeManager
 
@@ -419,13 +420,13 @@ class Daemon(Agent):
         return all(VOLUMES_TAG in member.tags for member in self.members() if member.present)
 
     async def check_image(self, name: str) -> dict[str, str]:
-        return await asyncio.to_thread(self.hypervisor.disks.describe, name)
+        return await asyncio.to_thread(self.hypervisor.disks.ask, protocol.Describe(name))
 
     async def image_sizes(self, images: list[str]) -> dict[str, int]:
-        return await asyncio.to_thread(self.hypervisor.disks.sizes, images)
+        return await asyncio.to_thread(self.hypervisor.disks.ask, protocol.Sizes(images))
 
     async def image_room(self, images: list[str]) -> dict[str, int]:
-        return await asyncio.to_thread(self.hypervisor.disks.room, images)
+        return await asyncio.to_thread(self.hypervisor.disks.ask, protocol.Room(images))
 
     # --- wiring -----------------------------------------------------------------------------------------
 

@@ -12,17 +12,16 @@ from uuid import uuid4
 
 import msgspec
 
-from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage, Verb
+from lucos.actors.keeping import Attachment
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Unreachable
 from lucos.disks.guest.folders import Label
-from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.tunnel import Way
 from lucos.disks.service import control
 from lucos.hypervisors.timeouts import Step
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.volume import SEAL_SUFFIX, seal_of
+from lucos.model.vm.volume import seal_of
 from lucos.storage import protocol
 
 T = TypeVar("T")
@@ -64,9 +63,20 @@ class Disks:
         self.locate: Callable[[str], str] = lambda _: ""
         """Resolves a host name to its address for disk traffic, or "" if unknown. Blocks."""
 
-    def describe(self, image: str) -> dict[str, str]:
-        """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
-        return self._ask(protocol.Describe(image))
+    def ask(self, request: control.Request[T]) -> T:
+        """Send one request of `storage.protocol`. The other methods derive theirs from a VM or a host."""
+        try:
+            return control.ask(self._folder, request)
+        except control.NoAnswer:
+            raise Unreachable(
+                f"{self._node}'s disk service does not answer",
+                hint="it starts again by itself; if not: systemctl status luc-disks",
+            ) from None
+        except control.Unsupported:
+            raise control.Unsupported(
+                f"{self._node}'s disk service runs an older release than its agent",
+                hint="systemctl restart luc-disks; guests wait for it",
+            ) from None
 
     def attach(self, request: protocol.Attach) -> dict[str, str]:
         """Create a disk, with its replica if it is to have one, and return its image's metadata.
@@ -75,16 +85,11 @@ class Disks:
         """
         if request.source and (host := self.locate(request.source)):
             request = msgspec.structs.replace(request, source_address=f"{host}:{self._port}")
-        try:
-            about = self._ask(request)
-        except control.Unsupported:
-            if request.replicated or not request.group:
-                raise
-            about = self._ask(msgspec.structs.replace(request, group=""))  # that release has no workers
+        about = self.ask(request)
         disk, vm, image = request.disk, request.vm, request.image
         try:
             if request.replicated:
-                self._ask(protocol.Replicate(disk, vm, image, True, request.other_site, request.group))
+                self.ask(protocol.Replicate(disk, vm, image, True, request.other_site, request.group))
         except LucError:
             self._follow(disk, "stopped", vm, image)
             raise
@@ -94,16 +99,12 @@ class Disks:
         """Start or stop replicating the VM's disks, according to `spec`. `disk` is the domain's UUID."""
         on = spec.durability == REPLICATED
         for name, (vm, image) in lasting(disk, spec).items():
-            self._ask(protocol.Replicate(name, vm, image, on, spec.other_site, group=spec.id))
+            self.ask(protocol.Replicate(name, vm, image, on, spec.other_site, group=spec.id))
 
     def place(self, disk: str, spec: VmSpec) -> None:
         """Have the VM's disks move to their pools in the background. `disk` is the domain's UUID."""
         pools = {disk: spec.pool_of()} | {data.life: spec.pool_of(data) for data in spec.disks}
-        self._ask(protocol.Place(pools))
-
-    def replicas(self, disks: list[str]) -> str:
-        """A text for users: which hosts have copies of the writes to these disks, or why none has."""
-        return self._ask(protocol.Replicas(disks))
+        self.ask(protocol.Place(pools))
 
     @contextmanager
     def promise(self, spec: VmSpec, volumes: Volumes, names: Iterable[str] = ()) -> Iterator[Volumes]:
@@ -131,7 +132,7 @@ class Disks:
         own, disk = image in (LEFT, LAST) or bool(how.former and seal_of(image)), how.disk
         image = spec.image if own else image or spec.image
         if empty := not image:
-            image = self._ask(protocol.EmptyDisk(next(iter(spec.cdroms), "")))
+            image = self.ask(protocol.EmptyDisk(next(iter(spec.cdroms), "")))
         cdroms, attached = tuple(map(self.cd, spec.cdroms)), ""
         data: list[DataDisk] = []
         try:
@@ -151,10 +152,10 @@ class Disks:
             if hardware == spec.hardware.settled():  # the image adds nothing
                 hardware = spec.hardware
             if empty and not spec.fresh:  # its own image keeps the hardware when the CD is gone
-                self.prepare(disk, spec.id, image)
+                self.ask(protocol.Prepare(disk, spec.id, image))
             if hardware.has_nvram:
                 firmware = hardware.firmware or "bios"
-                self._ask(protocol.RestoreNvram(disk, image, firmware, own=spec.id if own else ""))
+                self.ask(protocol.RestoreNvram(disk, image, firmware, own=spec.id if own else ""))
         except BaseException:
             self.follow(attached, "stopped", msgspec.structs.replace(spec, disks=tuple(data)))
             raise
@@ -162,71 +163,19 @@ class Disks:
 
     def cd(self, image: str) -> str:
         """`NAME@NUMBER` of a CD; "" for none, or for one that was removed."""
-        return image and self._ask(protocol.Cd(image))
-
-    def share(self, shares: dict[str, int]) -> None:
-        """Give these disks their shares of the service's time, and all others the default share."""
-        self._ask(protocol.Share(shares))
-
-    def save_nvram(self, disk: str, spec: VmSpec) -> None:
-        """Copy a VM's UEFI variables and TPM to the store if they have changed."""
-        self._ask(protocol.SaveNvram(disk=disk, vm=spec.id, origin=spec.image))
+        return image and self.ask(protocol.Cd(image))
 
     def plug(self, disk: DataDisk, how: Attachment, spec: VmSpec) -> DataDisk:
         """Serve a data disk as it was last detached, or in the version that its `life` names."""
         size, version = disk.size_gib << 30, disk.life if disk.life.find("@") > 0 else ""
         version = "" if how.former and seal_of(version) else version
         if version or not how.former:
-            self._ask(protocol.Make(disk=disk.kept, size_bytes=size, image=version or disk.image))
+            self.ask(protocol.Make(disk=disk.kept, size_bytes=size, image=version or disk.image))
         data = protocol.Attach(
             how.disk, version or disk.kept, disk.kept, size_bytes=size, group=spec.id, pool=spec.pool_of(disk)
         )
         self.attach(_as_durable_as(spec, data if version else _again(data, how)))
         return msgspec.structs.replace(disk, life=how.disk)
-
-    def resize(self, disk: str, size_bytes: int) -> None:
-        """Set a disk's size from QEMU's next connection on. Raises `Refused` if it would shrink."""
-        self._ask(protocol.Resize(disk=disk, size_bytes=size_bytes))
-
-    def end(self, disk: str, vm: str = "", image: str = "") -> None:
-        """Report that the disk's VM, booted from `image`, has stopped. The disk is kept unless `fresh`."""
-        self._ask(protocol.End(disk=disk, vm=vm, image=image))
-
-    def local(self, labels: Mapping[str, Label]) -> tuple[tuple[LocalDisk, ...], bool, int]:
-        """`disks`, `full` and `room_bytes` of `DisksListed`. `labels` are those of the VMs' disks."""
-        return self._ask(protocol.ListDisks(labels))
-
-    def fetched_replicas(self) -> dict[str, str]:
-        """See `FetchReport`."""
-        try:
-            return self._ask(protocol.FetchStatus()).replicas
-        except control.Unsupported:
-            return {}
-
-    def store(self, disk: str, image: str, unsaved_bytes: int = 0) -> int:
-        """Upload a detached disk; see `StoreDisk`. Returns its version, or 0 if it was superseded."""
-        return self._ask(protocol.Store(disk=disk, image=image, unsaved_bytes=unsaved_bytes))
-
-    def shut(self, disk: str) -> None:
-        self._ask(protocol.Shut(disk))
-
-    def relabel(self, disk: str, volume: str) -> None:
-        self._ask(protocol.Relabel(disk, volume))
-
-    def drop(self, disk: str, *, left: bool = False) -> None:
-        self._ask(protocol.Drop(disk=disk, left=left))
-
-    def look_up(self, names: Collection[str]) -> tuple[dict[str, StoredImage], bool]:
-        """The stored images of these volumes, and whether the store is nearly full."""
-        return self._ask(protocol.LookUp([*names]))
-
-    def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
-        """Returns the latest version of the task's image, and the images that it published."""
-        # The service of an earlier release makes no image for a seal, and refuses to remove one.
-        of_seal = task.verb is Verb.REMOVE and task.image.endswith(SEAL_SUFFIX)
-        if of_seal and not self.look_up([task.image])[0][task.image].version:
-            return 0, ()
-        return self._ask(protocol.Change(task))
 
     def step(self, names: Collection[str]) -> Step | None:
         """The transfer progress of the named disks or VM memory, or None if no transfer is running.
@@ -234,77 +183,17 @@ class Disks:
         Transfers are queued, so a waiting transfer counts as making progress while others do.
         """
         try:
-            found = self._ask(protocol.Transfers())
-        except LucError:  # the disk service is restarting, or runs an older release
+            found = self.ask(protocol.Transfers())
+        except LucError:  # the disk service is restarting
             return None
         for name, done_bytes, total_bytes in (found[name] for name in names if name in found):
             return Step(name, done_bytes / 2**20, total_bytes / 2**20)
-        return (
-            Step("waiting for the store", sum(each[1] for each in found.values()) / 2**20) if found else None
-        )
-
-    def room(self, vms: list[str]) -> dict[str, int]:
-        """How many bytes the disks of VMs take in the store."""
-        return self._ask(protocol.Room(vms))
-
-    def sizes(self, images: list[str]) -> dict[str, int]:
-        """The size in bytes of each image that exists."""
-        return self._ask(protocol.Sizes(images))
-
-    def prepare(self, disk: str, vm: str, origin: str) -> None:
-        """Make the disk's checkpoints versions of the image named `vm`, which is based on `origin`."""
-        self._ask(protocol.Prepare(disk=disk, vm=vm, origin=origin))
-
-    def mark(self, disk: str, note: str) -> None:
-        """Take a checkpoint of the disk as it is now. The guest may resume when this returns."""
-        self._ask(protocol.Mark(disk=disk, note=note))
-
-    def seal(self, disk: str, seal: str, *, temporary: bool) -> bool:
-        """Seal the disk as it is now. Returns False if it needs `mark` instead."""
-        try:
-            return self._ask(protocol.Seal(disk, seal, temporary))
-        except control.Unsupported:
-            return False
-
-    def seal_stopped(self, disk: str, seal: str, *, temporary: bool) -> None:
-        self._ask(protocol.SealStopped(disk, seal, temporary))
-
-    def revert_disk(self, disk: str, seal: str, *, dry_run: bool) -> float:
-        return self._ask(protocol.RevertDisk(disk, seal, dry_run)) or 0.0
-
-    def release_seal(self, disk: str, seal: str, *, upload: bool, drop: bool) -> None:
-        self._ask(protocol.ReleaseSeal(disk, seal, upload, drop))
-
-    def kept(self, disk: str) -> int:
-        """Wait until the disk's checkpoint is in the store, and return its version number."""
-        return self._ask(protocol.Kept(disk))
-
-    def remember(self, image: str, path: Path) -> None:
-        """Keep the saved memory of a VM beside the version (`NAME@NUMBER`) of its disk."""
-        self._ask(protocol.Remember(image=image, path=str(path)))
-
-    def recall(self, image: str, path: Path, *, shared: bool = False) -> None:
-        """Fetch saved memory into a file. Hosts cache `shared` memory for a while and serve it."""
-        self._ask((protocol.RecallShared if shared else protocol.Recall)(image, str(path)))
-
-    def abort_transfer(self, vm: str) -> None:
-        """Make a `recall` or `remember` of the VM's memory fail."""
-        self._ask(protocol.AbortTransfer(vm))
-
-    def forget(self, images: tuple[str, ...]) -> None:
-        """Drop versions (`NAME@NUMBER`) that checkpoints made, unless they are in use."""
-        self._ask(protocol.Forget([*images]))
-
-    def revert(self, image: str) -> int:
-        """Revert the image of a stopped VM or data disk to an earlier version; see `keeping.Revert`."""
-        return self._ask(protocol.Revert(image))
+        others_mib = sum(done_bytes for _, done_bytes, _ in found.values()) / 2**20
+        return Step("waiting for the store", others_mib) if found else None
 
     def elsewhere_bytes(self, disk: str, spec: VmSpec) -> int | None:
         """The bytes of a VM's disks still to fetch from its previous host, or None once complete."""
-        try:
-            return self._ask(protocol.ElsewhereBytes([*names_of(disk, spec)]))
-        except control.Unsupported:  # an older disk service must not block migration
-            return None
+        return self.ask(protocol.ElsewhereBytes([*names_of(disk, spec)]))
 
     def precopy(self, name: str, address: str, rate_bytes_s: float) -> int | None:
         """Start or continue copying one disk to the migration target. `keep` pauses the copy.
@@ -312,21 +201,18 @@ class Disks:
         Returns the bytes left, or None once the VM may migrate. A rate of 0 means no limit.
         """
         there = f"{address}:{self._port}"
-        try:
-            return self._ask(protocol.Precopy(disk=name, address=there, rate_bytes_s=rate_bytes_s))
-        except control.Unsupported:  # the destination fetches the disk after the move
-            return None
+        return self.ask(protocol.Precopy(disk=name, address=there, rate_bytes_s=rate_bytes_s))
 
     def leave(self, disk: str, address: str, spec: VmSpec) -> Way:
         """Before a migration, make the target host serve the disks too. Return the sockets to use."""
         there = f"{address}:{self._port}"
         for data in spec.disks:
-            self._ask(protocol.Send(disk=data.life, address=there))
-        return self._ask(protocol.Leave(disk=disk, address=there, vm=spec.id))
+            self.ask(protocol.Send(disk=data.life, address=there))
+        return self.ask(protocol.Leave(disk=disk, address=there, vm=spec.id))
 
     def set_tunnel_timeout(self, disk: str, timeout_s: float) -> None:
         with suppress(LucError):  # the tunnel keeps its default
-            self._ask(protocol.SetTunnelTimeout(disk, timeout_s))
+            self.ask(protocol.SetTunnelTimeout(disk, timeout_s))
 
     def keep(self, disk: str, address: str, spec: VmSpec, way: Way | None = None) -> None:
         """Undo `precopy` and `leave` after a migration that failed or never began."""
@@ -335,7 +221,7 @@ class Disks:
         def keep(name: str) -> None:
             meeting = Path(way.memory).name if way and name == disk else ""
             with suppress(LucError):  # the target drops an abandoned copy by itself
-                self._ask(protocol.Keep(disk=name, address=there, meeting=meeting))
+                self.ask(protocol.Keep(disk=name, address=there, meeting=meeting))
 
         with ThreadPoolExecutor(thread_name_prefix="keep") as threads:  # each may wait for a dead target
             list(threads.map(keep, (*(data.life for data in spec.disks), disk)))
@@ -355,34 +241,21 @@ class Disks:
         """Tell the disk service that the VM has migrated to another host."""
         for name in names_of(disk, spec):
             with suppress(LucError):  # the target also reports this when it takes over the disk
-                self._ask(protocol.Gone(name))
-
-    def send_disks(self, disks: dict[str, str], path: str) -> None:
-        """This and the next two calls are those of `DiskCrossings`."""
-        self._ask(protocol.SendDisks(disks, path))
-
-    def receive_disks(self, disks: dict[str, str], path: str, leftovers: dict[str, str]) -> None:
-        self._ask(protocol.ReceiveDisks(disks, path, leftovers))
-
-    def backlog(self, path: str, *, finish: bool = False) -> Backlog:
-        return self._ask(protocol.DiskBacklog(path, finish))
-
-    def take(self, disk: str) -> None:
-        """Take over a disk whose VM has arrived on this host."""
-        self._ask(protocol.Take(disk))
+                self.ask(protocol.Gone(name))
 
     def acquire(self, disk: str) -> None:
-        """Like `take`, but it raises if the former host has withdrawn the disk."""
-        self.take(disk)
-        self.unsaved([disk])
+        """Take over the disk of a VM that has arrived. Raises if the former host has withdrawn it."""
+        self.ask(protocol.Take(disk))
+        self.ask(protocol.Unsaved([disk]))
 
     def withdraw(self, disk: str, address: str) -> None:
         """Cancel a handover. Returns once the host at `address` owns the disk or can no longer take it."""
-        self._ask(protocol.Keep(disk=disk, address=f"{address}:{self._port}"))
+        self.ask(protocol.Keep(disk=disk, address=f"{address}:{self._port}"))
 
     def has_left(self, disk: str) -> bool:
         """Whether another host has taken the disk over. It is deleted here once that host has all of it."""
-        return all(found.left for found in self.local({})[0] if found.disk == disk)
+        listed, _, _ = self.ask(protocol.ListDisks({}))
+        return all(found.left for found in listed if found.disk == disk)
 
     def follow(self, disk: str, change: str, spec: VmSpec) -> None:
         """Tell the service that a VM has arrived or ended. `disk` is its domain's UUID, or "" if none."""
@@ -392,7 +265,7 @@ class Disks:
     def _follow(self, disk: str, change: str, vm: str = "", image: str = "") -> None:
         try:
             if disk:
-                self.take(disk) if change == "arrived" else self.end(disk, vm, image)
+                self.ask(protocol.Take(disk) if change == "arrived" else protocol.End(disk, vm, image))
         except LucError as error:  # `tend` or `CloseDisk` catches up
             log.warning("the disk %s of a VM that has %s: %s", disk, change, error)
 
@@ -400,32 +273,10 @@ class Disks:
         """Tell the disk service that a data disk was detached."""
         self._follow(disk.life, "stopped", disk.kept, disk.kept)
 
-    def save(self, disk: str, vm: str, image: str) -> None:
-        """Upload the disk's current state while its guest runs on. `vm`, `image`: see `names_of`."""
-        self._ask(protocol.Save(disk=disk, vm=vm, image=image))
-
-    def unsaved(self, disks: list[str]) -> tuple[int, float]:
-        """How many bytes of these disks are not in the store yet, and since when (Unix time)."""
-        return self._ask(protocol.Unsaved(disks))
-
     def tend(self, machines: Iterable[tuple[str, VmSpec]]) -> None:
         """Take over the disks of these local VMs. Their previous hosts can then no longer write them."""
         for disk, spec in machines:
             self.follow(disk, "arrived", spec)
-
-    def _ask(self, request: control.Request[T]) -> T:
-        try:
-            return control.ask(self._folder, request)
-        except control.NoAnswer:
-            raise Unreachable(
-                f"{self._node}'s disk service does not answer",
-                hint="it starts again by itself; if not: systemctl status luc-disks",
-            ) from None
-        except control.Unsupported:
-            raise control.Unsupported(
-                f"{self._node}'s disk service runs an older release than its agent",
-                hint="systemctl restart luc-disks; guests wait for it",
-            ) from None
 
 
 def _as_durable_as(spec: VmSpec, request: protocol.Attach) -> protocol.Attach:

@@ -14,10 +14,11 @@ from lucos.actors.ports import Curb, Guard, Performed, Sample, Sampled
 from lucos.api.findings import Check, ok
 from lucos.common.errors import ErrorKind, LucError, Refused
 from lucos.hypervisors.adapters import Deliver
-from lucos.hypervisors.common.volumes import Request, Storage
+from lucos.hypervisors.common.volumes import Storage, StorageRequest
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.model import Platform
+from lucos.storage import protocol
 
 
 class NoHypervisor:
@@ -31,7 +32,7 @@ class NoHypervisor:
 
     def receive(self, message: Message, sender: str) -> None:
         reply, call_id = partial(self._deliver, sender), getattr(message, "call_id", 0)
-        if isinstance(message, Request):
+        if isinstance(message, StorageRequest):
             self._storage.receive(message, sender)
         elif isinstance(message, Forget | Revert):
             changing = asyncio.get_running_loop().run_in_executor(None, self._change_store, message)
@@ -46,8 +47,10 @@ class NoHypervisor:
     def _change_store(self, request: Forget | Revert) -> Performed:
         try:
             if isinstance(request, Revert):
-                return Performed(request.call_id, True, version=self.disks.revert(request.image))
-            self.disks.forget(request.images)
+                return Performed(
+                    request.call_id, True, version=self.disks.ask(protocol.Revert(request.image))
+                )
+            self.disks.ask(protocol.Forget([*request.images]))
         except LucError as error:
             return Performed(request.call_id, False, error.in_full, error.kind)
         return Performed(request.call_id, True)

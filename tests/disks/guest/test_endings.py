@@ -369,9 +369,6 @@ def test_a_host_knows_how_much_of_a_disk_is_yet_to_come(hosts: Pair) -> None:
             go.set()
         wait_until(lambda: h2.listed()["a"].whole, 30.0, "the copy of the disk")
         assert agent.elsewhere_bytes("a", spec) is None
-    with control.answering(h2.folder, []):  # an earlier release
-        assert agent.elsewhere_bytes("a", spec) is None
-        assert agent.precopy("a", "127.0.0.1", 0.0) is None
 
 
 def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> None:

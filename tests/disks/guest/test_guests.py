@@ -434,9 +434,9 @@ def test_hosts_keep_images_for_each_other(tmp_path: Path) -> None:
             Catalogue(blobs).add("base", blob)
         service = Disks(folders[0], 0)
         service.attach(protocol.Attach("a", "base", "vm"))
-        service.prepare("a", "vm", "base")
-        service.mark("a", "")
-        assert service.kept("a") == 2
+        service.ask(protocol.Prepare("a", "vm", "base"))
+        service.ask(protocol.Mark("a", ""))
+        assert service.ask(protocol.Kept("a")) == 2
         processes[1].kill()
         processes[1].wait(600)
         uri = f"nbd+unix:///a?socket={tmp_path}/h1/disks.sock"
@@ -446,9 +446,9 @@ def test_hosts_keep_images_for_each_other(tmp_path: Path) -> None:
             )
             assert said.returncode == 0
             assert b"verification failed" not in said.stdout
-        service.mark("a", "")
+        service.ask(protocol.Mark("a", ""))
         with pytest.raises(OperationFailed, match="1 of 2 copies"):
-            service.kept("a")
+            service.ask(protocol.Kept("a"))
     finally:
         for process in processes:
             process.kill()

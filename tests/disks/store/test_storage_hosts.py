@@ -57,14 +57,14 @@ def test_images_on_one_host_become_those_of_all(tmp_path: Path, monkeypatch: pyt
         host.settings = msgspec.structs.replace(host.settings, stores=(url,), offered=offered)
         host.start()
     hosts[1].disks.attach(protocol.Attach("a1", "debian", "shop.web"))
-    hosts[1].disks.prepare("a1", "shop.web", "debian")
+    hosts[1].disks.ask(protocol.Prepare("a1", "shop.web", "debian"))
     for host in hosts:
         host.stop()
     for host, settings in zip(hosts, shared, strict=True):
         host.settings = settings
         host.start()
-    hosts[1].disks.mark("a1", "")
-    assert hosts[1].disks.kept("a1") == 2
+    hosts[1].disks.ask(protocol.Mark("a1", ""))
+    assert hosts[1].disks.ask(protocol.Kept("a1")) == 2
     hosts[0].wait_mended("h1", "h2")
     hosts[0].stop()
     with closing(hosts[1].settings.open_blobs()) as blobs:
@@ -157,9 +157,9 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Host
 def test_the_first_host_burns_down(hosts: list[Host]) -> None:
     first, second, third = hosts
     first.disks.attach(protocol.Attach("a1", "debian", "shop.web"))
-    first.disks.prepare("a1", "shop.web", "debian")
-    first.disks.mark("a1", "")
-    assert first.disks.kept("a1") == 2
+    first.disks.ask(protocol.Prepare("a1", "shop.web", "debian"))
+    first.disks.ask(protocol.Mark("a1", ""))
+    assert first.disks.ask(protocol.Kept("a1")) == 2
     first.job_files().put("results", io.BytesIO(b"42"))
     first.stop()
     shutil.rmtree(first.folder)
@@ -172,9 +172,9 @@ def test_the_first_host_burns_down(hosts: list[Host]) -> None:
         assert names == {"alpine", "debian", "job", "shop.web"}
     second.disks.attach(protocol.Attach("b1", "alpine", "shop.db"))
     second.disks.attach(protocol.Attach("a2", "debian", "shop.web"))
-    second.disks.prepare("a2", "shop.web", "debian")
-    second.disks.mark("a2", "")
-    assert second.disks.kept("a2") > 2
+    second.disks.ask(protocol.Prepare("a2", "shop.web", "debian"))
+    second.disks.ask(protocol.Mark("a2", ""))
+    assert second.disks.ask(protocol.Kept("a2")) > 2
     second.wait_mended("h1", "h2", "h3", behind=["h1"])
     # An empty host of its name comes back, and gets what it should have.
     first.start()

@@ -113,9 +113,9 @@ class Servers:
         control.ask(self.settings[node].folder, protocol.Send(disk=disk, address=address))
 
     def checkpoint(self, node: str, disk: str, vm: str) -> int:
-        self.disks[node].prepare(disk, vm, "debian")
-        self.disks[node].mark(disk, "")
-        return self.disks[node].kept(disk)
+        self.disks[node].ask(protocol.Prepare(disk, vm, "debian"))
+        self.disks[node].ask(protocol.Mark(disk, ""))
+        return self.disks[node].ask(protocol.Kept(disk))
 
     def kept(self, node: str, disk: str, vm: str) -> bool:
         """Whether a checkpoint could be made."""
@@ -128,14 +128,18 @@ class Servers:
 
         def reached() -> bool:
             with suppress(OperationFailed):
-                return all(self.disks[node].look_up(["debian"]) for node in nodes)
+                return all(self.disks[node].ask(protocol.LookUp(["debian"])) for node in nodes)
             return False
 
         self.wait(reached, "the store")
 
     def names(self, node: str) -> list[str]:
         """The disks that a host serves to its guests."""
-        return [each.disk for each in self.disks[node].local({})[0] if each.served and not each.left]
+        return [
+            each.disk
+            for each in self.disks[node].ask(protocol.ListDisks({}))[0]
+            if each.served and not each.left
+        ]
 
     def close(self) -> None:
         self.stop_hosts()

@@ -35,6 +35,7 @@ from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.watchdog import RecordsWatchdog, is_frozen, start_time_of
 from lucos.lab.processes import PATIENCE_S
 from lucos.model import Boot, DataDisk, Hardware, Kill, Migrate, Pause, Suspend, Unpause, VmSpec, VmState
+from lucos.storage.protocol import Kept
 
 VM, SPEC = "shop.db", VmSpec("shop.db", "shop", "debian", leased=True)
 DISK = "11111111-2222-3333-4444-555555555555"
@@ -242,7 +243,7 @@ def test_a_vm_takes_orders_while_its_checkpoint_is_uploaded(
     host.booted().release()
     began, uploaded = Event(), Event()
     monkeypatch.setattr("lucos.hypervisors.common.adapter.Disks", lambda *_: host.disks)
-    host.disks.kept = lambda _: began.set() or (uploaded.wait(PATIENCE_S) and 7)
+    host.disks.ask = lambda it: isinstance(it, Kept) and (began.set() or (uploaded.wait(PATIENCE_S) and 7))
     host.disks.step.return_value = None
     host.disks.equip.return_value = {}, SPEC
     host.disks.promise.return_value.__enter__.return_value[VM].disk = DISK.replace("1", "6")

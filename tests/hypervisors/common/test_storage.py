@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import astuple
 
 from lucos.actors import Message, UnderWay
 from lucos.actors.keeping import Attachment, CloseDisk, DiskStored, ListDisks, LocalDisk, StoreDisk
@@ -27,10 +28,11 @@ class Host:
         self.answers: dict[int, Any] = {}
         self.under_way: set[int] = set()
         self.disks: Any = Disks(Path(), 0)
-        self.disks.store = Mock(side_effect=lambda *_: self.go.wait(60.0) and 7)
-        self.disks.shut = Mock()
-        self.disks.fetched_replicas = Mock(return_value={})
-        self.disks.local = Mock(return_value=((LocalDisk("a", "shop.db"),), False, 1 << 30))
+        self.store = Mock(side_effect=lambda *_: self.go.wait(60.0) and 7)
+        self.shut = Mock()
+        self.local = Mock(return_value=((LocalDisk("a", "shop.db"),), False, 1 << 30))
+        service = {"store": self.store, "shut": self.shut, "list": self.local, "fetch_status": Mock()}
+        self.disks.ask = lambda request: service[request.op](*astuple(request))
         self.storage = Storage(self._call, self.disks, self._deliver)
 
     async def _call(self, *_: object) -> Any:
@@ -61,15 +63,15 @@ def test_a_thousand_uploads_wait_their_turn_and_hold_up_nothing() -> None:
         for number in range(1000):
             host.storage.receive(StoreDisk(number, f"disk{number}", "shop.db"), "test")
         host.storage.receive(StoreDisk(1000, "disk0", "shop.db"), "test")
-        await host.until(lambda: len(host.under_way) == 1001 and host.disks.store.call_count >= UPLOADS_MAX)
-        assert host.disks.store.call_count == UPLOADS_MAX
+        await host.until(lambda: len(host.under_way) == 1001 and host.store.call_count >= UPLOADS_MAX)
+        assert host.store.call_count == UPLOADS_MAX
         assert (await host.ask(ListDisks(2000))).disks
         assert (await host.ask(CloseDisk(2001, "disk999"))).ok
         host.go.set()
         await host.until(lambda: len(host.answers) == 1001)
         assert "aborted" in host.answers.pop(999).error
         assert all(answer == DiskStored(number, 7) for number, answer in host.answers.items())
-        assert host.disks.store.call_count == 999
+        assert host.store.call_count == 999
         await host.storage.close()
 
     asyncio.run(story())
@@ -79,14 +81,14 @@ def test_a_small_upload_does_not_wait_for_large_ones() -> None:
     async def story() -> None:
         host = Host()
         large = [LocalDisk(f"disk{n}", "shop.db", unsaved_bytes=1 << 40) for n in range(UPLOADS_MAX + 1)]
-        host.disks.local.return_value = (*large, LocalDisk("a", "shop.web", unsaved_bytes=2 << 30)), False, 0
-        host.disks.store.side_effect = lambda disk, *_: (disk == "a" or host.go.wait(120.0)) and 7
+        host.local.return_value = (*large, LocalDisk("a", "shop.web", unsaved_bytes=2 << 30)), False, 0
+        host.store.side_effect = lambda disk, *_: (disk == "a" or host.go.wait(120.0)) and 7
         await host.ask(ListDisks(100))
         for number, disk in enumerate(large):
             host.storage.receive(StoreDisk(number, disk.disk, disk.volume), "test")
         assert await host.ask(StoreDisk(101, "a", "shop.web")) == DiskStored(101, 7)
-        host.disks.store.assert_any_call("a", "shop.web", 2 << 30)
-        assert host.disks.store.call_count <= UPLOADS_MAX + 1
+        host.store.assert_any_call("a", "shop.web", 2 << 30)
+        assert host.store.call_count <= UPLOADS_MAX + 1
         host.go.set()
         await host.storage.close()
 
@@ -111,12 +113,12 @@ def test_calls_that_hang_in_a_pool_hold_up_no_other_disk(monkeypatch: pytest.Mon
     async def story() -> None:
         host = Host()
         hung = [LocalDisk(f"disk{n}", "shop.db", unavailable="it hangs") for n in range(20)]
-        host.disks.local.return_value = hung, False, 0
-        host.disks.shut.side_effect = lambda disk: disk == "a" or host.go.wait(120.0)
+        host.local.return_value = hung, False, 0
+        host.shut.side_effect = lambda disk: disk == "a" or host.go.wait(120.0)
         for number, disk in enumerate(2 * hung):
             assert "waits for its pool" in (await host.ask(CloseDisk(number, disk.disk))).error
         assert (await host.ask(CloseDisk(99, "a"))).ok
-        assert host.disks.shut.call_count <= len(hung) + 1
+        assert host.shut.call_count <= len(hung) + 1
         host.go.set()
         await host.storage.close()
 

@@ -29,6 +29,7 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import FileStore
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import Boot, DataDisk, Kill, Migrate, Resume, Shutdown, Suspend, VmSpec, VmState, shared
+from lucos.storage import protocol
 
 pytestmark = pytest.mark.lab
 
@@ -278,7 +279,7 @@ def test_a_guest_stays_at_its_source_with_its_disk_or_not_at_all(play: Play) -> 
         driver.changes["h2"].clear()
         call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=SLOW_MIBPS)
         await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
-        await asyncio.to_thread(driver.adapters["h2"].disks.take, *await client.disks("h1"))
+        await asyncio.to_thread(driver.adapters["h2"].disks.ask, protocol.Take(*await client.disks("h1")))
         driver.tell("h1", AbortMigration(VM))
         assert "took its disks over" in (await client.end(call_id)).error
         await driver.until(lambda: driver.changes["h1"][-1].change == "crashed", "its end at the source")

@@ -30,6 +30,7 @@ from lucos.hypervisors.common.adapter import Adapter
 from lucos.hypervisors.common.guest.channels import open_console
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.model import Boot, Migrate, Platform, Resume, Suspend, VmSpec, VmState
+from lucos.storage import protocol
 
 _SETTLE_S = 1.0
 _MAKERS = {"AuthenticAMD": "AMD", "HygonGenuine": "Hygon"}
@@ -134,7 +135,7 @@ class CommandHypervisor(Adapter[Processes]):
         """The hardware metadata of the VM's image. A missing image is reported later, by the boot."""
         for name in filter(None, (spec.id, spec.image) if image in (LEFT, LAST) else (image or spec.image,)):
             with suppress(LucError):
-                return self.disks.describe(name)
+                return self.disks.ask(protocol.Describe(name))
         return {}
 
     # --- Guests -------------------------------------------------------------------------------------

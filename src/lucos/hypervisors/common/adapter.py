@@ -21,20 +21,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from lucos.actors import Message, UnderWay
 from lucos.actors.crossing import Arrival, ContinueVm, DescribeVm, Machine, SendVm, VmDescribed, held_error
-from lucos.actors.keeping import (
-    ChangeImage,
-    CloseDisk,
-    DropDisk,
-    Forget,
-    ListDisks,
-    LookUpImages,
-    RelabelDisk,
-    ReleaseSeal,
-    Revert,
-    RevertDisk,
-    SealDisk,
-    StoreDisk,
-)
+from lucos.actors.keeping import Forget, Revert
 from lucos.actors.ports import (
     AbortMigration,
     Checkpoint,
@@ -84,7 +71,7 @@ from lucos.hypervisors.common.pauses import DiskPauses, ask_health
 from lucos.hypervisors.common.power import PowerControl
 from lucos.hypervisors.common.progress import ProgressMonitor
 from lucos.hypervisors.common.spec_changes import SpecChanges
-from lucos.hypervisors.common.volumes import Storage
+from lucos.hypervisors.common.volumes import Storage, StorageRequest
 from lucos.hypervisors.common.writeback import Writeback
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
@@ -103,6 +90,7 @@ from lucos.model import (
     VmSpec,
 )
 from lucos.model.vm.workload import parse_workload
+from lucos.storage import protocol
 
 log = logging.getLogger(__name__)
 
@@ -361,18 +349,7 @@ class Adapter(ABC, Generic[M]):
                 self._answer(call_id, sender, images[0], "forget", lambda: self._checkpoint(message))
             case Revert(call_id=call_id, image=image):
                 self._answer(call_id, sender, image, "revert", lambda: self._revert(image))
-            case (
-                ListDisks()
-                | StoreDisk()
-                | CloseDisk()
-                | DropDisk()
-                | RelabelDisk()
-                | ReleaseSeal()
-                | RevertDisk()
-                | SealDisk()
-                | LookUpImages()
-                | ChangeImage()
-            ):
+            case _ if isinstance(message, StorageRequest):
                 self._storage.receive(message, sender)
             case _:
                 pass
@@ -563,7 +540,7 @@ class Adapter(ABC, Generic[M]):
         return _Done(version=kept.version, images=kept.images, note=kept.note)
 
     async def _revert(self, image: str) -> _Done:
-        return _Done(version=await self._in(self._actions, lambda: self.disks.revert(image)))
+        return _Done(version=await self._in(self._actions, lambda: self.disks.ask(protocol.Revert(image))))
 
     async def _set_spec(self, request: SetSpec) -> _Done:
         return _Done(note=await self._spec_changes.describe(request))

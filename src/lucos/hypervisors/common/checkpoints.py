@@ -28,6 +28,7 @@ from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.model import Pause, Unpause, VmState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import sealed
+from lucos.storage import protocol
 
 MARK = ".held"
 """Suffix of the marker file of a VM that must be resumed."""
@@ -172,7 +173,9 @@ class Checkpoints:
             case Checkpoint():
                 return await self._keep(request)
             case Forget(images=images):
-                await self._call(images[0], lambda _: self._disks.forget(images), self._steps)
+                await self._call(
+                    images[0], lambda _: self._disks.ask(protocol.Forget([*images])), self._steps
+                )
         return Kept()
 
     async def _hold(self, request: Hold) -> None:
@@ -259,26 +262,28 @@ class Checkpoints:
         """Seal each disk, or else start its upload. Returns the references of the sealed disks."""
         done = {}
         for disk, volume in disks.items():
-            if volume in seals and self._disks.seal(disk, seals[volume], temporary=request.temporary):
+            if volume in seals and self._disks.ask(protocol.Seal(disk, seals[volume], request.temporary)):
                 done[disk] = sealed(volume, seals[volume])
             else:
-                self._disks.mark(disk, request.note)
+                self._disks.ask(protocol.Mark(disk, request.note))
         return done
 
     def _finish(
         self, vm: str, disks: dict[str, str], done: dict[str, str], memory: Path | None
     ) -> tuple[int, tuple[str, ...]]:
         first, *others = disks
-        version = 0 if first in done else self._disks.kept(first)
+        version = 0 if first in done else self._disks.ask(protocol.Kept(first))
         if memory:
-            self._disks.remember(done.get(first, f"{vm}@{version}"), memory)
-        uploaded = (f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others if disk not in done)
+            self._disks.ask(protocol.Remember(done.get(first, f"{vm}@{version}"), str(memory)))
+        uploaded = (
+            f"{disks[disk]}@{self._disks.ask(protocol.Kept(disk))}" for disk in others if disk not in done
+        )
         return version, (*done.values(), *uploaded)
 
     def _prepare(self, machines: Machines, vm: str) -> VmState:
         """Prepare the disks for a checkpoint, and return the VM's state."""
         for disk, whose in names_of(machines.uuid(vm), machines.spec_of(vm)).items():
-            self._disks.prepare(disk, *whose)
+            self._disks.ask(protocol.Prepare(disk, *whose))
         if (state := machines.state(vm)) is VmState.RUNNING:
             machines.next_state(Pause(vm, ""))  # raises if the VM cannot be paused
         return state

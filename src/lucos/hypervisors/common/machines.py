@@ -23,6 +23,7 @@ from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.model import AnyAction, BootNode, Kill, ShutdownNode, VmSpec, VmState, after_vm_event
 from lucos.model.numa import NumaNode
 from lucos.model.vm.nics import kept_leases, with_nics_of
+from lucos.storage import protocol
 
 SAVING, FETCHED = ".saving", ".partial"
 """Suffixes of a memory file that a suspend is writing, and of one that was fetched from the store."""
@@ -348,7 +349,7 @@ class Machines(ABC):
         memory = self._saved(vm).with_suffix(FETCHED)
         self._saving[vm] = spec
         try:
-            disks.recall(request.image, memory)
+            disks.ask(protocol.Recall(request.image, str(memory)))
             with disks.promise(spec, request.volumes) as volumes:
                 _, spec = disks.equip(volumes, spec, request.image, seed_files(spec))
                 try:
@@ -366,7 +367,7 @@ class Machines(ABC):
         if self._exists(vm):
             self._kill(vm)
         else:
-            disks.abort_transfer(vm)
+            disks.ask(protocol.AbortTransfer(vm))
 
     def _saved(self, vm: str) -> Path:
         return self._settings.saved_dir / f"{vm}.save"

@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
 from threading import Thread
 from typing import Any, TypeVar
 
@@ -37,9 +37,11 @@ from lucos.actors.keeping import (
 from lucos.actors.ports import Performed
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.disks.guest.locks import UPLOADS_MAX, size_class
+from lucos.disks.service.control import Request
 from lucos.hypervisors.common.machines import Call, Machine
 from lucos.hypervisors.disk_client import Disks, labels_of, names_of
 from lucos.hypervisors.timeouts import report_pause_s
+from lucos.storage import protocol
 
 _CALLS_MAX = 8
 """Maximum concurrent calls to the disk service, per request type."""
@@ -48,7 +50,7 @@ _HUNG_POLL_S = 10.0
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Request = (
+StorageRequest = (
     ListDisks
     | StoreDisk
     | CloseDisk
@@ -70,7 +72,7 @@ class Storage:
         self._disks = disks
         self._deliver = deliver
         self._thread = ThreadPoolExecutor(1, "hypervisor-storage")
-        self._turns: dict[type[Request], asyncio.Semaphore] = {}
+        self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(_CALLS_MAX))
         self._upload_turns: dict[int, asyncio.Semaphore] = {}  # by size class
         self._tasks: set[asyncio.Task[Any]] = set()
         self._uploads: dict[tuple[str, str], asyncio.Task[int]] = {}  # by disk and image
@@ -78,7 +80,7 @@ class Storage:
         self._hung: set[str] = set()
         self._listed: dict[str, LocalDisk] = {}
 
-    def receive(self, request: Request, sender: str) -> None:
+    def receive(self, request: StorageRequest, sender: str) -> None:
         self._spawn(self._attend(request, sender))
 
     async def close(self) -> None:
@@ -94,7 +96,7 @@ class Storage:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _attend(self, request: Request, sender: str) -> None:
+    async def _attend(self, request: StorageRequest, sender: str) -> None:
         began_s, work = time.monotonic(), self._spawn(self._answer(request))
         while not (await asyncio.wait({work}, timeout=report_pause_s(time.monotonic() - began_s)))[0]:
             progress = self._step(request.disk) if isinstance(request, StoreDisk) else ""
@@ -110,8 +112,8 @@ class Storage:
             answer = replace(answer, duration_s=time.monotonic() - began_s, time_s=time.time())
         self._deliver(sender, answer)
 
-    async def _answer(self, request: Request) -> Message:
-        call_id, disks = request.call_id, self._disks
+    async def _answer(self, request: StorageRequest) -> Message:
+        call_id = request.call_id
         match request:
             case ListDisks():
                 return await self._list(call_id)
@@ -123,33 +125,31 @@ class Storage:
                     raise Refused(f"{holder.spec.id} has the disk {disk}", hint=f"luc stop {holder.spec.id}")
                 for key in [key for key in self._queued if key[0] == disk]:
                     self._uploads[key].cancel()
-                await self._change(request, partial(disks.shut, disk))
+                await self._change(protocol.Shut(disk))
             case RelabelDisk():
-                await self._change(request, partial(disks.relabel, request.disk, request.volume))
-            case SealDisk(disk=disk, seal=seal, temporary=temporary):
-                await self._change(request, partial(disks.seal_stopped, disk, seal, temporary=temporary))
+                await self._change(protocol.Relabel(request.disk, request.volume))
+            case SealDisk():
+                await self._change(protocol.SealStopped(request.disk, request.seal, request.temporary))
             case ReleaseSeal(disk=disk, seal=seal, upload=upload, drop=drop):  # one for each disk at most
-                await _in_thread(partial(disks.release_seal, disk, seal, upload=upload, drop=drop))
-            case RevertDisk(disk=disk, seal=seal):
-                share = await _in_thread(partial(disks.revert_disk, disk, seal, dry_run=request.dry_run))
-                return Performed(call_id, True, space_share=share)
+                await self._send(protocol.ReleaseSeal(disk, seal, upload, drop))
+            case RevertDisk():
+                share = await self._send(protocol.RevertDisk(request.disk, request.seal, request.dry_run))
+                return Performed(call_id, True, space_share=share or 0.0)
             case DropDisk():
-                await self._change(request, partial(disks.drop, request.disk, left=request.left))
+                await self._change(protocol.Drop(request.disk, request.left))
             case LookUpImages():
-                return ImagesFound(
-                    call_id, *await self._ask(LookUpImages, partial(disks.look_up, request.names))
-                )
+                return ImagesFound(call_id, *await self._ask(protocol.LookUp([*request.names])))
             case ChangeImage():
-                version, images = await self._ask(ChangeImage, partial(disks.change, request.task))
+                version, images = await self._ask(protocol.Change(request.task))
                 return Performed(call_id, True, version=version, images=images)
         return Performed(call_id, True)
 
     async def _list(self, call_id: int) -> DisksListed:
-        replicas = await self._ask(ListDisks, self._disks.fetched_replicas)
+        replicas = (await self._ask(protocol.FetchStatus())).replicas
         holders = await self._holders()
         machines = {machine.disk: machine.spec for machine in holders.values() if machine.disk}
         labels = {name: label for found in machines.items() for name, label in labels_of(*found).items()}
-        found, full, room_bytes = await self._ask(ListDisks, partial(self._disks.local, labels))
+        found, full, room_bytes = await self._ask(protocol.ListDisks(labels))
         if any(not (each.disk in holders or each.ended or each.left) for each in found):
             holders |= await self._holders()  # its VM may have started meanwhile
         self._listed = {each.disk: each for each in found}
@@ -183,7 +183,7 @@ class Storage:
         async def upload() -> int:
             async with turns:
                 self._queued.discard(key)
-                return await _in_thread(partial(self._disks.store, disk, image, unsaved_bytes))
+                return await self._send(protocol.Store(disk, image, unsaved_bytes))
 
         if (task := self._uploads.get(key)) is None:
             self._queued.add(key)
@@ -199,13 +199,13 @@ class Storage:
         return listed.progress if listed and listed.progress else "waiting for the store"
 
     async def _change(
-        self, request: CloseDisk | RelabelDisk | SealDisk | DropDisk, call: Callable[[], object]
+        self, request: protocol.Shut | protocol.Relabel | protocol.SealStopped | protocol.Drop
     ) -> None:
         """Like `_ask`. Fails once the disk's pool is unavailable, so that a hung call holds up no other."""
         disk = request.disk
         if disk not in self._hung:
-            async with self._turns.setdefault(type(request), asyncio.Semaphore(_CALLS_MAX)):
-                work = self._spawn(_in_thread(call))
+            async with self._turns[request.op]:
+                work = self._spawn(self._send(request))
                 while not (await asyncio.wait({work}, timeout=_HUNG_POLL_S))[0]:
                     with suppress(LucError):
                         if any(it.disk == disk and it.unavailable for it in (await self._list(0)).disks):
@@ -221,9 +221,12 @@ class Storage:
         await asyncio.gather(work, return_exceptions=True)
         self._hung.discard(disk)
 
-    async def _ask(self, kind: type[Request], call: Callable[[], T]) -> T:
-        async with self._turns.setdefault(kind, asyncio.Semaphore(_CALLS_MAX)):
-            return await _in_thread(call)
+    async def _ask(self, request: Request[T]) -> T:
+        async with self._turns[request.op]:
+            return await self._send(request)
+
+    async def _send(self, request: Request[T]) -> T:
+        return await _in_thread(lambda: self._disks.ask(request))
 
 
 async def _in_thread(call: Callable[[], T]) -> T:
@@ -241,7 +244,7 @@ async def _in_thread(call: Callable[[], T]) -> T:
     return await asyncio.wrap_future(future)
 
 
-def _failed(request: Request, error: LucError) -> Message:
+def _failed(request: StorageRequest, error: LucError) -> Message:
     match request:
         case ListDisks():
             return DisksListed(request.call_id, error=error.in_full)

@@ -17,6 +17,7 @@ from lucos.hypervisors.disk_client import Disks, lasting, names_of
 from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED, every_s
 from lucos.model.vm.limits import USUAL_SHARES
+from lucos.storage import protocol
 
 POLL_S, RETRY_S = 5.0, 30.0
 _AT_ONCE = 2
@@ -54,10 +55,11 @@ class Writeback:
         """
         uuid, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
         names = [disk.life for disk in spec.disks if disk.name == data] or [*names_of(uuid, spec)]
-        replicated, disks = spec.durability == REPLICATED, self._disks
-        return await self._call(
-            vm, lambda _: (*disks.unsaved(names), disks.replicas(names) if replicated else "")
-        )
+        unsaved_bytes, since_s = await self._call(vm, lambda _: self._disks.ask(protocol.Unsaved(names)))
+        replicas = ""
+        if spec.durability == REPLICATED:
+            replicas = await self._call(vm, lambda _: self._disks.ask(protocol.Replicas(names)))
+        return unsaved_bytes, since_s, replicas
 
     async def _run(self) -> None:
         while True:
@@ -74,7 +76,7 @@ class Writeback:
         shares = {disk: spec.limits.disk_shares for uuid, spec in unusual for disk in names_of(uuid, spec)}
         if shares or shares != self._shares:
             with suppress(LucError):  # the next round tries again
-                self._disks.share(shares)
+                self._disks.ask(protocol.Share(shares))
                 self._shares = shares
 
     def _place(self, here: list[tuple[str, VmSpec]]) -> None:
@@ -95,7 +97,7 @@ class Writeback:
             for uuid, spec in here:
                 if spec.hardware.has_nvram and not spec.fresh:
                     with suppress(LucError):  # moving, or the store is down: the next round retries
-                        self._disks.save_nvram(uuid, spec)
+                        self._disks.ask(protocol.SaveNvram(uuid, spec.id, spec.image))
 
         while True:
             await asyncio.sleep(POLL_S)
@@ -110,7 +112,7 @@ class Writeback:
 
         def save() -> None:
             for disk, (owner, image) in lasting(uuid, spec).items():
-                self._disks.save(disk, owner, image)
+                self._disks.ask(protocol.Save(disk, owner, image))
 
         try:
             await loop.run_in_executor(self._threads, save)

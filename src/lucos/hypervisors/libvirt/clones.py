@@ -29,6 +29,7 @@ from lucos.hypervisors.libvirt.xml.saved_memory import description, redescribe
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.model import Interface, VmSpec
+from lucos.storage import protocol
 
 _IDENTITY_S = 300.0
 # The parts of the domain XML that identify one VM. The rest must stay as QEMU saved it.
@@ -101,7 +102,7 @@ def _resume(
     domains.check_new(spec.id)
     memory, disk = settings.saved_dir / f"{spec.id}.partial", volumes[spec.id].disk
     try:
-        disks.recall(image, memory, shared=True)
+        disks.ask(protocol.RecallShared(image, str(memory)))
         xml = description(memory)
         template = spec_of_domain(xml)
         assert template is not None

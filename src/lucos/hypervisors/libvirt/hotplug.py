@@ -37,6 +37,7 @@ from lucos.hypervisors.libvirt.xml.domain import (
 from lucos.hypervisors.libvirt.xml.hardware import IO_THREAD
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.nics import nics_of, with_nics_of
+from lucos.storage import protocol
 
 _SCRIPT_TIMEOUT_S, _ROLLBACK_TIMEOUT_S = 200.0, 60.0
 """Their sum stays below `timeouts.STANDSTILL_S`, so that a slow guest gets a pending change."""
@@ -262,7 +263,7 @@ class Hotplug(SpecChanges):
     async def _grow(self, vm: str, disk: str, device: str, size_gib: int) -> None:
         await self._check_runs(vm, "a disk can be enlarged")
         size_bytes = size_gib << 30
-        await self._call(vm, lambda _: self._disks.resize(disk, size_bytes))
+        await self._call(vm, lambda _: self._disks.ask(protocol.Resize(disk, size_bytes)))
         # QEMU reads the size when it reconnects to the disk service, which it does at its next request.
         await self._checkpoints.halt(vm)
         in_bytes = libvirt().VIR_DOMAIN_BLOCK_RESIZE_BYTES

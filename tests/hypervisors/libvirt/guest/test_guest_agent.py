@@ -19,6 +19,7 @@ from lucos.hypervisors.common.checkpoints import MARK, Checkpoints
 from lucos.hypervisors.common.guest import fsfreeze
 from lucos.hypervisors.libvirt.guest.agent import GuestAgents, NoAgent
 from lucos.model import VmSpec, VmState
+from lucos.storage import protocol
 from support.virtual_time import in_virtual_time
 
 VM = "ve.a"
@@ -78,7 +79,13 @@ def play(guest: Guest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
     domains, disks = Mock(), Mock()
     domains.state.return_value, domains.find.return_value = VmState.RUNNING, guest
     domains.spec_of.return_value, domains.saved_memory.return_value = VmSpec(VM, "ve", "mini"), None
-    disks.mark.side_effect = lambda *_: guest.marked_frozen.append(guest.frozen)
+
+    def ask(request: object) -> int:
+        if isinstance(request, protocol.Mark):
+            guest.marked_frozen.append(guest.frozen)
+        return 1
+
+    disks.ask = ask
     monkeypatch.setattr("libvirt.open", lambda _: Mock(lookupByName=lambda _: guest))
     monkeypatch.setattr("libvirt_qemu.qemuAgentCommand", guest.serve)
     monkeypatch.setattr(fsfreeze, "_POLL_S", 0.001)

@@ -33,6 +33,7 @@ from lucos.hypervisors.libvirt.domains import Call, Domains
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import NOTICE_S, STANDSTILL_S, Pace, Step
 from lucos.model import VmSpec, VmState
+from lucos.storage import protocol
 
 HEARTBEAT_S, SILENT_S = 1.0, 15.0
 SILENCES_MAX = round(STANDSTILL_S / SILENT_S)
@@ -92,7 +93,7 @@ class Transfer:
         """Returns for how many ms the guest has been paused. `begin` runs before QEMU may pause it."""
         await together(
             self._await_confirmation(memory),
-            self._relay_disks(disks, self._disks.send_disks),
+            self._relay_disks(disks, protocol.SendDisks(self._volumes, self._disks_path)),
             self._send_memory(memory, begin),
             beside=self._watch(tell),
         )
@@ -123,8 +124,11 @@ class Transfer:
     async def _watch(self, tell: Callable[[Step], None]) -> None:
         step = Step("copying its disks")
         while not self._paused_s:
-            backlog = await self._in_thread(self._disks.backlog, self._disks_path)
-            self._in_sync.set() if backlog.in_sync else self._in_sync.clear()
+            backlog = await self._in_thread(lambda: self._disks.ask(protocol.DiskBacklog(self._disks_path)))
+            if backlog.in_sync:
+                self._in_sync.set()
+            else:
+                self._in_sync.clear()
             if self._pace and backlog.in_sync:
                 # QEMU does not answer while its last write blocks, so it is not asked while memory waits.
                 progress = await self._ask(qemu.progress)
@@ -159,7 +163,7 @@ class Transfer:
                 await asyncio.sleep(self._throttle.due_s(len(packed)) - time.monotonic())
         self._paused_s = time.monotonic() - await self._ask(qemu.confirm_sent) / 1000
         await link.finish()
-        await self._in_thread(partial(self._disks.backlog, self._disks_path, finish=True))
+        await self._in_thread(self._disks.ask, protocol.DiskBacklog(self._disks_path, finish=True))
 
     # --- The target -------------------------------------------------------------------------------------
 
@@ -178,7 +182,8 @@ class Transfer:
                 await asyncio.sleep(HEARTBEAT_S)
 
         async def receive_disks() -> None:
-            await self._relay_disks(await disks, partial(self._disks.receive_disks, leftovers=leftovers))
+            request = protocol.ReceiveDisks(self._volumes, self._disks_path, leftovers)
+            await self._relay_disks(await disks, request)
 
         await together(self._receive_memory(memory), receive_disks(), beside=beat())
         await complete()
@@ -211,8 +216,8 @@ class Transfer:
 
     # --- Both -------------------------------------------------------------------------------------------
 
-    async def _relay_disks(self, link: ByteStream, copy: Callable[[dict[str, str], str], None]) -> None:
-        """If the disk service hangs up, `copy` says why."""
+    async def _relay_disks(self, link: ByteStream, copy: protocol.SendDisks | protocol.ReceiveDisks) -> None:
+        """If the disk service hangs up, its answer to `copy` says why."""
 
         async def relay() -> None:
             with (await self._loop.sock_accept(listener))[0] as connection:
@@ -224,7 +229,7 @@ class Transfer:
         path = self._settings.seen_from_here(self._disks_path)
         path.parent.mkdir(mode=0o700, exist_ok=True)
         with _listening(path) as listener:
-            await together(self._in_thread(copy, self._volumes, self._disks_path), relay())
+            await together(self._in_thread(self._disks.ask, copy), relay())
 
     def _meeting(self) -> Path:
         path = self._settings.seen_from_here(self._memory_path)
