@@ -25,6 +25,7 @@ from lucos.api.requests import Request
 from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
 from lucos.common.jsonlines import Failure, defect, encode_line
 from lucos.common.streams import SocketStream
+from lucos.common.tasks import cancel_and_wait
 from lucos.control.arguments.letter_case import respelled
 from lucos.control.components import AgentComponents
 from lucos.control.context import Caller, Context
@@ -84,9 +85,7 @@ class Api:
         """Close all connections. Operations with an id continue."""
         if self._server is not None:
             self._server.close()
-        for task in list(self._open):
-            task.cancel()
-        await asyncio.gather(*self._open, return_exceptions=True)
+        await cancel_and_wait(*self._open)
         if self._socket:
             self._socket.unlink(missing_ok=True)
 

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
-from typing import Any, Protocol, TypeVar, cast
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Protocol, cast
 
 from lucos.common.errors import Unreachable
+from lucos.common.tasks import running
 
 READ_BYTES = 65536
-
-T = TypeVar("T")
 
 
 class ByteStream(Protocol):
@@ -104,15 +103,3 @@ async def relay(client: ByteStream, server: ByteStream) -> None:
         if not receiving.done():
             await sending
         await receiving
-
-
-@asynccontextmanager
-async def running(*works: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyncio.Task[T]]]:
-    """Run tasks during the block. Its end cancels them, waits for them, and ignores their errors."""
-    tasks = [asyncio.create_task(work) for work in works]
-    try:
-        yield tasks
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)

@@ -35,6 +35,7 @@ from lucos.common.errors import (
     Unreachable,
 )
 from lucos.common.jsonlines import Failure, defect
+from lucos.common.tasks import cancel_and_wait
 from lucos.control.agent import AgentContext
 from lucos.control.calls import explained, sending_as, serve, try_call
 from lucos.model import Event, Outcome
@@ -207,9 +208,7 @@ class Journal:
         if runs:
             await asyncio.wait([run.keeping for run in runs], timeout=RECORD_WAIT_S)
         tasks = [*self._pruning, *self._freeing, *(task for run in runs for task in (run.work, run.keeping))]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
     def _make_room(self) -> None:
         if len(self._runs) < RUNS_MAX:

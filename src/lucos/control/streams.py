@@ -6,6 +6,7 @@ import asyncio
 
 from lucos.common.jsonlines import encode_line
 from lucos.common.streams import ByteStream, copy_stream
+from lucos.common.tasks import cancel_and_wait
 
 OPENED = encode_line({"ok": True, "result": None})
 """The success reply to a client. The guest's raw bytes follow it."""
@@ -33,7 +34,5 @@ async def pump(client: ByteStream, guest: ByteStream, linger_s: float = 0.0) -> 
             await client.write(data)
             hearing = asyncio.ensure_future(guest.read())
     finally:
-        sending.cancel()
-        hearing.cancel()
-        await asyncio.gather(sending, hearing, return_exceptions=True)
+        await cancel_and_wait(sending, hearing)
         await guest.close()

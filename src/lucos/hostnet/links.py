@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
@@ -43,6 +43,7 @@ from lucos.actors.links import (
     Stations,
 )
 from lucos.common.errors import LucError, OperationFailed
+from lucos.common.tasks import Tasks, cancel_and_wait
 from lucos.hostnet import dhcp6
 from lucos.hostnet.dhcp import DhcpServer
 from lucos.hostnet.etc_hosts import write_names
@@ -294,7 +295,7 @@ class LinuxLinks:
         self._asked: tuple[Arrange, str] | None = None
         self._turn = asyncio.Lock()
         self._naming = asyncio.Lock()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, Arrange):
@@ -305,24 +306,19 @@ class LinuxLinks:
             else:
                 self._arrange_now()
         elif isinstance(message, Check):
-            self._begin(self._check(message, sender))
+            self._tasks.spawn(self._check(message, sender))
         elif isinstance(message, FindNeighbours):
-            self._begin(self._find_neighbours(message, sender))
+            self._tasks.spawn(self._find_neighbours(message, sender))
         elif isinstance(message, FindLeases):
-            self._begin(self._find_leases(message, sender))
+            self._tasks.spawn(self._find_leases(message, sender))
         elif isinstance(message, (FindDrops, FindStations, AnnounceStations)):
-            self._begin(self._serve_lan(message, sender))
+            self._tasks.spawn(self._serve_lan(message, sender))
         elif isinstance(message, FindListeners):
-            self._begin(self._find_listeners(message, sender))
+            self._tasks.spawn(self._find_listeners(message, sender))
         elif isinstance(message, KnowNames):
-            self._begin(self._know_names(message.names))
+            self._tasks.spawn(self._know_names(message.names))
         elif isinstance(message, (FindPlace, HaveAddress)):
-            self._begin(self._place(message, sender))
-
-    def _begin(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+            self._tasks.spawn(self._place(message, sender))
 
     def know(self, hosts: Iterable[str]) -> None:
         """Set further host addresses for the firewall, as the sender of `Arrange` may not know all."""
@@ -345,7 +341,7 @@ class LinuxLinks:
     def _arrange_now(self) -> None:
         if self._asked:
             self._batcher.begin(self._asked[0])
-            self._begin(self._answer(*self._asked))
+            self._tasks.spawn(self._answer(*self._asked))
 
     async def close(self) -> None:
         """Stop; networks stay as they are."""
@@ -354,9 +350,7 @@ class LinuxLinks:
         self._dhcp6.close()
         if self._watch:
             self._watch.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         await self._meter.close()
         await self._udp_flows.close()
 
@@ -445,7 +439,7 @@ class LinuxLinks:
                     hint="luc doctor looks for the cause",
                 )
             self._rules = rules
-            self._watch = self._watch or TableWatch(lambda gone: self._begin(self._protect_again(gone)))
+            self._watch = self._watch or TableWatch(lambda gone: self._tasks.spawn(self._protect_again(gone)))
 
     async def _protect_again(self, gone: set[str]) -> None:
         """Restore our tables after another program deleted them, as a reload of nftables.service does."""

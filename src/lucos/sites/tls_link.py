@@ -18,6 +18,7 @@ from lucos.common.connections import keep_alive, tcp_info
 from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import encode_line
 from lucos.common.streams import ByteStream, SocketStream
+from lucos.common.tasks import Tasks, cancel_and_wait
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import Cell, Entry, endpoint
 from lucos.control.federation.link import LINK_OFFSET, UNKNOWN_THERE, Handler, decode, unreachable
@@ -51,14 +52,13 @@ class TlsLink:
         self._dialling = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(DIALS_PER_CELL_MAX))
         self._agent, self._own, self._identify = agent, own, identify
         self._server: asyncio.Server | None = None
-        self._serving: set[asyncio.Task[None]] = set()
+        self._serving = Tasks()
         self._handshakes = Counter[str]()
         self._preferred: dict[str, str] = {}
 
     async def listen(self, accept: Handler) -> None:
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            self._serving.add(task := asyncio.create_task(self._serve(accept, reader, writer)))
-            task.add_done_callback(self._serving.discard)
+            self._serving.spawn(self._serve(accept, reader, writer))
 
         me = self._agent.config.agent
         port = me.transport_port + LINK_OFFSET
@@ -73,9 +73,7 @@ class TlsLink:
     async def close(self) -> None:
         if self._server:
             self._server.close()
-        for task in self._serving:
-            task.cancel()
-        await asyncio.gather(*self._serving, return_exceptions=True)
+        await cancel_and_wait(*self._serving)
 
     async def connect(self, cell: Cell) -> ByteStream:
         try:

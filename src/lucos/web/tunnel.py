@@ -8,7 +8,8 @@ from contextlib import suppress
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from lucos.api.web import END
-from lucos.common.streams import copy_stream, running
+from lucos.common.streams import copy_stream
+from lucos.common.tasks import running
 from lucos.web.agent_link import AgentLink
 from lucos.web.clients import subprotocols_of
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable
-from concurrent.futures import Future
+from collections.abc import Iterable
 from functools import partial
-from threading import Thread
 from typing import TypeVar
 
 from lucos.api.backups import TargetAccess
 from lucos.backups.rows import target_of
 from lucos.cluster.disk_service import disks_dir
 from lucos.common.errors import OperationFailed
+from lucos.common.tasks import in_thread as in_thread
 from lucos.control.agent import AgentContext
 from lucos.disks.service import control
 from lucos.storage import protocol
@@ -21,21 +19,6 @@ from lucos.storage.backups.restores import Following
 ASK_S = 20.0
 
 T = TypeVar("T")
-
-
-def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Run `work` in a new daemon thread, so that a hang blocks neither the thread pool nor shutdown."""
-    done: Future[T] = Future()
-    done.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            done.set_result(work())
-        except BaseException as error:
-            done.set_exception(error)
-
-    Thread(target=run, name="backups", daemon=True).start()
-    return asyncio.wrap_future(done)
 
 
 async def ask_service(agent: AgentContext, request: control.Request[T], silence_s: float | None = None) -> T:

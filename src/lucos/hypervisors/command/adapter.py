@@ -86,7 +86,7 @@ class CommandHypervisor(Adapter[Processes]):
         find = partial(Processes, config, program, found, accel, user, self.disks, tell, moved)
         machines = self._machines = await self._in(self._quick, find)
         self._arrivals = Arrivals(config.arrivals_socket, machines.admit, machines.take)
-        self._spawn(self._keep_settling(machines))
+        self._tasks.spawn(self._keep_settling(machines))
 
     async def _release(self) -> None:
         if self._arrivals:
@@ -181,7 +181,7 @@ class CommandHypervisor(Adapter[Processes]):
                 if self._reports.get(vm) is asyncio.current_task():
                     del self._reports[vm]
 
-        self._reports[vm] = self._spawn(report())
+        self._reports[vm] = self._tasks.spawn(report())
 
     async def _keep_settling(self, machines: Processes) -> None:
         """Keep recovering interrupted actions.
@@ -201,7 +201,7 @@ class CommandHypervisor(Adapter[Processes]):
         while True:
             for process in {*machines.unsettled()} - under_way:
                 under_way.add(process)
-                self._spawn(settle(process))
+                self._tasks.spawn(settle(process))
             await asyncio.sleep(_SETTLE_S)
 
 

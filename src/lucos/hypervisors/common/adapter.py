@@ -56,6 +56,7 @@ from lucos.common.errors import (
     Refused,
     Unreachable,
 )
+from lucos.common.tasks import Tasks, cancel_and_wait
 from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common import kvm_probe
@@ -130,7 +131,7 @@ class Adapter(ABC, Generic[M]):
         self._quick = ThreadPoolExecutor(2, "hypervisor-quick")
         # One thread, so that events keep their order while their specs are looked up.
         self._event_thread = ThreadPoolExecutor(1, "hypervisor-events")
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._subscribers: list[str] = []
         self._busy: dict[str, str] = {}
         self._checkpointing: dict[str, str] = {}  # as `_busy`
@@ -260,7 +261,7 @@ class Adapter(ABC, Generic[M]):
         self.savings.start()
         for _, spec in here:
             self._checkpoints.freezes.found(spec.id)
-        self._spawn(self._bound_logs())
+        self._tasks.spawn(self._bound_logs())
 
     async def _take_arrived_disks(self) -> None:
         """Take over the disks of VMs that migrated here while the agent received no hypervisor events."""
@@ -281,9 +282,7 @@ class Adapter(ABC, Generic[M]):
         self._closing = True
         for vm in [vm for vm, what in self._busy.items() if what == "migrate"]:
             await self._migrations.abort(vm)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         await self._storage.close()
         await self._checkpoints.close()
         await self._release()
@@ -301,11 +300,11 @@ class Adapter(ABC, Generic[M]):
             case Subscribe() if sender not in self._subscribers:
                 self._subscribers.append(sender)
             case AbortMigration(vm=vm):
-                self._spawn(self._abort(vm))
+                self._tasks.spawn(self._abort(vm))
             case Sample(call_id=call_id):
-                self._spawn(self._sample(call_id, sender))
+                self._tasks.spawn(self._sample(call_id, sender))
             case Ping():
-                self._spawn(self._ping(message, sender))
+                self._tasks.spawn(self._ping(message, sender))
             case Guard(call_id=call_id) | Curb(call_id=call_id):
                 apply_guard(self._config.guard, message, self._records)
                 if call_id:
@@ -318,7 +317,7 @@ class Adapter(ABC, Generic[M]):
                 )
                 self._answer(message.call_id, sender, vm, what, work, memory_mib=memory_mib)
             case DescribeVm():
-                self._spawn(self._describe_vm(message, sender))
+                self._tasks.spawn(self._describe_vm(message, sender))
             case SendVm(call_id=call_id, vm=vm):
                 self._answer(call_id, sender, vm, "migrate", lambda: self._cross(message))
             case ContinueVm(call_id=call_id, vm=vm):
@@ -342,7 +341,7 @@ class Adapter(ABC, Generic[M]):
             case RenewHold(vm=vm, hold=hold):
                 self._checkpoints.renew(vm, hold)
             case LetGo(vm=vm, hold=hold):
-                self._spawn(self._checkpoints.let_go(vm, hold))
+                self._tasks.spawn(self._checkpoints.let_go(vm, hold))
             case Hold(call_id=call_id, vm=vm, hold=hold) | Checkpoint(call_id=call_id, vm=vm, hold=hold):
                 self._answer(call_id, sender, vm, "checkpoint", lambda: self._checkpoint(message), hold)
             case Forget(call_id=call_id, images=images):
@@ -353,12 +352,6 @@ class Adapter(ABC, Generic[M]):
                 self._storage.receive(message, sender)
             case _:
                 pass
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     def _from_threads(self, call: Callable[..., object]) -> Callable[..., None]:
         """`call` for other threads: it runs in the loop, unless the adapter is closing."""
@@ -425,7 +418,7 @@ class Adapter(ABC, Generic[M]):
         if len(self._tasks) >= _TASKS_MAX:
             reply(Busy(f"too many calls are under way on the hypervisor of {self._config.node}"))
         elif interrupts:
-            self._spawn(run())
+            self._tasks.spawn(run())
         elif self._is_crossing(vm) and not beside:
             reply(held_error(vm))
         elif vm in self._migrations.inherited:
@@ -436,7 +429,7 @@ class Adapter(ABC, Generic[M]):
             busy[vm] = what
             if what == "migrate":
                 self._migrations.begin(vm)
-            self._spawn(run())
+            self._tasks.spawn(run())
 
     async def _in(self, pool: ThreadPoolExecutor, call: Callable[[], T]) -> T:
         return await self._loop.run_in_executor(pool, call)
@@ -604,7 +597,7 @@ class Adapter(ABC, Generic[M]):
         if not spec.adopted and change in ("stopped", "crashed", "arrived"):
             await self._power.in_thread(partial(self.disks.follow, uuid, change, spec))
         if change in ("stopped", "crashed"):  # or its hold would delay the restart
-            self._spawn(self._checkpoints.let_go(spec.id, self._checkpoints.holder(spec.id)))
+            self._tasks.spawn(self._checkpoints.let_go(spec.id, self._checkpoints.holder(spec.id)))
         if change == "rebooted" and self._power.is_second_reset(spec.id):
             return
         self._power.changed(spec.id, change)

@@ -9,18 +9,18 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from math import inf
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from lucos.actors.keeping import Forget
 from lucos.actors.ports import Checkpoint, Hold
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.common.tasks import Tasks, cancel_and_wait
 from lucos.hypervisors.common.guest.agent import Guests
 from lucos.hypervisors.common.guest.fsfreeze import Freezes
 from lucos.hypervisors.common.machines import Call, Machines
@@ -129,7 +129,7 @@ class Checkpoints:
         self._held: dict[str, _Held] = {}
         self._deletions = PendingDeletions()
         self._concealed: set[str] = set()
-        self._ends: set[asyncio.Task[object]] = set()
+        self._ends = Tasks()
 
     def holder(self, vm: str) -> int:
         """The number of the hold on the VM, or 0 if there is none."""
@@ -151,16 +151,14 @@ class Checkpoints:
     def start(self) -> None:
         """Resume the VMs that a previous agent left paused, and delete its memory copies."""
         for mark in self._folder.glob(f"*{MARK}"):
-            self._spawn(self._resume(mark.name.removesuffix(MARK)))
+            self._ends.spawn(self._resume(mark.name.removesuffix(MARK)))
         for copy in self._folder.glob(f"*{COPY}"):
             self._deletions.delete(copy)
 
     async def close(self) -> None:
         for vm, held in list(self._held.items()):
             await self.let_go(vm, held.number)
-        for task in self._ends:
-            task.cancel()
-        await asyncio.gather(*self._ends, return_exceptions=True)
+        await cancel_and_wait(*self._ends)
         self.freezes.close()
         self._deletions.close()
         self._steps.shutdown(wait=False, cancel_futures=True)
@@ -342,12 +340,7 @@ class Checkpoints:
         return lapse
 
     def _expire(self, vm: str, number: int) -> None:
-        self._spawn(self.let_go(vm, number))
-
-    def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._ends.add(task)
-        task.add_done_callback(self._ends.discard)
+        self._ends.spawn(self.let_go(vm, number))
 
     def _mark(self, vm: str) -> Path:
         return self._folder / f"{vm}{MARK}"

@@ -9,11 +9,10 @@ import asyncio
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from threading import Thread
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -36,6 +35,7 @@ from lucos.actors.keeping import (
 )
 from lucos.actors.ports import Performed
 from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.common.tasks import Tasks, cancel_and_wait, in_thread
 from lucos.disks.guest.locks import UPLOADS_MAX, size_class
 from lucos.disks.service.control import Request
 from lucos.hypervisors.common.machines import Call, Machine
@@ -74,30 +74,22 @@ class Storage:
         self._thread = ThreadPoolExecutor(1, "hypervisor-storage")
         self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(_CALLS_MAX))
         self._upload_turns: dict[int, asyncio.Semaphore] = {}  # by size class
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = Tasks()
         self._uploads: dict[tuple[str, str], asyncio.Task[int]] = {}  # by disk and image
         self._queued: set[tuple[str, str]] = set()
         self._hung: set[str] = set()
         self._listed: dict[str, LocalDisk] = {}
 
     def receive(self, request: StorageRequest, sender: str) -> None:
-        self._spawn(self._attend(request, sender))
+        self._tasks.spawn(self._attend(request, sender))
 
     async def close(self) -> None:
         """Cancel the pending requests. The disk service continues the work that it has started."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         self._thread.shutdown(wait=False, cancel_futures=True)
 
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
     async def _attend(self, request: StorageRequest, sender: str) -> None:
-        began_s, work = time.monotonic(), self._spawn(self._answer(request))
+        began_s, work = time.monotonic(), self._tasks.spawn(self._answer(request))
         while not (await asyncio.wait({work}, timeout=report_pause_s(time.monotonic() - began_s)))[0]:
             progress = self._step(request.disk) if isinstance(request, StoreDisk) else ""
             self._deliver(sender, UnderWay(request.call_id, progress))
@@ -187,7 +179,7 @@ class Storage:
 
         if (task := self._uploads.get(key)) is None:
             self._queued.add(key)
-            task = self._uploads[key] = self._spawn(upload())
+            task = self._uploads[key] = self._tasks.spawn(upload())
             task.add_done_callback(over)
         await asyncio.wait({task})
         if task.cancelled():
@@ -205,7 +197,7 @@ class Storage:
         disk = request.disk
         if disk not in self._hung:
             async with self._turns[request.op]:
-                work = self._spawn(self._send(request))
+                work = self._tasks.spawn(self._send(request))
                 while not (await asyncio.wait({work}, timeout=_HUNG_POLL_S))[0]:
                     with suppress(LucError):
                         if any(it.disk == disk and it.unavailable for it in (await self._list(0)).disks):
@@ -214,7 +206,7 @@ class Storage:
                     work.result()
                     return
             self._hung.add(disk)
-            self._spawn(self._outlast(disk, work))
+            self._tasks.spawn(self._outlast(disk, work))
         raise OperationFailed(f"the disk {disk} waits for its pool", hint="luc pool ls shows the pools")
 
     async def _outlast(self, disk: str, work: asyncio.Task[object]) -> None:
@@ -226,22 +218,7 @@ class Storage:
             return await self._send(request)
 
     async def _send(self, request: Request[T]) -> T:
-        return await _in_thread(lambda: self._disks.ask(request))
-
-
-async def _in_thread(call: Callable[[], T]) -> T:
-    """Run a blocking call in a daemon thread. Unlike a pool thread, it does not delay the agent's exit."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        if future.set_running_or_notify_cancel():
-            try:
-                future.set_result(call())
-            except Exception as error:
-                future.set_exception(error)
-
-    Thread(target=run, name="hypervisor-storage", daemon=True).start()
-    return await asyncio.wrap_future(future)
+        return await in_thread(lambda: self._disks.ask(request))
 
 
 def _failed(request: StorageRequest, error: LucError) -> Message:

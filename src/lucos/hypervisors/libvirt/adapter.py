@@ -164,7 +164,7 @@ class LibvirtHypervisor(Adapter[Domains]):
             self._config.uri,
             self._from_threads(self._on_lifecycle),
             self._from_threads(self._on_job),
-            self._from_threads(lambda vm, uuid: self._spawn(self._changed(vm, uuid, "rebooted", ""))),
+            self._from_threads(lambda vm, uuid: self._tasks.spawn(self._changed(vm, uuid, "rebooted", ""))),
             self._from_threads(self._on_lost),
         )
         try:
@@ -177,14 +177,14 @@ class LibvirtHypervisor(Adapter[Domains]):
         self._changes.found(self._machines.found, self._machines.incoming)
         self._connection = connection
         for vm in self._machines.outgoing:
-            self._loop.call_soon_threadsafe(self._spawn, self._migrations.inherit(vm))
+            self._loop.call_soon_threadsafe(self._tasks.spawn, self._migrations.inherit(vm))
         return connection.qemu_user
 
     def _on_lost(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             self._publish(DomainChanged("", "connection-lost", "libvirtd went away"))
-            self._spawn(self._reconnect(connection))
+            self._tasks.spawn(self._reconnect(connection))
 
     async def _reconnect(self, old: Connection) -> None:
         await self._in(self._event_thread, old.close)
@@ -289,7 +289,7 @@ class LibvirtHypervisor(Adapter[Domains]):
         change = self._changes.change(vm, event, detail)
         vm = self._machines.specs.id_of(uuid, vm) if self._machines else vm
         if change and not self._conceals(vm, change):
-            self._spawn(self._changed(vm, uuid, change, reason(event, detail)))
+            self._tasks.spawn(self._changed(vm, uuid, change, reason(event, detail)))
 
     async def _changed(self, vm: str, uuid: str, change: str, why: str) -> None:
         if (domains := self._machines) is None:

@@ -15,7 +15,8 @@ import msgspec
 
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.jsonlines import encode_line
-from lucos.common.streams import ByteStream, RawStream, copy_stream, feed, running
+from lucos.common.streams import ByteStream, RawStream, copy_stream, feed
+from lucos.common.tasks import running
 from lucos.control.agent import AgentContext
 from lucos.control.federation.link import MESSAGE_BYTES_MAX, decode
 from lucos.control.federation.service import REQUEST_S, Sites

@@ -22,7 +22,8 @@ from msgspec.structs import replace
 
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.frames import FrameTooLong
-from lucos.common.streams import ByteStream, RawStream, copy_stream, feed, running
+from lucos.common.streams import ByteStream, RawStream, copy_stream, feed
+from lucos.common.tasks import running
 from lucos.disks.migration.frames import FRAMES, content, frame, malformed
 from lucos.disks.migration.tunnel import MEETING, meeting_name
 from lucos.disks.mirrors.transfer import Throttle
