@@ -75,6 +75,8 @@ gzip -9nc CHANGELOG.md >"$root/usr/share/doc/luc/changelog.gz"
 mkdir "$root/DEBIAN"
 cp packaging/debian/* "$root/DEBIAN"
 sed -i "s/@VERSION@/$version/; s/@SIZE@/$(du -sk "$root" | cut -f 1)/" "$root/DEBIAN/control"
+previous=$(sed -n 's/^PREVIOUS_RELEASE = "\(.*\)"$/\1/p' src/lucos/common/releases.py)
+sed -i "s/@PREVIOUS@/${previous:?}/" "$root"/DEBIAN/{control,preinst}
 (cd "$root" && find etc -type f 2>/dev/null | sed 's|^|/|') >"$root/DEBIAN/conffiles" || true
 mkdir -p dist
 rm -f dist/luc_*.deb

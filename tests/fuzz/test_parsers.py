@@ -49,7 +49,7 @@ def test_a_datagram_is_news_or_dropped(random: Random) -> None:
     end._on_message = lambda _to, _sender, message: got.append(message)
     for _ in range(5):
         frame = a_frame(random, NEWS if random.random() < 0.8 else MESSAGES)
-        sealed = random.choice((RING.seal, RING.seal_own))(frame)
+        sealed = RING.seal(frame)
         end.datagram_received(sealed if random.random() < 0.8 else damaged(random, sealed), ("10.0.0.9", 1))
     assert all(isinstance(message, Datagram) for message in got)
 

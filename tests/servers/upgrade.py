@@ -1,4 +1,4 @@
-"""Three servers go from 0.2.0 to this release, one after the other: `make test-upgrade`.
+"""Three servers go from 0.2.0 to this release, by an offline upgrade: `make test-upgrade`.
 
 The tests follow each other on the same machines. These have Debian 12, as that release fails on 13.
 """
@@ -12,12 +12,15 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 from machines import Bed
 
+from lucos.api import requests
+from lucos.common.errors import LucError
 from lucos.lab.campaign.observer import Blocks, lacking
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers
@@ -137,23 +140,30 @@ def move(luc: Servers, host: str, *ves: str) -> None:
     wait_flushed(luc, *ves)
 
 
-def start_elsewhere(luc: Servers, host: str, desk: str, ve: str) -> None:
-    """Stop a VM on `host`, and start it on another one; the commands are typed on `desk`."""
-    move(luc, host, ve)
-    luc.luc(desk, "stop", ve)
-    luc.luc(desk, "node", "drain", host)
-    boot(luc, desk, f"start {ve}", ve)
-    luc.luc(desk, "node", "undrain", host)
+def upgrade_offline(luc: Servers, *running: str) -> None:
+    """The package refuses to skip a release, and the administrator does what it says. VEs stay stopped."""
+    h1, install = luc.machines["h1"], "apt-get install -qqy --no-install-recommends ./new.deb"
+    for machine in luc.machines.values():
+        shutil.copy(newest_package(), machine.root / "root/new.deb")
+    before = h1.sh("luc --version")
+    assert "upgrade offline" in h1.sh(f"{install} 2>&1 || true")
+    assert h1.sh("luc --version") == before
 
+    for ve in running:
+        luc.luc("h1", "stop", ve)
+    for line in ("systemctl stop luc-agent luc-disks", install, "systemctl start luc-agent"):
+        for machine in luc.machines.values():
+            machine.sh(line)
 
-def upgrade(luc: Servers, host: str) -> None:
-    boots, machine = luc.boots(), luc.machines[host]
-    shutil.copy(newest_package(), machine.root / "root/new.deb")
-    machine.sh("apt-get install -qqy --no-install-recommends --reinstall ./new.deb")
-    assert "luc trash ls" in luc.luc(host, "trash", "ls", "--help")
-    luc.wait_calm(host)
-    wait_flushed(luc, *RUNNING)
-    assert luc.boots() == boots
+    def collects_garbage(host: str) -> bool:
+        """A host does that once all hosts have reported their new release."""
+        with suppress(RuntimeError, LucError):
+            states = [row.status for row in luc.client(host).call(requests.Nodes())]
+            return states == ["alive"] * len(luc.machines) and bool(luc.luc(host, "image", "gc"))
+        return False
+
+    for host in luc.machines:
+        luc.wait(partial(collects_garbage, host), f"garbage collection on {host}")
 
 
 def check_nothing_is_lost(luc: Servers) -> None:
@@ -172,35 +182,14 @@ def test_the_previous_release_has_vms_of_all_kinds(luc: Servers) -> None:
     at_checkpoint.update({volume: luc.observer.ledger.flushed(volume) for volume in volumes("risky")})
     luc.luc("h1", "checkpoint", "risky")
     luc.luc("h1", "stop", "cold")
-    move(luc, "h2", "asleep")  # that is never drained, which the release cannot do with a suspended VM
+    move(luc, "h2", "asleep")
     luc.luc("h1", "suspend", "asleep")
     move(luc, "h1", "plain", "safe")
     move(luc, "h3", "risky")
 
 
-def test_vms_run_on_and_move_between_the_releases(luc: Servers) -> None:
-    upgrade(luc, "h1")
-    for host in ("h2", "h1"):
-        move(luc, host, "plain", "safe")
-    check_nothing_is_lost(luc)
-
-
-def test_vms_that_stopped_on_this_release_start_on_the_previous_one(luc: Servers) -> None:
-    start_elsewhere(luc, "h1", "h1", "plain")
-    start_elsewhere(luc, "h1", "h2", "safe")
-    check_nothing_is_lost(luc)
-
-
-def test_vms_that_stopped_on_the_previous_release_start_on_this_one(luc: Servers) -> None:
-    upgrade(luc, "h2")
-    start_elsewhere(luc, "h3", "h3", "plain")
-    start_elsewhere(luc, "h3", "h2", "safe")
-    check_nothing_is_lost(luc)
-
-
-def test_all_volumes_are_listed_after_the_last_upgrade(luc: Servers) -> None:
-    move(luc, "h3", "risky")
-    upgrade(luc, "h3")
+def test_all_volumes_are_listed_after_the_upgrade(luc: Servers) -> None:
+    upgrade_offline(luc, *RUNNING)
     names = sorted(volume.removesuffix("+disk") for volume in volumes(*VES))
     assert sorted(row["name"] for row in listed(luc, "disk", "ls")) == names
     assert not listed(luc, "disk", "ls", "--set-aside")
@@ -212,17 +201,18 @@ def test_the_doctor_names_the_ve_that_would_lose_data(luc: Servers) -> None:
     assert 'durability = "replicated"' in finding["fix"]
 
 
-def test_the_stopped_ve_starts_and_the_suspended_one_resumes(luc: Servers) -> None:
+def test_the_stopped_ves_start_and_the_suspended_one_resumes(luc: Servers) -> None:
     slept = luc.observer.last("asleep.vm").boot
-    boot(luc, "h2", "start cold", "cold")
+    for ve in (*RUNNING, "cold"):
+        boot(luc, "h2", f"start {ve}", ve)
     luc.luc("h3", "resume", "asleep")
     wait_flushed(luc, "asleep")
     assert luc.observer.last("asleep.vm").boot == slept
     check_nothing_is_lost(luc)
 
 
-def test_each_guest_finds_all_its_blocks_at_its_next_boot(luc: Servers) -> None:
-    for ve in (*RUNNING, "asleep"):
+def test_guests_find_all_their_blocks_at_their_next_boot(luc: Servers) -> None:
+    for ve in ("safe", "asleep"):
         luc.luc("h1", "stop", ve)
         boot(luc, "h1", f"start {ve}", ve)
     check_nothing_is_lost(luc)

@@ -56,6 +56,7 @@ from lucos.control.controller import Controller
 from lucos.control.event_log import COPIED, EVENTS, EventLog
 from lucos.control.guest_commands import run_in_guest
 from lucos.control.journal import JOURNAL
+from lucos.control.outdated_hosts import ReleaseWatcher
 from lucos.control.queries.description import AGENT
 from lucos.control.queries.examination import DOCTOR
 from lucos.control.streams import pump
@@ -102,7 +103,7 @@ from lucos.sites.split.controller import Splitter
 from lucos.sites.split.services import seeds_of
 from lucos.storage import protocol
 from lucos.storage.jobfiles import JobFiles
-from lucos.volumes.manager import VOLUMES_TAG, VolumeManager
+from lucos.volumes.manager import VolumeManager
 
 log = logging.getLogger("lucos.agent")
 
@@ -192,9 +193,7 @@ class Daemon(Agent):
                 me.node, me.listen, certificate, roster, self.refuse, self.note, self._inquire, self.present
             )
         )
-        self.renewer = add(
-            Renewer(self, self.registry_supervisor, self._use_keys, self.disk_service.reloads, self.note)
-        )
+        self.renewer = add(Renewer(self, self.registry_supervisor, self._use_keys, self.note))
         self.splitter = Splitter(self)
         self._registry = open_registry(
             config,
@@ -279,7 +278,7 @@ class Daemon(Agent):
         runtime.spawn(MEMBERSHIP, lambda world: self._peers.make_membership(world, self._encryption))
         runtime.spawn(NETWORKS, self._peers.make_networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease, witness=me.witness))
-        runtime.spawn(KEEPER, lambda world: VolumeManager(world, self._all_keep_volumes))
+        runtime.spawn(KEEPER, VolumeManager)
         runtime.spawn(RULES, lambda world: RulesWatcher(world, me.site))
         runtime.spawn(HOST, self._make_host)
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
@@ -293,7 +292,7 @@ class Daemon(Agent):
         self.note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self.note, EventKind.POLICY_FAILED))
         self.join_server.start()
-        self.controllers.start(*self.cluster_controllers(self.web.serves))
+        self.controllers.start(*self.cluster_controllers(self.web.serves), ReleaseWatcher(self))
         if self._installer.enabled:
             self.controllers.start(self._installer)
 
@@ -415,9 +414,6 @@ class Daemon(Agent):
     @property
     def whole(self) -> bool:
         return self._peers.whole
-
-    def _all_keep_volumes(self) -> bool:
-        return all(VOLUMES_TAG in member.tags for member in self.members() if member.present)
 
     async def check_image(self, name: str) -> dict[str, str]:
         return await asyncio.to_thread(self.hypervisor.disks.ask, protocol.Describe(name))

@@ -26,7 +26,6 @@ def with_boards(survey: Surveyed, ve: VirtualEnvironment, seed: int) -> VirtualE
 
     def given(vm: VmSpec) -> VmSpec:
         vm = replace(vm, uuid=vm.uuid or recorded.get(vm.id, vm).uuid or running.get(vm.id, vm).uuid)
-        # A host of an earlier release reports the UUID only after its upgrade.
         return vm if vm.id in running else with_board(vm, seed)
 
     return replace(ve, vms=tuple(map(given, ve.vms)))

@@ -11,7 +11,6 @@ from functools import partial
 from threading import Event as Flag
 from typing import Any, TypeVar
 
-import lucos
 from lucos.api import requests
 from lucos.api.releases import HostRelease
 from lucos.cluster.upgrade.maintenance import REBOOT_S, Maintenance, check_no_devices
@@ -43,9 +42,8 @@ def check_reboot(request: requests.RestartHost, hosts: Sequence[HostRelease]) ->
         raise unknown("host", node, [each.node for each in hosts])
     if not host.version:
         raise Unreachable(f"{node} does not answer", hint="luc host ls shows its state")
-    if host.obstacle or not host.installs or (request.downtime and host.version != lucos.__version__):
-        why = host.obstacle or f"it runs luc {host.version}"
-        raise Refused(f"{node} cannot be rebooted from here: {why}", hint=f"type reboot on {node}")
+    if host.obstacle:
+        raise Refused(f"{node} cannot be rebooted from here: {host.obstacle}", hint=f"type reboot on {node}")
     for each in hosts:
         if each.doing and not (each is host and each.failure):
             raise Refused(

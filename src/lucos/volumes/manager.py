@@ -67,10 +67,8 @@ REREAD_S = 900.0
 # A disk with a replica is not uploaded. Its replica is probed at this interval.
 REST_S = 600.0
 UNDER_WAY_S = 10.0
-VOLUMES_TAG = "volumes"
-"""The membership tag of hosts that run a volume manager."""
-VOLUMES_FORMAT = "2"
-"""The value of that tag. Hosts with 1 know no seals."""
+VOLUMES_TAG, VOLUMES_FORMAT = "volumes", "2"
+"""A membership tag. A host of 0.4.0 takes a host without it for an older one, and makes no seals."""
 _CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
 
 
@@ -117,17 +115,9 @@ class _DiskState:
 
 
 class VolumeManager(Actor):
-    """The volume manager. It delays the upload of stopped VMs' disks only while `may_rest` returns True.
-
-    Hosts of earlier releases read the store without first requesting an upload.
-    """
-
-    def __init__(
-        self, world: World, may_rest: Callable[[], bool] = lambda: True, quiet_s: float = QUIET_S
-    ) -> None:
+    def __init__(self, world: World, quiet_s: float = QUIET_S) -> None:
         super().__init__(world)
         self._quiet_s = quiet_s
-        self._may_rest = may_rest
         self._disks: dict[str, _DiskState] = {}
         self._calls = Calls(world)
         self._releases = SealReleases(world, self._calls, self._look_again)
@@ -321,7 +311,7 @@ class VolumeManager(Actor):
 
     def _schedule_uploads(self, disks: Iterable[LocalDisk], questions: list[CheckVolumes]) -> None:
         now_s = self.world.now_s()
-        everything = any(question.stopped for question in questions) or not self._may_rest()
+        everything = any(question.stopped for question in questions)
         named = {name for question in questions for name in question.store}
         for disk in disks:
             state = self._disks[disk.disk]
@@ -656,8 +646,6 @@ def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:
         return lineage
     if request.purpose is Purpose.RESUME:
         return lineage.put(replace(volume, asleep=False))
-    if request.purpose is Purpose.UNTRACK:
-        return lineage.put(volume.off_hosts("untrack", disk=volume.disk, version=0))
     before = dict.fromkeys(host for host in (*volume.hosts, request.source) if host != node)
     return lineage.put(replace(volume, hosts=(*before, node)))
 

@@ -1,9 +1,8 @@
-"""The gossip key alone permits no commands, replays or stale datagrams. Older releases still interoperate."""
+"""The gossip key alone permits no commands, replays or stale datagrams."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import time
 from pathlib import Path
@@ -12,17 +11,15 @@ import msgspec
 import pytest
 from real_nodes import KEY, LOCALHOST, NumberedDatagram, RealNode, secrets_of, until
 
-import lucos.agent.daemon  # defines every type of message
 from lucos.actors import Datagram, Message, Reminder, WireError, decode_frame, encode_frame
 from lucos.actors.message import Stamp, decode_datagram
 from lucos.actors.ports import HYPERVISOR, Perform
-from lucos.actors.real.datagrams import PAYLOAD_BYTES_MAX, Keyring
+from lucos.actors.real.datagrams import Keyring
 from lucos.actors.real.stamps import (
     CLOCK_SKEW_MAX_S,
     OLD,
     REPEATED,
     UNSTAMPED,
-    UNSTAMPED_S,
     WINDOW,
     ReplayWindows,
     begin_session,
@@ -78,7 +75,7 @@ def test_the_key_alone_moves_no_vm_and_what_was_recorded_is_of_no_use(tmp_path: 
 
         order = Perform(1, Kill("shop.web1", "b"))
         recorded = packet("b/inbox", "a/mouth", NumberedDatagram(1, stamp=Stamp(1, 1, int(time.time()))))
-        new = packet("b/inbox", "c/mouth", NumberedDatagram(2))
+        new = packet("b/inbox", "c/mouth", NumberedDatagram(2, stamp=Stamp(1, 1, int(time.time()))))
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
             for sent in (
                 packet("b/hypervisor", "a/host", order),
@@ -86,6 +83,7 @@ def test_the_key_alone_moves_no_vm_and_what_was_recorded_is_of_no_use(tmp_path: 
                 packet("b/inbox", "b/inbox", NumberedDatagram(0)),  # in its own name
                 recorded,
                 recorded,
+                packet("b/inbox", "c/mouth", NumberedDatagram(3)),
                 new,
             ):
                 stranger.sendto(sent, (LOCALHOST, b.datagram_port))
@@ -93,7 +91,7 @@ def test_the_key_alone_moves_no_vm_and_what_was_recorded_is_of_no_use(tmp_path: 
             assert await until(lambda: ("c/mouth", NumberedDatagram(2)) in b.got)
             assert orders == []
             assert [sender for sender, _ in b.got] == ["a/mouth", "c/mouth"]
-            assert b.datagrams.dropped == {"not ours": 2, "false name": 1, REPEATED: 1}
+            assert b.datagrams.dropped == {"not ours": 2, "false name": 1, REPEATED: 1, UNSTAMPED: 1}
         finally:
             await b.close()
 
@@ -121,42 +119,3 @@ def test_a_host_whose_clock_was_set_back_is_heard_again_and_its_past_is_not(tmp_
         ReplayWindows().objection("a", Stamp(first, 901, int(NOW_S)), 0.0, NOW_S + CLOCK_SKEW_MAX_S + 1.0)
         == OLD
     )
-
-
-def test_hosts_are_upgraded_one_after_the_other_and_back() -> None:
-    heard = ReplayWindows()
-    assert heard.objection("a", None, 0.0, NOW_S) == ""
-    assert heard.objection("a", Stamp(1, 1, int(NOW_S)), 1.0, NOW_S) == ""
-    assert heard.objection("a", None, 1.0 + UNSTAMPED_S / 2, NOW_S) == UNSTAMPED
-    assert heard.objection("a", None, 1.0 + UNSTAMPED_S, NOW_S) == ""
-
-
-class _OfThePast(msgspec.Struct, frozen=True, tag="NumberedDatagram"):
-    """A datagram as a release knows it that has no stamps."""
-
-    number: int
-
-
-def test_an_older_release_reads_what_this_one_sends() -> None:
-    packets: list[bytes] = []
-
-    class Recorder(asyncio.DatagramProtocol):
-        def datagram_received(self, data: bytes, _: object) -> None:
-            packets.append(data)
-
-    async def main() -> None:
-        loop = asyncio.get_running_loop()
-        old, _ = await loop.create_datagram_endpoint(Recorder, local_addr=(LOCALHOST, 0))
-        where = old.get_extra_info("sockname")
-        new = lucos.actors.real.SealedDatagrams("a", [KEY], lambda _: where, logging.getLogger("lucos.test"))
-        await new.start(LOCALHOST, 0, lambda *_: None)
-        new.send("old/inbox", "a/mouth", NumberedDatagram(7))
-        assert await until(lambda: bool(packets))
-        new.close()
-        old.close()
-
-    asyncio.run(main())
-    payload = Keyring([KEY]).open(packets[0])
-    decoder = msgspec.msgpack.Decoder(tuple[int, str, str, _OfThePast])
-    assert decoder.decode(payload) == (1, "old/inbox", "a/mouth", _OfThePast(7))
-    assert len(payload) < PAYLOAD_BYTES_MAX

@@ -8,8 +8,10 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Iterator
+from hashlib import blake2s
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from real_nodes import KEY, LOCALHOST, NumberedDatagram, until
 
 from lucos.actors import Datagram, Message, WireError
@@ -140,7 +142,7 @@ def test_every_changed_bit_is_noticed() -> None:
 def test_no_key_seals_more_than_is_safe(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datagrams, "SEALED_MAX", 3)
     rings = [Keyring([KEY]), Keyring([KEY])]
-    packets = [ring.seal_own(b"payload") for ring in rings for _ in range(7)]
+    packets = [ring.seal(b"payload") for ring in rings for _ in range(7)]
     salts, numbers = ([packet[part] for packet in packets] for part in (slice(5, 17), slice(17, 25)))
     assert max(Counter(salts).values()) == 3
     assert len(set(zip(salts, numbers, strict=True))) == len(packets)
@@ -151,21 +153,9 @@ def test_no_key_seals_more_than_is_safe(monkeypatch: pytest.MonkeyPatch) -> None
                 rings[0].open(packet[:place] + bytes([packet[place] ^ 1]) + packet[place + 1 :])
 
 
-def test_hosts_that_know_each_other_leave_the_shared_key_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    shared: list[bytes] = []
-    seal = Keyring.seal
-    monkeypatch.setattr(Keyring, "seal", lambda ring, payload: shared.append(payload) or seal(ring, payload))
-
-    async def main() -> None:
-        async with End("a", KEY) as a, End("b", KEY) as b:
-            for number in range(1, 6):
-                a.send(b, "b/membership", NumberedDatagram(number))
-                assert await until(lambda count=number: len(b.got) == count, 5.0)
-                b.send(a, "a/membership", NumberedDatagram(number))
-                assert await until(lambda count=number: len(a.got) == count, 5.0)
-
-    asyncio.run(main())
-    assert len(shared) == 1
+def test_the_first_packet_of_a_host_of_0_4_is_read() -> None:
+    header, nonce = b"\x01" + blake2s(KEY, digest_size=4).digest(), bytes(12)
+    assert Keyring([KEY]).open(header + nonce + AESGCM(KEY).encrypt(nonce, b"payload", header)) == b"payload"
 
 
 def test_a_bad_keyring_is_named() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from itertools import pairwise
@@ -13,6 +14,7 @@ import pytest
 from lucos import __version__
 from lucos.cluster.upgrade.package import incompatibility, latest_package, read_package
 from lucos.common.errors import InputError
+from lucos.common.releases import PREVIOUS_RELEASE, is_before
 
 ROOT = Path(__file__).parents[3]
 
@@ -23,18 +25,53 @@ def built(folder: Path, name: str = "luc", program: str = "opt/luc/bin/luc", day
         path.parent.mkdir(mode=0o755, parents=True)
     (root / program).write_bytes(os.urandom(100_000))
     control = f"Package: {name}\nVersion: 0.1.0+{day}\nArchitecture: amd64\nMaintainer: x\nDescription: x\n"
-    (root / "DEBIAN/control").write_text(control)
+    (root / "DEBIAN/control").write_text(f"{control}Upgrades-From: 0.0.9\n")
     subprocess.run(["dpkg-deb", "-Zgzip", "--build", root, folder / "a.deb"], check=True, capture_output=True)
     return folder / "a.deb"
 
 
 def test_a_host_takes_the_package_unless_it_is_older_or_for_other_processors(tmp_path: Path) -> None:
     package = read_package(built(tmp_path))
+    assert package.previous == "0.0.9"
     assert not incompatibility(package, "h2", "amd64", "0.1.0", "", package.version)
     assert incompatibility(package, "h2", "arm64") == "the package is for amd64, and h2 is arm64"
     assert "h2 has 0.1.0+20270102: a host cannot go back" in incompatibility(
         package, "h2", "", "0.1.0+20270102"
     )
+
+
+def test_a_rolling_upgrade_starts_from_the_last_release_of_the_changelog() -> None:
+    released = re.findall(r"(?m)^\| (\d\S+) \|", (ROOT / "CHANGELOG.md").read_text())
+    assert next(it for it in released if is_before(it, __version__)) == PREVIOUS_RELEASE
+
+
+@pytest.mark.parametrize(
+    ("arguments", "running", "others", "refused"),
+    [
+        ("upgrade 0.4.0+1", True, "0.4.0+1 0.5.0+1", False),
+        ("upgrade 0.4.0+1", True, "0.4.0+1 0.1.0+1", True),
+        ("upgrade 0.1.0+1", True, "", True),
+        ("install 0.1.0", True, "", True),
+        ("upgrade 0.1.0+1", False, "", False),
+        ("install", False, "", False),
+    ],
+)
+def test_the_package_skips_a_release_only_offline(
+    tmp_path: Path, arguments: str, running: bool, others: str, refused: bool
+) -> None:
+    (tmp_path / "bin").mkdir()
+    for name, line in {
+        "systemctl": "true" if running else "false",
+        "python": f"echo {others}; false",
+    }.items():
+        (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{line}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    script = (ROOT / "packaging/debian/preinst").read_text().replace("@PREVIOUS@", "0.4.0")
+    command = ["sh", "-c", re.sub(r"/opt/luc/|/run/", f"{tmp_path}/", script), "preinst", *arguments.split()]
+    path = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
+    done = subprocess.run(command, env=path, capture_output=True, text=True, check=False)
+    assert done.returncode == refused
+    assert ("each release up to 0.4.0" in done.stderr and "upgrade offline" in done.stderr) is refused
 
 
 def test_of_several_packages_the_latest_counts(tmp_path: Path) -> None:

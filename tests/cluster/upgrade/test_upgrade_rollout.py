@@ -19,7 +19,7 @@ from lucos.disks.replication.copy_counter import ConfiguredStore
 from lucos.images.blobs import Blobs
 from support.images.memory_store import MemoryStore
 
-OLD, NEW = "0.1.0+1", "0.1.0+2"
+OLD, NEW = "0.9.0+1", "0.10.0+2"
 AWAY_S = 30.0
 
 
@@ -27,7 +27,7 @@ class Hosts:
     """h1 to h3, as the agent of h2 shows them. `done` lists what was done to them."""
 
     def __init__(self, folder: Path) -> None:
-        self.package = Package(folder / "luc new.deb", NEW, "amd64", "")
+        self.package = Package(folder / "luc new.deb", NEW, "amd64", "", "0.9.0")
         self.package.path.write_bytes(bytes(range(256)) * (PIECE_BYTES // 100))
         self.all = {
             node: HostRelease(node, version=OLD, installed=OLD, installs=True) for node in ("h1", "h2", "h3")
@@ -47,7 +47,7 @@ class Hosts:
 
     def upgrade(self, renew_lock: Any = lambda: None, **options: Any) -> str:
         client: Any = self
-        hands = {"by_ssh": self._by_ssh, "now_s": lambda: self.now_s, "sleep": self._sleep}
+        hands = {"now_s": lambda: self.now_s, "sleep": self._sleep}
         return Rollout(client, self.package, self.said.append, **hands | options).run(renew_lock)
 
     def leave(self, node: str, what: str, **changes: Any) -> None:
@@ -56,12 +56,6 @@ class Hosts:
         new = {"version": NEW, "installed": NEW, "installs": True} | changes
         self.all[node] = replace(self.all[node], **new | self.comes_back.get(node, {}))
         self.back_s[node] = self.now_s + AWAY_S
-
-    def _by_ssh(self, host: HostRelease, _package: Package) -> str:
-        if host.node != "h1":
-            return "Permission denied"
-        self.leave(host.node, "ssh")
-        return ""
 
     def _sleep(self, time_s: float) -> None:
         self.now_s += time_s
@@ -166,7 +160,8 @@ def test_it_stops_at_a_host_that_does_not_get_the_package(hosts: Hosts, back: An
 @pytest.mark.parametrize(
     ("h3", "said"),
     [
-        ({"version": "0.1.0+3"}, "a host cannot go back"),
+        ({"version": "0.10.0+3"}, "a host cannot go back"),
+        ({"version": "0.8.0+3"}, "a rolling upgrade to this package starts from 0.9.0"),
         ({"architecture": "arm64"}, "h3 is arm64"),
         ({"obstacle": "it came by pip"}, "it came by pip"),
         ({"needed": "the registry does not work without h3"}, "h3 cannot reboot without downtime"),
@@ -178,19 +173,6 @@ def test_no_host_is_touched_if_one_cannot_follow(hosts: Hosts, h3: Any, said: st
     with pytest.raises((Refused, OperationFailed), match=said):
         hosts.upgrade(reboot=True)
     assert not hosts.done
-
-
-def test_an_old_host_gets_it_by_ssh_or_by_hand(hosts: Hosts) -> None:
-    hosts.all |= {node: HostRelease(node, version="0.1.0") for node in ("h1", "h3")}
-
-    def sleep(_time_s: float) -> None:
-        hosts.now_s += 10.0
-        if hosts.now_s == 3600.0:
-            assert "type there: apt install './luc new.deb'" in hosts.said[-2]
-            hosts.leave("h3", "hand")
-
-    hosts.upgrade(sleep=sleep)
-    assert hosts.done == ["ssh h1", "hand h3", "install h2"]
 
 
 def test_a_host_waits_for_a_vm_that_moves_however_long(hosts: Hosts) -> None:

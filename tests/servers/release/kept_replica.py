@@ -12,7 +12,7 @@ from upgrade_and_restore import DIGEST, STILL, scribble, wait_for_replicas
 
 from backups import guest, home, sh
 from servers import Servers
-from support.machines.releases import UPGRADE_FROM
+from support.machines.releases import LAST_RELEASE
 from support.stock_debian import newest_package, with_package
 
 BIRTH = "stat -c '%n %w' /var/lib/luc/replicas/*/disk"
@@ -20,7 +20,7 @@ BIRTH = "stat -c '%n %w' /var/lib/luc/replicas/*/disk"
 
 @pytest.fixture(scope="module")
 def luc(bed):
-    servers = Servers(bed, bed.up(2, with_package(previous_package(UPGRADE_FROM))))
+    servers = Servers(bed, bed.up(2, with_package(previous_package(LAST_RELEASE))))
     servers.set_up()
     return servers
 

@@ -1,4 +1,4 @@
-"""A cluster of 0.3.0 is upgraded, split while its guests write, and cut in two: `make test-split`.
+"""A cluster of the last release is upgraded, split while its guests write, and cut in two: `make test-split`.
 
 The tests follow each other on the same machines. nantes has the cluster's first host. paris and lyon stay.
 """
@@ -16,6 +16,7 @@ from upgrade import previous_package
 
 from lucos.api import requests
 from servers import figures
+from support.machines.releases import LAST_RELEASE
 from support.stock_debian import newest_package, with_package
 
 NANTES, PARIS = Site("nantes", ["h1", "h2"]), Site("paris", ["h3", "h4"])
@@ -29,7 +30,7 @@ urllib.request.urlopen("{url}/version", context=tls)'"""
 
 @pytest.fixture(scope="module")
 def luc(bed):
-    servers = Sites(bed, bed.up(4, with_package(previous_package("0.3.0"))), [NANTES, PARIS])
+    servers = Sites(bed, bed.up(4, with_package(previous_package(LAST_RELEASE))), [NANTES, PARIS])
     servers.watch([NANTES.guest, PARIS.guest])
     with closing(servers.observer):
         yield servers
@@ -89,9 +90,9 @@ def test_the_previous_release_has_replicas_across_sites(luc, guest_disk):
     luc.wait_flushed()
 
 
-def test_the_plan_asks_for_the_upgrade_and_for_near_replicas(luc):
+def test_after_the_upgrade_the_plan_asks_for_near_replicas(luc):
     upgrade(luc, "h3", "h4")
-    wait("the plan", lambda: "h1, h2 is too old" in luc.refused("h3", SPLIT, "--yes"))
+    luc.wait_calm("h3")
     upgrade(luc, "h1", "h2")
     luc.wait_calm()
     luc.wait_replicated(PARIS)

@@ -1,6 +1,6 @@
 """A cluster of the last release is backed up, upgraded, lost and restored: `make test-release`.
 
-The tests follow each other on the same machines. `UPGRADE_FROM=0.3.0` starts from that release.
+The tests follow each other on the same machines. `UPGRADE_FROM=0.3.0` upgrades that release offline.
 """
 
 import json
@@ -9,13 +9,13 @@ import shutil
 from contextlib import closing
 
 import pytest
-from upgrade import VE, boot, check_nothing_is_lost, move, previous_package, wait_flushed
+from upgrade import VE, boot, check_nothing_is_lost, move, previous_package, upgrade_offline, wait_flushed
 from upgrade_command import versions
 
 from backups import LONG_S, NAS, SHOP, guest, home, read, sh, wait_for_backups, wait_for_data, write
 from lucos.lab.processes import wait_until
 from servers import Servers
-from support.machines.releases import UPGRADE_FROM
+from support.machines.releases import LAST_RELEASE, UPGRADE_FROM
 from support.stock_debian import newest_package, run, with_package
 
 SAFE = VE.format(name="safe", ve='durability = "replicated"', more='[reliability]\nrestart = "on-failure"')
@@ -73,7 +73,8 @@ def test_the_last_release_runs_guests_and_backs_them_up(luc):
     wait_for_backups(luc, "nas")
 
 
-def test_two_releases_migrate_and_back_up_together(luc):
+def upgrade_rolling(luc):
+    """Two releases migrate and back up together. Then the other hosts follow, and no guest reboots."""
     boots = luc.boots()
     shutil.copy(newest_package(), home(luc) / "new.deb")
     sh(luc, "h1", "apt-get install -qqy --no-install-recommends ./new.deb")
@@ -86,13 +87,19 @@ def test_two_releases_migrate_and_back_up_together(luc):
     assert luc.boots() == boots
     check_nothing_is_lost(luc)
 
-
-def test_luc_upgrade_reaches_the_other_hosts_and_no_guest_reboots(luc):
-    boots = luc.boots()
     assert "all hosts run luc" in sh(luc, "h1", "luc upgrade new.deb")
-    assert versions(luc) == [run("dpkg-deb", "-f", newest_package(), "Version").strip()] * 3
     wait_flushed(luc, "safe")
     assert luc.boots() == boots
+
+
+def test_all_hosts_are_upgraded_and_no_block_is_lost(luc):
+    if UPGRADE_FROM == LAST_RELEASE:
+        upgrade_rolling(luc)
+    else:
+        upgrade_offline(luc, "shop", "safe", "still")
+        sh(luc, "h1", "luc start shop; luc start still")
+        boot(luc, "h1", "start safe", "safe")
+    assert versions(luc) == [run("dpkg-deb", "-f", newest_package(), "Version").strip()] * 3
     check_nothing_is_lost(luc)
     wait_until(lambda: luc.troubles("h1") <= {"kvm", "clock"}, LONG_S, "a healthy cluster", poll_s=2.0)
 

@@ -1,4 +1,4 @@
-"""`luc cluster upgrade` takes three hosts from an earlier release to this one and the next, under guests.
+"""`luc cluster upgrade` takes three hosts from the last release to this one and the next, under guests.
 
 `make test-upgrade-command`. The tests follow each other on the same machines.
 """
@@ -21,6 +21,7 @@ from upgrade import VE, boot, check_nothing_is_lost, move, previous_package, wai
 
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
+from support.machines.releases import LAST_RELEASE
 from support.stock_debian import newest_package, run, with_package
 
 _DISK = '[[disk]]\nname = "{}"\nvm = "vm"\nsize_gib = 1\n'
@@ -29,7 +30,7 @@ _RESTART = '[reliability]\nrestart = "on-failure"\n'
 VES = {
     "plain": ("h1", "", _DISK.format("plain")),
     "safe": ("h2", 'durability = "replicated"', _RESTART),
-    "risky": ("h3", "", _DISK.format("risky") + _RESTART),
+    "risky": ("h3", 'durability = "host"', _DISK.format("risky") + _RESTART),
 }
 MAIN_PID = "systemctl show -P MainPID luc-disks"
 LONG_S = 10 * PATIENCE_S
@@ -37,9 +38,7 @@ LONG_S = 10 * PATIENCE_S
 
 @pytest.fixture(scope="module")
 def luc(bed: Bed) -> Iterator[Servers]:
-    # The servers reach no archive when they are upgraded.
-    more = ("wireguard-tools", "wireguard-go", "openssh-server")
-    servers = Servers(bed, bed.up(3, with_package(previous_package("0.2.0"), 12, more)))
+    servers = Servers(bed, bed.up(3, with_package(previous_package(LAST_RELEASE), 12)))
     servers.set_up()
     servers.watch([f"{ve}.vm" for ve in VES])
     with closing(servers.observer):
@@ -119,26 +118,13 @@ def test_guests_of_the_previous_release_count_and_write(luc: Servers) -> None:
             move(luc, host, name)
 
 
-def test_old_hosts_are_upgraded_by_ssh_or_by_hand(luc: Servers) -> None:
-    h1, h2, h3 = luc.machines.values()
-    key = h1.sh("ssh-keygen -q -N '' -t ed25519 -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub")
-    h2.sh(f"mkdir -p ~/.ssh; echo '{key}' >~/.ssh/authorized_keys")
-    h1.sh(f"ssh-keyscan {h2.address} >~/.ssh/known_hosts")
-    for machine in (h1, h3):
-        shutil.copy(newest_package(), machine.root / "root/new.deb")
-    with unnoticed(luc, "the upgrade from the previous release"):
-        h1.sh("apt-get install -qqy --no-install-recommends ./new.deb")
-        luc.wait_calm()
-        assert "on h2, h3 is too old" in luc.refused("h1", "ve", "tag", "plain", "prod")
-        assert "no space is freed while h2, h3" in luc.refused("h1", "image", "gc")
-        with upgrading(luc, "h1", "new.deb") as process:
-            read_until(process, "h2: healthy")
-            line = read_until(process, "type there: ").partition("type there: ")[2]
-            assert "luc cluster upgrade runs on h1" in luc.refused("h2", "upgrade", "luc_*.deb")
-            h3.sh(f"{line.strip()} -qqy --no-install-recommends")
-            read_until(process, "all hosts run luc")
-            assert process.wait() == 0
-    luc.luc("h1", "ve", "tag", "plain", "prod")
+def test_the_command_of_the_previous_release_upgrades_all_hosts(luc: Servers) -> None:
+    shutil.copy(newest_package(), luc.machines["h1"].root / "root/new.deb")
+    with unnoticed(luc, "the upgrade from the previous release"), upgrading(luc, "h1", "new.deb") as process:
+        read_until(process, "h2: healthy")
+        assert "luc cluster upgrade runs on h1" in luc.refused("h2", "upgrade", "luc_*.deb")
+        read_until(process, "all hosts run luc")
+        assert process.wait() == 0
     luc.luc("h1", "image", "gc")
     assert "a host cannot go back" in luc.refused("h1", "upgrade", "luc_*.deb")
 

@@ -5,12 +5,10 @@ number is associated data. Each sender derives its own key from a ring key and i
 before that key has sealed more than is safe. The first ring key encrypts and all decrypt, so keys can be
 replaced one host at a time.
 
-Hosts not heard from yet, and hosts of an older release, get packets `1 | key id | nonce (12) | AES-GCM`.
-These use the ring key itself, which must not seal more than 2**32 packets over all senders.
+A host of 0.4.0 sends `1 | key id | nonce (12) | AES-GCM` with the ring key itself, until it has an answer.
 
 Anyone with a key can send in any host's name, so only `Datagram`s are accepted: they report membership and
-command nothing. Stamps expose repeated and old datagrams. Agents of an older release send no stamps and
-ignore them, so a host that has not sent one lately is accepted without.
+command nothing. Stamps expose repeated and old datagrams.
 
 A packet `3 | anything` is plain text, for hosts that share no key any more. No actor gets it.
 """
@@ -33,7 +31,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from lucos.actors.message import Datagram, Message, Stamp, WireError, decode_datagram, encode_frame, node_of
 from lucos.actors.real.limits import PeerStatistics
-from lucos.actors.real.stamps import OLD, SENDERS_MAX, ReplayWindows, begin_session
+from lucos.actors.real.stamps import OLD, ReplayWindows, begin_session
 from lucos.common.errors import InputError, Refused
 from lucos.common.recent import put_recent
 
@@ -72,11 +70,6 @@ class Keyring:
         self._renew()
 
     def seal(self, payload: bytes) -> bytes:
-        """Encrypt with the shared ring key, in the format that every release reads."""
-        header, nonce = _SHARED + self._sealing, os.urandom(_NONCE_BYTES)
-        return header + nonce + self._shared[self._sealing].encrypt(nonce, payload, header)
-
-    def seal_own(self, payload: bytes) -> bytes:
         """Encrypt with this sender's own derived key."""
         if self._sealed == SEALED_MAX:
             self._renew()
@@ -147,8 +140,6 @@ class SealedDatagrams(asyncio.DatagramProtocol):
         self._session = begin_session(session, time.time())
         self._number = 0
         self.heard = ReplayWindows()
-        self._up_to_date: set[str] = set()
-        """Hosts whose release stamps datagrams and reads those sealed with a derived key."""
         self._complained: set[str] = set()
 
     @property
@@ -191,9 +182,7 @@ class SealedDatagrams(asyncio.DatagramProtocol):
             stamp = Stamp(self._session, self._number, int(time.time()))
             payload = encode_frame(to, sender, msgspec.structs.replace(message, stamp=stamp))
             self.statistics.sent(len(payload))
-            ring = self._keyring
-            seal = ring.seal_own if node_of(to) in self._up_to_date else ring.seal
-            self._transport.sendto(seal(payload), where)
+            self._transport.sendto(self._keyring.seal(payload), where)
 
     def send_plain(self, content: bytes, where: tuple[str, int]) -> None:
         if self._transport is not None and not self._paused:
@@ -227,15 +216,8 @@ class SealedDatagrams(asyncio.DatagramProtocol):
         elif objection := self.heard.objection(node_of(sender), message.stamp, time.monotonic(), time.time()):
             self._refuse(node_of(sender), objection)
         elif self._on_message is not None:
-            self._learn_release(node_of(sender), message)
             self.statistics.received(len(payload))
             self._on_message(to, sender, msgspec.structs.replace(message, stamp=None))
-
-    def _learn_release(self, node: str, message: Datagram) -> None:
-        if message.stamp is None:
-            self._up_to_date.discard(node)
-        elif len(self._up_to_date) < SENDERS_MAX:
-            self._up_to_date.add(node)
 
     def _refuse(self, node: str, objection: str) -> None:
         """Count a refused datagram. Warn once per host if its clock may be the cause."""

@@ -14,8 +14,6 @@ WINDOW = 1024
 """How many datagrams of a sender may overtake another one."""
 CLOCK_SKEW_MAX_S = 24 * 3600
 """The greatest clock difference to a new sender. It is large, as hosts start with clocks hours off."""
-UNSTAMPED_S = 5.0
-"""Refuse a host's unstamped datagrams this long after its last stamp. Later it may run an older release."""
 SENDERS_MAX = 16_384
 CLOCKS_MAX, CLOCK_S = 64, 60.0
 """Clock offsets are kept for at most `CLOCKS_MAX` senders, each for `CLOCK_S`."""
@@ -42,7 +40,6 @@ class _Newest(NamedTuple):
     number: int
     seen: int
     """A bitmap of which of the last `WINDOW` numbers arrived. The lowest bit is the newest."""
-    at_s: float
 
 
 class ReplayWindows:
@@ -66,14 +63,14 @@ class ReplayWindows:
         """
         newest = self._newest.get(sender)
         if stamp is None:
-            return UNSTAMPED if newest is not None and now_s - newest.at_s < UNSTAMPED_S else ""
+            return UNSTAMPED
         if newest is None:
             if abs(stamp.time_s - time_s) > CLOCK_SKEW_MAX_S:
                 self._compare(sender, time_s - stamp.time_s, now_s)
                 return OLD
-            newest = _Newest(stamp.session, stamp.number, 0, now_s)
+            newest = _Newest(stamp.session, stamp.number, 0)
         elif stamp.session > newest.session:
-            newest = _Newest(stamp.session, stamp.number, 0, now_s)
+            newest = _Newest(stamp.session, stamp.number, 0)
         ahead = stamp.number - newest.number
         if stamp.session < newest.session or ahead <= -WINDOW:
             return OLD
@@ -85,6 +82,6 @@ class ReplayWindows:
         else:
             seen = (newest.seen << ahead | 1) & ((1 << WINDOW) - 1) if ahead < WINDOW else 1
             number = stamp.number
-        put_recent(self._newest, sender, _Newest(stamp.session, number, seen, now_s), SENDERS_MAX)
+        put_recent(self._newest, sender, _Newest(stamp.session, number, seen), SENDERS_MAX)
         self._compare(sender, time_s - stamp.time_s, now_s)
         return ""

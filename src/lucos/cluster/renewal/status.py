@@ -67,9 +67,7 @@ async def _holdup(
         if member is None or not member.present:
             fix = f"start {host} and its agent; if it is permanently lost: luc host rm {host}"
             return Holdup(host, "it does not answer", fix)
-    if progress is None:
-        return Holdup(host, "it runs an earlier release", f"install the newest package on {host}")
-    return Holdup(host, progress.trouble, f"luc doctor on {host}") if progress.trouble else None
+    return Holdup(host, progress.trouble, f"luc doctor on {host}") if progress and progress.trouble else None
 
 
 async def examine_keys(agent: AgentContext) -> list[Finding]:

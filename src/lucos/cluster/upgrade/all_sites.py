@@ -14,7 +14,6 @@ import msgspec
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.api.errors import UnknownOperation
 from lucos.api.protocol import OUTAGE_S
 from lucos.api.releases import HeldPackage, HostRelease
 from lucos.cluster.upgrade.rollout import PIECE_BYTES, Rollout
@@ -93,12 +92,7 @@ def upgrade_sites(local: Rollout, only: Collection[str] = ()) -> str:
 
     A site that is lost before its rollout is skipped. A later fault stops all: the package may be the cause.
     """
-    try:
-        own, sites = local.client.call(requests.SitesToUpgrade((*only,)))
-    except UnknownOperation:
-        if only:
-            raise
-        own, sites = "", [""]
+    own, sites = local.client.call(requests.SitesToUpgrade((*only,)))
     if sites == [own]:
         with leading(local.client.path) as renew_lock:
             return local.run(renew_lock)

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from lucos.common.child_processes import run_program
-from lucos.common.errors import InputError
+from lucos.common.errors import InputError, Refused
+from lucos.common.releases import is_before, upgrade_paths
 
 NAME = "luc"
 UNIT = "luc-upgrade.service"
@@ -25,6 +26,8 @@ class Package(NamedTuple):
     version: str
     architecture: str
     sha256: str
+    previous: str = ""
+    """The release from which a rolling upgrade to this package starts."""
 
 
 def read_package(path: Path) -> Package:
@@ -46,7 +49,8 @@ def read_package(path: Path) -> Package:
         raise InputError(f"{path} is damaged: {last_lines(files.stderr)}", hint="copy or build it again")
     if _PROGRAM not in files.stdout.split():
         raise InputError(f"{path} is not LUC OS: it lacks {_PROGRAM[1:]}", hint=_BUILD)
-    return Package(path, version, architecture, sha256)
+    previous = run("dpkg-deb", "--field", str(path), "Upgrades-From").stdout.strip()
+    return Package(path, version, architecture, sha256, previous)
 
 
 def latest_package(paths: Iterable[Path]) -> Package:
@@ -68,7 +72,16 @@ def incompatibility(package: Package, node: str, architecture: str, *versions: s
     return ""
 
 
-def install_command(folder: Path, *options: str) -> list[str]:
+def refuse_skipped_release(package: Package, node: str, version: str) -> None:
+    """Raise `Refused` if a host of `version` cannot run beside hosts that have the package."""
+    if version and is_before(version, package.previous):
+        why = (
+            f"{node} runs luc {version}, and a rolling upgrade to this package starts from {package.previous}"
+        )
+        raise Refused(why, hint=upgrade_paths(package.previous))
+
+
+def install_command(folder: Path) -> list[str]:
     """The command that installs the package in `folder`, as a unit that outlives the agent and any login."""
     apt = (
         "apt-get install --yes --reinstall --no-remove --no-install-recommends "
@@ -78,7 +91,7 @@ def install_command(folder: Path, *options: str) -> list[str]:
     repair = "dpkg --configure --pending --force-confold"
     script = f"cd {shlex.quote(str(folder))} || exit; exec >{LOG} 2>&1; {repair}; {apt} ./{FILE} && rm {FILE}"
     quietly = ("--setenv=DEBIAN_FRONTEND=noninteractive", "--setenv=NEEDRESTART_SUSPEND=1")
-    return ["systemd-run", "--quiet", f"--unit={UNIT}", "--nice=10", *quietly, *options, "sh", "-c", script]
+    return ["systemd-run", "--quiet", f"--unit={UNIT}", "--nice=10", *quietly, "sh", "-c", script]
 
 
 def last_lines(text: str) -> str:

@@ -6,7 +6,6 @@ It is stateless, since hosts report their own progress. So the same command resu
 from __future__ import annotations
 
 import secrets
-import shlex
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -27,10 +26,9 @@ from lucos.cluster.upgrade.maintenance import (
     check_no_devices,
     silent,
 )
-from lucos.cluster.upgrade.package import FOLDER, LOG, Package, incompatibility
+from lucos.cluster.upgrade.package import FOLDER, LOG, Package, incompatibility, refuse_skipped_release
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.common.plain import amount, listed
-from lucos.compat.ssh_upgrade import install_by_ssh
 from lucos.control.event_log import progress_printer
 from lucos.control.power_states import PowerState
 
@@ -48,7 +46,6 @@ class Rollout(Maintenance):
     reboot: bool = False
     ignore: tuple[str, ...] = ()
     timeout_s: float | None = None
-    by_ssh: Callable[[HostRelease, Package], str] = install_by_ssh
     now_s: Callable[[], float] = time.monotonic
     sleep: Callable[[float], None] = time.sleep
     restart_vms: bool = field(default=False, kw_only=True)
@@ -68,7 +65,6 @@ class Rollout(Maintenance):
         for host in hosts:
             if not self._has_package(host):
                 self._step(host.node, names, self._install, INSTALL_S)
-        # Reboots come afterwards, as only upgraded hosts wait for the disks of VMs that leave them.
         for node in names if self.reboot else ():
             if self._release(node).rebooted:
                 continue
@@ -97,6 +93,7 @@ class Rollout(Maintenance):
                 self.package, host.node, host.architecture, host.version, host.installed
             ):
                 raise Refused(why, hint="no host was changed")
+            refuse_skipped_release(self.package, host.node, host.version)
             if host.obstacle:
                 raise Refused(host.obstacle, hint="no host was changed; upgrade it as it was installed")
 
@@ -129,15 +126,9 @@ class Rollout(Maintenance):
         if not host.version:
             raise Unreachable(f"the upgrade stops before {node}, which does not answer", hint=AGAIN)
         self.say(f"{node}: upgrading from luc {host.version}")
-        if host.installs:
-            self._send(node)
+        self._send(node)
         self._before_step(partial(self._working, node), f"the upgrade stops before {node}")
-        if host.installs:
-            self._call(requests.InstallPackage(node, self.package.sha256))
-        elif why := self.by_ssh(host, self.package):
-            self.say(f"{node}: its agent is too old to install a package, and ssh does not help: {why}")
-            line = f"apt install {shlex.quote(f'./{self.package.path.name}')}"
-            self.say(f"{node}: copy {self.package.path} to {node}, and type there: {line}")
+        self._call(requests.InstallPackage(node, self.package.sha256))
 
     def _drain(self, request: requests.Drain) -> DrainReport:
         """Ctrl-C is how an upgrade is cancelled. With a key, the drain outlives it, and can be undone."""
@@ -186,8 +177,6 @@ class Rollout(Maintenance):
         host = self._release(node)
         if busy := self._busy(host):
             return busy
-        if not host.installs:
-            return Trouble(f"{node} still runs luc {host.version}", under_way=True)
         if not self._has_package(host):
             if host.failure:
                 hint = f"{FOLDER / LOG} there says more; {AGAIN}"

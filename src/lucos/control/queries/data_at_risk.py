@@ -22,7 +22,7 @@ from lucos.volumes.lineage import said
 _ANSWER_S = 5.0
 _NO_COUNT = StoreCopies(
     "no host has counted the copies in the image store",
-    "if this lasts: luc doctor --all; a disk service of an earlier release does not count",
+    "if this lasts: luc doctor --all",
     others=UNCOUNTED,
     uncounted=True,
 )

@@ -36,8 +36,6 @@ async def nearness_of(agent: AgentContext, name: str) -> Nearness:
         answer = await call(agent, address(node, NEAR), partial(ExplainNear, ve=ve.name), TIMEOUT_S)
     except Unreachable:
         why = f"{node} decides for {ve.name}, and does not answer"
-        raise Unreachable(
-            why, hint=f"luc info @{node} shows it; an earlier release lacks the rule near"
-        ) from None
+        raise Unreachable(why, hint=f"luc info @{node} shows it") from None
     waiting = (NearVm(vm.id, vm.near_to, "", "", f"{node} has yet to read the rule") for vm in ruled)
     return answer.nearness or Nearness(ve.name, node, tuple(waiting), ())

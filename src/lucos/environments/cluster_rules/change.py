@@ -29,7 +29,7 @@ from lucos.environments.workflows.change import CHANGED, copied_mib
 from lucos.model import Outcome, Plan, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.model.rules.script import ClusterRules, HostFacts, RulesChange, RulesProposal, written
-from lucos.model.rules.terms import EARLIER_RELEASE, word_of
+from lucos.model.rules.terms import word_of
 from lucos.model.tags import changed_tags
 from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
@@ -106,12 +106,6 @@ async def _draft(ctx: TrackerContext, request: PlanRules | ApplyRules) -> _Draft
     if change.text is not None:
         after = replace(after, text=change.text, file=change.file, by=ctx.user, shared=request.shared)
     after, ves, hosts = compiled(replace(after, revision=before.revision + 1))
-    earlier = sorted(name for name, host in survey.snapshots.items() if host.node.terms is UNSET)
-    if earlier and after.rules:
-        text = f"{listed(earlier, 5)}: a host that {EARLIER_RELEASE}"
-        raise Refused(
-            text, hint="upgrade these hosts first, or take them out: luc host drain, then luc cluster leave"
-        )
     names, terms = names_of(after), hosts_under(after)
     followers, against = [], {}
     for ve in survey.ves:

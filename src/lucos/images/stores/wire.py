@@ -63,8 +63,6 @@ class Op(IntEnum):
     SEAL_READ = 39
     LIBVIRT = 40
     MEMORY = 41
-    JOURNAL_CREATE = 50
-    JOURNAL_APPEND = 51
     JOURNAL_READ = 52
     REPLICA_OPEN = 60
     REPLICA_WRITE = 61

@@ -7,7 +7,6 @@ from msgspec.structs import astuple, replace
 
 from lucos.actors import Calls, UnderWay, World
 from lucos.actors.attribution import By, on_behalf
-from lucos.actors.message import actor_of
 from lucos.actors.ports import (
     HYPERVISOR,
     Checkpoint,
@@ -35,15 +34,13 @@ from lucos.resources.leases import Leases
 from lucos.resources.messages import Execute, Executed, Purpose, VolumesPrepared
 
 SILENCE_S = 330.0
-"""Timeout for a host's answer or progress report. Hosts of earlier releases report no progress."""
+"""Timeout for a host's answer or progress report."""
 FLUSH_MAX_S = 300.0
 """Timeout of a `Hold`. A flush has no measurable progress, and the VE's other VMs are frozen meanwhile."""
 # Time for the guest agent to answer.
 COMMAND_MARGIN_S = 30.0
 # Timeouts for the hypervisor's answer or progress report, by order.
 _TIMEOUTS_S = {SetWorkload: 20, Hold: 20, Checkpoint: 90, Reboot: 90, GiveBack: 10, SetSpec: 30, CutPower: 10}
-# The API of earlier releases asks from such an address, and would take `UnderWay` for the answer.
-_IMPATIENT = "ask-"
 
 Order = SetSpec | SetWorkload | Hold | Checkpoint | GiveBack | Reboot | RunCommand | CutPower
 
@@ -115,7 +112,7 @@ class Orders:
                 self._calls.forget(call_id)
                 error = f"its disks have not taken its writes within {FLUSH_MAX_S:g} s"
                 done(Performed(order.call_id, False, error, ErrorKind.OPERATION_FAILED))
-            elif not actor_of(sender).startswith(_IMPATIENT):
+            else:
                 self._world.send(sender, UnderWay(order.call_id))
 
         def done(answer: Performed | None) -> None:

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from lucos.api import requests
 from lucos.api.auth.sessions import PasswordLogin
 from lucos.api.client import Client, find_login
-from lucos.api.errors import UnknownArgument
 from lucos.api.login import SavedLogin, login_file, read_login, save_login
 from lucos.api.web import role_name
 from lucos.cli.invocation import PlainCli
@@ -195,10 +194,7 @@ def set_password(client: Client, name: str, new: str) -> None:
     from lucos.api.passwords import verifiers
 
     password_hash, public_key = verifiers(new)
-    try:
-        client.call(requests.SetPassword(name, password_hash, public_key))
-    except UnknownArgument:  # 0.3.0 has no signing keys
-        client.call(requests.SetPassword(name, password_hash))
+    client.call(requests.SetPassword(name, password_hash, public_key))
 
 
 def _saved() -> SavedLogin | None:

@@ -23,7 +23,6 @@ from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import sealed
 from lucos.resources.host.orders import SILENCE_S
 from lucos.volumes.lineage import Lineage, Seal, Volume, said
-from lucos.volumes.manager import VOLUMES_TAG
 from lucos.volumes.records import AT_ONCE, read_named
 from lucos.volumes.reverts import fitting, revert_need
 from lucos.volumes.seals import (
@@ -72,8 +71,6 @@ async def upload_for_unreplicated(
 
 async def revertible(ctx: TrackerContext, seals: Mapping[str, str]) -> dict[str, str]:
     """The volumes that can all be reverted in place to their `seals`, with their hosts."""
-    if _has_older_hosts(ctx):  # which would start a VM on a disk that is partly reverted
-        return {}
     needs, hosts = {}, {}
 
     async def ask(name: str, lineage: Lineage) -> None:
@@ -82,10 +79,6 @@ async def revertible(ctx: TrackerContext, seals: Mapping[str, str]) -> dict[str,
 
     await together([partial(ask, *each) for each in (await read_named(ctx.calls, seals)).items()], AT_ONCE)
     return {name: hosts[name] for name in fitting(needs)}
-
-
-def _has_older_hosts(ctx: TrackerContext) -> bool:
-    return len({member.tags.get(VOLUMES_TAG) for member in ctx.members}) > 1
 
 
 def keeps_seals(ve: VirtualEnvironment, vm: VmSpec) -> bool:
@@ -117,7 +110,7 @@ class Sealing:
 
     async def prepare(self, ve: VirtualEnvironment, where: Mapping[str, str]) -> None:
         """Record a seal for each disk that may get one."""
-        if ve.state is VeState.SLEEPING or _has_older_hosts(self._ctx):
+        if ve.state is VeState.SLEEPING:
             return  # a suspended VE must be able to resume without its hosts
         vms = [vm for vm in ve.vms if self.temporary or keeps_seals(ve, vm)]
 
@@ -140,8 +133,7 @@ class Sealing:
             if seal and await seal_stopped(ctx.calls, volume, seal, temporary=self.temporary):
                 found[name] = sealed(name, seal)
 
-        if not _has_older_hosts(self._ctx):
-            await together([partial(one, *each) for each in volumes.items()], AT_ONCE)
+        await together([partial(one, *each) for each in volumes.items()], AT_ONCE)
         if failed := volumes.keys() - found.keys():
             raise NeedsUpload(f"{said(min(failed))} cannot be sealed")
         return found

@@ -121,7 +121,6 @@ class Crossings:
         if lacks or machine.accel != platform.accel:
             raise Refused(f"{vm} needs {lacks or f'the accelerator {machine.accel}'}, which {node} lacks")
         await self._call(vm, lambda d: d.check_new(vm))
-        await self._call(vm, lambda _: self._disks.backlog(""))  # an older disk service refuses
         self.holds.machines[vm] = machine
         try:
             await self.holds.add(vm, Crossing(arrival.key, arrival.cell, leftovers=arrival.leftovers))
