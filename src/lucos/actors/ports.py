@@ -208,7 +208,7 @@ class Hold(Ask[Performed], frozen=True, tag="HoldVm"):
 
 
 class RenewHold(Message, frozen=True):
-    """Restart the `for_s` of a VM's hold, if it is held under that number. Earlier releases ignore it."""
+    """Restart the `for_s` of a VM's hold, if it is held under that number."""
 
     vm: str
     hold: int

@@ -7,7 +7,6 @@ from functools import partial
 
 from lucos.actors import Ask, Fallible
 from lucos.cluster.disk_service import disks_dir
-from lucos.common.errors import Unreachable
 from lucos.control.agent import AgentContext
 from lucos.control.controller import Controller
 from lucos.disks.pools.table import PoolChange
@@ -56,11 +55,7 @@ class PoolMonitor(Controller):
     async def _ask(self, change: PoolChange | None) -> tuple[PoolRow, ...]:
         ask = partial(control.ask, disks_dir(self._agent.config), protocol.Pools(change), SERVICE_S)
         async with self._turn:
-            try:
-                pools = await asyncio.to_thread(ask)
-            except control.Unsupported:
-                hint = "systemctl reload luc-disks"
-                raise Unreachable("its disk service is of an earlier release", hint=hint) from None
+            pools = await asyncio.to_thread(ask)
             self._agent.runtime.deliver(HOST, PoolsMeasured(pools), POOLS)
         return pools
 

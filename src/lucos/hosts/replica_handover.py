@@ -19,7 +19,6 @@ from lucos.environments.messages import Surveyed
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
-from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.resources.messages import HOST, KEEPER, TakeSnapshot
 from lucos.volumes.lineage import Lineage, said
@@ -105,11 +104,6 @@ def check_primaries(me: str, survey: Surveyed, lineages: Mapping[str, Lineage]) 
             raise Refused(
                 f"{me} may have the only replica of {said(name)}, whose host is unreachable", hint=hint
             )
-    others = [snapshot for name, snapshot in survey.snapshots.items() if name != me]
-    if len(others) == 1 and not others[0].tracks:  # an earlier release
-        for vm in (vm.spec for vm in others[0].instances if vm.spec.durability == REPLICATED):
-            hint = f'write durability = "host" into its file and luc apply that, or add a host; {FORCE}'
-            raise Refused(f"{vm.id} is replicated, and would pause without a second host", hint=hint)
 
 
 def _check_readable(me: str, host: str, disk: LocalDisk, lineage: Lineage | None) -> None:

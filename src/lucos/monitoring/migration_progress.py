@@ -1,4 +1,4 @@
-"""The progress of a live migration, which the web UI and agents of earlier releases poll for."""
+"""The progress of a live migration, which the web UI polls for."""
 
 from __future__ import annotations
 

@@ -77,19 +77,19 @@ class TakePart(Message, frozen=True):
     """Registers `member` with a rendezvous host of `network`. Answered by `TakingPart`.
 
     `says` lists the member's own VMs (`VmLocations.by_host`). `belief` is a checksum of the member's view of
-    the VMs of all hosts. Older releases send neither. An `ingress` host has and expects no VMs of the
+    the VMs of all hosts. An `ingress` host has and expects no VMs of the
     network, and is not told of other such hosts.
     """
 
     network: int
     member: Member
-    says: tuple[str, ...] | None = None
+    says: tuple[str, ...] = ()
     belief: int = 0
     ingress: bool = False
 
 
 class TakingPart(Message, frozen=True):
-    """The other hosts of `network`, and in `says` the VMs that each reported. Older releases omit `says`.
+    """The other hosts of `network`, and in `says` the VMs that each reported.
 
     With `agreed`, the receiver's checksum was right, and `members` is empty.
     """

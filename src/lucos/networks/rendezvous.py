@@ -115,7 +115,7 @@ class Rendezvous:
         here, network = part.member.node, part.network
         group = self._live_group(self._guests, network)
         group.add(part.member, self._world.now_s())
-        if part.says is not None and part.says != group.says.get(here):
+        if part.says != group.says.get(here):
             group.says = {**group.says, here: part.says}
         if part.ingress:
             group.with_vms.pop(here, None)

@@ -333,11 +333,6 @@ async def _drain(context: Context, request: requests.Drain, snapshot: Snapshot) 
 
 async def _disks_gone(context: Context, node: str, limit_s: float | None) -> dict[str, str]:
     """Wait until a drained host has only the disks of its VMs. Returns why others are still there."""
-    snapshot = (await survey_of(context.agent)).snapshots.get(node)
-    if snapshot and not snapshot.tracks:
-        text = f"{node} runs an earlier release, and may have parts of disks: upgrade it before it leaves"
-        await context.emit(Event(time.time(), node, EventKind.WARNING, node, text))
-        return {}
     try:
         stuck = await managed(context, partial(EmptyHost, node=node, evacuate=True), {node}, limit_s)
     except Unreachable as error:

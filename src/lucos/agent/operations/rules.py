@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.orders import placed
@@ -31,7 +30,6 @@ from lucos.environments.cluster_rules.record import CLUSTER_RULES, compiled
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
 from lucos.model.rules.script import ClusterRules, RulesChange, RulesProposal, RulesReport
-from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.allotments import cell_of
 from lucos.networks.settings import NETWORK_SETTINGS, NetworkSettings
 from lucos.sites.networks.ranges import check_pool
@@ -64,10 +62,8 @@ def _report(rules: ClusterRules, survey: Surveyed) -> RulesReport:
 def _behind(rules: ClusterRules, survey: Surveyed) -> Iterator[str]:
     yield from (f"no answer from {host}" for host in survey.silent)
     for name, snapshot in sorted(survey.snapshots.items()):
-        if (terms := snapshot.node.terms) is UNSET:
-            if rules.rules:
-                yield f"{name} {EARLIER_RELEASE}: upgrade it"
-        elif terms.closed:
+        terms = snapshot.node.kept_terms
+        if terms.closed:
             whose = f" of {', '.join(terms.closed_to)}" if terms.closed_to else ""
             yield f"{name} {terms.closed}, and takes no VM{whose}; luc events says why"
         elif terms.revision != rules.revision:

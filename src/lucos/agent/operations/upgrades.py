@@ -30,6 +30,7 @@ from lucos.cluster.upgrade.rollout import PIECE_BYTES
 from lucos.common.backoff import Backoff
 from lucos.common.errors import InputError, Unreachable
 from lucos.common.plain import amount
+from lucos.common.releases import PREVIOUS_RELEASE, is_before
 from lucos.common.retries import Attempts
 from lucos.control.calls import Question, call
 from lucos.control.components import AgentComponents
@@ -44,7 +45,6 @@ from lucos.environments.name_lookup import unknown
 from lucos.environments.records.moves import MOVES
 from lucos.hosts.reboot import drain_and_reboot
 from lucos.sites.health import outages_of
-from lucos.volumes.manager import VOLUMES_TAG
 
 ASKED_MAX = 32
 DESCRIBE_S, STATE_S, ORDER_S = 3.0, 15.0, 100.0
@@ -85,17 +85,11 @@ async def _release_of(context: Context, node: str) -> HostRelease:
         return HostRelease(node)
     described = await call(context.agent, address(node, AGENT), Describe, DESCRIBE_S)
     version, pid = str(described.facts["luc"]), int(str(described.facts["pid"]))
-    # Only packages with an installer have a commit in their version.
-    if "+" in version or VOLUMES_TAG in member.tags:
-        try:
-            state = await _order(context, node, AskInstaller, STATE_S)
-        except Unreachable:
-            if "+" in version:
-                raise
-        else:
-            assert state.release
-            return replace(state.release, pid=pid)
-    return HostRelease(node, version=version, pid=pid)
+    if is_before(version, PREVIOUS_RELEASE):  # it has missed an offline upgrade
+        return HostRelease(node, version=version, pid=pid)
+    state = await _order(context, node, AskInstaller, STATE_S)
+    assert state.release
+    return replace(state.release, pid=pid)
 
 
 @operation(requests.ExamineHost, needs=Permission.GOVERN, recorded=False)

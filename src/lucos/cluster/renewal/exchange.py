@@ -37,7 +37,7 @@ class FetchSecret(Ask["KeyHandedOver"], frozen=True):
 class RenewCertificate(Ask["KeyHandedOver"], frozen=True):
     """Ask `authority` for a successor of the sender's `certificate`.
 
-    `web` asks for a web certificate instead. 0.3.0 ignores the field.
+    `web` asks for a web certificate instead.
     """
 
     authority: str
@@ -156,8 +156,6 @@ async def request_web_certificate(agent: AgentContext, files: KeyFiles) -> bytes
         _NO_SIGNER,
     )
     new = x509.load_pem_x509_certificate(text)
-    if (new.not_valid_after_utc - new.not_valid_before_utc).days > pki.WEB_DAYS:
-        raise Refused("the host with the CA's key runs an earlier release")
     if not 0 <= unix_s() - new.not_valid_before_utc.timestamp() < 86_400:
         raise Refused("the clocks of this host and of the host with the CA's key differ")
     return text + key_text
