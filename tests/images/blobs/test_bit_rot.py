@@ -10,19 +10,22 @@ import pytest
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.stores import StoreFailed
-from lucos.images.stores.chunk_server import ChunkServer, store_handlers
+from lucos.images.stores.chunk_server import ChunkServer, handler, store_handlers
 from lucos.images.stores.remote import RemoteStore
+from lucos.images.stores.wire import Op
 from support.images.backups import CHUNK, Site, bad_sector, flip, locate, noise, packed_store
 
 
 @pytest.mark.parametrize("fault", ["flip", "EIO"])
-@pytest.mark.parametrize("host", ["this", "other"])
+@pytest.mark.parametrize("host", ["this", "other", "earlier release"])
 def test_a_commit_does_not_deduplicate_against_a_rotten_chunk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, host: str
 ) -> None:
     with ExitStack() as stack:
         store = stack.enter_context(closing(packed_store(tmp_path / "store")))
         handlers = store_handlers(store)
+        if host == "earlier release":
+            handlers[Op.HAS] = handler(lambda _, keys: "\n".join(store.has(keys.decode().split())).encode())
         server = stack.enter_context(closing(ChunkServer("127.0.0.1", 0, handlers)))
         used = store if host == "this" else RemoteStore("127.0.0.1", server.port)
         site = Site(tmp_path, stack.enter_context(closing(Blobs([used]))))

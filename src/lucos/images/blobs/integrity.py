@@ -21,8 +21,8 @@ def intact(store: ChunkStore, keys: Iterable[str]) -> set[str]:
     """
     if not (asked := [*keys]):
         return set()
-    if isinstance(store, ChunkVerifier):
-        return store.intact(asked)
+    if isinstance(store, ChunkVerifier) and (found := store.intact(asked)) is not None:
+        return found
     return {key for key in store.has(asked) if _is_intact(store, key)}
 
 

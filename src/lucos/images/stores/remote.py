@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from lucos.common.backoff import Backoff
 from lucos.common.retries import Attempts, retry
-from lucos.images.stores.base import Data, Entry, StoreAway, StoreFailed
+from lucos.images.stores.base import Data, Entry, StoreAway
 from lucos.images.stores.wire import Certificates, Connection, Dialler, Op, Timeouts
 from lucos.model.host_port import at_port
 
@@ -19,7 +19,7 @@ PAUSE_S = 0.1
 CONFIRM_S = 2.0
 """A write has its objects confirmed at this interval, as a broken connection loses the unconfirmed ones."""
 VERIFY = "verify"
-"""As the key of `Op.HAS`: read the chunks back. The answer repeats it."""
+"""As the key of `Op.HAS`: read the chunks back. The answer repeats it; earlier releases ignore it."""
 VERIFY_CHUNKS = 32
 """Chunks verified per request, few enough for a busy hard disk to answer in time."""
 
@@ -30,8 +30,8 @@ class ChunkVerifier(ABC):
     """A store whose host verifies chunks, so that their data does not cross the network."""
 
     @abstractmethod
-    def intact(self, keys: Sequence[str]) -> set[str]:
-        """See `blobs.integrity.intact`."""
+    def intact(self, keys: Sequence[str]) -> set[str] | None:
+        """See `blobs.integrity.intact`. None from a `luc image serve` before 0.4.0, outside the cluster."""
 
 
 class RemoteStore(ChunkVerifier):
@@ -97,13 +97,13 @@ class RemoteStore(ChunkVerifier):
     def has(self, keys: Iterable[str]) -> set[str]:
         return set(self._request(Op.HAS, payload="\n".join(keys).encode(), small=True).decode().split())
 
-    def intact(self, keys: Sequence[str]) -> set[str]:
+    def intact(self, keys: Sequence[str]) -> set[str] | None:
         found: set[str] = set()
         for at in range(0, len(keys), VERIFY_CHUNKS):
             asked = "\n".join(keys[at : at + VERIFY_CHUNKS]).encode()
             answer = self._request(Op.HAS, VERIFY, asked).decode().split()
             if answer[:1] != [VERIFY]:
-                raise StoreFailed(f"store {self.name} has not verified its chunks")
+                return None
             found.update(answer[1:])
         return found
 
