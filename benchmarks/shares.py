@@ -66,14 +66,14 @@ def show_groups(h1: Host) -> None:
     host.kill_libvirtd(h1)
     script = "mount -t tmpfs none $0; mkdir $0/cpu; mount -t cgroup -o cpu none $0/cpu; exec libvirtd"
     command = host.inside(h1, "unshare", "--cgroup", "sh", "-ec", script, "/sys/fs/cgroup")
-    start(host.guests_group(h1), command, log=h1.libvirtd_log)
+    start(h1.cgroup("guests"), command, log=h1.log("libvirtd"))
     ask = ["virsh", "-c", host.libvirt_uri(h1), "capabilities"]
     wait_until(lambda: not subprocess.run(ask, capture_output=True).returncode, 60.0, "libvirtd", poll_s=1.0)
 
 
 def remove_groups(h1: Host) -> None:
     """Those that libvirtd made: the lab does not know them."""
-    for folder, _, _ in [*os.walk(host.guests_group(h1), topdown=False)][:-1]:
+    for folder, _, _ in [*os.walk(h1.cgroup("guests"), topdown=False)][:-1]:
         cgroups.kill_all(Path(folder))
         os.rmdir(folder)
 
@@ -82,7 +82,7 @@ def slow_disk(h1: Host, group: Path) -> None:
     device = h1.root_dir.stat().st_dev
     limit = f"{os.major(device)}:{os.minor(device)} {DISK_MIBPS << 20}"
     (group / "blkio.throttle.write_bps_device").write_text(limit)
-    for pid in cgroups.pids(host.disks_group(h1)):
+    for pid in cgroups.pids(h1.cgroup("disks")):
         (group / "cgroup.procs").write_text(str(pid))
 
 

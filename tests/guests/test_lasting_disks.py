@@ -12,7 +12,6 @@ from guest_lab import BOOT_S, GuestLab
 
 from lucos.api import Client, requests
 from lucos.lab import cgroups, lab_down, lab_kill, lab_revive, lab_together, lab_up
-from lucos.lab.host import disks_group
 from lucos.lab.processes import wait_until
 from lucos.lab.record import read_record
 from lucos.model.vm.volume import seal_of
@@ -161,7 +160,7 @@ def test_a_replicated_vm_runs_on_alone_and_gets_a_replica_again(three: GuestLab)
     first, host = boot(three), three.host
     replicate(three)
     record = read_record(three.name).host(host)
-    service = cgroups.main_pid(disks_group(record))
+    service = cgroups.main_pid(record.cgroup("disks"))
     os.kill(service, signal.SIGKILL)
     write(three, "one")
     here, others = Client(record.agent_socket), {"h1", "h2", "h3"} - {host}

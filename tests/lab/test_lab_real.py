@@ -21,7 +21,6 @@ from lucos.common.errors import AlreadyExists, OperationFailed, UnknownObject
 from lucos.lab import (
     LabState,
     cgroups,
-    host,
     kill_agent,
     kill_libvirtd,
     lab_cut,
@@ -251,7 +250,7 @@ def test_a_oneway_cut_loses_one_direction_only(lab: LabState) -> None:
 
 
 def test_guests_share_the_quota_and_waiting_shows_as_run_delay(lab: LabState) -> None:
-    group = host.guests_group(read_record(lab.name).host("h2"))
+    group = read_record(lab.name).host("h2").cgroup("guests")
     before = set(cgroups.pids(group))
     start(group, ["sh", "-c", "exec >/dev/null 2>&1; while :; do :; done"])
     (busy,) = set(cgroups.pids(group)) - before

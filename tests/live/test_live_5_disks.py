@@ -19,7 +19,6 @@ from live_luc import LiveLuc, figure
 
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.lab import cgroups
-from lucos.lab.host import agent_group, disks_group
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
 
@@ -58,7 +57,7 @@ def test_a_disk_moves_with_its_vm(luc: LiveLuc) -> None:
 
 def test_guests_outlive_the_process_that_serves_their_disks(luc: LiveLuc) -> None:
     host = luc.where()["live.c"]
-    group = disks_group(read_record(luc.name).host(host))
+    group = read_record(luc.name).host(host).cgroup("disks")
     served_by = cgroups.main_pid(group)
     luc.ask("live.c", "write kept yes")
     (worker,) = (
@@ -71,7 +70,7 @@ def test_guests_outlive_the_process_that_serves_their_disks(luc: LiveLuc) -> Non
     assert luc.ask("live.c", "write new yes") == "new"
     assert luc.ask("live.c", "read kept") == "yes"
     # The agent has started the new one. In the agent's cgroup it would fail later tests that stop this agent.
-    for pid in cgroups.pids(agent_group(read_record(luc.name).host(host))):
+    for pid in cgroups.pids(read_record(luc.name).host(host).cgroup("agent")):
         with suppress(OSError):
             if Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[1:3] == arguments:
                 (group / "cgroup.procs").write_text(str(pid))

@@ -27,7 +27,6 @@ from lucos.lab import (
     stop_agent,
 )
 from lucos.lab.campaign.observer import Observer
-from lucos.lab.host import guests_group
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
 from lucos.resources.leases import LeaseSettings
@@ -106,7 +105,7 @@ def asked_elsewhere(luc: LiveLuc, host: str) -> str:
 def test_a_vm_whose_process_dies_is_started_again(luc: LiveLuc, kept: Observer) -> None:
     one = read_record(luc.name).host(rows(luc, "h1")["kept.vm1"].node)
     pid = int((one.run_dir / "libvirt/qemu/kept.vm1.pid").read_text())
-    cgroups.signal_process(guests_group(one), pid, signal.SIGKILL)
+    cgroups.signal_process(one.cgroup("guests"), pid, signal.SIGKILL)
     another_life(kept, "kept.vm1")
 
 

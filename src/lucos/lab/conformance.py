@@ -49,7 +49,7 @@ class LabHosts:
         """Open the driver on that host, as an agent does when it starts."""
         host, pipe = self.hosts[name], asyncio.subprocess.PIPE
         inside = hosts.inside(host, sys.executable, "-m", "lucos.lab.conformance")
-        command = ("sh", "-c", JOIN, str(hosts.agent_group(host)), *inside)
+        command = ("sh", "-c", JOIN, str(host.cgroup("agent")), *inside)
         process = await asyncio.create_subprocess_exec(
             *command, stdin=pipe, stdout=pipe, limit=_LINE_BYTES_MAX
         )
@@ -95,8 +95,8 @@ class LabHosts:
         try:
             async with asyncio.timeout(PATIENCE_S):
                 while not condition():
-                    for name in (name for name, (_, task) in self._running.items() if task.done()):
-                        raise OperationFailed(f"the driver has ended on {name}")
+                    if ended := [name for name, (_, task) in self._running.items() if task.done()]:
+                        raise OperationFailed(f"the driver has ended on {ended[0]}")
                     self._news.clear()
                     await self._news.wait()
         except TimeoutError:
@@ -143,8 +143,8 @@ def conform(
 ) -> dict[str, str]:
     """Run the named scenarios, or all. Return each one's error or "", and pass it to `tell` at once."""
     known = {scenario.__name__: scenario for scenario in SCENARIOS}
-    for name in (name for name in names if name not in known):
-        raise UnknownObject(f"there is no scenario {name!r}", hint=f"there are: {', '.join(known)}")
+    if unknown := [name for name in names if name not in known]:
+        raise UnknownObject(f"there is no scenario {unknown[0]!r}", hint=f"there are: {', '.join(known)}")
     failures = {}
     with two_hosts(driver, program) as pair:
         for name in names or known:

@@ -42,7 +42,7 @@ from lucos.lab.host import STORE
 from lucos.lab.lab import LabState, lab_cut, lab_down, lab_heal, lab_kill, lab_together, lab_up
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
-from lucos.model import VirtualEnvironment
+from lucos.model import Event, VirtualEnvironment
 from lucos.storage.library import Library
 from lucos.storage.mini import install_mini
 
@@ -162,9 +162,9 @@ class _Demo:
         self._finish()
 
     def _listen(self) -> None:
-        def hear(event: object) -> None:
+        def hear(event: Event) -> None:
             with self._news:
-                self._account.hear(event)  # type: ignore[arg-type]
+                self._account.hear(event)
                 self._news.notify_all()
 
         # Ends when the lab goes down.

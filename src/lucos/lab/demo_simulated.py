@@ -38,15 +38,7 @@ def run_simulated(say: Echo) -> Account:
     simulation = cluster.simulation
     hypervisor = {"kind": "simulated", "accel": "simulated", "qemu": "", "libvirt": ""}
     account = Account(Report(HOSTS, len(ve.vms) + 1, dict(hypervisor)), say, 0.0)
-    heard = 0
-
-    def listen() -> None:
-        nonlocal heard
-        for event in simulation.events[heard:]:
-            account.hear(event)
-        heard = len(simulation.events)
-
-    simulation.after_each.append(listen)
+    simulation.listeners.append(account.hear)
 
     def wait(what: str, done: Callable[[], bool], timeout_s: float) -> None:
         if not simulation.run(simulation.now_s + timeout_s, stop=done):

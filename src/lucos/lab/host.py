@@ -11,6 +11,7 @@ import uuid
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import get_args
 
 from lucos.actors.real.etcd import member
 from lucos.cluster.disk_service import hypervisor_settings, service_command
@@ -39,7 +40,7 @@ from lucos.hypervisors.watchdog_control import watchdog_command
 from lucos.lab import cgroups
 from lucos.lab.network import connect_host, holder_pid
 from lucos.lab.processes import JOIN, PATIENCE_S, run, start, wait_until
-from lucos.lab.record import Host, LabRecord, data_dir
+from lucos.lab.record import Host, LabRecord, Part, data_dir
 from lucos.storage.jobfiles import JobFiles
 from lucos.storage.library import Library
 
@@ -87,36 +88,6 @@ PEER_PORT = 2380
 HEALTH_PORT = 2381
 
 
-def agent_group(host: Host) -> Path:
-    """The agent's cgroup. It has no CPU quota, as the agent is not part of the guests' load."""
-    return cgroups.tree(host.lab) / f"{host.name}-agent"
-
-
-def guests_group(host: Host) -> Path:
-    """The cgroup of libvirtd and the guests. Its CPU quota is the host's capacity."""
-    return cgroups.tree(host.lab) / f"{host.name}-guests"
-
-
-def disks_group(host: Host) -> Path:
-    """The cgroup of the disk service, which outlives the agent."""
-    return cgroups.tree(host.lab) / f"{host.name}-disks"
-
-
-def watchdog_group(host: Host) -> Path:
-    """The cgroup of the watchdog, which outlives everything but the host."""
-    return cgroups.tree(host.lab) / f"{host.name}-watchdog"
-
-
-def wireguard_group(host: Host) -> Path:
-    """The cgroup of wireguard-go, which outlives the agent."""
-    return cgroups.tree(host.lab) / f"{host.name}-wireguard"
-
-
-def etcd_group(host: Host) -> Path:
-    """The cgroup of the host's member of etcd, if it has one."""
-    return cgroups.tree(host.lab) / f"{host.name}-etcd"
-
-
 def create_host(record: LabRecord, host: Host) -> None:
     """Make the host's files, namespaces and link; nothing runs in it yet."""
     for place in (*_PLACES, *_CLUSTER_PLACES):
@@ -137,7 +108,7 @@ def create_host(record: LabRecord, host: Host) -> None:
     registry = host.cell_dir / "registry"
     shell = ["sh", str(_SCRIPT), host.name, *map(str, (host.root_dir, host.run_dir, store, registry))]
     if record.program:
-        shell.append(str(guests_group(host)))
+        shell.append(str(host.cgroup("guests")))
     start(cgroups.tree(host.lab) / host.name, ["unshare", "--mount", "--uts", "--net", *shell])
     connect_host(host)
 
@@ -148,22 +119,17 @@ def inside(host: Host, *argv: str) -> list[str]:
     return ["nsenter", f"--target={pid}", "--mount", "--uts", "--net", "--", *argv]
 
 
-def shell_argv(host: Host) -> list[str]:
-    """The command of a shell in the host; the shell belongs to the lab and ends with it."""
-    return ["sh", "-c", JOIN, str(cgroups.tree(host.lab) / host.name), *inside(host, "bash")]
-
-
 def agent_pid(host: Host) -> int | None:
-    return cgroups.main_pid(agent_group(host))
+    return cgroups.main_pid(host.cgroup("agent"))
 
 
 def guest_pids(host: Host) -> list[int]:
     """The QEMU processes of the host."""
-    return [pid for pid in cgroups.pids(guests_group(host)) if _command(pid).startswith("qemu")]
+    return [pid for pid in cgroups.pids(host.cgroup("guests")) if _command(pid).startswith("qemu")]
 
 
 def libvirtd_pid(host: Host) -> int | None:
-    for pid in cgroups.pids(guests_group(host)):
+    for pid in cgroups.pids(host.cgroup("guests")):
         if _command(pid) == "libvirtd" and os.getsid(pid) == pid:
             return pid
     return None
@@ -171,13 +137,13 @@ def libvirtd_pid(host: Host) -> int | None:
 
 def start_libvirtd(record: LabRecord, host: Host) -> None:
     """Start libvirtd if it does not run, and wait until it has answered a client."""
-    group = guests_group(host)
+    group = host.cgroup("guests")
     if record.driver == LIBVIRT_DRIVER and libvirtd_pid(host) is None:
         _copy_capabilities(CAPABILITIES, host.root_dir / _LEARNT)
         command = ["libvirtd", "-f", "/etc/libvirt/libvirtd.conf", "-p", "/run/libvirtd.pid"]
-        start(group, inside(host, *command), log=host.libvirtd_log)
+        start(group, inside(host, *command), log=host.log("libvirtd"))
         what = f"libvirtd of {host.name}"
-        _wait_for_socket(host.libvirt_socket, group, what, host.libvirtd_log)
+        _wait_for_socket(host.libvirt_socket, group, what, host.log("libvirtd"))
         # This returns only after libvirtd has probed QEMU, so the first guest need not wait for that.
         run(["virsh", "-q", "-c", libvirt_uri(host), "capabilities"])
     cgroups.limit_cpu(group, record.cpus)
@@ -205,7 +171,7 @@ def kill_libvirtd(host: Host) -> None:
     """SIGKILL libvirtd; the guests keep running."""
     pid = libvirtd_pid(host)
     if pid is not None:
-        group = guests_group(host)
+        group = host.cgroup("guests")
         cgroups.signal_process(group, pid, signal.SIGKILL)
         wait_until(lambda: pid not in cgroups.pids(group), PATIENCE_S, f"killing {pid}")
 
@@ -236,10 +202,10 @@ def client_url(address: str, *, secure: bool) -> str:
 
 def start_etcd(record: LabRecord, host: Host) -> None:
     """Start the host's etcd member, with its existing data, if it has one that does not run."""
-    if host in record.etcd_hosts and not cgroups.pids(etcd_group(host)):
+    if host in record.etcd_hosts and not cgroups.pids(host.cgroup("etcd")):
         addresses = {member.name: member.address for member in record.voters_of(host)}
         command = member_command(host.name, addresses, Path("/var/lib/luc/etcd"), Path("/etc/luc"))
-        start(etcd_group(host), inside(host, *command), log=host.etcd_log)
+        start(host.cgroup("etcd"), inside(host, *command), log=host.log("etcd"))
 
 
 def wait_for_etcd(host: Host) -> None:
@@ -247,29 +213,25 @@ def wait_for_etcd(host: Host) -> None:
     probe = inside(host, "bash", "-c", _ASK_HEALTH, host.address, str(HEALTH_PORT))
 
     def healthy() -> bool:
-        if not cgroups.pids(etcd_group(host)):
+        if not cgroups.pids(host.cgroup("etcd")):
             raise OperationFailed(
-                f"etcd of {host.name} exited; its log ends with:\n{_last_lines(host.etcd_log)}"
+                f"etcd of {host.name} exited; its log ends with:\n{_last_lines(host.log('etcd'))}"
             )
         return run_program(*probe, check=False).returncode == 0
 
     wait_until(healthy, PATIENCE_S, f"etcd of {host.name} answering", poll_s=0.1)
 
 
-def kill_etcd(host: Host) -> None:
-    cgroups.kill_all(etcd_group(host))
-
-
 def start_disks(host: Host) -> None:
     """Start the host's disk service if it does not run, and wait until it answers."""
-    group = disks_group(host)
+    group = host.cgroup("disks")
     if not cgroups.pids(group):
         command = service_command(load_config(host.root_dir / "etc/luc/agent.toml"))
-        start(group, inside(host, *command), log=host.disks_log)
+        start(group, inside(host, *command), log=host.log("disks"))
         # Go through the host's root, as the disks may be on a file system that only the host has mounted.
         root = Path(f"/proc/{holder_pid(host.lab, host.name)}/root")
         answers = root / "var/lib/luc/guests" / control.NAME
-        _wait_for_socket(answers, group, f"the disk service of {host.name}", host.disks_log)
+        _wait_for_socket(answers, group, f"the disk service of {host.name}", host.log("disks"))
 
 
 def start_agent(record: LabRecord, host: Host) -> None:
@@ -279,27 +241,27 @@ def start_agent(record: LabRecord, host: Host) -> None:
     start_disks(host)
     if any(other.site != host.site for other in record.hosts):
         _make_wireguard_device(host)
-    if not cgroups.pids(watchdog_group(host)):
+    if not cgroups.pids(host.cgroup("watchdog")):
         settings = hypervisor_settings(load_config(host.root_dir / "etc/luc/agent.toml"))
         watchdog = watchdog_command(settings.guard, settings.records if record.driver == "command" else None)
-        start(watchdog_group(host), inside(host, *watchdog), log=Path(os.devnull))
+        start(host.cgroup("watchdog"), inside(host, *watchdog), log=Path(os.devnull))
     command = inside(host, *record.luc, "agent", "--config", "/etc/luc/agent.toml")
-    start(agent_group(host), command, log=host.agent_log)
+    start(host.cgroup("agent"), command, log=host.agent_log)
     what = f"the agent of {host.name}"
-    _wait_for_socket(host.agent_socket, agent_group(host), what, host.agent_log)
+    _wait_for_socket(host.agent_socket, host.cgroup("agent"), what, host.agent_log)
 
 
 def _make_wireguard_device(host: Host) -> None:
     """Create the WireGuard device. A wireguard-go started by the agent would die with the agent's cgroup."""
     make = f'ip link show {DEVICE} || ip link add {DEVICE} type wireguard || "$0" {DEVICE}'
     command = inside(host, "sh", "-c", f"{make} || true", userspace_program() or "true")
-    group = cgroups.create(host.lab, wireguard_group(host).name)
+    group = cgroups.create(host.lab, host.cgroup("wireguard").name)
     run(["sh", "-c", JOIN, str(group), "setsid", "--wait", *command])
 
 
 def stop_agent(host: Host) -> None:
     """Send the agent SIGTERM, as systemd would, and wait. Kill it if it does not end in time."""
-    group, pid = agent_group(host), agent_pid(host)
+    group, pid = host.cgroup("agent"), agent_pid(host)
     if pid is None:
         return
     cgroups.signal_process(group, pid, signal.SIGTERM)
@@ -313,26 +275,17 @@ def stop_agent(host: Host) -> None:
         cgroups.kill_all(group)
 
 
-def kill_agent(host: Host) -> None:
-    """SIGKILL the agent and its children; guests keep running."""
-    cgroups.kill_all(agent_group(host))
-
-
 def kill_host(host: Host) -> None:
     """SIGKILL all that runs on the host, as if it lost power."""
-    kill_etcd(host)
-    cgroups.kill_all(agent_group(host))
-    cgroups.kill_all(disks_group(host))
-    cgroups.kill_all(guests_group(host))
-    cgroups.kill_all(watchdog_group(host))
-    cgroups.kill_all(wireguard_group(host))
+    for part in get_args(Part):
+        cgroups.kill_all(host.cgroup(part))
     with suppress(LucError):  # its namespace may be gone
         run(inside(host, "nft", "delete table inet luc"))  # else the kernel keeps serving published ports
 
 
 def revive_host(record: LabRecord, host: Host) -> None:
     """Start the host's daemons that do not run. Clear its /run first if agent and libvirtd are both dead."""
-    if not cgroups.pids(guests_group(host)) and agent_pid(host) is None:
+    if not cgroups.pids(host.cgroup("guests")) and agent_pid(host) is None:
         for path in host.run_dir.iterdir():
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         _make_run_dir(host)

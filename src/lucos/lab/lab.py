@@ -30,7 +30,7 @@ from lucos.images.formats.reader import open_disks
 from lucos.images.formats.writer import export_disk
 from lucos.lab import cgroups, host, network
 from lucos.lab.host import STORE
-from lucos.lab.processes import PATIENCE_S
+from lucos.lab.processes import JOIN, PATIENCE_S
 from lucos.lab.record import (
     DATA_ROOT,
     RUNTIME_ROOT,
@@ -273,7 +273,7 @@ def _host_state(one: Host, *, cut: bool) -> HostState:
     found = {
         "agent": host.agent_pid(one),
         "libvirtd": host.libvirtd_pid(one),
-        "etcd": cgroups.main_pid(host.etcd_group(one)),
+        "etcd": cgroups.main_pid(one.cgroup("etcd")),
     }
     pids = {role: pid for role, pid in found.items() if pid is not None}
     return HostState(
@@ -318,14 +318,8 @@ def _destroy(name: str) -> None:
         if path.exists():
             shutil.rmtree(path)
     for root in (RUNTIME_ROOT, DATA_ROOT):
-        _remove_if_empty(root)
-
-
-def _remove_if_empty(folder: Path) -> None:
-    try:
-        folder.rmdir()
-    except OSError:
-        return
+        with suppress(OSError):  # other labs remain
+            root.rmdir()
 
 
 def lab_cut(
@@ -393,8 +387,9 @@ def lab_seen(name: str, host_name: str, timeout_s: float = 60.0) -> bool:
 
 
 def lab_shell_argv(name: str, host_name: str) -> list[str]:
-    """The command of a shell inside a host."""
-    return host.shell_argv(_find(name, host_name)[1])
+    """The command of a shell inside a host. The shell belongs to the lab, and ends with it."""
+    one = _find(name, host_name)[1]
+    return ["sh", "-c", JOIN, str(cgroups.tree(name) / one.name), *host.inside(one, "bash")]
 
 
 def start_agent(name: str, host_name: str) -> None:
@@ -409,7 +404,7 @@ def stop_agent(name: str, host_name: str) -> None:
 
 def kill_agent(name: str, host_name: str) -> None:
     """SIGKILL a host's agent; libvirtd and guests keep running."""
-    host.kill_agent(_find(name, host_name)[1])
+    cgroups.kill_all(_find(name, host_name)[1].cgroup("agent"))
 
 
 def kill_libvirtd(name: str, host_name: str) -> None:
@@ -424,7 +419,7 @@ def start_libvirtd(name: str, host_name: str) -> None:
 
 def kill_etcd(name: str, host_name: str) -> None:
     """SIGKILL a host's member of etcd; all else keeps running."""
-    host.kill_etcd(_find(name, host_name)[1])
+    cgroups.kill_all(_find(name, host_name)[1].cgroup("etcd"))
 
 
 def start_etcd(name: str, host_name: str) -> None:

@@ -13,12 +13,14 @@ import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
+from lucos.lab.cgroups import tree
 from lucos.lab.processes import wait_until
 from lucos.model.ready import ready
 from lucos.resources.schedulers.strategies import SchedulerSettings
@@ -33,6 +35,12 @@ LOCK_TIMEOUT_S = 10.0
 
 # Kept short: a unix socket's path, which holds the name, has at most 107 bytes.
 _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,22}[a-z0-9])?")
+
+Part = Literal["etcd", "agent", "disks", "guests", "watchdog", "wireguard"]
+"""The cgroups of a host. The disk service, the watchdog and wireguard-go outlive the agent.
+
+`guests` includes libvirtd. Only that cgroup has a CPU quota, which is the host's capacity.
+"""
 
 
 class Host(msgspec.Struct, frozen=True):
@@ -85,19 +93,13 @@ class Host(msgspec.Struct, frozen=True):
 
     @property
     def agent_log(self) -> Path:
-        return self.root_dir / "agent.log"
+        return self.log("agent")
 
-    @property
-    def disks_log(self) -> Path:
-        return self.root_dir / "disks.log"
+    def log(self, daemon: str) -> Path:
+        return self.root_dir / f"{daemon}.log"
 
-    @property
-    def etcd_log(self) -> Path:
-        return self.root_dir / "etcd.log"
-
-    @property
-    def libvirtd_log(self) -> Path:
-        return self.root_dir / "libvirtd.log"
+    def cgroup(self, part: Part) -> Path:
+        return tree(self.lab) / f"{self.name}-{part}"
 
 
 class Cut(msgspec.Struct, frozen=True):

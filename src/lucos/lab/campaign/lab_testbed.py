@@ -15,7 +15,7 @@ from lucos.common.errors import LucError
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.lab import cgroups, lab
 from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Heal
-from lucos.lab.host import STORE, agent_group, agent_pid, guests_group, inside
+from lucos.lab.host import STORE, agent_pid, inside
 from lucos.lab.processes import run
 from lucos.lab.record import Host, read_record, write_record
 from lucos.simulator.campaign import Kind
@@ -59,7 +59,7 @@ class LabTestbed:
         run(inside(self._record.host(host), *argv))
 
     def kill_guest(self, host: str, pid: int) -> None:
-        cgroups.signal_process(guests_group(self._record.host(host)), pid, signal.SIGKILL)
+        cgroups.signal_process(self._record.host(host).cgroup("guests"), pid, signal.SIGKILL)
 
     def targets(self, kind: Kind) -> list[str]:
         match kind:
@@ -113,7 +113,7 @@ class LabTestbed:
 
 
 def _hang_agent(one: Host) -> Heal:
-    pid, group = agent_pid(one), agent_group(one)
+    pid, group = agent_pid(one), one.cgroup("agent")
     if pid is None:
         return lambda: None
     cgroups.signal_process(group, pid, signal.SIGSTOP)
