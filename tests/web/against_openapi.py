@@ -20,8 +20,8 @@ from support.web_luc import WebLuc
 
 # Made-up arguments reach only handlers that stay inside the simulated cluster. The others open files, ports
 # and connections, or would lock the test out.
-SIMULATED = "checkpoints datadisks info jobs records rules ves vms volumes web.access web.events"
-SIMULATED += " monitoring.overview owners.quotas owners.usage"
+SIMULATED = "checkpoints datadisks info jobs records rules ves vms volumes access.access access.events"
+SIMULATED += " lucos.monitoring.operations.overview access.quotas access.usage"
 ALSO = (requests.Ping, requests.Nodes, requests.Keys, requests.WebStatus, requests.Audit, requests.Targets)
 ALSO += (requests.WebHosts, requests.ShowOidc, requests.DisableOidc)
 BUT = (requests.Give, requests.RemoveToken, requests.Store, requests.Download)

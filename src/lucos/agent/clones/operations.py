@@ -20,12 +20,12 @@ from lucos.access.owners.stock import amounts_of
 from lucos.access.quotas.amounts import in_pools, of_devices
 from lucos.access.quotas.fields import check_ve
 from lucos.agent.clones.drafts import Draft, draft_of, only
-from lucos.agent.operations.images import clone_image
 from lucos.api import requests
 from lucos.common.clock import rng, unix_s
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, Stale, UnknownObject
 from lucos.common.plain import listed
 from lucos.control.context import Context, Permission
+from lucos.control.image_worker import in_worker
 from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.control.queries.vjobs import check_name
 from lucos.control.queries.volume_versions import volume_versions
@@ -119,7 +119,7 @@ async def create_template(context: Context, request: requests.CreateTemplate) ->
         raise AlreadyExists(f"there is an image {image} already", hint="choose another name")
     async with _snapshot(context, original) as versions:
         source = versions.get(vm.id, vm.image)
-        await clone_image(context, requests.CloneImage(source, image, template=template_of(vm)))
+        await in_worker(context, requests.CloneImage(source, image, template=template_of(vm)))
     notes = [f"{image} has all files of {vm.id}, also its accounts and authorized keys"]
     if vm.disks:
         notes.append(f"left out: data disks ({listed([disk.name for disk in vm.disks], 8)})")

@@ -70,7 +70,7 @@ async def load(context: Context, request: requests.Load) -> Outcome:
     workload, wait_s = request.workload, request.wait_s
     check_workload(workload)
     deadline_s = time.monotonic() + wait_s
-    cloud_init = False
+    announced = False
     while True:
         spec, node = await locate(context, request.vm)
         try:
@@ -80,10 +80,10 @@ async def load(context: Context, request: requests.Load) -> Outcome:
         except Unreachable:
             if time.monotonic() >= deadline_s:
                 raise
-        if not cloud_init:
+        if not announced:
             text = f"{spec.id} does not answer yet: waiting until it has started, {wait_s:.0f} s at most"
             await context.emit(Event(time.time(), node, EventKind.VM_STARTING, spec.id, text))
-            cloud_init = True
+            announced = True
         await asyncio.sleep(RETRY_S)
 
 
@@ -115,15 +115,10 @@ async def set_workloads(context: Context, request: requests.Workload) -> list[Ou
 @operation(
     requests.Console, needs=Permission.OPERATE, recorded=False, owners=rule(work=while_owned, vm=Scope.vm)
 )
-async def console(context: Context, request: requests.Console) -> None:
-    spec, node = await locate(context, request.vm)
-    await serve_line(context.agent, request.op, spec.id, node, context.stream)
-
-
 @operation(
     requests.Screen, needs=Permission.OPERATE, recorded=False, owners=rule(work=while_owned, vm=Scope.vm)
 )
-async def screen(context: Context, request: requests.Screen) -> None:
+async def console(context: Context, request: requests.Console | requests.Screen) -> None:
     spec, node = await locate(context, request.vm)
     await serve_line(context.agent, request.op, spec.id, node, context.stream)
 

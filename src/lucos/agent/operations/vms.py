@@ -193,28 +193,39 @@ async def reboot(context: Context, request: requests.Reboot) -> list[Outcome]:
 
 async def _reboot(context: Context, request: requests.Reboot, target: str) -> list[Outcome]:
     survey = await survey_of(context.agent, ve_of(target))
-    where, vms = locations(survey), resolve_target(survey, target, request.tags)
-    on = [vm for vm in vms if vm in where] or vms
-    ve = ve_of(on[0]) if on else target
-    record, pending, here = find_ve(survey, ve), pending_in(survey, ve), instances_of(survey, ve)
-    if record and {*on} <= {*record.off} - where.keys():
-        return [Outcome(vm, False, error=f"it is stopped; luc start {vm} boots it") for vm in on]
+    hosts, named = locations(survey), resolve_target(survey, target, request.tags)
+    vms = [vm for vm in named if vm in hosts] or named
+    ve = ve_of(vms[0]) if vms else target
+    record, pending = find_ve(survey, ve), pending_in(survey, ve)
+    if record and all(vm in record.off and vm not in hosts for vm in vms):
+        return [Outcome(vm, False, error=f"it is stopped; luc start {vm} boots it") for vm in vms]
+
+    # Some VMs need a cold start.
     if request.hard:
         # A reboot that waits for these guests' shutdown boots them once their power is cut.
         rebooting = (record and record.rebooting) or ()
-        cold = [vm for vm in doing(survey, ve, "shutdown") if vm in on and vm in rebooting]
-        outcomes = await ask_hosts(context, cold, where, CutPower, SILENCE_S) if cold else []
+        cold = [vm for vm in doing(survey, ve, "shutdown") if vm in vms and vm in rebooting]
+        outcomes = await ask_hosts(context, cold, hosts, CutPower, SILENCE_S) if cold else []
     else:
-        # Pending changes need a cold start, but that would delete a fresh disk.
-        cold = [vm for vm in on if vm in pending and not here[vm].spec.fresh]
+        # Pending changes need one, but it would delete a fresh disk.
+        instances = instances_of(survey, ve)
+        cold = [vm for vm in vms if vm in pending and not instances[vm].spec.fresh]
         outcomes = await placed(context, partial(RebootVms, ve=ve, vms=(*cold,)), {*cold}) if cold else []
+
+    # The others reboot inside their running process, which applies no pending change.
     order = partial(Reboot, hard=request.hard, by=context.caller.name)
-    until = "luc reboot" if request.hard else "luc stop, which deletes its fresh disk"
-    for each in await ask_hosts(context, [vm for vm in on if vm not in cold], where, order, SILENCE_S):
-        notes = each.note, f"changes stay pending until {until}" if each.vm in pending else ""
-        state = VmState.RUNNING if each.ok else ""
-        outcomes.append(msgspec.structs.replace(each, state=state, note="; ".join(filter(None, notes))))
-    return outcomes
+    warm = await ask_hosts(context, [vm for vm in vms if vm not in cold], hosts, order, SILENCE_S)
+    return outcomes + [_after_warm_reboot(each, each.vm in pending, request.hard) for each in warm]
+
+
+def _after_warm_reboot(outcome: Outcome, has_pending: bool, hard: bool) -> Outcome:
+    notes = [outcome.note] if outcome.note else []
+    if has_pending:
+        command = "luc reboot" if hard else "luc stop, which deletes its fresh disk"
+        notes.append(f"changes stay pending until {command}")
+    return msgspec.structs.replace(
+        outcome, state=VmState.RUNNING if outcome.ok else "", note="; ".join(notes)
+    )
 
 
 @operation(requests.Adopt, needs=Permission.GOVERN)

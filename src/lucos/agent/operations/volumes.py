@@ -28,7 +28,7 @@ from lucos.control.queries.trackers import documents_of, lineages_of, reports_of
 from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.durability import volumes_of
-from lucos.environments.messages import ListLosses, ManageAside, UndoVe
+from lucos.environments.messages import ListLosses, ManageAside, Surveyed, UndoVe
 from lucos.environments.name_lookup import locations, ve_of
 from lucos.environments.ownership import none_tagged
 from lucos.environments.records import checkpoints
@@ -101,7 +101,7 @@ async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
     if request.set_aside:
         if request.tags:
             raise InputError("disks in the trash have no tags", hint="leave --tag out")
-        return await _volume_rows(context, aside=True)
+        return await _trash_rows(context)
     every = await documents_of(context.agent, DISKS)
     found = [record for record in every if has_tags(record.tags, request.tags)]
     if request.tags and not found:
@@ -111,7 +111,7 @@ async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
     room = await context.agent.image_room(kept) if kept else {}
     images = [*kept, *(each.disk.image for each in found if each.disk.image)]
     sizes = await context.agent.image_sizes(images) if images else {}
-    rows = await _volume_rows(context, aside=False) if found or request.volumes else []
+    rows = await _current_rows(context) if found or request.volumes else []
     others = {(row.kind, row.name): row for row in rows}
 
     def data_row(record: DiskRecord) -> DiskRow:
@@ -134,37 +134,47 @@ async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
     return [*data, *others.values()] if request.volumes and not request.tags else data
 
 
-async def _volume_rows(context: Context, *, aside: bool) -> list[DiskRow]:
-    """Rows for the current volumes, or with `aside` for the volumes in the trash."""
+async def _volume_rows(
+    context: Context, *, in_trash: bool
+) -> tuple[Surveyed, list[tuple[str, Volume, DiskRow]]]:
+    """A survey, and each volume with its name and row."""
     lineages, survey = await lineages_of(context.agent), await survey_of(context.agent)
     volumes = [
         (name, volume)
         for name, lineage in lineages.items()
         for volume in lineage.volumes
-        if bool(volume.why) is aside and volume.state is not VolumeState.DELETED
+        if bool(volume.why) is in_trash and volume.state is not VolumeState.DELETED
     ]
     rows = VolumeRows(context.agent, lineages, ClusterRedundancy(survey.snapshots))
     await rows.read(survey.snapshots, [lineages[name].image_of(v) for name, v in volumes if not v.hosts])
-    if not aside:
-        known = {*volumes_of(vm for ve in survey.ves for vm in ve.vms)}
-        vms = [vm for ve in survey.ves for vm in ve.vms]
-        pools = pools_of(vms) if any(vm.pools for vm in vms) else {}
-        found = ((name, replace(rows.row(name, it), pool=pools.get(name, ""))) for name, it in volumes)
-        kept = {vm.id for ve in survey.ves for vm in ve.vms if not (vm.fresh or vm.adopted)}
-        earlier = await unrecorded_rows(context, sorted(kept - {name for name, _ in volumes}))
-        return [*(row if name in known else replace(row, vm="") for name, row in found), *earlier]
+    return survey, [(name, volume, rows.row(name, volume)) for name, volume in volumes]
+
+
+async def _current_rows(context: Context) -> list[DiskRow]:
+    survey, volumes = await _volume_rows(context, in_trash=False)
+    vms = [vm for ve in survey.ves for vm in ve.vms]
+    attached = set(volumes_of(vms))
+    pools = pools_of(vms) if any(vm.pools for vm in vms) else {}
+    rows = [
+        replace(row, pool=pools.get(name, ""), vm=row.vm if name in attached else "")
+        for name, _, row in volumes
+    ]
+    unrecorded = {vm.id for vm in vms if not (vm.fresh or vm.adopted)} - {name for name, _, _ in volumes}
+    return [*rows, *await unrecorded_rows(context, sorted(unrecorded))]
+
+
+async def _trash_rows(context: Context) -> list[DiskRow]:
+    _, volumes = await _volume_rows(context, in_trash=True)
     needed = checkpoints.naming(await documents_of(context.agent, checkpoints.CHECKPOINTS))
-    settings = context.agent.config.volumes
 
-    def timed(row: DiskRow, volume: Volume) -> DiskRow:
-        left_s = max(settings.limit_s(volume) - volume.kept_s, 0.0)
-        if each := needed.get(volume.id):
-            return replace(row, kept_for=f"checkpoint {each.number} of {each.ve.name}")
-        return replace(
-            row, expires_s=None if left_s == inf or volume.state is VolumeState.STRANDED else left_s
-        )
+    def with_expiry(row: DiskRow, volume: Volume) -> DiskRow:
+        if checkpoint := needed.get(volume.id):
+            return replace(row, kept_for=f"checkpoint {checkpoint.number} of {checkpoint.ve.name}")
+        left_s = max(context.agent.config.volumes.limit_s(volume) - volume.kept_s, 0.0)
+        never_expires = left_s == inf or volume.state is VolumeState.STRANDED
+        return replace(row, expires_s=None if never_expires else left_s)
 
-    return [timed(replace(rows.row(name, volume), vm=""), volume) for name, volume in volumes]
+    return [with_expiry(replace(row, vm=""), volume) for _, volume, row in volumes]
 
 
 @operation(

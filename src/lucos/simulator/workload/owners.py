@@ -7,7 +7,7 @@ request on a random host until it succeeds.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from random import Random
 from typing import Any
@@ -122,21 +122,15 @@ class Owners(Actor):
             wish = self._next(wish, size, random)
 
     def _next(self, wish: Wish, size: int, random: Random) -> Wish:
-        match wish.state:
-            case VeState.SLEEPING:
-                return Wish("resume", wish.ve, VeState.RUNNING)
-            case VeState.TERMINATED:
-                return Wish("start", self._described(wish.ve.name, size, random), VeState.RUNNING)
-            case _:
-                pass
+        if wish.state is VeState.SLEEPING:
+            return Wish("resume", wish.ve, VeState.RUNNING)
+        if wish.state is VeState.TERMINATED:
+            return Wish("start", self._described(wish.ve.name, size, random), VeState.RUNNING)
         (what,) = random.choices([*_CHOICES], [*_CHOICES.values()])
-        match what:
-            case "suspend":
-                return Wish(what, wish.ve, VeState.SLEEPING)
-            case "stop":
-                return Wish(what, wish.ve, VeState.TERMINATED)
-            case _:
-                pass
+        if what == "suspend":
+            return Wish(what, wish.ve, VeState.SLEEPING)
+        if what == "stop":
+            return Wish(what, wish.ve, VeState.TERMINATED)
         return Wish(what, self._described(wish.ve.name, size, random), VeState.RUNNING)
 
     def _described(self, name: str, size: int, random: Random) -> VirtualEnvironment:
@@ -144,7 +138,7 @@ class Owners(Actor):
         table = self._scenario.vms
         count = size - random.randint(0, int(_LESS * size))
         vms = tuple(f"{name}.vm{n + 1}" for n in range(count))
-        rules = tuple(_rules(vms, random))
+        rules = (Constraint("spread", vms[:2]),) if count > 1 and random.random() < 0.5 else ()
         cpu_pct = max(1, round(self._scenario.load.mean_pct))
         durability = REPLICATED if self._scenario.owners.replicated else HOST
         specs = (
@@ -223,11 +217,6 @@ class Owners(Actor):
             self._asked[call_id] = node, life
 
         return Reply(begin)
-
-
-def _rules(vms: tuple[str, ...], random: Random) -> Iterator[Constraint]:
-    if len(vms) > 1 and random.random() < 0.5:
-        yield Constraint("spread", vms[:2])
 
 
 def add_owners(cluster: SimulatedCluster, scenario: Scenario, seed: int) -> Owners:
