@@ -72,7 +72,7 @@ def test_an_agent_that_is_no_service_of_the_package_installs_and_reboots_nothing
 
     async def story() -> None:
         answers: asyncio.Queue[Any] = asyncio.Queue()
-        agent.deliver = lambda _to, answer, _sender: answers.put_nowait(answer)
+        agent.runtime.deliver = lambda _to, answer, _sender: answers.put_nowait(answer)
         installer = Installer(agent)
         for order in (PackagePiece(1, 0, b"x"), BeginInstall(2, ""), PlanReboot(3, now=True)):
             installer.receive(order, "h2/api")

@@ -11,7 +11,7 @@ from lucos.actors import address
 from lucos.agent.operations.edits.subject import whole_of
 from lucos.agent.operations.volumes import disks
 from lucos.api import requests
-from lucos.api.answers import Info
+from lucos.api.answers import Info, VmRow
 from lucos.common.errors import UnknownObject
 from lucos.control.arguments.ve_files import file_of
 from lucos.control.calls import call
@@ -25,6 +25,7 @@ from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.control.queries.vjobs import vjobs_of
 from lucos.control.roster import NAMES, forgotten
 from lucos.control.table import operation
+from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, known_vms, resolve_vm, unknown
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import revision_of
@@ -132,12 +133,18 @@ async def _describe(context: Context, name: str) -> Info:
         raise unknown("VM, VE, vjob or host", name, known)
     vm = resolve_vm(survey, name)
     vm_row = next((r for r in rows if r.id == vm), None)  # none while it waits for a host
+    return await _describe_vm(context, survey, vm, vm_row)
+
+
+async def _describe_vm(context: Context, survey: Surveyed, vm: str, vm_row: VmRow | None) -> Info:
     running = instances_of(survey).get(vm)
     spec = running.spec if running else next(v for e in survey.ves for v in e.vms if v.id == vm)
-    ve = find_ve(survey, spec.ve)
-    facts = ways_to(ve, context.agent.config.agent.listen, vm) if ve else {}
-    facts |= await standby_facts(context.whole_agent, ve) if ve else {}
-    recorded = next((each for each in (ve.vms if ve else ()) if each.id == vm), spec)
+    facts: dict[str, Detail] = {}
+    recorded = spec
+    if ve := find_ve(survey, spec.ve):
+        facts = ways_to(ve, context.agent.config.agent.listen, vm)
+        facts |= await standby_facts(context.whole_agent, ve)
+        recorded = next((each for each in ve.vms if each.id == vm), spec)
     facts |= {"protected": "yes"} if recorded.protected else {}
     facts |= {"notes": recorded.notes} if recorded.notes else {}
     if vm_row is None:

@@ -137,63 +137,55 @@ async def renew_keys(context: Context, request: requests.RenewKeys) -> None:
 
 @operation(requests.Leave, needs=Permission.GOVERN, recorded=False, local=True)
 async def leave(context: Context, _: requests.Leave) -> None:
-    await _check_empty(
-        context,
-    )
+    await _check_empty(context)
     context.agent.stop_soon()
 
 
 @operation(requests.Depart, needs=Permission.GOVERN, interruptible=True, local=True)
 async def depart(context: Context, request: requests.Depart) -> None:
-    await _check_empty(
-        context,
-    )
-    me = context.agent.node
-    others = [node for node in context.agent.present() if node != me]
-    if others and not (request.force or without_witness(context.agent, others)):
+    await _check_empty(context)
+    agent, me = context.agent, context.agent.node
+    others = [node for node in agent.present() if node != me]
+    if others and not (request.force or without_witness(agent, others)):
         raise Refused(
             f"only the witness {others[0]} answers, and it cannot take over from {me}",
             hint=f"start the other hosts; if there are none: luc cluster leave on {others[0]} first",
         )
-    others = without_witness(context.agent, others)
-    images = context.agent.services[DiskService]
-    behind = [m.node for m in context.agent.members() if m.present and m.tags.get(RELAY_TAG) == me]
+    others = without_witness(agent, others)
+    images = agent.services[DiskService]
+    behind = [m.node for m in agent.members() if m.present and m.tags.get(RELAY_TAG) == me]
     if behind and not request.force:
         raise Refused(
             f"{me} is the relay of {', '.join(behind)}, which would be cut off from the cluster",
             hint="name another under [network.relay] in their agent.toml, and restart their agents",
         )
-    if (
-        others
-        and context.agent.config.images.offer
-        and not (request.force or shares_images(context.agent.config))
-    ):
+    if others and agent.config.images.offer and not (request.force or shares_images(agent.config)):
         raise Refused(
             f"{me} keeps the images of this cluster: {', '.join(others)} could start no VM",
             hint="luc image export saves them; luc cluster leave --force leaves anyway",
         )
     try:
         async with AsyncExitStack() as undo:
-            if not (request.force or context.agent.config.agent.witness):
+            if not (request.force or agent.config.agent.witness):
                 await _warn_of_targets(context, others)
                 await _hand_disks_over(context)
-                if shares_images(context.agent.config):
+                if shares_images(agent.config):
                     undo.push_async_callback(asyncio.to_thread, images.stay)
                     await _hand_images_over(context, alone=not others)
                 await _check_empty(context)
-            await context.agent.services[RegistrySupervisor].leave()
+            await agent.services[RegistrySupervisor].leave()
             undo.pop_all()
     except LucError:
-        context.agent.mark_leaving(False)
+        agent.mark_leaving(False)
         raise
     if others:
         with suppress(LucError):  # luc host rm does the same
             await managed(context, partial(ForgetHost, node=me), {me})
             await asyncio.to_thread(images.forget_host, me)
     # Drop the published ports now: their rules would otherwise outlive the agent.
-    context.agent.runtime.deliver(NETWORKS, TakePorts((), {}), PORTS)
-    context.agent.services[Exclusion].cancel()
-    await context.agent.roster.remove(me, me, unix_s())
+    agent.runtime.deliver(NETWORKS, TakePorts((), {}), PORTS)
+    agent.services[Exclusion].cancel()
+    await agent.roster.remove(me, me, unix_s())
 
 
 async def _warn_of_targets(context: Context, others: list[str]) -> None:
@@ -211,7 +203,7 @@ async def _hand_images_over(context: Context, *, alone: bool) -> None:
     try:
         while (done_pct := await asyncio.to_thread(images.hand_over, alone=alone)) < 100:
             text = f"copying images to other hosts and verifying them: {done_pct}%"
-            await context.emit(Event(time.time(), me, EventKind.VM_PROGRESS, me, text))
+            await context.progress(me, text)
     except Refused as error:
         error.hint = f"{error.hint}. {me} keeps its data, and stays drained until luc host undrain {me}"
         raise
@@ -233,38 +225,34 @@ async def _hand_disks_over(context: Context) -> None:
 
 @operation(requests.Remove, needs=Permission.GOVERN)
 async def remove(context: Context, request: requests.Remove) -> None:
-    node = request.node
-    if (split := await SPLIT.get(context.agent)) and split.phase is Phase.COMMITTED and node in split.moving:
+    agent, node = context.agent, request.node
+    if (split := await SPLIT.get(agent)) and split.phase is Phase.COMMITTED and node in split.moving:
         hint = f"run the command in {split.site}; if the whole site is lost: luc site rm {split.site}"
         raise Refused(f"{node} belongs to the autonomous site {split.site}", hint=hint)
-    named = await context.agent.roster.knows(node)
-    member = await member_of(context.agent, node)
+    named = await agent.roster.knows(node)
+    member = await member_of(agent, node)
     if not member and not named:
         # An earlier release may have removed the host, or it left while the cluster was unreachable.
-        lineages = (await lineages_of(context.agent)).values()
+        lineages = (await lineages_of(agent)).values()
         if not any(node in volume.hosts for lineage in lineages for volume in lineage.volumes):
-            raise unknown("host", node, {member.node for member in context.agent.members()})
-    if node == context.agent.node:
+            raise unknown("host", node, {member.node for member in agent.members()})
+    if node == agent.node:
         raise Refused(f"{node} cannot remove itself", hint=f"run luc cluster leave on {node}")
     if member:
-        answer = await call(context.agent, MEMBERSHIP, lambda c: Remove(c, node), REMOVAL_TIMEOUT_S)
+        answer = await call(agent, MEMBERSHIP, lambda c: Remove(c, node), REMOVAL_TIMEOUT_S)
         if not answer.ok:
             raise Refused(
                 answer.error, hint=f"for a live host: luc host drain {node}, then luc cluster leave on it"
             )
-    await context.agent.services[RegistrySupervisor].remove(node)
+    await agent.services[RegistrySupervisor].remove(node)
     await managed(context, partial(ForgetHost, node=node), {node})
     now_s = unix_s()
-    await context.agent.roster.remove(
-        node, context.agent.node, now_s, context.agent.services[Renewer].notice(node, now_s)
-    )
-    context.agent.services[Renewer].hurry()  # the removal record triggers a key rotation
+    await agent.roster.remove(node, agent.node, now_s, agent.services[Renewer].notice(node, now_s))
+    agent.services[Renewer].hurry()  # the removal record triggers a key rotation
     text, by = "was removed from the cluster", context.caller.name
-    context.agent.events.record(
-        Event(time.time(), context.agent.node, EventKind.NODE_REMOVED, node, text, {BY: by})
-    )
-    await asyncio.to_thread(context.agent.services[DiskService].forget_host, node)
-    context.agent.runtime.deliver(ENVIRONMENTS, TendVolumes(), HOST)  # frees unneeded data
+    agent.events.record(Event(time.time(), agent.node, EventKind.NODE_REMOVED, node, text, {BY: by}))
+    await asyncio.to_thread(agent.services[DiskService].forget_host, node)
+    agent.runtime.deliver(ENVIRONMENTS, TendVolumes(), HOST)  # frees unneeded data
 
 
 async def _check_empty(context: Context) -> None:
@@ -373,7 +361,8 @@ async def _await_vms(
             deadline_s = now_s() + IDLE_S
         if now_s() >= deadline_s:
             break
-        awaited = work or (why and f"the scheduler's next attempt: {why}") if host else f"{node} to answer"
+        next_attempt = f"the scheduler's next attempt: {why}" if why else ""
+        awaited = (work or next_attempt) if host else f"{node} to answer"
         if awaited and awaited != told:
             await context.progress(node, f"waiting for {awaited}")
         told, verdict = awaited, await _next_verdict(events, node)
@@ -422,7 +411,7 @@ async def evacuate(context: Context, request: requests.Evacuate) -> list[Outcome
         why = f"it may have parts of disks that no other host has: {error.message}"
         stuck = [Outcome(me, False, error=why)]
     for outcome in stuck:
-        await context.emit(Event(time.time(), me, EventKind.WARNING, outcome.vm, outcome.error))
+        await context.warn(outcome.vm, outcome.error)
     moved = (outcome.node for outcome in found.values() if outcome.state == VmState.RUNNING)
     await warn_of_overloads(context.agent, moved, context.emit)
     with suppress(LucError):  # all hosts may be shutting down

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
@@ -23,8 +22,6 @@ from lucos.environments.name_lookup import unknown
 from lucos.environments.records.ves import VES
 from lucos.hosts.fan_out import ask_hosts, checked, selected_hosts
 from lucos.hosts.pools import POOLS, SERVICE_S, AskPools, HostPools
-from lucos.model import Event
-from lucos.model.events import EventKind
 from lucos.model.vm.pools import DEFAULT_POOL, PoolDisk, PoolRow
 from lucos.power.workflow import woken_hosts
 
@@ -69,10 +66,10 @@ async def drain_pool(context: Context, request: requests.DrainPool) -> list[Pool
             raise OperationFailed(f"the drain of {name} on {row.host} was cancelled")
         if disk.error:
             raise OperationFailed(f"{disk.volume} is still in {name} on {row.host}: {disk.error}", hint=hint)
-        if told != (
-            told := f"{counted(len(left), 'disk')} left; {disk.volume}: {disk.progress or 'waiting'}"
-        ):
-            await context.emit(Event(time.time(), agent.node, EventKind.VM_PROGRESS, name, told))
+        text = f"{counted(len(left), 'disk')} left; {disk.volume}: {disk.progress or 'waiting'}"
+        if text != told:
+            told = text
+            await context.progress(name, text)
         await asyncio.sleep(_POLL_S)
         answers = checked(await _ask(agent, hosts), hint)
     return _rows(answers, name)
