@@ -12,6 +12,7 @@ import msgspec
 
 from lucos.actors.message import Answer, Ask
 from lucos.actors.performed import Performed
+from lucos.model.caveats import Caveat
 from lucos.model.vm.pools import DEFAULT_POOL
 
 # --- Disks on this host -------------------------------------------------------------------------
@@ -53,7 +54,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `replica`: the host whose replica is in sync, if any. A detached disk keeps it until uploaded.
     `replica_id`: the id of that replica, if known.
     `replica_leaves`: the replica's host is being drained.
-    `at_risk`: a text for users that says why a replicated disk is degraded, or "".
+    `at_risk`: a text for users that says why a replicated disk is degraded, or "". `caveat` is its code.
     `unsaved_bytes`: the data that is not in the store yet.
     `progress`: a text for users on the progress of `StoreDisk`.
     `local_bytes`: the drive space of a served disk, which is the data that its guest has written or read.
@@ -99,6 +100,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     awaited: bool = False
     pool_full: bool | None = None
     replica_id: str = ""
+    caveat: Caveat | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_redundant(self) -> bool:

@@ -11,6 +11,7 @@ from lucos.common.jsonlines import Failure
 from lucos.model import Constraint, Detail, Event, VmSpec
 from lucos.model import Outcome as Outcome
 from lucos.model import VjobRow as VjobRow
+from lucos.model.caveats import Caveat
 from lucos.model.conditions import Condition
 from lucos.model.energy import PowerDraw
 from lucos.model.events import EventKind
@@ -36,6 +37,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `no_heartbeat`: why a VM with `heartbeat_s` has no heartbeat.
     `doing`: the action under way, such as `shutdown`, `reboot` or `suspend`.
     `at_risk`: why a replicated or stopped VM may lose data with one host, or lacks its second site.
+    `caveat`: the code of a running VM's `at_risk`; absent if it has none.
     `owner`: the owner of its VE. The `tags` are the VE's, too.
     `backup`: why the backup of its VE is old or has failed, or that a restore still needs its target.
     `pending`: the changes that wait for a reboot; absent if there are none.
@@ -63,6 +65,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     backup: str = ""
     pending: tuple[Change, ...] | msgspec.UnsetType = msgspec.UNSET
     devices: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
+    caveat: Caveat | msgspec.UnsetType = msgspec.UNSET
 
 
 @ready
@@ -219,6 +222,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     `state`: its volume's state.
     `hosts`: the hosts that may have data (`unsaved_mib`) that is not in the store yet.
     `safety`: where its newest data is, in words.
+    `at_risk`: why it is degraded; absent if it is not.
     `why`: why it is in the trash.
     `expires_s`: seconds until it is deleted from the trash; null if it does not expire.
     `kept_for`: the checkpoint that needs it, and so keeps it from being deleted.
@@ -249,6 +253,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     fetched: str = ""
     pool: str = ""
     replica_fetched: str = ""
+    at_risk: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class DeletionRow(msgspec.Struct, frozen=True):

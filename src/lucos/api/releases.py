@@ -25,6 +25,7 @@ class HostRelease(msgspec.Struct, frozen=True):
     `installed`: the version of its package; empty while that is half installed.
     `doing`: `install` or `reboot`.
     `failure`: why its last installation failed, or the check that it fails after its reboot.
+    `failed_check`: the name of that check; absent if there is none.
     `rebooted`: whether `luc cluster upgrade` has rebooted it with this version.
     `needed`: why other hosts cannot do without it now.
     `backup_jobs`: how many backups, restores and their like its disk service runs.
@@ -45,3 +46,4 @@ class HostRelease(msgspec.Struct, frozen=True):
     needed: str = ""
     backup_jobs: int = 0
     arrivals: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    failed_check: str | msgspec.UnsetType = msgspec.UNSET

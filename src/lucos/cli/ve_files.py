@@ -58,12 +58,13 @@ def _check_without_agent(file: VeFile | None) -> None:
     if not file:
         return
     from lucos.environments.vefile.reader import parse_ve
+    from lucos.plasma.errors import PlasmaErrors
 
     reading = reading_of(file)
     try:
         parse_ve(file.text, file=file.name, reading=reading)
-    except InputError as error:
-        if "undefined variable" not in error.message:  # the cluster's rules may define it
+    except PlasmaErrors as error:
+        if not any(it.undefined_variable for it in error.problems):  # the cluster's rules may define it
             raise
     for warning in reading.warnings:
         say(f"warning: {one_line(warning)}")

@@ -6,12 +6,13 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from lucos.compat.message_texts import caveat_of
 from lucos.environments.durability import copies_of, fails_over_from_store
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
 from lucos.model import Configuration, Constraint, Resources, VmState
+from lucos.model.caveats import Caveat
 from lucos.model.vm.exposure import Exposure
-from lucos.model.vm.pools import NO_FAILOVER_SPACE
 from lucos.placement.interchange.native import write_problem
 from lucos.placement.live import LACKS, problem_of
 from lucos.placement.problem import Problem
@@ -56,7 +57,8 @@ def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tupl
         if vm.leased and not fails_over_from_store(ve, vm, lineages)
     }
     for host, view in ((name, it) for name in nodes for it in snapshots[name].vms):
-        if view.at_risk.endswith(NO_FAILOVER_SPACE) and view.instance.spec.id in copies:
+        lacks_space = caveat_of(view.caveat, view.at_risk) is Caveat.NO_FAILOVER_SPACE
+        if lacks_space and view.instance.spec.id in copies:
             copies[view.instance.spec.id] = ((host,),)
     return Exposure(
         write_problem(replace(problem, constraints=(*others, *at_boot))).decode(),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.model.caveats import Caveat
 from lucos.model.events import EventKind
 from lucos.model.ready import ready
 from lucos.model.safe_strings import VmId
@@ -133,7 +134,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
     `downtime_ms`: how long the VM was paused.
     `image`: a checkpoint's version, `NAME@NUMBER` or `NAME@seal-ID`, or the image that was made of a disk.
-    `note`: other effects on the VM.
+    `note`: other effects on the VM. `caveat` is its code, if it has one.
     """
 
     vm: str
@@ -145,6 +146,7 @@ class Outcome(msgspec.Struct, frozen=True):
     downtime_ms: float = 0.0
     image: str = ""
     note: str = ""
+    caveat: Caveat | msgspec.UnsetType = msgspec.UNSET
 
 
 BY = "by"

@@ -23,6 +23,7 @@ class Problem(msgspec.Struct, frozen=True, order=True):
     start: int
     end: int
     message: str
+    undefined_variable: bool = False
 
 
 class Source(msgspec.Struct, frozen=True, dict=True):

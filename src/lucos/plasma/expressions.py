@@ -76,14 +76,14 @@ class Expressions:
 
     # --- Problems
 
-    def report(self, place: Node | Token | tuple[int, int], message: str) -> None:
+    def report(self, place: Node | Token | tuple[int, int], message: str, *, undefined: bool = False) -> None:
         """Collect a problem at a tree, token or pair of offsets; raises `TooManyErrors` at the limit."""
         if self._muted:
             return
         start, end = place if isinstance(place, tuple) else self.extent(place)
         # Report one problem for each place: the rounds of a loop find it again and again.
         if all((known.start, known.end) != (start, end) for known in self.problems):
-            self.problems.append(Problem(start, end, message))
+            self.problems.append(Problem(start, end, message, undefined))
         if len(self.problems) >= PROBLEMS_MAX:
             raise TooManyErrors
 
@@ -122,7 +122,7 @@ class Expressions:
             known += self.scope.given
             more = suggestion(name, known) or self.scope.why_not_given(name)
             why = self.scope.hidden.get(name) or f"undefined variable {name}{more}"
-            self.report(place, why)
+            self.report(place, why, undefined=not self.scope.hidden.get(name))
             return None
 
     def _chain(self, tree: Node) -> Value | None:

@@ -136,7 +136,7 @@ def remaining_data(facts: Facts, host: str) -> Iterator[str]:
                 yield f"has {vm}"
             elif host in view.replicas:
                 yield f"has a replica of {vm}"
-            elif is_temporary(view.at_risk):
+            elif is_temporary(view.at_risk, view.caveat):
                 yield f"may be needed for {vm}, which is degraded: {view.at_risk}"
     for name, lineage in facts.lineages.items():
         for volume in lineage.volumes:

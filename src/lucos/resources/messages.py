@@ -15,6 +15,7 @@ from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind
 from lucos.compat.error_causes import cause_of
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
+from lucos.model.caveats import Caveat
 from lucos.model.energy import PowerDraw
 from lucos.model.rules.terms import Terms
 from lucos.model.vm.pools import PoolRow
@@ -184,6 +185,7 @@ class VmView(msgspec.Struct, frozen=True):
     replicas: tuple[str, ...] = ()
     cause: Cause = UNSET
     automatic: bool | UnsetType = UNSET
+    caveat: Caveat | UnsetType = UNSET
 
     @property
     def disk_failed(self) -> bool:
@@ -306,7 +308,7 @@ class DriveMeasured(Message, frozen=True):
 
     `room_mib`: the drive's free space once these disks are fully copied; None if unknown.
     `replica_mib`: by VM and replica host, the amount that is in sync.
-    `at_risk`: by VM, why its replication is degraded, as in `LocalDisk`.
+    `at_risk`: by VM, why its replication is degraded, as in `LocalDisk`. `caveats` has the codes.
     `stopped_at_risk`: the same by volume, for disks without a VM.
     `pool_mib`: by VM, its `Instance.pool_mib`.
     `unfetched_mib`: by pool, the data that migrated VMs have yet to fetch from their former hosts.
@@ -321,6 +323,7 @@ class DriveMeasured(Message, frozen=True):
     pool_mib: dict[str, dict[str, int]] = {}
     failing_over: dict[str, str] = {}
     unfetched_mib: dict[str, int] = {}
+    caveats: dict[str, Caveat] = {}
 
 
 class PoolsMeasured(Message, frozen=True):

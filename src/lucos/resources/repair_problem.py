@@ -321,6 +321,11 @@ def plan_of(answer: Solved | None) -> Plan:
     return answer.solution.plan if answer and answer.solution else Plan()
 
 
+def solver_failed(answer: Solved | None) -> bool:
+    """A solver that failed or did not answer has not shown that there is no plan."""
+    return answer is None or answer.solution is None
+
+
 def why_not(answer: Solved | None) -> str:
     """Why there is no plan, in words; empty when there is one."""
     if answer is None or answer.solution is None:

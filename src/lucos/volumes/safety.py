@@ -7,7 +7,6 @@ from collections.abc import Container, Iterable
 from lucos.actors.keeping import LocalDisk
 from lucos.common.plain import amount, counted, listed
 from lucos.model.lifecycle import VolumeState
-from lucos.model.vm.redundancy import AT_RISK
 from lucos.model.vm.volume import sealed
 from lucos.volumes.lineage import Lineage, Seal, Volume, Why, said
 
@@ -31,14 +30,17 @@ def trash_reason(volume: Volume) -> str:
     return _REASONS[volume.why] if volume.why else ""
 
 
+def current_risk(disk: LocalDisk | None, last_known: str) -> str:
+    return disk.at_risk if disk and (disk.replicated or disk.at_risk) and not disk.ended else last_known
+
+
 def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk: str = "") -> str:
     """Describe where the volume's data is. `disk` is the latest report from its host, if that answers.
 
     `risk` is the last known reason why the volume is degraded. It applies while no running VM replicates it.
     """
-    if disk and (disk.replicated or disk.at_risk) and not disk.ended:
-        risk = disk.at_risk
-    risk = risk and AT_RISK + risk
+    if risk := current_risk(disk, risk):
+        risk = f"; at risk: {risk}"
     if volume.state is VolumeState.UNTRACKED:
         return UNTRACKED
     for seal in volume.seals if volume.snapshot else ():

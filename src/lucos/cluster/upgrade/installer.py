@@ -90,7 +90,7 @@ class Installer(Controller):
         self._agent = agent
         self._folder = Path(agent.config.agent.state_dir) / FOLDER.name
         self._record = self._folder / "reboot.json"
-        self._unhealthy = ""
+        self._unhealthy = self._failed_check = ""
         self._turn = asyncio.Lock()
         self._last_reboot = self._read_reboot()
         handlers = dict.fromkeys(get_args(_Order), self._answer)
@@ -130,9 +130,9 @@ class Installer(Controller):
         if not is_packaged():
             return replace(release, obstacle=f"the agent of {node} does not run as a service of the package")
         unit, reboot, (installed, architecture) = self._unit_state(), self._read_reboot(), _installed()
-        failure = self._unhealthy
+        failure, check = self._unhealthy, self._failed_check
         if unit == "failed":
-            failure = "apt has failed"
+            failure, check = "apt has failed", ""
             with suppress(OSError):
                 failure += f": {last_lines((self._folder / LOG).read_text(errors='replace'))}"
         return replace(
@@ -141,6 +141,7 @@ class Installer(Controller):
             architecture=architecture,
             doing="install" if unit == "active" else "reboot" if reboot.boot and not reboot.done else "",
             failure=failure,
+            failed_check=check or msgspec.UNSET,
             rebooted=reboot.done and reboot.version == lucos.__version__,
             needed=self._needed(),
             backup_jobs=self._backup_jobs(),
@@ -228,16 +229,16 @@ class Installer(Controller):
         try:
             examined = await call(self._agent, DOCTOR, partial(Examine, others=()), EXAMINE_S)
             errors = (f for f in examined.findings if f.status is Status.ERROR)
-            self._unhealthy = next(
-                (f"{f.check}: {f.text}" for f in errors if f.check not in reboot.ignore), ""
-            )
-            if not self._unhealthy:
+            if failed := next((f for f in errors if f.check not in reboot.ignore), None):
+                self._unhealthy, self._failed_check = f"{failed.check}: {failed.text}", failed.check
+            else:
+                self._unhealthy = self._failed_check = ""
                 if reboot.undrain:
                     await call(self._agent, HOST, partial(SetDraining, draining=False), ASK_S)
                 self._write_reboot(replace(reboot, done=True))
                 self._last_reboot = replace(reboot, done=True)
         except (LucError, OSError) as error:
-            self._unhealthy = str(error)
+            self._unhealthy, self._failed_check = str(error), ""
 
     def _read_reboot(self) -> _Reboot:
         with suppress(OSError, msgspec.MsgspecError):

@@ -12,6 +12,7 @@ from lucos.api.answers import DrainReport, VmRow
 from lucos.api.releases import HostRelease
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.common.plain import listed
+from lucos.compat.message_texts import failed_check_of
 from lucos.model.vm.counted import has_devices
 from lucos.model.vm.redundancy import is_temporary
 
@@ -90,7 +91,7 @@ class Maintenance:
             return silent(host.node)
         if host.doing == "install":
             return Trouble(f"{host.node} installs the package", under_way=True)
-        if host.doing and host.failure.partition(":")[0] not in self.ignore:
+        if host.doing and failed_check_of(host.failed_check, host.failure) not in self.ignore:
             why = f"fails a check after its reboot: {host.failure}" if host.failure else "reboots"
             return Trouble(f"{host.node} {why}", f"luc doctor on {host.node} says more")
         return None
@@ -101,7 +102,7 @@ class Maintenance:
         at_risk = [
             row
             for row in self._call(requests.Ps())
-            if is_temporary(row.at_risk) and REPLICAS not in self.ignore
+            if is_temporary(row.at_risk, row.caveat) and REPLICAS not in self.ignore
         ]
         for row in at_risk:
             text = f"{row.id} is degraded: {row.at_risk} (--ignore {REPLICAS} does not wait for that)"

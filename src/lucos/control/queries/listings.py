@@ -80,6 +80,7 @@ def present_row(view: VmView, node: str) -> VmRow:
         no_heartbeat=view.no_heartbeat,
         doing=view.doing,
         at_risk=view.at_risk,
+        caveat=view.caveat,
     )
 
 

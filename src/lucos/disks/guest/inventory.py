@@ -13,6 +13,7 @@ from time import monotonic
 from typing import NamedTuple
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors.boot import boot_id
@@ -33,17 +34,13 @@ from lucos.disks.pools.loan import free_if_taken
 from lucos.disks.pools.outages import is_awaited
 from lucos.disks.pools.watchdog import SILENT, bounded
 from lucos.disks.replicas.state import read_state
-from lucos.disks.replication.copy_counter import (
-    NO_COPY,
-    REPAIR_S,
-    REST_FACTOR,
-    ConfiguredStore,
-    CopyCounter,
-)
+from lucos.disks.replication.copy_counter import NO_COPY, REPAIR_S, REST_FACTOR, ConfiguredStore, CopyCounter
 from lucos.disks.state.ownership import NotOwned
 from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
+from lucos.model.caveats import Caveat
 from lucos.model.vm.pools import NO_FAILOVER_SPACE
+from lucos.model.vm.redundancy import UNCOUNTED
 from lucos.model.vm.volume import NAMELESS
 
 
@@ -141,7 +138,13 @@ class Inventory:
             if (lost := [disk for disk in risks if risks[disk] == NO_COPY]) and monotonic() >= self._refill_s:
                 self._refill_s = inf
                 Thread(target=self._refill, args=(lost,), name="refill", daemon=True).start()
-        return tuple(replace(it, at_risk=it.at_risk or risks.get(it.disk, "")) for it, _ in found)
+        return tuple(self._with_store_risk(disk, risks.get(disk.disk, "")) for disk, _ in found)
+
+    def _with_store_risk(self, disk: LocalDisk, risk: str) -> LocalDisk:
+        if disk.at_risk or not risk:
+            return disk
+        lasts = risk != UNCOUNTED and self._counter.keeps_one_copy
+        return replace(disk, at_risk=risk, caveat=Caveat.UNREPLICATED if lasts else UNSET)
 
     def _refill(self, disks: Sequence[str]) -> None:
         """A running disk may have the last good copy of a chunk that the store has lost."""
@@ -195,7 +198,11 @@ class Inventory:
         if mirror and disk.shared and disk.replica and not disk.ended and disk.local_bytes > drive.room_bytes:
             listed = sum(layer.blocks.count() for layer in mirror.local.layers.stack)
             if listed * mirror.local.block_bytes > drive.room_bytes and not self._disks.pools.row(key).clones:
-                disk = replace(disk, at_risk=f"the pool {name_of(key)} {NO_FAILOVER_SPACE}")
+                disk = replace(
+                    disk,
+                    at_risk=f"the pool {name_of(key)} {NO_FAILOVER_SPACE}",
+                    caveat=Caveat.NO_FAILOVER_SPACE,
+                )
         return replace(disk, pool_full=drive.nearly_full)
 
     def _describe(

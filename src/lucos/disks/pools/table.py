@@ -143,14 +143,16 @@ class PoolTable:
 
     def problem(self, key: str) -> str:
         """Why the pool cannot be used now, as a clause; "" if it can."""
+        why = self._fault(key)
+        return why and f"the pool {name_of(key)} {why}"
+
+    def _fault(self, key: str) -> str:
         if not key:
             return ""
         if pool := self._pools.get(key):
             why = pool.problem or ("" if is_mounted(self._disks, key) else NOT_MOUNTED)
-            why = SILENT if why and is_silent(pool.link) else why
-        else:
-            why = "was removed" if self.is_removed(key) else "has an unreadable record"
-        return why and f"the pool {name_of(key)} {why}"
+            return SILENT if why and is_silent(pool.link) else why
+        return "was removed" if self.is_removed(key) else "has an unreadable record"
 
     def hangs(self, key: str) -> bool:
         """Whether a call to the pool would block. Asks no drive."""
@@ -158,9 +160,9 @@ class PoolTable:
 
     def has_failed(self, key: str) -> bool:
         """Whether the pool has a problem, and is not merely slow."""
-        if not (why := self.problem(key)):
+        if not (why := self._fault(key)):
             return False
-        return not (why.endswith(SILENT) and (pool := self._pools.get(key)) and pool.silent_s < HUNG_S)
+        return not (why == SILENT and (pool := self._pools.get(key)) and pool.silent_s < HUNG_S)
 
     def is_removed(self, key: str) -> bool:
         return key not in self.keys and not (self._folder / f"{key}.json").exists()

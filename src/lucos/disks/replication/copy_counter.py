@@ -114,11 +114,17 @@ class CopyCounter:
 
     # --- Verdicts ---------------------------------------------------------------------------------------
 
+    @property
+    def keeps_one_copy(self) -> bool:
+        """Whether the store answers, and is configured with too few hosts for a second copy."""
+        hosts = self._present.intersection([*self._hosts.values()])
+        return 0 < len(hosts) < SAFE_COPIES and len(self._storage_hosts.listed) < SAFE_COPIES
+
     def _risk(self, versions: Collection[Version]) -> str:
         if monotonic() > self._probed_s + STALE_S:
             return UNCOUNTED
         if len(hosts := self._present.intersection(self._hosts.values())) < SAFE_COPIES:
-            if hosts and len(self._storage_hosts.listed) < SAFE_COPIES:
+            if hosts and self.keeps_one_copy:
                 return f"{UNREPLICATED}, on {min(hosts)}"
             return f"the image store is only on {min(hosts)}" if hosts else "the image store does not answer"
         if set() in (short := self._short(versions)):
@@ -284,6 +290,7 @@ class ConfiguredStore:
     def __init__(self, blobs: Blobs) -> None:
         self.hosts = [it.store.name for it in blobs.providers.all if it.store.name.startswith("luc://")]
         self._risk = f"{UNREPLICATED}, on {listed(self.hosts)}" if self.hosts else ""
+        self.keeps_one_copy = bool(self.hosts)
 
     def risks(self, versions: Sequence[Version | None]) -> list[str]:
         return [self._risk] * len(versions)

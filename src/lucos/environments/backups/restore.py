@@ -44,6 +44,10 @@ from lucos.volumes.records import AT_ONCE, change, finish_tasks, look_up, read_n
 _AS_COPY = "--as NAME restores a copy beside it"
 
 
+class _NetworkRefused(Refused):
+    """The VE cannot have its addresses or LANs."""
+
+
 class CheckNewVe(Reminder, Ask[Managed], frozen=True):
     """Whether `CreateVe` could make this VE now."""
 
@@ -79,7 +83,7 @@ async def _checked_request(
         if request.clone_of and isinstance(error, AlreadyExists):
             error.hint = "choose another name"
         elif request.clone_of:
-            in_use = error.hint.startswith(_AS_COPY)
+            in_use = isinstance(error, _NetworkRefused)
             error.hint = "choose another address" if in_use else "--no-start makes a stopped clone"
         raise
 
@@ -95,7 +99,9 @@ async def _checked(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment
         with_lans(survey, ve)
         await check_range(ctx, survey, ve)
     except Refused as error:
-        raise Refused(error.message, hint=f"{_AS_COPY}, and --no-network one that is cut off") from None
+        raise _NetworkRefused(
+            error.message, hint=f"{_AS_COPY}, and --no-network one that is cut off"
+        ) from None
     try:
         check_placeable(survey, ve)
         if ve.on:

@@ -30,9 +30,10 @@ from lucos.environments.vefile.pending import (
 )
 from lucos.environments.vefile.spec_diff import Settings, allowed, changes_between, digest_of, spec_changes
 from lucos.model import Constraint, DataDisk, Instance, Platform, VirtualEnvironment, VmSpec, VmState
+from lucos.model.caveats import Caveat
 from lucos.model.rules.script import WITH_NAMES, uses_names
 from lucos.model.ve.allow_rules import callers
-from lucos.model.ve.changes import BLOCKS_OTHERS, BLOCKS_SSH, UNTIL_STOP, Change, When
+from lucos.model.ve.changes import Change, When
 from lucos.model.ve.network import port_name
 from lucos.model.vm.fields import VM_FIELDS, Changes
 
@@ -158,16 +159,21 @@ def _of_ve(record: VirtualEnvironment, ve: VirtualEnvironment) -> Iterator[Chang
             yield change
     old, new = (each.network.allow if each.network else {} for each in (record, ve))
     for vm in sorted(old.keys() | new.keys()):
-        note = _lockout(old.get(vm, old.get("")), new.get(vm, new.get(""))) if record.network else ""
+        before, after = old.get(vm, old.get("")), new.get(vm, new.get(""))
         values = ({"allow": allowed(rules.get(vm))} for rules in (old, new))
-        yield from (replace(change, note=note) for change in changes_between(vm or ve.name, *values))
+        for change in changes_between(vm or ve.name, *values):
+            yield _with_lockout(change, before, after) if record.network else change
 
 
-def _lockout(old: tuple[str, ...] | None, new: tuple[str, ...] | None) -> str:
+def _with_lockout(change: Change, old: tuple[str, ...] | None, new: tuple[str, ...] | None) -> Change:
     had, has = callers(old, "tcp", 22), callers(new, "tcp", 22)
     if has is not None and (had is None or {*had} - {*has}):
-        return BLOCKS_SSH
-    return BLOCKS_OTHERS if new is not None and not (old and new) and old != () else ""
+        note = "this blocks ssh from some or all clients, and every port without a rule"
+    elif new is not None and not (old and new) and old != ():
+        note = "this blocks every port without a rule"
+    else:
+        return change
+    return replace(change, note=note, caveat=Caveat.LOCKOUT)
 
 
 def _settings(ve: VirtualEnvironment) -> Settings:
@@ -208,7 +214,7 @@ def _edits(old: VmSpec, new: VmSpec, disks: Mapping[str, DataDisk]) -> dict[str,
         if change.field.startswith("disk "):
             return _of_data_disk(change, disks, new)
         if field == "lan_allow" and old.lan_names:
-            return replace(change, note=_lockout(old.lan_allow, new.lan_allow))
+            return _with_lockout(change, old.lan_allow, new.lan_allow)
         if field == "disk_gib":
             return replace(change, irreversible=new.disk_gib > old.disk_gib and not new.fresh)
         if field == "fresh" and new.fresh:
@@ -257,7 +263,8 @@ def _of_running(
         elif key.startswith("pool"):
             note = "data moves in the background; luc pool ls shows it"
         elif field in ("hardware", "cpu_model") and not change.new:
-            note, when = UNTIL_STOP, When.REBOOT
+            note, when = "the VM keeps this hardware until luc stop and luc start", When.REBOOT
+            change = replace(change, caveat=Caveat.UNTIL_STOP)
         elif field in ("lan", "cards", "interface") and change.new and running.spec.cloud_init:
             note = "without qemu-guest-agent, the guest gets new addresses at its next reboot"
         runs_with = f"the VM runs with {now[key].old or 'none'}" if key in earlier and key in now else ""

@@ -22,14 +22,7 @@ from lucos.environments.context import TrackerContext, check_answers, outcome_of
 from lucos.environments.durability import holder, volumes_of, with_durability
 from lucos.environments.machine_state import keep_sizes, with_boards
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
-from lucos.environments.name_lookup import (
-    check_placeable,
-    find_ve,
-    instances_of,
-    locations,
-    ve_of,
-    without,
-)
+from lucos.environments.name_lookup import check_placeable, find_ve, instances_of, locations, ve_of, without
 from lucos.environments.ownership import with_owner
 from lucos.environments.placement import (
     Pose,
@@ -67,12 +60,12 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
+from lucos.model.caveats import Caveat
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB, move_cost
 from lucos.model.ve.changes import When
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.nics import NICS_PENDING
 from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
 from lucos.placement.problem import UNNAMED, Problem
@@ -410,8 +403,9 @@ async def _change(
     declined = await _tell(ctx, _described(specs), where, "new description")
     orders = {vm: partial(SetWorkload, vm=vm, workload=load) for vm, load in change.workloads.items()}
     await _tell(ctx, orders, where, "workload")
-    notes = {vm: f"{NICS_PENDING}: {why}" for vm, why in declined.items()}
-    return (*outcomes, *(Outcome(vm, True, VmState.RUNNING, where[vm], note=notes[vm]) for vm in notes))
+    notes = {vm: f"its NICs change at the next luc reboot: {why}" for vm, why in declined.items()}
+    pending = partial(Outcome, ok=True, state=VmState.RUNNING, caveat=Caveat.NICS_PENDING)
+    return (*outcomes, *(pending(vm, node=where[vm], note=note) for vm, note in notes.items()))
 
 
 def _done(ve: VirtualEnvironment, record: VirtualEnvironment) -> VirtualEnvironment:

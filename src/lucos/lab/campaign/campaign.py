@@ -300,15 +300,15 @@ class Campaign:
     def _calm(self, after: str) -> None:
         """Wait until all VMs run, tick, write and keep their rules. On timeout, report that and raise."""
         for _ in Attempts(0.5, CALM_S):
-            if not (wrong := self._wrong()):
+            lost, broken = self._wrong()
+            if not (wrong := lost + broken):
                 return
-        broken = [text for text in wrong if "spread" in text]
         self.report.constraints_broken += [f"{text} after {after}" for text in broken]
-        self.report.lost += [f"{text} after {after}" for text in wrong if text not in broken]
+        self.report.lost += [f"{text} after {after}" for text in lost]
         raise OperationFailed(f"{wrong[0]} {CALM_S:g} s after {after}")
 
-    def _wrong(self) -> list[str]:
-        """List what is wrong now, and resume suspended VEs."""
+    def _wrong(self) -> tuple[list[str], list[str]]:
+        """List what is lost and which rules are broken, and resume suspended VEs."""
         try:
             client = self._client()
             ves = {row.name: row for row in client.call(requests.Ves())}
@@ -317,7 +317,7 @@ class Campaign:
                 if row.state == "sleeping":
                     client.call(requests.Resume(name), answer_timeout_s=LONG_S)
         except LucError as error:
-            return [error.message]
+            return [error.message], []
         wrong = [f"VE {ve.name} is not on record" for ve in self.ves if ve.name not in ves]
         now_s = time.time()
         for vm in self.vms:
@@ -330,11 +330,12 @@ class Campaign:
             session = self._observer.ledger.latest(volume)
             if session is None or now_s - session.last_s > 3.0:
                 wrong.append(f"nothing is flushed to {said(volume)}")
+        broken = []
         for ve in self.ves:
             nodes = [rows[vm.id].node for vm in ve.vms if vm.id in rows]
             if len(set(nodes)) < len(nodes):
-                wrong.append(f"spread of {ve.name} is broken: {', '.join(nodes)}")
-        return wrong
+                broken.append(f"spread of {ve.name} is broken: {', '.join(nodes)}")
+        return wrong, broken
 
     def check_checkpoints(self) -> None:
         """Check that each acknowledged checkpoint exists with all its data."""

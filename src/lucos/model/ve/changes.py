@@ -6,6 +6,8 @@ from enum import StrEnum
 
 import msgspec
 
+from lucos.model.caveats import Caveat
+
 
 class When(StrEnum):
     """When a change takes effect."""
@@ -15,11 +17,6 @@ class When(StrEnum):
     FIRST_BOOT = "first-boot"
 
 
-UNTIL_STOP = "the VM keeps this hardware until luc stop and luc start"
-"""The note of a change that is not seen as pending: the host or the image chooses the new value."""
-BLOCKS_SSH = "this blocks ssh from some or all clients, and every port without a rule"
-BLOCKS_OTHERS = "this blocks every port without a rule"
-"""The notes of firewall changes that may lock users out."""
 _MARKS = {When.NOW: "", When.REBOOT: "needs a reboot", When.FIRST_BOOT: "only at a VM's first boot"}
 
 
@@ -30,7 +27,7 @@ class Change(msgspec.Struct, frozen=True):
     `field`: the setting, such as `memory_mib`; `vm` for a VM that is created or removed.
     `old`: the value before, as text; empty if there was none. `new` is the value afterwards.
     `irreversible`: a later edit cannot undo the change.
-    `note`: a reason or a consequence.
+    `note`: a reason or a consequence. `caveat` is its code, if it has one.
     """
 
     subject: str
@@ -40,6 +37,7 @@ class Change(msgspec.Struct, frozen=True):
     when: When = When.NOW
     irreversible: bool = False
     note: str = ""
+    caveat: Caveat | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def values(self) -> str:

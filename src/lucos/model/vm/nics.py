@@ -11,8 +11,6 @@ from lucos.model.entities import VmSpec
 
 VE_NIC = "ve"
 """Stands for the NIC on the VE's network in `CloudInit.nic_numbers`."""
-NICS_PENDING = "its NICs change at the next luc reboot"
-"""Begins the note in the outcome of a VM whose guest or hypervisor has declined a hot-plug."""
 
 
 class Nic(NamedTuple):

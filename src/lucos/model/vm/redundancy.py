@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.compat.message_texts import caveat_of
+from lucos.model.caveats import Caveat
 from lucos.model.ready import ready
 
 SAFE_COPIES = 2
@@ -13,9 +15,9 @@ UNCOUNTED = "its copies in the image store are not counted yet"
 UNREPLICATED = "the image store keeps only one copy"
 
 
-def is_temporary(risk: str) -> bool:
+def is_temporary(risk: str, caveat: Caveat | msgspec.UnsetType = msgspec.UNSET) -> bool:
     """Whether there is a risk that may end without a change of the configuration."""
-    return bool(risk) and not risk.startswith(UNREPLICATED)
+    return bool(risk) and caveat_of(caveat, risk) is not Caveat.UNREPLICATED
 
 
 @ready

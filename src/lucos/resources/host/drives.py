@@ -8,6 +8,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from lucos.model import VmSpec
+from lucos.model.caveats import Caveat
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.pools import DEFAULT_POOL, PoolRow
 from lucos.model.vm.redundancy import Redundancy
@@ -102,6 +103,9 @@ class Drive:
 
     def at_risk(self, vm: str) -> str:
         return self._measured.at_risk.get(vm, "")
+
+    def caveat(self, vm: str) -> Caveat | UnsetType:
+        return self._measured.caveats.get(vm, UNSET)
 
     def disk_mib(self, vm: str) -> int:
         return self._measured.disk_mib.get(vm) or self._arrived_mib.get(vm, 0)

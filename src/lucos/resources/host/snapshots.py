@@ -111,6 +111,7 @@ class Snapshots:
                     flights.doing(spec.id) if flights or flights.reboots or flights.checkpoints else "",
                     no_heartbeat=self._heartbeats.note(spec.id),
                     at_risk=inventory.drive.at_risk(spec.id),
+                    caveat=inventory.drive.caveat(spec.id),
                     replicas=tuple(inventory.drive.replicas_mib(spec.id)),
                     cause=sample.cause if sample.trouble else UNSET,
                     automatic=(spec.id in flights and flights[spec.id].automatic) or UNSET,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk
@@ -73,6 +74,7 @@ class HostInventory(Inventory):
             replicated_seals=(),
             unsaved_bytes=last.size_bytes,
             at_risk=why,
+            caveat=UNSET,
             unavailable=why,
             awaited=not failed,
         )

@@ -22,7 +22,9 @@ from lucos.cli.signatures import command
 from lucos.cli.ve_files import Packed, client_for, packed
 from lucos.common.errors import OperationFailed, Refused
 from lucos.common.plain import counted, listed, one_line
-from lucos.model.ve.changes import UNTIL_STOP, Change, When
+from lucos.compat.message_texts import caveat_of
+from lucos.model.caveats import Caveat
+from lucos.model.ve.changes import Change, When
 from lucos.placement.display import gantt
 from lucos.placement.verification.timeline import kind_of
 
@@ -143,7 +145,7 @@ def reboot_advice(proposal: Proposal) -> str:
     vm = "VM" if vms[1:] else vms[0]
     how = (
         f"luc stop {vm} and luc start {vm}"
-        if any(UNTIL_STOP in it.note for it in later)
+        if any(caveat_of(it.caveat, it.note) is Caveat.UNTIL_STOP for it in later)
         else f"luc reboot {vm}"
     )
     return one_line(f"changes of {listed(vms, 3)} are pending until {how}")

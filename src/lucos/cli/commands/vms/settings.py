@@ -23,11 +23,12 @@ from lucos.cli.signatures import command
 from lucos.common.bad_values import converted
 from lucos.common.errors import InputError, Stale
 from lucos.common.plain import one_line
+from lucos.compat.message_texts import caveat_of
 from lucos.model import Migrate
-from lucos.model.ve.changes import BLOCKS_OTHERS, BLOCKS_SSH, When
+from lucos.model.caveats import Caveat
+from lucos.model.ve.changes import When
 from lucos.model.ve.edits import Edited, Edits, VeSettings
 from lucos.model.vm.counted import devices_text
-from lucos.model.vm.nics import NICS_PENDING
 from lucos.model.vm.pools import DEFAULT_POOL
 
 app = typer.Typer()
@@ -163,7 +164,7 @@ def _edit(cli: Cli, request: requests.Edit, yes: bool) -> Edited:
     diff, steps = draft.proposal.diff, draft.proposal.plan.actions
     risks = {
         "cannot be undone": any(change.irreversible for change in diff),
-        "may lock users out": any(note in it.note for it in diff for note in (BLOCKS_SSH, BLOCKS_OTHERS)),
+        "may lock users out": any(caveat_of(it.caveat, it.note) is Caveat.LOCKOUT for it in diff),
         "removes a NIC with its MAC address": any(nic.remove for nic in request.edits.nics),
         "migrates VMs": any(isinstance(step.action, Migrate) for step in steps),
     }
@@ -175,7 +176,7 @@ def _edit(cli: Cli, request: requests.Edit, yes: bool) -> Edited:
 def _finish(cli: Cli, result: Edited, settings: VeSettings, reboot: bool) -> Edited:
     proposal, outcomes = result.proposal, [*result.outcomes]
     pending = {change.subject for change in (*proposal.diff, *proposal.pending) if change.when is When.REBOOT}
-    for declined in (outcome for outcome in outcomes if outcome.note.startswith(NICS_PENDING)):
+    for declined in (it for it in outcomes if caveat_of(it.caveat, it.note) is Caveat.NICS_PENDING):
         say(f"{declined.vm}: {declined.note}")
         pending.add(declined.vm)
     vms = [row.vm for row in settings.vms if row.vm in pending]

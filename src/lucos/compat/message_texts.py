@@ -1,0 +1,23 @@
+"""Derives codes from texts, for agents and disk services of 0.4.0, which send only the texts."""
+
+from __future__ import annotations
+
+from msgspec import UNSET, UnsetType
+
+from lucos.model.caveats import Caveat
+
+_CAVEATS = {
+    "the image store keeps only one copy": Caveat.UNREPLICATED,
+    "lacks space for the copy of a failover": Caveat.NO_FAILOVER_SPACE,
+    "its NICs change at the next luc reboot": Caveat.NICS_PENDING,
+    "every port without a rule": Caveat.LOCKOUT,
+    "keeps this hardware until luc stop and luc start": Caveat.UNTIL_STOP,
+}
+
+
+def caveat_of(sent: Caveat | UnsetType, text: str) -> Caveat | UnsetType:
+    return sent or next((caveat for words, caveat in _CAVEATS.items() if words in text), UNSET)
+
+
+def failed_check_of(sent: str | UnsetType, failure: str) -> str:
+    return sent or failure.partition(":")[0]
