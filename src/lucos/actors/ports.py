@@ -44,7 +44,7 @@ LAST = "@last"
 """Like `LEFT`, after a host was lost with the latest writes: boot from what the store has."""
 
 
-class Perform(Ask["Performed"], frozen=True):
+class Perform(Ask[Performed], frozen=True):
     """Do `action` on this host's hypervisor. The sender always gets exactly one `Performed`.
 
     Boot needs `spec`. `image` overrides the spec's image, and may be `LEFT` or `LAST`. Booting an `adopted`

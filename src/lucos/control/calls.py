@@ -41,7 +41,7 @@ async def call(
 ) -> R:
     """Send a request to an address, or to a name on this host, and return the reply.
 
-    Raises `NoAnswer` after `timeout_s` of silence. With `check`, raises the error that the reply carries.
+    Raises `NoAnswer` after `timeout_s` of silence. With `check`, raises the reply's `as_error`, if any.
     """
     try:
         reply = await agent.runtime.ask(to, lambda call_id: envelope(question(call_id)), timeout_s)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import Actor, Calls, Message, Reminder, Timer, UnderWay, World, address, perform
@@ -582,6 +583,7 @@ def _state(disk: LocalDisk) -> object:
         disk,
         progress="",
         at_risk="",
+        caveat=UNSET,
         unsaved_bytes=disk.unsaved_bytes.bit_length(),
         local_bytes=0,
         sealed_bytes=0,
@@ -593,13 +595,13 @@ def _needs_first_upload(disk: LocalDisk) -> bool:
 
 
 def _is_changing(disk: LocalDisk) -> bool:
-    return not disk.whole or bool(disk.vm and is_temporary(disk.at_risk))
+    return not disk.whole or bool(disk.vm and is_temporary(disk.at_risk, disk.caveat))
 
 
 def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
     disk_mib: dict[str, int] = {}
     replica_mib: dict[str, dict[str, int]] = {}
-    at_risk: dict[str, str] = {}
+    degraded: dict[str, LocalDisk] = {}
     coming_bytes = 0
     unfetched_mib: dict[str, int] = {}
     pool_mib: dict[str, dict[str, int]] = {}
@@ -609,8 +611,9 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
             if disk.replica:
                 there = replica_mib.setdefault(disk.vm, {})
                 there[disk.replica] = there.get(disk.replica, 0) + (disk.moved_bytes >> 20)
-            if disk.at_risk and not is_temporary(at_risk.get(disk.vm, "")):
-                at_risk[disk.vm] = disk.at_risk
+            earlier = degraded.get(disk.vm)
+            if disk.at_risk and not (earlier and is_temporary(earlier.at_risk, earlier.caveat)):
+                degraded[disk.vm] = disk
             if disk.pool != DEFAULT_POOL:
                 pools = pool_mib.setdefault(disk.vm, {})
                 pools[disk.pool] = pools.get(disk.pool, 0) + (disk.moved_bytes >> 20)
@@ -624,7 +627,15 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
         it.volume: it.at_risk for it in report.disks if it.at_risk and it.disk in current and not it.vm
     }
     return DriveMeasured(
-        disk_mib, room_mib, replica_mib, at_risk, stopped, pool_mib, _failing_over(report), unfetched_mib
+        disk_mib,
+        room_mib,
+        replica_mib,
+        {vm: disk.at_risk for vm, disk in degraded.items()},
+        stopped,
+        pool_mib,
+        _failing_over(report),
+        unfetched_mib,
+        {vm: disk.caveat for vm, disk in degraded.items() if disk.caveat},
     )
 
 

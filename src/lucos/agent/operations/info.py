@@ -31,7 +31,6 @@ from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import revision_of
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.redundancy import AT_RISK
 from lucos.sites.copies.lag import standby_facts
 from lucos.sites.spans.routing import span_facts
 
@@ -61,9 +60,7 @@ async def info(context: Context, request: requests.Info) -> Info:
             facts |= {"node": row.node, "in store": f"{row.room_mib:.1f} MiB"}
             facts |= {"owner": row.owner, "tags": list(row.tags)}
             if row.node:
-                facts |= await risk_facts(
-                    context.agent, row.vm, row.node, name, at_risk=AT_RISK in row.safety
-                )
+                facts |= await risk_facts(context.agent, row.vm, row.node, name, at_risk=bool(row.at_risk))
     return Info("disk", name, facts=facts)
 
 

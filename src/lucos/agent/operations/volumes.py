@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.orders import managed, placed
@@ -40,7 +41,7 @@ from lucos.model.names import spelled
 from lucos.model.tags import has_tags
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.volumes.lineage import Lineage, Volume, Why
-from lucos.volumes.safety import UNTRACKED, safety, trash_reason
+from lucos.volumes.safety import UNTRACKED, current_risk, safety, trash_reason
 
 
 class VolumeRows:
@@ -87,6 +88,7 @@ class VolumeRows:
             hosts=volume.hosts,
             unsaved_mib=(disk or volume).unsaved_bytes / 2**20,
             safety=safety(volume, disk, self._absent, risk),
+            at_risk=UNSET if volume.fresh else current_risk(disk, risk) or UNSET,
             why=trash_reason(volume),
             fetched=disk.fetched if disk else "",
             replica_fetched=self._replica_fetched(disk) if disk else "",

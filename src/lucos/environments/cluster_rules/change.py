@@ -38,7 +38,7 @@ from lucos.placement.verification.checker import check
 from lucos.registry.client import TIMEOUT_S
 from lucos.resources.messages import RULES, ReadRules
 from lucos.resources.plan_execution import beyond_hosts
-from lucos.resources.repair_problem import NO_ANSWER, why_not
+from lucos.resources.repair_problem import solver_failed, why_not
 
 # Maximum number of VEs whose conflicts with the rules are explained individually.
 EXPLAINED_MAX = 10
@@ -192,7 +192,7 @@ async def _solved(ctx: TrackerContext, survey: Surveyed, standing: Standing) -> 
     ves = standing.ves
     posed = await _solve(ctx, survey, standing, ves)
     why = posed.failure
-    if not why or why.startswith(NO_ANSWER):
+    if not why or solver_failed(posed.answer):
         return posed
     alone = {}
     for ve in ves if 1 < len(ves) <= EXPLAINED_MAX else ():

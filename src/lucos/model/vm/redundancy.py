@@ -10,12 +10,11 @@ from lucos.model.ready import ready
 
 SAFE_COPIES = 2
 PARTS = ("registry", "store", "disk")
-AT_RISK = "; at risk: "
 UNCOUNTED = "its copies in the image store are not counted yet"
 UNREPLICATED = "the image store keeps only one copy"
 
 
-def is_temporary(risk: str, caveat: Caveat | msgspec.UnsetType = msgspec.UNSET) -> bool:
+def is_temporary(risk: str, caveat: Caveat | msgspec.UnsetType) -> bool:
     """Whether there is a risk that may end without a change of the configuration."""
     return bool(risk) and caveat_of(caveat, risk) is not Caveat.UNREPLICATED
 
