@@ -14,13 +14,13 @@ from itertools import pairwise
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 
 from lucos.actors import Calls, World, address
 from lucos.environments.messages import ENVIRONMENTS, HostTold, PartSurveyed, SurveyPart
 from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
 from lucos.overlay.ring import POSITIONS, ring_distance, ring_position
+from lucos.overlay.ring_lookup import bare
 from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 
 WHOLE_S, QUICK_S = 2.0, 0.7
@@ -97,11 +97,11 @@ class Surveyor:
         for node, packed in found.told.items():
             room -= len(packed)
             if room >= 0:
-                snapshots.append(HostTold(_bare(found.members[node]), packed))
+                snapshots.append(HostTold(bare(found.members[node]), packed))
             else:
                 found.silent[node] = None  # the survey's initiator asks it directly
         silent, departed = (
-            tuple(_bare(found.members[node]) for node in nodes) for nodes in (found.silent, found.departed)
+            tuple(bare(found.members[node]) for node in nodes) for nodes in (found.silent, found.departed)
         )
         return PartSurveyed(request.call_id, tuple(snapshots), silent, departed, found.gaps)
 
@@ -126,9 +126,8 @@ class Surveyor:
             return self._order
         start = ring_position(self._node)
         end = ring_distance(start, ring_position(until))
-        return self._order[
-            : bisect_left(self._order, end, key=lambda n: ring_distance(start, ring_position(n)))
-        ]
+        count = bisect_left(self._order, end, key=lambda name: ring_distance(start, ring_position(name)))
+        return self._order[:count]
 
     async def _ask(
         self, found: Found, hosts: Iterable[str], ends: Mapping[str, str], within_s: float
@@ -180,10 +179,6 @@ class Surveyor:
             if any(host not in found.gaps for host in group):
                 for host in group:
                     found.gaps.pop(host, None)
-
-
-def _bare(member: Member) -> Member:
-    return replace(member, rtt_s=0.0, coordinate=None)
 
 
 def _packed(snapshot: Snapshot) -> bytes:

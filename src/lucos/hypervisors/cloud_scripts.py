@@ -93,7 +93,7 @@ def network_script(ethernets: Ethernets, *, at_boot: bool) -> str:
     words += [nic["routes"][-1]["via"] for nic in settings if "routes" in nic]
     check = _UNLESS_CURRENT.format(seed=secrets.token_hex(8), words=join(words), digest=digest)
     config = quote(json.dumps({"version": 2, "ethernets": ethernets}))
-    return _STATE + check * at_boot + _APPLY.format(config=config, digest=digest)
+    return _STATE + (check if at_boot else "") + _APPLY.format(config=config, digest=digest)
 
 
 def copy_script(origins: Iterable[str]) -> str:

@@ -66,7 +66,7 @@ class _Question:
         self.timer: Timer
 
 
-def _bare(member: Member) -> Member:
+def bare(member: Member) -> Member:
     """A record without its coordinate, so that successors and predecessors fit in one datagram."""
     return msgspec.structs.replace(member, rtt_s=0.0, coordinate=None)
 
@@ -179,18 +179,18 @@ class Finder:
         """Reply with the hosts next to the key, by IP address: the requester may not be in the view."""
         self._beliefs.hear(message.asker)
         after, before = self._around(message.key)
-        me = _bare(self._identity.record)
+        me = bare(self._identity.record)
         room = self._settings.datagram_bytes - FRAME_BYTES - record_bytes(me)
         members: tuple[list[Member], list[Member]] = ([], [])
         # Successors first: they hold what the key's owner holds.
         successors, predecessors = [(0, m) for m in after], [(1, m) for m in before]
         by_turns = filter(None, chain(*zip_longest(predecessors, successors[HOLDERS - 1 :])))
         for side, member in (*successors[: HOLDERS - 1], *by_turns):
-            bare = _bare(member)
-            room -= record_bytes(bare)
+            record = bare(member)
+            room -= record_bytes(record)
             if room < 0:
                 break
-            members[side].append(bare)
+            members[side].append(record)
         found = RingFound(message.sequence, me, tuple(members[0]), tuple(members[1]))
         self._world.send(at(message.asker), found)
 

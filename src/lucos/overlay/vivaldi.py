@@ -10,6 +10,7 @@ from math import cos, hypot, isfinite, pi, sin
 from statistics import median_low
 
 from lucos.actors import Random
+from lucos.common.recent import put_recent
 from lucos.overlay.members import Coordinate
 
 # The weight of a new sample in the error, and the largest step towards it (both 0.25 in the paper).
@@ -67,11 +68,9 @@ class Vivaldi:
         self.coordinate = Coordinate(mine.x_s + dx * step_s, mine.y_s + dy * step_s, height_s, error)
 
     def _filtered_s(self, peer: str, rtt_s: float) -> float:
-        samples = self._samples_s.get(peer)
-        if samples is None:
-            if len(self._samples_s) >= PEERS_MAX:
-                del self._samples_s[next(iter(self._samples_s))]
-            samples = self._samples_s[peer] = []
+        if peer not in self._samples_s:
+            put_recent(self._samples_s, peer, [], PEERS_MAX)
+        samples = self._samples_s[peer]
         samples.append(rtt_s)
         if len(samples) > SAMPLES_PER_PEER:
             del samples[0]

@@ -120,11 +120,8 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
         if target not in names:
             yield status, f"{name}: {why}", "luc backup target add makes one"
         elif name == DAMAGE:
-            yield (
-                status,
-                why,
-                f"luc backup create makes intact ones; luc backup rm --target {target} deletes these",
-            )
+            fix = f"luc backup create makes intact ones; luc backup rm --target {target} deletes these"
+            yield status, why, fix
         elif duty.state.stuck and not duty.state.error:
             abandon = f"luc backup prune --target {target} --abandon {min(duty.state.stuck)}"
             yield Status.WARNING, why, f"if that host is permanently lost, or has lost the target: {abandon}"

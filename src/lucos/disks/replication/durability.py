@@ -50,4 +50,5 @@ class Durability:
         counted = self._blobs.records.apart  # by `CopyCounter`
         once = bool(nodes) and not counted and (settings.quorum or settings.replicas) < 2
         stored = "its image is in the image store, which may have one copy only"
-        return "; ".join(filter(None, (", ".join(sorted(nodes)), risk and f"at risk: {risk}", stored * once)))
+        parts = ", ".join(sorted(nodes)), risk and f"at risk: {risk}", stored if once else ""
+        return "; ".join(filter(None, parts))

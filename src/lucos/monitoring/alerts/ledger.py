@@ -132,17 +132,15 @@ class Ledger:
 
     def owed(self, receiver: Receiver) -> list[Entry]:
         """The entries still to send to a receiver. A resolving alert waits until it ends or recurs."""
-        entries = (
-            entry
-            for key, entry in self.entries.items()
-            if entry.alert.kind not in receiver.skip
-            if (
-                receiver.name not in entry.told_over
-                and (receiver.name in entry.told or entry.over_s > receiver.added_s)
-                if entry.over_s
-                else receiver.name not in entry.told and key not in self._unseen_s
-            )
-        )
+
+        def is_owed(key: str, entry: Entry) -> bool:
+            knows = receiver.name in entry.told
+            if entry.over_s:
+                return receiver.name not in entry.told_over and (knows or entry.over_s > receiver.added_s)
+            return not knows and key not in self._unseen_s
+
+        owed = (entry for key, entry in self.entries.items() if is_owed(key, entry))
+        entries = (entry for entry in owed if entry.alert.kind not in receiver.skip)
         return sorted(entries, key=lambda it: (bool(it.over_s), it.alert.kind not in _FIRST, it.alert.key))
 
     def mark_sent(self, receiver: str, entries: Iterable[Entry], now_s: float) -> None:

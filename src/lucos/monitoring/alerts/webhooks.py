@@ -43,7 +43,9 @@ def post_for(url: str, node: str, rows: Sequence[AlertRow]) -> Post:
         fits = len(text.encode("utf-16-le")) <= 2 * DISCORD_CHARACTERS_MAX
     elif _TEAMS.search(path):
         # Other Power Automate flows have such URLs too, and read the usual fields.
-        body = msgspec.json.encode({**fields, "type": "message", "attachments": [_nic(text.strip("`\n"))]})
+        body = msgspec.json.encode(
+            {**fields, "type": "message", "attachments": [_adaptive_card(text.strip("`\n"))]}
+        )
         fits = max(len(body), len(body.decode().encode("utf-16-le"))) <= TEAMS_BYTES_MAX
     else:
         body = msgspec.json.encode(fields)
@@ -58,7 +60,7 @@ def batch_size(receiver: Receiver, rows: Sequence[AlertRow]) -> int:
     return size
 
 
-def _nic(text: str) -> dict[str, object]:
+def _adaptive_card(text: str) -> dict[str, object]:
     """An Adaptive Card. A TextRun renders no Markdown, but would expand {{DATE(...)}}."""
     blocks = [
         {

@@ -21,7 +21,8 @@ def title(rows: Sequence[AlertRow]) -> str:
 
 
 def body(rows: Sequence[AlertRow], node: str) -> str:
-    return "\n\n".join([*([*map(_paragraph, rows)] or [TEST]), f"Sent by LUC OS on {one_line(node)}."])
+    paragraphs = [_paragraph(row) for row in rows] or [TEST]
+    return "\n\n".join([*paragraphs, f"Sent by LUC OS on {one_line(node)}."])
 
 
 def for_chat(rows: Sequence[AlertRow], node: str) -> str:

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-import msgspec
-
 from lucos.api.answers import Finding, Status
 from lucos.cluster.etcd.releases import UPGRADE, registry_release, too_old
 from lucos.cluster.member_plan import seats_wanted
@@ -85,16 +83,10 @@ def judge_voters(node: str, releases: Mapping[str, str], voters: Collection[str]
         return []
     few = f"the registry is on only {len(voters)} of {len(releases)} hosts"
     unable, needed = too_old(releases, voters), registry_release(releases, voters)
-    found = [
-        Finding(
-            host,
-            "registry",
-            Status.WARNING,
-            f"{few}: the etcd {releases[host]} of {host} cannot join the registry's etcd {needed}",
-            f"upgrade {host}: {UPGRADE}",
-        )
-        for host in unable
-    ]
+    found = []
+    for host in unable:
+        text = f"{few}: the etcd {releases[host]} of {host} cannot join the registry's etcd {needed}"
+        found.append(Finding(host, "registry", Status.WARNING, text, f"upgrade {host}: {UPGRADE}"))
     fix = "wait a minute after a host has joined or left; then luc events names the cause"
     return found or [Finding(node, "registry", Status.WARNING, few, fix)]
 
@@ -188,7 +180,7 @@ def _grouped(everybody: dict[str, About], field: str) -> dict[str, list[str]]:
     """Group the hosts by their value of `field`, the largest group first."""
     groups: dict[str, list[str]] = {}
     for name, about in everybody.items():
-        if value := msgspec.structs.asdict(about)[field]:
+        if value := getattr(about, field):
             groups.setdefault(value, []).append(name)
     return dict(sorted(groups.items(), key=lambda group: -len(group[1])))
 

@@ -103,11 +103,8 @@ class Beliefs:
         if record.incarnation < me.incarnation or not supersedes(record, me):
             return
         elsewhere = "" if record.address == me.address else f" at {record.address}"
-        self._world.emit(
-            EventKind.MEMBER_REFUTED,
-            record.node,
-            f"other hosts considered it {record.status}{elsewhere}; it is alive",
-        )
+        text = f"other hosts considered it {record.status}{elsewhere}; it is alive"
+        self._world.emit(EventKind.MEMBER_REFUTED, record.node, text)
         self._identity.renew(record.incarnation + 1)
         self.announce()
 
@@ -132,15 +129,12 @@ class Beliefs:
 
     def _report(self, member: Member, before: str, silent_s: float) -> None:
         kind, text = _EVENTS.get(member.status, (EventKind.MEMBER_REFUTED, "answers again"))
-        if before in ("", Status.DEAD, Status.LEFT) and member.present:
-            kind, text = (
-                (EventKind.MEMBER_RETURNED, "is back") if before else (EventKind.MEMBER_JOINED, "joined")
-            )
-        data = (
-            {"silent_s": round(silent_s, 3)}
-            if kind in (EventKind.MEMBER_SUSPECTED, EventKind.MEMBER_DEAD)
-            else {}
-        )
+        if member.present and not before:
+            kind, text = EventKind.MEMBER_JOINED, "joined"
+        elif member.present and before in (Status.DEAD, Status.LEFT):
+            kind, text = EventKind.MEMBER_RETURNED, "is back"
+        is_silent = kind in (EventKind.MEMBER_SUSPECTED, EventKind.MEMBER_DEAD)
+        data = {"silent_s": round(silent_s, 3)} if is_silent else {}
         self._world.emit(kind, member.node, text, **data)
 
     def _await_refutation(self, record: Member, delay_s: float) -> None:

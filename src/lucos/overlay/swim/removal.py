@@ -32,11 +32,8 @@ class Removals:
         node = message.node
         known = self._table.members.get(node)
         if node == self._world.node:
-            self._refuse(
-                message,
-                sender,
-                f"{node} received this request and cannot remove itself: stop its agent instead",
-            )
+            why = f"{node} received this request and cannot remove itself: stop its agent instead"
+            self._refuse(message, sender, why)
         elif node in self.pending:
             self._refuse(message, sender, f"{node} is being removed already")
         elif known is not None and known.status is Status.LEFT:

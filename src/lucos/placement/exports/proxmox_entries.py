@@ -160,7 +160,8 @@ def entries_in(text: str, file_stem: str = "") -> list[dict[str, Any]]:
             raise InputError("this is no list of Proxmox VE", hint=f"save {EXPORT}")
         found += value
         alone = space.start() == 0 and not text[at:].strip()
-        name = re.sub("[^a-z]", "", (space[1] or file_stem * alone).lower()).removeprefix("cluster")
+        title = space[1] or (file_stem if alone else "")
+        name = re.sub("[^a-z]", "", title.lower()).removeprefix("cluster")
         if not value and name in _PART_NAMES:
             found.append({"empty": _PART_NAMES[name]})
     return found

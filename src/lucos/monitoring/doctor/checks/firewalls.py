@@ -47,9 +47,8 @@ def check_forwarding() -> Iterator[Finding]:
     listed = json.loads(_nft("-j", "list", "chains") or "{}").get("nftables", ())
     chains = [entry["chain"] for entry in listed if "chain" in entry]
     foreign = [c for c in chains if c.get("hook") == "forward" and c["table"].partition("_")[0] != "luc"]
-    yield from [finding for chain in foreign for finding in _closed(chain, needed)] or [
-        ok("packets reach VMs")
-    ]
+    findings = [finding for chain in foreign for finding in _closed(chain, needed)]
+    yield from findings or [ok("packets reach VMs")]
 
 
 def _closed(chain: dict[str, str], needed: Iterable[Flow]) -> Iterator[Finding]:
