@@ -1,4 +1,4 @@
-"""The files of Proxmox VE in /etc/pve/qemu-server, and the output of `qm config`."""
+"""The files of Proxmox VE in /etc/pve/qemu-server, the output of `qm config`, and backups of vzdump."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from fractions import Fraction
 from math import ceil
 
 from lucos.common.errors import InputError
+from lucos.images.formats.vma import MEMORY, Header
 from lucos.importers.machine import (
     CD,
     DISK,
@@ -27,6 +28,7 @@ from lucos.importers.machine import (
     uuid_of,
 )
 
+_CONFIG, _FIREWALL = "qemu-server.conf", "qemu-server.fw"
 _LINE = re.compile(r"([A-Za-z][\w.-]*)\s*:(.*)")
 _SECTION = re.compile(r"^[ \t]*\[(.+)\][ \t]*$", re.MULTILINE)
 _DRIVE = re.compile(r"(ide|scsi|virtio|sata)\d+")
@@ -212,3 +214,22 @@ def _add_nic(machine: Machine, key: str, options: dict[str, str]) -> None:
         machine.cards[-1].vlans = tuple(filter(None, options.pop("trunks", "").split(";")))
     elif trunks := options.pop("trunks", ""):  # a LAN on a VLAN carries no other VLANs
         machine.leave_out(f"further VLANs of {key}", trunks)
+
+
+def read_backup(header: Header) -> Machine:
+    """UEFI variables and the TPM's state are left out, which the converter says for all formats."""
+    if _CONFIG not in header.files:
+        raise InputError(f"the backup has no {_CONFIG}", hint="luc image import reads a backup's only disk")
+    text = header.files[_CONFIG].rstrip(b"\0").decode(errors="replace")
+    machine = read_proxmox(text, backed_up=header.disks)
+    used = {disk.device for disk in machine.disks}
+    for name in header.disks:
+        if name not in used:
+            machine.leave_out(f"{name} of the backup", "no disk of its configuration; vma extract unpacks it")
+    if any(device.name == MEMORY for device in header.devices.values()):
+        machine.leave_out("the saved memory")
+    for name in header.files:
+        if name != _CONFIG:
+            what = "firewall rules" if name == _FIREWALL else "a file"
+            machine.leave_out(f"{what} of the backup", f"{name}; vma extract unpacks it")
+    return machine

@@ -18,9 +18,8 @@ from lucos.images.formats.xmlfile import decoded_as_declared, parse_xml
 from lucos.importers.libvirt_xml import read_domain
 from lucos.importers.machine import Disk, Machine
 from lucos.importers.ovf import read_envelope
-from lucos.importers.proxmox import read_proxmox
+from lucos.importers.proxmox import read_backup, read_proxmox
 from lucos.importers.vmx import read_vmx
-from lucos.importers.vzdump import read_backup
 
 _ENDINGS = (".vmx", ".ovf", ".ova", ".xml", ".conf")
 _VMX = re.compile(r"(?im)^[ \t]*(\.encoding|config\.version|virtualhw\.version|memsize|guestos)\s*=")

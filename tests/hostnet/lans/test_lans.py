@@ -24,7 +24,7 @@ if __name__ == "__main__":
     from lucos.hostnet.lan_bridges import presence, settled
     from lucos.hostnet.lans import Lans
     from lucos.lab.processes import wait_until
-    from lucos.monitoring.doctor.checks.lans import check_lans
+    from lucos.monitoring.doctor.checks.machine import check_lans
 
     async def main(stack: ExitStack) -> None:
         # What is written there is for the network service of this machine.

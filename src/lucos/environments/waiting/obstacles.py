@@ -1,14 +1,16 @@
-"""Finds the work for which a request must wait. Each check raises `Occupied`."""
+"""Finds the work and the outages for which a request must wait. Each check raises `Occupied`."""
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import doing, locations, ve_of
 from lucos.environments.waiting.queue import Occupied
 from lucos.model.migration_cost import move_cost
 from lucos.resources.messages import Snapshot, VmView
+from lucos.volumes.outages import OUTAGE_S, RETRY_S
 
 _ACTIVITIES = {
     "resume": "is loading its memory",
@@ -16,6 +18,28 @@ _ACTIVITIES = {
     "shutdown": "is shutting down",
     "reboot": "is rebooting",
 }
+
+OUTAGE_MAX_S = 300.0
+
+
+async def hosts_return(ctx: TrackerContext, subject: str, hosts: Iterable[str], began_s: float) -> bool:
+    """Wait for the hosts of a transfer that an outage has ended. A repeated transfer resumes.
+
+    Returns whether some were unreachable, and are back. The wait grows with the transfer's age.
+    """
+    if not (ctx.ticket and (away := ctx.gone.intersection(hosts))):
+        return False
+    now_s = ctx.world.now_s()
+    until_s = now_s + min(max(now_s - began_s, OUTAGE_S), OUTAGE_MAX_S)
+    text = f"waiting: {min(away)} does not answer; this resumes if it returns within {until_s - now_s:.0f} s"
+    ctx.progress(subject, text)
+    while ctx.world.now_s() < until_s and not ctx.ticket.withdrawn:
+        await ctx.ticket.pause(ctx.calls, RETRY_S)
+        if away.isdisjoint(ctx.gone):
+            survey = await ctx.poll(ve_of(subject), away)
+            if not (survey.silent or survey.error):
+                return not ctx.ticket.withdrawn
+    return False
 
 
 def check_still(

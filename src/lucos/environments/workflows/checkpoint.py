@@ -45,8 +45,7 @@ from lucos.environments.records.checkpoints import (
     write,
 )
 from lucos.environments.vefile.pending import as_booted
-from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
-from lucos.environments.waiting.outages import hosts_return
+from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still, hosts_return
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing, keeps_seals
 from lucos.environments.workflows.terminate import unstored

@@ -34,8 +34,7 @@ from lucos.environments.protection import check_unprotected
 from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
 from lucos.environments.records.ves import VES, Gone, amend
 from lucos.environments.sleepers import as_awake, check_awake
-from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still
-from lucos.environments.waiting.outages import hosts_return
+from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still, hosts_return
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import upload_seals
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms

@@ -23,7 +23,7 @@ from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 from lucos.hypervisors.adapters import find_driver
 from lucos.monitoring.doctor.checks import certificates, conditions, dry_runs, machine, services
 from lucos.monitoring.doctor.checks.firewalls import check_forwarding
-from lucos.monitoring.doctor.checks.lans import check_lans
+from lucos.monitoring.doctor.checks.machine import check_lans
 from lucos.monitoring.doctor.checks.policy import check_policy
 from lucos.monitoring.doctor.findings import Check, error, run_checks, warning
 from lucos.monitoring.ganglia import check_ganglia

@@ -29,7 +29,7 @@ from lucos.overlay import MembershipSettings
 from lucos.policies.settings import FORMS, OwnPolicySettings, is_policy
 from lucos.resources.schedulers.dvms import Dvms, DvmsSettings
 from lucos.resources.schedulers.entropy import Entropy, EntropySettings
-from lucos.resources.schedulers.entropy.guided import Guided
+from lucos.resources.schedulers.entropy.tracker import Guided
 from lucos.resources.schedulers.none import Nobody
 from lucos.resources.schedulers.queue import Queue, QueueSettings
 from lucos.resources.schedulers.snooze import Snooze, SnoozeSettings

@@ -1,22 +1,41 @@
-"""Checks of the machine itself: rights, clock, ports."""
+"""Checks of the machine itself: rights, clock, ports, LANs."""
 
 from __future__ import annotations
 
 import ctypes
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from lucos.api.answers import Finding
+from lucos.common.errors import Refused
+from lucos.hostnet.lan_bridges import ip, presence
+from lucos.hostnet.taps import lan_bridge
 from lucos.monitoring.doctor.findings import error, ok, warning
 
 # From adjtimex(2): the size of its structure, the offset of `status`, and the bit STA_UNSYNC.
 _TIMEX_BYTES, _STATUS_AT, _UNSYNCHRONISED = 208, 40, 0x40
 _LISTENING = "0A"
 _OURS = re.compile(r"lucos|(^|[ /])(luc|etcd)\b")
+
+
+def check_lans(lans: Mapping[str, str]) -> Iterator[Finding]:
+    """Checks that the configured LANs are ready for VMs."""
+    known = {name for link in ip("link", "show") for name in (link["ifname"], *link.get("altnames", ()))}
+    for lan, device in lans.items():
+        if lan_bridge(lan) in known:
+            yield ok(f"VMs can be on {lan}, at {device}")
+            continue
+        why = "the agent has made no bridge"
+        fix = "luc events says why; systemctl restart luc-agent tries again"
+        try:
+            presence(device)
+        except Refused as refused:
+            why, fix = refused.message, refused.hint
+        yield warning(f"VMs cannot be on the LAN {lan}: {why}", fix)
 
 
 def check_root() -> list[Finding]:

@@ -10,13 +10,16 @@ executing --failure--> pausing --> collecting, to plan again
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from enum import StrEnum
 from functools import partial
+from typing import Protocol
 
-from lucos.actors import Message, address
+from lucos.actors import Calls, Message, Reminder, World, address
 from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.actors.world import Timer
 from lucos.common.plain import counted
-from lucos.model import Plan
+from lucos.model import Detail, Migrate, Plan, PlannedAction
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import favours_replica
 from lucos.resources.messages import SCHEDULER, Snapshot
@@ -47,8 +50,61 @@ from lucos.resources.schedulers.dvms.messages import (
     State,
     Visit,
 )
-from lucos.resources.schedulers.dvms.route import Route
-from lucos.resources.schedulers.dvms.steps import Deadline, Step, Tracker, between_tries, in_words, refuse
+from lucos.resources.schedulers.dvms.neighbours import Neighbours, Route
+from lucos.resources.schedulers.dvms.settings import DvmsSettings
+
+
+class Tracker(Protocol):
+    """What a host's own actor does for the partition that the host leads."""
+
+    world: World
+    settings: DvmsSettings
+    calls: Calls
+    neighbours: Neighbours
+
+    @property
+    def leading(self) -> Leader | None: ...
+    def regrant(self, leading: Leader) -> None: ...
+    def attend(self, members: tuple[str, ...]) -> None: ...
+    def ask_snapshot(self, then: Callable[[Snapshot], None]) -> None: ...
+    def warm_ahead(self, count: int) -> None: ...
+    def enter_applying(self) -> None: ...
+    def report(self, kind: EventKind, isp: Isp, text: str, **data: Detail) -> None: ...
+    def ended(self, leading: Leader, how: Dissolve) -> None: ...
+
+
+class Step(StrEnum):
+    VISITING = "visiting"
+    COLLECTING = "collecting"
+    SOLVING = "solving"
+    AGREEING = "agreeing"
+    EXECUTING = "executing"
+    BLOCKED = "blocked"
+    PAUSING = "pausing"
+
+
+class Deadline(Reminder, frozen=True):
+    """Timer: step number `turn` of this ISP has timed out."""
+
+    isp: Isp
+    turn: int
+
+
+def refuse(world: World, offered: HandOver, why: str) -> None:
+    """Refuse a merge, and free the offered members before their leases expire."""
+    for member in offered.members:
+        world.send(address(member, SCHEDULER), Dissolve(offered.isp, 2**53, False, why))
+
+
+def between_tries(members: int) -> bool:
+    """Whether to skip solving. It is tried at every 4th member from 8 on, every 8th from 16 on, etc."""
+    return members >= 8 and members % (1 << (members.bit_length() - 2)) != 0
+
+
+def in_words(step: PlannedAction) -> str:
+    kind = type(step.action).__name__.lower()
+    verb = "" if isinstance(step.action, Migrate) else f"{kind} on "
+    return f"{step.action.vm}: {verb}{' -> '.join(nodes_of(step))}"
 
 
 class Leader:

@@ -42,7 +42,7 @@ from lucos.resources.schedulers.dvms.attempts import FEW
 from lucos.resources.schedulers.dvms.backoff import Backoff
 from lucos.resources.schedulers.dvms.direct import free_pct
 from lucos.resources.schedulers.dvms.grant import ENDED, Grant, Phase, Versions
-from lucos.resources.schedulers.dvms.leader import Leader
+from lucos.resources.schedulers.dvms.leader import Deadline, Leader, refuse
 from lucos.resources.schedulers.dvms.messages import (
     Apply,
     Applying,
@@ -64,7 +64,6 @@ from lucos.resources.schedulers.dvms.messages import (
 )
 from lucos.resources.schedulers.dvms.neighbours import Neighbours
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
-from lucos.resources.schedulers.dvms.steps import Deadline, Led, refuse
 
 WAITERS_MAX = 64
 _FOR_LEADER = {Busy, State, Applying}
@@ -173,7 +172,7 @@ class Dvms(Actor):
         timeout_s = self.settings.state_timeout_s
         self.calls.ask(HOST, TakeSnapshot, timeout_s, lambda answer: then(answer) if answer else None)
 
-    def regrant(self, leading: Led) -> None:
+    def regrant(self, leading: Leader) -> None:
         """Update the leader's own grant to its current version and members."""
         now_s = self.world.now_s()
         since_s = self.grant.since_s if self.grant and self.grant.isp == leading.isp else now_s
@@ -185,7 +184,7 @@ class Dvms(Actor):
         self.grant.phase = Phase.APPLYING
         self.world.send(HOST, Granted(str(self.grant.isp)))
 
-    def ended(self, leading: Led, how: Dissolve) -> None:
+    def ended(self, leading: Leader, how: Dissolve) -> None:
         """The partition this host led is over."""
         kind = EventKind.PARTITION_DISSOLVED if how.solved else EventKind.PARTITION_FAILED
         members = list(dict.fromkeys((*leading.gathered, *leading.members)))
