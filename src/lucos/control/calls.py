@@ -13,10 +13,12 @@ from typing import Any, TypeVar
 
 from lucos.actors import Answer, Ask, Message, UnderWay, address
 from lucos.common.errors import LucError, RegistryFailed, Unreachable
+from lucos.common.tasks import Tasks
 from lucos.control.agent import AgentContext, RegistryProbe
 
 AT_ONCE = 256
 HEALTH_S = 1.0
+_TASKS = Tasks()
 
 R = TypeVar("R", bound=Answer)
 Question = Callable[[int], Ask[R]]
@@ -49,7 +51,8 @@ async def call(
         raise NoAnswer(silence.message, hint=silence.hint) from None
     if check and isinstance(reply, Answer) and (error := reply.as_error()):
         raise await explained(agent, error)
-    return reply  # type: ignore[return-value]
+    assert isinstance(reply, question(0).reply_type())
+    return reply
 
 
 async def try_call(agent: AgentContext, to: str, question: Question[R], timeout_s: float) -> R | None:
@@ -92,7 +95,7 @@ async def as_answered(
 def serve(
     send: Send,
     handlers: Handlers,
-    spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]] = asyncio.create_task,
+    spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]] = _TASKS.spawn,
     keepalives_s: Mapping[type[Message], float] = MappingProxyType({}),
 ) -> Callable[[Message, str], None]:
     """Make the `receive` of a port. It drops messages whose class has no handler.
@@ -100,7 +103,6 @@ def serve(
     `handler(message, sender)` returns the reply, or None for no reply. Its `LucError` becomes an error reply.
     A coroutine runs in a task. For the long requests in `keepalives_s`, it sends `UnderWay` at that period.
     """
-    tasks: set[asyncio.Task[None]] = set()  # the loop holds only weak references
 
     def receive(message: Message, sender: str) -> None:
         if not (handler := handlers.get(type(message))):
@@ -112,8 +114,7 @@ def serve(
         if isinstance(result, Answer):
             send(sender, result)
         elif work := result:
-            tasks.add(task := spawn(finish(work, message, sender)))
-            task.add_done_callback(tasks.discard)
+            task = spawn(finish(work, message, sender))
             task.add_done_callback(lambda _: work.close())  # a cancelled task may never have started
 
     async def finish(work: Work, message: Message, sender: str) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lucos.actors import Actor, Ask, Message, Reminder, Timer, UnderWay, World, perform
+from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
 from lucos.common.errors import LucError, Stale
 from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
 from lucos.environments.backups.restore import (
@@ -44,7 +44,6 @@ from lucos.environments.messages import (
     InterruptFleet,
     ListLosses,
     ManageAside,
-    Managed,
     ManageDisk,
     ManageVms,
     MoveVm,
@@ -228,7 +227,7 @@ class Environments(Actor):
         self._tickets.pop(request.call_id, None)
 
     async def _answer(self, ctx: TrackerContext, request: Any, sender: str) -> None:
-        answer = request.reply_type() if isinstance(request, Ask) else Managed
+        answer = request.reply_type()
         at_work = _StillAtWork(sender, request.call_id)
         self._at_work[at_work] = self.world.after(UNDER_WAY_S, at_work)
         try:

@@ -303,10 +303,6 @@ def report_unresolved(world: World, snapshots: Mapping[str, Snapshot], why: str)
             world.emit(EventKind.VIOLATION_UNRESOLVED, name, why)
 
 
-NO_ANSWER = "the solver: "
-"""Prefix of solver errors, which do not prove that no plan exists."""
-
-
 def disk_causes(rules: Iterable[Constraint]) -> list[str]:
     """The labels of the implicit rules that come from disks or host conditions."""
     labels = (rule.label for rule in rules)
@@ -329,7 +325,7 @@ def solver_failed(answer: Solved | None) -> bool:
 def why_not(answer: Solved | None) -> str:
     """Why there is no plan, in words; empty when there is one."""
     if answer is None or answer.solution is None:
-        return f"{NO_ANSWER}{answer.error if answer else 'no answer'}"
+        return f"the solver: {answer.error if answer else 'no answer'}"
     solution = answer.solution
     if solution.solved:
         return ""

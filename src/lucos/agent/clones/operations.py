@@ -38,6 +38,7 @@ from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.workflows.checkpoint import SnapshotVms
 from lucos.environments.workflows.start import check_not_ending
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
+from lucos.model.caveats import Caveat
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.template import template_of
 from lucos.sites.spans.routing import check_one_site
@@ -153,7 +154,7 @@ async def _snapshot(context: Context, ve: VirtualEnvironment) -> AsyncIterator[d
     note, vms = f"{FOR_CLONE}{rng().randrange(2**32):08x}", tuple(vm.id for vm in ve.vms)
     take = partial(SnapshotVms, ve=ve.name, vms=vms, note=note, time_s=unix_s())
     for outcome in await managed(context, take, {*vms}):
-        if outcome.note.startswith("not frozen"):
+        if outcome.caveat is Caveat.NOT_FROZEN:
             await context.warn(outcome.vm, f"the copy of {outcome.vm} is crash-consistent: {outcome.note}")
     found = [it for it in await documents_of(context.agent, CHECKPOINTS, f"{ve.name}/") if it.note == note]
     if not found:

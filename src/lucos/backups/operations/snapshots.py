@@ -20,6 +20,7 @@ from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
 from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, of_sleep
 from lucos.environments.workflows.checkpoint import ForgetSnapshot, SnapshotVms
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
+from lucos.model.caveats import Caveat
 
 
 class Snapshot(NamedTuple):
@@ -75,7 +76,7 @@ async def _take(
     question = partial(request, ve=ve.name, note=mark, time_s=unix_s())
     outcomes = await managed(quiet(context), question, {ve.name})
     for outcome in outcomes:
-        if outcome.note.startswith("not frozen"):
+        if outcome.caveat is Caveat.NOT_FROZEN:
             text = f"the backup of {outcome.vm} is only crash-consistent: {outcome.note}"
             await context.warn(outcome.vm, text)
     if not (made := [it for it in await _checkpoints(context, ve) if it.note == mark and it.number > before]):

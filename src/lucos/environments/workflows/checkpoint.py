@@ -15,7 +15,7 @@ from typing import TypeVar
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.actors import Message, Reminder, address
+from lucos.actors import Ask, Message, Reminder, address
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.actors.ports import Checkpoint, Hold, LetGo, RenewHold
 from lucos.common.errors import LucError, OperationFailed, Refused, from_wire
@@ -23,14 +23,8 @@ from lucos.common.plain import counted
 from lucos.environments.context import TrackerContext, check_answers
 from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import pending_in, with_machines
-from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, Surveyed
-from lucos.environments.name_lookup import (
-    check_savable,
-    find_ve,
-    instances_of,
-    locations,
-    resolve_ve,
-)
+from lucos.environments.messages import CheckpointVe, Managed, RemoveCheckpoint, Surveyed
+from lucos.environments.name_lookup import check_savable, find_ve, instances_of, locations, resolve_ve
 from lucos.environments.records import ves
 from lucos.environments.records.checkpoints import (
     choose,
@@ -50,6 +44,7 @@ from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing, keeps_seals
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
+from lucos.model.caveats import Caveat
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
@@ -68,13 +63,12 @@ _NOT_KEPT = "stopped, and its disk is not in the store: luc checkpoint restore l
 T = TypeVar("T")
 
 
-class SnapshotVms(Reminder, frozen=True):
-    """Record a void checkpoint of these VMs, or of all, for a clone or a backup; answered by `Managed`.
+class SnapshotVms(Reminder, Ask[Managed], frozen=True):
+    """Record a void checkpoint of these VMs, or of all, for a clone or a backup.
 
     With `temporary`, running and replicated disks are only sealed. `ForgetSnapshot` must follow.
     """
 
-    call_id: int
     ve: str
     vms: tuple[str, ...]
     note: str
@@ -82,10 +76,9 @@ class SnapshotVms(Reminder, frozen=True):
     temporary: bool = False
 
 
-class ForgetSnapshot(Reminder, frozen=True):
-    """Delete the disks of a void checkpoint; answered by `Managed`."""
+class ForgetSnapshot(Reminder, Ask[Managed], frozen=True):
+    """Delete the disks of a void checkpoint."""
 
-    call_id: int
     ve: str
     number: int
 
@@ -196,7 +189,12 @@ async def _make(
             ctx.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
             await forget(ctx.calls, surplus((*found, checkpoint), current))
-    outcomes = [Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items()]
+    outcomes = [
+        Outcome(
+            vm, True, node=where[vm], image=disks[vm], note=note, caveat=Caveat.NOT_FROZEN if note else UNSET
+        )
+        for vm, note in notes.items()
+    ]
     for vm in off:
         note = "stopped" if vm.id in disks or vm.fresh else _NOT_KEPT
         outcomes.append(Outcome(vm.id, True, image=disks.get(vm.id, ""), note=note))

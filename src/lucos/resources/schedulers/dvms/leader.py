@@ -26,11 +26,11 @@ from lucos.resources.messages import SCHEDULER, Snapshot
 from lucos.resources.plan_execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.repair_problem import (
     ANSWER_MARGIN_S,
-    NO_ANSWER,
     overloaded,
     plan_of,
     short_of,
     solve_deadline_s,
+    solver_failed,
     why_not,
 )
 from lucos.resources.schedulers.dvms.attempts import FEW, Attempts
@@ -132,7 +132,7 @@ class Leader:
         self._agreed: set[str] = set()
         self._plan = Plan()
         self._rivals: dict[Isp, str] = {}
-        self._reasons = ""
+        self._reasons, self._solver_failed = "", False
         self._nowhere = False
         self._gone: dict[str, None] = {}
         self.execution: Execution | None = None
@@ -203,7 +203,7 @@ class Leader:
             self._route.holders.pop(member, None)
         if not self._route.holders:
             self._nowhere = True
-            verdict = "no solution found" if reasons.startswith(NO_ANSWER) else "no solution anywhere"
+            verdict = "no solution found" if self._solver_failed else "no solution anywhere"
             self._give_up(f"{verdict}: {reasons}")
             return
         in_the_way = {h.isp: h.leader for h in self._route.holders.values() if h.isp is not None}
@@ -320,6 +320,7 @@ class Leader:
         if direct is not None and direct.needed_pct and not (direct.plan.actions and scarce):
             self._tried.for_others, self._route.needed_pct = direct
             self._reasons = f"{self._asked} hosts lack the capacity for enough VMs of {initiator}"
+            self._solver_failed = False
             self.advance()
         elif direct is not None and direct.plan.actions:
             self._agree(direct.plan)
@@ -329,13 +330,14 @@ class Leader:
             self._without_plan(why)
         elif relieving and between_tries(len(self.members)):
             self._reasons = f"{len(self.members)} hosts are too few"
+            self._solver_failed = False
             self.advance()
         else:
             self._ask_solver()
 
-    def _without_plan(self, why: str) -> None:
+    def _without_plan(self, why: str, *, failed: bool = False) -> None:
         """No plan with these hosts: wake those in standby if there are any, else grow."""
-        self._reasons = why
+        self._reasons, self._solver_failed = why, failed
         if self.purpose is Purpose.RELIEVE and self._tried.wake():
             self._ask_solver()
         else:
@@ -364,14 +366,13 @@ class Leader:
         plan, tried = plan_of(answer), self._tried
         why = why_not(answer) or beyond_hosts(plan)
         if tried.concession and (why or not plan.actions):
-            # A solver that did not answer has not shown that there is no plan.
-            self._nowhere &= answer is not None and answer.solution is not None
+            self._nowhere &= not solver_failed(answer)
             if tried.concede(why or "no VM can leave"):
                 self._ask_solver()
             else:
                 self.dissolve(False, f"no solution anywhere: {tried.stuck}" if self._nowhere else tried.stuck)
         elif why:
-            self._without_plan(why)
+            self._without_plan(why, failed=solver_failed(answer))
         elif not plan.actions:
             worst = next((name for name, snapshot in tried.snapshots.items() if overloaded(snapshot)), "")
             why = f"{worst} is overloaded whichever VM migrates" if worst else tried.barely
