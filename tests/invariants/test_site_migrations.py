@@ -8,6 +8,7 @@ from functools import partial
 from unittest.mock import MagicMock
 
 import pytest
+from lucos.sites.spans.parts import ask_tracker
 from migration_history import SHOP, MigrationHistory
 from msgspec.structs import replace
 from site_history import SITES
@@ -40,7 +41,6 @@ from lucos.sites.handover.automatic import round_trip_s
 from lucos.sites.handover.messages import OFFER, Accepted, ArrivalBroken, Offer
 from lucos.sites.health import examine_sites
 from lucos.sites.spans import coordinator
-from lucos.sites.spans.parts import ask_tracker
 from lucos.volumes.records import VOLUMES, key_of
 
 pytestmark = pytest.mark.slow

@@ -5,6 +5,7 @@ Such a host drops unknown fields from the records that it writes, and may save d
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from lucos.common.errors import Refused
@@ -13,6 +14,8 @@ from lucos.common.releases import PREVIOUS_RELEASE, upgrade_paths
 from lucos.compat.gc_hold import hold
 from lucos.control.agent import AgentContext
 from lucos.control.controller import Controller
+from lucos.model import VmSpec
+from lucos.model.vm.fields import SETTINGS
 
 
 async def hold_collections(agent: AgentContext) -> None:
@@ -28,6 +31,15 @@ async def refuse_beside_outdated(agent: AgentContext) -> None:
             f"LUC OS on {listed(running, 3)} is older than {PREVIOUS_RELEASE}, so the cluster refuses changes"
         )
         raise Refused(why, hint=upgrade_paths())
+
+
+async def refuse_newer_settings(agent: AgentContext, vms: Sequence[VmSpec]) -> None:
+    """Raise `Refused` if a VM has a setting that a host would drop, as during a rolling upgrade."""
+    for row in SETTINGS:
+        is_used = row.since and any(row.value_in(vm) is not None for vm in vms)
+        if is_used and (older := await agent.roster.older_than(row.since)):
+            why = f"{row.name} needs LUC OS {row.since} on all hosts, but it is older on {listed(older, 3)}"
+            raise Refused(why, hint=f"run luc cluster upgrade first, or leave {row.name} out")
 
 
 class ReleaseWatcher(Controller):

@@ -22,6 +22,7 @@ from lucos.control.arguments.ve_files import vjobs_from
 from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.image_checks import check_images, with_hardware, with_memory
+from lucos.control.outdated_hosts import refuse_newer_settings
 from lucos.control.queries.trackers import survey_of
 from lucos.control.queries.vjobs import ANSWER_TIMEOUT_S, ask_queue, check_strategy
 from lucos.control.table import operation
@@ -96,6 +97,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
 async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...]:
     """Fill in the jobs' memory, hardware, SMBIOS UUIDs, time and key. Raises if an image is missing."""
     asked = [vm for vjob in vjobs for vm in vjob.vms]
+    await refuse_newer_settings(context.whole_agent, asked)
     await check_images(context.agent, asked)
     seed = secrets.randbits(64)
     sized = await with_memory(context.agent, asked)

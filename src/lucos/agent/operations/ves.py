@@ -24,6 +24,7 @@ from lucos.control.arguments.ve_files import fleet_from, launched, ve_from
 from lucos.control.context import Context, Permission
 from lucos.control.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.control.orders import ask_tracker, with_progress
+from lucos.control.outdated_hosts import refuse_newer_settings
 from lucos.control.queries.listings import ve_rows
 from lucos.control.queries.nearness import nearness_of
 from lucos.control.queries.trackers import documents_of, lineages_of, survey_of
@@ -53,6 +54,7 @@ from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.counted import has_devices
 from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.fields import WITH_OPTION
 from lucos.model.vm.template import with_own_identity
 from lucos.monitoring.doctor.checks.replicas import examine_replicas
 from lucos.sites.copies.approval import approve_standby, check_standby
@@ -84,7 +86,7 @@ async def run(context: Context, request: requests.Run) -> VeRow:
     needs=Permission.OPERATE,
     owners=rule(
         "name cpu memory_mib disk_gib publish lan restart ssh_keys tags timeout_s ipv6 pool devices "
-        "dedicated_cores huge_pages numa_nodes",
+        + " ".join(WITH_OPTION),
         growth.launch,
         image=Scope.base_image,
     ),
@@ -262,6 +264,7 @@ async def checked(
 
     Raises if a referenced object is missing, or if a batch job has the VE's name.
     """
+    await refuse_newer_settings(context.whole_agent, ve.vms)
     await check_grants(context.whole_agent, ve)
     for vm in (vm for vm in ve.vms if vm.devices and ve.reliability.checkpoint_memory):
         raise InputError(has_devices(vm.id, "have its memory saved"), hint="take checkpoint_memory out")

@@ -58,10 +58,7 @@ class RunBackup(Request[list[Outcome]], frozen=True):
     target: str = ""
     note: Annotated[str, Meta(max_length=200)] = ""
     tags: Tags = ()
-
-    @property
-    def subject(self) -> str:
-        return self.ve or " ".join(f"--tag {tag}" for tag in self.tags)
+    subject_fields: ClassVar = ("ve",)
 
 
 class Backups(Request[list[BackupRow]], frozen=True):
@@ -84,10 +81,7 @@ class RestoreBackup(Request[list[Outcome]], frozen=True):
     network: bool = True
     rules: bool = True
     force: bool = False
-
-    @property
-    def subject(self) -> str:
-        return self.name or self.ve or self.backup
+    subject_fields: ClassVar = ("name", "ve", "backup")
 
 
 class BrowseBackup(Request[None], frozen=True):
@@ -126,10 +120,7 @@ class VerifyBackups(Request[BackupVerification], frozen=True):
     backup: str = ""
     boot: bool = False
     boot_timeout_s: Annotated[float, Meta(gt=0)] = 300.0
-
-    @property
-    def subject(self) -> str:
-        return self.ve or self.backup or self.target
+    subject_fields: ClassVar = ("ve", "backup", "target")
 
 
 class PlanPrune(Request[list[BackupRow]], frozen=True):
@@ -153,10 +144,7 @@ class AddSchedule(Request[None], frozen=True):
 
     tag: Tag
     schedule: Schedule
-
-    @property
-    def subject(self) -> str:
-        return self.tag
+    subject_fields: ClassVar = ("tag",)
 
 
 class Schedules(Request[list[ScheduleRow]], frozen=True):
@@ -168,10 +156,7 @@ class RemoveSchedule(Request[None], frozen=True):
 
     tag: Tag
     target: str = ""
-
-    @property
-    def subject(self) -> str:
-        return self.tag
+    subject_fields: ClassVar = ("tag",)
 
 
 class RestoreLuc(Request[list[str]], frozen=True):

@@ -7,6 +7,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar, get_args
 import msgspec
 
 R = TypeVar("R", covariant=True)
+_NAMING_FIELDS = ("target", "disk", "vm", "ve", "fleet", "name", "node", "image", "reference", "file")
 
 
 class Command(NamedTuple):
@@ -23,6 +24,8 @@ class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=Tru
     """None if the command is written by hand."""
     carries_bytes: ClassVar[bool] = False
     """Whether the connection carries raw bytes both ways after the answer."""
+    subject_fields: ClassVar[tuple[str, ...]] = _NAMING_FIELDS
+    """The first of these fields that has a value gives the `subject`."""
 
     @property
     def op(self) -> str:
@@ -36,7 +39,7 @@ class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=Tru
     @property
     def subject(self) -> str:
         """The name of what the request is about; "" if it has none."""
-        for field in ("target", "disk", "vm", "ve", "fleet", "name", "node", "image", "reference", "file"):
+        for field in self.subject_fields:
             value = getattr(self, field, None)
             value = getattr(value, "ve", value)
             if isinstance(name := getattr(value, "name", value), str) and name:

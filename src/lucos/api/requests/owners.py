@@ -46,10 +46,7 @@ class SetQuota(Request[None], frozen=True):
     pools: Annotated[tuple[PoolName, ...], msgspec.Meta(max_length=64)] | None = None
     pool_gib: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**40)]] | None = None
     devices: DeviceTable | None = None
-
-    @property
-    def subject(self) -> str:
-        return self.owner
+    subject_fields: ClassVar = ("owner",)
 
 
 class RemoveQuota(Request[None], frozen=True):
@@ -60,10 +57,7 @@ class RemoveQuota(Request[None], frozen=True):
 
     command: ClassVar = Command("quota rm", example="anna")
     owner: str
-
-    @property
-    def subject(self) -> str:
-        return self.owner
+    subject_fields: ClassVar = ("owner",)
 
 
 class DivideQuotas(Request[None], frozen=True):

@@ -73,10 +73,7 @@ class SetSubnetPool(Request[NetworkStatus], frozen=True):
 
     command: ClassVar = Command("network pool", example="172.24.0.0/14")
     pool: str
-
-    @property
-    def subject(self) -> str:
-        return self.pool
+    subject_fields: ClassVar = ("pool",)
 
 
 class SettingsStatus(msgspec.Struct, frozen=True):

@@ -36,7 +36,7 @@ from lucos.model.ve.edits import Edits
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.ve.network import TCP, UDP
 from lucos.model.vefile import VeFile
-from lucos.model.vm.hardware import TUNING
+from lucos.model.vm.fields import WITH_OPTION
 from lucos.registry.client import TIMEOUT_S
 
 T = TypeVar("T")
@@ -189,7 +189,7 @@ def _file_of(request: requests.Launch, *, uplink: bool) -> str:
     vm: Rows = {"name": name, "cpu": request.cpu, "memory_mib": request.memory_mib}
     vm |= {"disk_gib": request.disk_gib or None, "lan": request.lan or None, "pool": request.pool or None}
     vm |= {f"devices.{kind}": count or None for kind, count in (request.devices or {}).items()}
-    vm |= {key: getattr(request, key) or None for key in TUNING}
+    vm |= {key: getattr(request, key) or None for key in WITH_OPTION}
     ve: Rows = {"name": name, "image": request.image, "tags": list(request.tags) or None}
     tables: list[Table] = [("[ve]", ve), ("[[vm]]", vm)]
     if request.publish or not request.lan:

@@ -28,12 +28,11 @@ from lucos.model.rules.script import uses_names
 from lucos.model.signature import Role
 from lucos.model.vefile import VeFile
 from lucos.model.vm.durability import HOST, OTHER_SITE, TO_SITE
-from lucos.model.vm.fields import VmTable
-from lucos.model.vm.hardware import FIELDS
+from lucos.model.vm.fields import FILE_KEYS
 from lucos.placement.constraints import SIGNATURES
 
 NIC_KEYS = CardTable.__struct_fields__
-_SAME_KEYS = ("image", *(key for key in VmTable.__struct_fields__ if key not in ("name", *FIELDS)))
+_SAME_KEYS = ("image", *FILE_KEYS)
 _BLANK = VmSpec("", "", "", memory_mib=0)
 _RECOMPILED_VMS_MAX = 256
 

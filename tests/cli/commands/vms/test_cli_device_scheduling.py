@@ -8,8 +8,12 @@ from typing import Any
 
 import pytest
 
+import lucos
 from lucos.api import requests
 from lucos.api.client import Client
+from lucos.common.releases import PREVIOUS_RELEASE
+from lucos.control.roster import Named
+from lucos.model.vm.fields import WITH_OPTION
 from lucos.model.vm.hardware import TUNING, Hardware
 from lucos.resources.schedulers.strategies import STRATEGIES, SchedulerSettings
 from lucos.simulator.invariants.cluster import Invariants
@@ -267,3 +271,19 @@ def test_options_for_cores_huge_pages_and_numa_nodes(admin: Admin) -> None:
     assert (hardware().tuning, hardware().sockets or 1) == ((), 1)
     admin("set a --huge-pages 2M --reboot")
     assert hardware().tuning == ("huge_pages",)
+
+
+def test_a_new_setting_waits_for_the_upgrade_of_all_hosts(
+    admin: Admin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    row = WITH_OPTION["numa_nodes"]._replace(since=lucos.__version__)
+    monkeypatch.setattr("lucos.control.outdated_hosts.SETTINGS", [row])
+    admin.hosts(0, scheduler=SchedulerSettings("queue"))
+    roster, in_loop = admin.agent.roster, admin.agent._in_loop
+    in_loop(roster.hold("h9", Named("h9", "h9", witness=False, release=PREVIOUS_RELEASE)))
+    admin("launch mini a")
+    job = admin.file("night", "numa_nodes = 1")
+    for line in ("launch mini b --numa-nodes 1", "set a --numa-nodes 1", f"job submit {job}"):
+        assert "older on h9" in admin(line, fails=True)
+    in_loop(roster.report("h9", Named("h9", "h9", witness=False, release=lucos.__version__)))
+    admin("set a --numa-nodes 1")
