@@ -17,6 +17,7 @@ from lucos.api.protocol import read_request
 from lucos.api.requests import Request
 from lucos.common.errors import LucError
 from lucos.model import Boot, Constraint, Event, Migrate, Plan, PlannedAction, VmSpec
+from lucos.model.ve.changes import Change
 from lucos.model.ve.proposal import Proposal
 
 WEB1 = VmRow("shop.web1", "shop", "running", "h1", 1, 96, 83.4, 41.0, "mini", "cpu:80")
@@ -60,6 +61,7 @@ PROPOSAL = Proposal(
     added=("shop.db",),
     kept=("shop.web1", "shop.web2"),
     rules_added=(SPREAD,),
+    diff=(Change("shop", "rule", "", str(SPREAD)),),
 )
 
 ANSWERS: dict[str, Any] = {

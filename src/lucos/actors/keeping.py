@@ -314,7 +314,7 @@ class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):
     and `promote` do nothing if the volume has a later writer. Otherwise all except `forget` record `fence` as
     the writer, already ended.
     `held`: a host has the volume's complete disk, so `copy` and `rename` commit no replica.
-    `owner`: the owner of the image that `publish` creates. Earlier releases ignore it.
+    `owner`: the owner of the image that `publish` creates.
     """
 
     verb: Verb

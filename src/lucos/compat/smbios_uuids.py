@@ -10,8 +10,6 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls
 from lucos.common.errors import RegistryFailed
-from lucos.environments.messages import Surveyed
-from lucos.environments.name_lookup import instances_of
 from lucos.environments.records.ves import VES, Gone, amend
 from lucos.model import VirtualEnvironment, VmSpec
 
@@ -32,15 +30,6 @@ async def record_uuids(calls: Calls, here: Iterable[VmSpec]) -> None:
         if not boards:
             return
         await calls.pause(wait_s)
-
-
-async def keep_uuids(calls: Calls, survey: Surveyed, ve: VirtualEnvironment) -> None:
-    """Record the UUIDs of VMs that are about to stop. `luc apply` on an earlier release drops them."""
-    running = instances_of(survey, ve.name)
-    boards = {vm.id: running[vm.id].spec.uuid for vm in ve.vms if vm.id in running and not vm.uuid}
-    if any(boards.values()):
-        with suppress(RegistryFailed):  # stop the VMs anyway
-            await _record(calls, ve.name, boards)
 
 
 async def _record(calls: Calls, name: str, boards: dict[str, str]) -> None:

@@ -13,7 +13,6 @@ from lucos.actors.crossing import Arrival
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind
-from lucos.compat.error_causes import cause_of
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
 from lucos.model.caveats import Caveat
 from lucos.model.energy import PowerDraw
@@ -39,7 +38,7 @@ class Execute(Ask["Executed"], frozen=True):
     environments tracker. A VM suspended with `rest` stays suspended until it is resumed; without, a long
     suspension is a violation. `image` is as in `Perform`. `overbook` admits a VM although CPU is short,
     unless a rule forbids that. `returns` marks a VM that continues on its host after that host was down.
-    `shutdown_s` overrides the VM's shutdown timeout. Earlier releases ignore `arrival`, and boot the VM.
+    `shutdown_s` overrides the VM's shutdown timeout.
     `controller`: `by` names a controller, such as power saving.
     """
 
@@ -74,7 +73,7 @@ Cause = ErrorKind | UnsetType
 class Executed(Performed, frozen=True):
     """The host actor's answer to `Execute`, and to the port's messages that it forwards (`orders.Order`).
 
-    `cause` is why a VM was refused its ownership record or its volumes. Hosts of 0.2.0 do not send it.
+    `cause` is why a VM was refused its ownership record or its volumes.
     `moved_to` is the host to which the VM had migrated before the order could begin.
     """
 
@@ -84,7 +83,7 @@ class Executed(Performed, frozen=True):
     @property
     def lacks_registry(self) -> bool:
         """Whether the host refused because it cannot use the registry."""
-        return cause_of(self.cause, self.error) is ErrorKind.REGISTRY_FAILED
+        return self.cause is ErrorKind.REGISTRY_FAILED
 
     @property
     def gone(self) -> bool:
@@ -114,6 +113,7 @@ class Reserved(Answer, frozen=True):
     error: str = ""
     migration_address: str = ""
     post_copy: bool = False
+    # Only hosts of 0.4.0 read the next three.
     prolongs: bool = False  # the host knows `Prolong`
     tracks: bool = False  # the host keeps the records of volumes
     keeps_rules: bool | UnsetType = UNSET  # the host enforces the cluster rules
@@ -190,7 +190,7 @@ class VmView(msgspec.Struct, frozen=True):
     @property
     def disk_failed(self) -> bool:
         """Whether the VM is paused because its disk failed."""
-        return bool(self.trouble) and cause_of(self.cause, self.trouble) is ErrorKind.DISK_FAILED
+        return bool(self.trouble) and self.cause is ErrorKind.DISK_FAILED
 
 
 class Snapshot(Answer, frozen=True):
@@ -261,14 +261,12 @@ class SiteFull(Reminder, frozen=True):
 class Purpose(StrEnum):
     """Why volumes are prepared.
 
-    `OPEN`: the VM starts or gets data disks. `RESUME`: it resumes. `EXPECT`: it migrates here. `UNTRACK`: it
-    migrates to a host of an earlier release.
+    `OPEN`: the VM starts or gets data disks. `RESUME`: it resumes. `EXPECT`: it migrates here.
     """
 
     OPEN = "open"
     RESUME = "resume"
     EXPECT = "expect"
-    UNTRACK = "untrack"
 
 
 class PrepareVolumes(Ask["VolumesPrepared"], frozen=True):

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import CutPower
 from lucos.common.errors import ErrorKind, InputError, LucError, Refused
-from lucos.compat.smbios_uuids import keep_uuids
 from lucos.environments.context import ACTION_TIMEOUT_S, LOST, TrackerContext, outcome_of
 from lucos.environments.durability import may_roll_back
 from lucos.environments.messages import ManageVms, MoveVm, StoreImages, Surveyed
@@ -128,12 +127,11 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
         outcomes = await _stop(ctx, survey, ve, vms, request)
     if verb in ("finish", "note-off"):
         return outcomes
-    return await _store_stopped(ctx, survey, ve, outcomes, request)
+    return await _store_stopped(ctx, ve, outcomes, request)
 
 
 async def _store_stopped(
     ctx: TrackerContext,
-    survey: Surveyed,
     ve: VirtualEnvironment,
     outcomes: tuple[Outcome, ...],
     request: ManageVms,
@@ -141,10 +139,8 @@ async def _store_stopped(
     """Upload the disks that a stop must store, and note where the other disks stay."""
     ended = {outcome.vm for outcome in outcomes if has_ended(outcome)}
     off = [vm for vm in ve.vms if vm.id in ended]
-    # Hosts of earlier releases read the store without asking for the disks.
-    everything = request.store or not all(snapshot.tracks for snapshot in survey.snapshots.values())
     # A VM that may restart from the store is promised what it had at its last start.
-    stored = [vm for vm in off if everything or (vm.durability == HOST and may_roll_back(ve, vm))]
+    stored = [vm for vm in off if request.store or (vm.durability == HOST and may_roll_back(ve, vm))]
     # Without the lock: the disks may take hours, and their VMs may start again meanwhile.
     unsafe = await unstored(ctx, stored)
     notes = await disk_locations(ctx, [vm for vm in off if vm not in stored])
@@ -227,7 +223,6 @@ async def _give_up_goal(ctx: TrackerContext, ve: VirtualEnvironment, outcomes: t
 async def _stop(
     ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, vms: list[str], request: ManageVms
 ) -> tuple[Outcome, ...]:
-    await keep_uuids(ctx.calls, survey, ve)
     await _record_goal(ctx, ve, vms, VeState.STOPPED, "stopping")
     make, cause = _VERBS[request.verb], f"asked to {request.verb}"
     outcomes = await stop_vms(ctx, survey, ve, vms, make, cause, request.shutdown_s)
@@ -301,7 +296,7 @@ async def _kill_beside_transfer(
     is_new = ve is None or (ve.state is VeState.WAITING and not ve.restored)  # a fleet of clones
     if ve is None or is_new or not doing(survey, name, "suspend", "resume"):
         return ()
-    return await _store_stopped(ctx, survey, ve, await _stop(ctx, survey, ve, vms, request), request)
+    return await _store_stopped(ctx, ve, await _stop(ctx, survey, ve, vms, request), request)
 
 
 async def _interrupt_apply(ctx: TrackerContext, survey: Surveyed, name: str, cause: str) -> None:

@@ -86,4 +86,3 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 NO_TERMS = Terms()
-EARLIER_RELEASE = "runs an earlier release, which does not keep the rules of the cluster"

@@ -52,9 +52,7 @@ from lucos.model import (
 )
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import copied_by_pool, move_cost
-from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.messages import NETWORKS, MigratedAway
-from lucos.overlay.messages import MembersChanged
 from lucos.resources.cpu_models import Platforms
 from lucos.resources.host.actions_in_flight import Flight, Flights
 from lucos.resources.host.admission import Admission
@@ -153,7 +151,7 @@ class Host(Actor):
             node = Node(world.node, Resources(), settings.site, witness=True)
         self._inventory = Inventory(node, settings.room, settings.memory_overcommit)
         self._precedence = Precedence(world, self._inventory, self._flights)
-        self._platforms = Platforms(world, self._calls, node)
+        self._platforms = Platforms(self._calls, node)
         self._monitor = Monitor(world, self._inventory, settings.monitor)
         self._preparations = Preparations(world, self._calls, has_volumes=settings.volumes)
         self._leases = Leases(
@@ -245,8 +243,6 @@ class Host(Actor):
                 self._inventory.node = replace(self._inventory.node, platform=platform)
             case GuestLoads():
                 self._inventory.demands.reported(message, self.world.now_s())
-            case MembersChanged():
-                self._platforms.members_changed(message)
             case NewTerms() | GraceOver():
                 self._terms.take(message)
                 if self._settings.notices:
@@ -504,16 +500,7 @@ class Host(Actor):
         flight.long, flight.automatic = cost.large, order.automatic
 
         def reserved(answer: Reserved | None) -> None:
-            if answer and answer.ok and not answer.keeps_rules and self._inventory.node.kept_terms.binding:
-                begin(answer, f"{action.destination} {EARLIER_RELEASE}: upgrade it")
-            elif answer and answer.ok and not answer.tracks:
-                self._preparations.prepare_volumes(
-                    Purpose.UNTRACK, sample.spec, lambda done: begin(answer, done.error)
-                )
-            else:
-                begin(answer, answer.error if answer else f"{action.destination} does not answer")
-
-        def begin(answer: Reserved | None, refusal: str) -> None:
+            refusal = answer.error if answer else f"{action.destination} does not answer"
             if answer and answer.ok and not (refusal or flight.aborted):
                 text = f"{action.source} -> {action.destination}: {order.cause}"
                 if cost.large:
@@ -639,7 +626,7 @@ class Host(Actor):
             if progress:
                 kind = EventKind.MIGRATION_PROGRESS if destination else EventKind.VM_PROGRESS
                 self.world.emit(kind, vm, progress)
-            if destination and destination.prolongs:
+            if destination:
                 self._prolong(vm, flight)
             if flight.aborted:  # the first abort may have come between two steps
                 self.world.send(HYPERVISOR, AbortMigration(vm))
@@ -812,10 +799,7 @@ class Host(Actor):
                 ),
             )
 
-        def traced(spec: VmSpec) -> None:
-            self._admission.reserve(replace(request, spec=spec), admitted)
-
-        self._platforms.trace(request.spec, request.source, traced)
+        self._admission.reserve(request, admitted)
         perform(keep_alive())
 
     def _step_aside(self, call_id: int, sender: str) -> None:

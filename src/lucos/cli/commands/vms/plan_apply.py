@@ -181,10 +181,6 @@ def proposal_lines(proposal: Proposal) -> list[str]:
         lines.append(f"{proposal.ve}: {', '.join(parts) or 'no VM starts'}")
         lines += [f"  its VMs get the contents of {one_line(file)}" for file in proposal.files]
         lines += [*_change_lines(proposal.diff), *_change_lines(proposal.pending, "still pending:")]
-    if not proposal.diff:  # an agent of 0.3.0 or earlier
-        lines += [f"  + {one_line(str(rule))}" for rule in proposal.rules_added]
-        lines += [f"  - {one_line(str(rule))}" for rule in proposal.rules_removed]
-        lines += [f"  ~ {one_line(setting)}" for setting in proposal.settings]
     lines += [
         one_line(f"warning: {it}; luc rename {it.old} {it.new} keeps the disk") for it in proposal.renames
     ]
