@@ -8,7 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from lucos.access.orders import managed
-from lucos.actors import Message
+from lucos.actors import Ask
 from lucos.backups.operations.relay import quiet
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused
@@ -16,7 +16,7 @@ from lucos.control import backup_targets as registry
 from lucos.control.context import Context
 from lucos.control.queries.trackers import documents_of, lineages_of
 from lucos.environments.durability import has_kept_disks, may_roll_back, volumes_of
-from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
+from lucos.environments.messages import CheckpointVe, Managed, RemoveCheckpoint
 from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, of_sleep
 from lucos.environments.workflows.checkpoint import ForgetSnapshot, SnapshotVms
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
@@ -70,7 +70,7 @@ async def _checkpoints(context: Context, ve: VirtualEnvironment) -> tuple[VeChec
 
 
 async def _take(
-    context: Context, ve: VirtualEnvironment, mark: str, request: Callable[..., Message]
+    context: Context, ve: VirtualEnvironment, mark: str, request: Callable[..., Ask[Managed]]
 ) -> Snapshot:
     before = max((each.number for each in await _checkpoints(context, ve)), default=0)
     question = partial(request, ve=ve.name, note=mark, time_s=unix_s())

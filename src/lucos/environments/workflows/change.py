@@ -404,8 +404,8 @@ async def _change(
     orders = {vm: partial(SetWorkload, vm=vm, workload=load) for vm, load in change.workloads.items()}
     await _tell(ctx, orders, where, "workload")
     notes = {vm: f"its NICs change at the next luc reboot: {why}" for vm, why in declined.items()}
-    pending = partial(Outcome, ok=True, state=VmState.RUNNING, caveat=Caveat.NICS_PENDING)
-    return (*outcomes, *(pending(vm, node=where[vm], note=note) for vm, note in notes.items()))
+    unchanged = partial(Outcome, ok=True, state=VmState.RUNNING, caveat=Caveat.NICS_PENDING)
+    return (*outcomes, *(unchanged(vm, node=where[vm], note=note) for vm, note in notes.items()))
 
 
 def _done(ve: VirtualEnvironment, record: VirtualEnvironment) -> VirtualEnvironment:

@@ -20,7 +20,7 @@ from lucos.environments.messages import ENVIRONMENTS, ForUser
 from lucos.environments.records.spans import Span, check_divisible, unfinished
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.spec_diff import digest_of
-from lucos.environments.workflows.parts import LayOut
+from lucos.environments.workflows.parts import LaidOut, LayOut
 from lucos.model import Interface, Outcome, Plan, PlannedAction, VirtualEnvironment, VmSpec
 from lucos.model.ve.changes import Change
 from lucos.model.ve.proposal import Proposal
@@ -264,7 +264,7 @@ def _known(
 
 async def _laid_out(context: Context, request: LayOut) -> VirtualEnvironment:
     for_user = partial(ForUser, context.caller.name, owner=context.caller.owner)
-    answer = await call(
+    answer: LaidOut = await call(
         context.agent,
         ENVIRONMENTS,
         lambda c: replace(request, call_id=c),
