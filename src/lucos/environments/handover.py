@@ -18,7 +18,7 @@ from lucos.environments.records import disk_claims
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES, Move, Owner
 from lucos.environments.records.spans import SPANS, Span
-from lucos.environments.records.ves import read
+from lucos.environments.records.ves import VES
 from lucos.environments.workflows.parts import add_vm, drop_vm
 from lucos.environments.workflows.remove import retire
 from lucos.model import Boot, Outcome, VeState, VmSpec
@@ -45,7 +45,7 @@ class ApplyMove(Reminder, Ask[Managed], frozen=True):
 async def boot_arrival(ctx: TrackerContext, request: BootArrival) -> tuple[Outcome, ...]:
     spec, here = request.spec, ctx.world.node
     async with ctx.lock(spec.ve):
-        part = await read(ctx.calls, spec.ve)
+        part = await VES.get(ctx.calls, spec.ve)
         if part is None or any(vm.id == spec.id for vm in part.vms):
             raise Refused(f"this site has {spec.id} already, or has no part of its VE", hint="see luc ps")
         if part.vms and part.state not in (VeState.RUNNING, VeState.STOPPED):
@@ -70,7 +70,7 @@ async def boot_arrival(ctx: TrackerContext, request: BootArrival) -> tuple[Outco
 async def apply_move(ctx: TrackerContext, request: ApplyMove) -> tuple[Outcome, ...]:
     move, name = request.move, ve_of(request.move.vm)
     async with ctx.lock(name):
-        span, part = await SPANS.get(ctx.calls, name), await read(ctx.calls, name)
+        span, part = await SPANS.get(ctx.calls, name), await VES.get(ctx.calls, name)
         # Without its mark in the span record, the move has changed nothing.
         if not (span and part and move.vm in span.moving) or await MOVES.get(ctx.calls, move.vm) != move:
             return ()

@@ -28,7 +28,7 @@ from lucos.environments.publishing.ports import publish, unpublish
 from lucos.environments.records import disk_claims
 from lucos.environments.records.spans import SPANS, Span, check_not_moving, described, part_of
 from lucos.environments.records.undo_log import drop_undo, park_checkpoints, read_undos
-from lucos.environments.records.ves import Gone, amend, create, read
+from lucos.environments.records.ves import VES, Gone, amend, create
 from lucos.environments.workflows.remove import only
 from lucos.model import Outcome, VeState, VirtualEnvironment, VmSpec
 from lucos.model.ve.span import SpanChange, SpanRef
@@ -162,7 +162,7 @@ async def leave_span(ctx: TrackerContext, request: LeaveSpan) -> tuple[Outcome, 
         return replace(part, span=SpanRef(part.span.id) if part.span else UNSET) if part.vms else None
 
     async with ctx.lock(name):
-        _check_owned(name, await read(ctx.calls, name), request.vms)
+        _check_owned(name, await VES.get(ctx.calls, name), request.vms)
         await SPANS.update(ctx.calls, name, leaving)
         await clear_tombstones(ctx.calls, name)
         if not request.vms:  # the part's history describes VMs that other sites may own
@@ -189,7 +189,7 @@ async def add_vm(ctx: TrackerContext, spec: VmSpec) -> None:
             part = replace(part, state=VeState.RUNNING, settled=True, stopping=stopping)
         return replace(part, vms=(*part.vms, spec))
 
-    if spec.disks and (part := await read(ctx.calls, spec.ve)):
+    if spec.disks and (part := await VES.get(ctx.calls, spec.ve)):
         for disk in spec.disks:
             await disk_claims.create(ctx, replace(disk, serial=""), tags=part.tags or (), owner=part.owner)
             await disk_claims.claim_one(ctx, disk, spec.id)

@@ -154,10 +154,9 @@ def count_link_losses(own: list[str]) -> dict[str, int]:
     for index, name in socket.if_nameindex():
         device = _NET / name
         with suppress(OSError, ValueError):
+            is_watched = name in own or (device / "device").exists()
             # In a network namespace, /sys may show the devices of another one.
-            if (name in own or (device / "device").exists()) and int(
-                (device / "ifindex").read_text()
-            ) == index:
+            if is_watched and int((device / "ifindex").read_text()) == index:
                 found[name] = int((device / "carrier_down_count").read_text())
     return found
 

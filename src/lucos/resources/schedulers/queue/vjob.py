@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Answer, Ask, Fallible, Message
 from lucos.actors.attribution import By
@@ -82,7 +83,7 @@ class VjobRecord(msgspec.Struct, frozen=True):
         if self.state is state:
             return self
         spent_s = now_s - self.changed_s
-        return msgspec.structs.replace(
+        return replace(
             self,
             state=state,
             changed_s=now_s,
