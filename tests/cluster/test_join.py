@@ -20,6 +20,7 @@ from cryptography import x509
 from lucos.actors import Message
 from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real import SqliteRegistry
+from lucos.agent.tables import TABLES
 from lucos.cluster import pki
 from lucos.cluster.disk_service import GUESTS
 from lucos.cluster.etcd import KnownRegistry, known, use
@@ -110,7 +111,7 @@ class Inviter:
 @asynccontextmanager
 async def inviting(tmp_path: Path) -> AsyncIterator[Inviter]:
     registry, ask = registry_port(tmp_path / "registry.db")
-    inviter = Inviter(tmp_path / "h1", Roster(ask))  # type: ignore[arg-type]
+    inviter = Inviter(tmp_path / "h1", Roster(ask, TABLES))  # type: ignore[arg-type]
     try:
         yield inviter
     finally:
@@ -316,7 +317,7 @@ def test_a_host_that_was_removed_needs_a_new_certificate(tmp_path: Path) -> None
                 watching(h1, tmp_path / "h2", "h2") as h2,
             ):
                 assert before.exclusion.objection(h2.certificate) == ""
-            assert await h1.roster.remove("h2", "h1", time.time())
+            await h1.roster.remove("h2", "h1", time.time())
 
             h2 = Watching(h1, tmp_path / "h2", "h2")
             with pytest.raises(Removed, match="h2 was removed from its cluster") as caught:
@@ -400,7 +401,7 @@ def test_vms_of_a_stopped_host_that_is_removed_wait_for_it_no_more(tmp_path: Pat
         put = partial(RegistryPut, key="host/h2", value=b'{"shop.web":"running"}', expected_version=0)
         await ask(put)
         assert await behind(ask) == {"shop.web": ("h2", "running")}
-        await Roster(ask).remove("h2", "h1", time.time())  # type: ignore[arg-type]
+        await Roster(ask, TABLES).remove("h2", "h1", time.time())  # type: ignore[arg-type]
         assert await behind(ask) == {}
         await registry.close()
 
@@ -415,7 +416,7 @@ def test_a_repeated_removal_is_whole_whichever_request_has_failed(tmp_path: Path
     async def removal(path: Path, dropped: int) -> bool:
         """Whether the removal took so many requests that one was dropped."""
         registry, ask = registry_port(path)
-        await Roster(ask).hold("h2", Named("key", H2, ("1f",)))
+        await Roster(ask, TABLES).hold("h2", Named("key", H2, ("1f",)))
         await ask(partial(RegistryPut, key="host/h2", value=b'{"shop.web":"running"}', expected_version=0))
         numbers = itertools.count()
 
@@ -428,11 +429,13 @@ def test_a_repeated_removal_is_whole_whichever_request_has_failed(tmp_path: Path
 
         try:
             with suppress(Unreachable):
-                await Roster(dropping).remove("h2", "h1", 7.0, b"notice")
-            await Roster(ask).remove("h2", "h1", 7.0, b"notice")
-            await Roster(ask).remove("h2", "h1", 9.0, b"signed with later keys")
-            assert await Roster(ask).removals() == {"h2": Removal(7.0, "h1", 0.0, ("1f",), H2, b"notice")}
-            assert not await Roster(ask).knows("h2")
+                await Roster(dropping, TABLES).remove("h2", "h1", 7.0, b"notice")
+            await Roster(ask, TABLES).remove("h2", "h1", 7.0, b"notice")
+            await Roster(ask, TABLES).remove("h2", "h1", 9.0, b"signed with later keys")
+            assert await Roster(ask, TABLES).removals() == {
+                "h2": Removal(7.0, "h1", 0.0, ("1f",), H2, b"notice")
+            }
+            assert not await Roster(ask, TABLES).knows("h2")
             assert left_behind(await ask(lambda call: RegistryGet(call, "host/")), {"h2"}) == {}
         finally:
             await registry.close()

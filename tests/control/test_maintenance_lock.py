@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from lucos.agent.tables import TABLES
 from lucos.api import requests
 from lucos.cluster import pki
 from lucos.cluster.etcd.identity import new_identity
@@ -69,7 +70,7 @@ async def start(agent, work):
             with suppress(UnknownObject):  # the lock is checked before the site
                 await agent.call(requests.SplitSite("nantes"))
             await SPLIT.put(agent, "", NANTES)
-            return "; ".join(Plan(await snapshot_of(agent), NANTES).delays())
+            return "; ".join(Plan(TABLES, await snapshot_of(agent), NANTES).delays())
         case Work.POWER_OFF:
             await begin_off(agent, host, "root")
         case Work.JOIN:
@@ -141,7 +142,7 @@ def test_work_keeps_the_lock_while_a_split_waits_for_it(run):
             assert await start(h2, Work.SPLIT)
             await asyncio.sleep(3 * LEASE_S)
             await renew()
-        assert not [*Plan(await snapshot_of(h2), NANTES).delays()]
+        assert not [*Plan(TABLES, await snapshot_of(h2), NANTES).delays()]
 
     run(story)
 

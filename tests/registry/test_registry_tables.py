@@ -9,14 +9,19 @@ from unittest.mock import Mock
 import pytest
 
 import lucos
+from lucos.actors.ports import Record
 from lucos.actors.simulated.registry import SimulatedRegistryStore
-from lucos.agent.tables import BACKED_UP, TABLES
+from lucos.agent.tables import TABLES
 from lucos.cli.commands.hosts.exposed_secrets import print_exposed_secrets
 from lucos.common.errors import Refused, Unreachable
+from lucos.control.roster import REMOVED, Named, Roster
+from lucos.environments.publishing.ports import NUMBERS, Numbers
 from lucos.registry.client import NO_WRITE, compare_and_swap, overwrite, put
 from lucos.registry.encoding import write
 from lucos.registry.renewal import renewing
-from lucos.registry.table import Table
+from lucos.registry.table import Owner, Table
+from lucos.sites.split.fates import DIVIDERS, Side
+from lucos.sites.split.record import Split
 
 RESTORED = """rules/luc removed/ network/last network/settings network/lan/
 reserved-name/ web/access owner/ usage/
@@ -36,6 +41,20 @@ span/
 split/current split/host/ totp-uses
 undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
 web/sessions web/settings"""
+# By whether the old and the new site get a record whose owner moves. Each new table needs a decision here.
+FATES = {
+    (False, True): """address/ backup/state/ backup/test/ checkpoint/ disk/ energy/ host/ network/host/
+        platform/ power/bmc/ power/host/ undo-checkpoint/ undo/ upgraded/ ve/ vm/""",
+    (True, True): """alert/receivers backup/renamed/ backup/schedule/ backup/target/ image-sources
+        network/lan/ power/saving removed/ reserved-name/ rules/luc shared/copy sites/cell/ totp-uses
+        web/access web/settings""",
+    (False, False): "claimed/ network/spanning/ split/host/",
+    (True, False): """backup/luc invitation/ move/ network/last network/sites operation/ owner-holds platforms
+        power/leader queue-history/ queue/head queue/vjob/ registry rename/ renewal shared/lease
+        sites/confirmed/ sites/directory sites/exchanger sites/lost-part/ sites/offer/ sites/outage/
+        sites/protected/ sites/pull/ sites/recovery/ sites/standby-sender sites/standby/ sites/summary/ span/
+        split/current upgrade usage-meter usage/ web/sessions""",
+}
 ADVICE = {
     "backup/target/": "backup targets",
     "alert/receivers": "SMTP passwords and webhook URLs",
@@ -64,7 +83,7 @@ class Host:
 
 
 def test_stored_prefixes_and_the_restore_order_stay_as_released():
-    assert [table.prefix for table in BACKED_UP] == RESTORED.split()
+    assert [table.prefix for table in TABLES if table.backed_up] == RESTORED.split()
     assert sorted(table.prefix for table in TABLES if not table.backed_up) == NOT_RESTORED.split()
 
 
@@ -77,6 +96,37 @@ def test_every_table_is_listed_and_no_key_has_two_tables():
     assert declared == set(TABLES)
     for table in TABLES:
         assert [other for other in TABLES if other.owns(table.prefix)] == [table]
+
+
+def test_a_split_gives_each_record_to_the_same_sides_as_released():
+    split = Split("1", "nantes", 7, {"x": None}, {"h1": None}, "h1", "x", "", names={"x", "x+disk"})
+    sides, found = [Side(TABLES, {}, split, moves=moves) for moves in (False, True)], {}
+    for table in {*TABLES} - DIVIDERS.keys():
+        name = "any/x/" if table.prefix in ("backup/state/", "undo-checkpoint/") else "x"
+        record = Record(table.key(name if table.prefix.endswith("/") else ""), b"1", 1)
+        found[table.prefix] = tuple(side.value_of(record) == b"1" for side in sides)
+    assert found == {prefix: fate for fate, prefixes in FATES.items() for prefix in prefixes.split()}
+
+
+def test_a_removal_deletes_all_records_of_the_host_although_each_write_conflicts_once():
+    host, owned = Host(), [table for table in TABLES if table.owner is Owner.HOST]
+    values = {table.key(node): Named("key", "", ("1f",)) for table in owned for node in ("h2", "h20")}
+    values[NUMBERS.prefix] = Numbers({"h2": (1,), "h20": (2,)})
+    for key, value in values.items():
+        host.answer(write(key, value, 0))
+    values["member/h2"] = Named("renewed key", "", ("1f", "2f"))
+
+    async def contended(request):
+        if (key := getattr(request(1), "key", "")) in values:
+            host.answer(write(key, values.pop(key), 1))
+        return host.answer(request)
+
+    asyncio.run(Roster(contended, TABLES).remove("h2", "h1", 7.0))
+    left = host.store.records
+    assert left.keys() == {"host/h2", "removed/h2", NUMBERS.prefix, *(table.key("h20") for table in owned)}
+    assert left["host/h2"].value == b""
+    assert [*NUMBERS.value(left[NUMBERS.prefix]).hosts] == ["h20"]
+    assert REMOVED.value(left["removed/h2"]).serials == ("1f", "2f")
 
 
 def test_the_removal_of_a_host_gives_advice_for_every_secret_table(capsys):

@@ -19,6 +19,7 @@ from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import RECORD
 from lucos.agent.core import Agent
+from lucos.agent.tables import TABLES
 from lucos.cluster import etcd
 from lucos.cluster.etcd.connection import open_registry
 from lucos.cluster.etcd.member import client_url, keeps, service, tls
@@ -69,7 +70,7 @@ class Host:
         self.name = name
         self.up = False
         self.tags: dict[str, str] = {}
-        self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, 10.0))
+        self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, 10.0), TABLES)
         self.services = Services()
         self.refusal: LucError | None = None
         self.news: list[str] = []

@@ -25,7 +25,7 @@ from lucos.control.agent import AgentContext
 from lucos.control.web_settings import SETTINGS
 from lucos.registry.client import records
 from lucos.registry.encoding import value_of
-from lucos.registry.table import Scope, Secret, Table
+from lucos.registry.table import OnSplit, Scope, Secret, Table
 
 PREFIX = "web/"
 USERS_MAX = 1000
@@ -86,7 +86,7 @@ class TotpUses(msgspec.Struct, frozen=True):
     by_user: dict[str, TotpUse] = {}
 
 
-TOTP_USES = Table("totp-uses", TotpUses)
+TOTP_USES = Table("totp-uses", TotpUses, on_split=OnSplit.COPY)
 
 
 class Group(msgspec.Struct, frozen=True):
@@ -184,6 +184,7 @@ class Access(msgspec.Struct, frozen=True):
 ACCESS = Table(
     f"{PREFIX}access",
     Access,
+    on_split=OnSplit.COPY,
     scope=Scope.CLUSTER,
     backed_up=True,
     secrets=(Secret.OIDC_CLIENT, Secret.LOGINS),

@@ -193,6 +193,7 @@ def stored_secrets() -> tuple[Secret, ...]:
 
 def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retired: bool = False) -> None:
     """Make this host the registry's only voter. `confirm` is called before any change, and may raise."""
+    from lucos.agent.tables import TABLES
     from lucos.cluster import etcd
     from lucos.cluster.join import systemd
     from lucos.cluster.join.host_detection import check_root
@@ -202,7 +203,7 @@ def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retir
 
     check_root("luc cluster recover")
     settings = load_config(config)
-    if (splitting := Participant(Services(settings))).held:
+    if (splitting := Participant(Services(settings, TABLES))).held:
         splitting.switch.check_recovery()
     confirm()
     managed = systemd.systemd_runs()

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from lucos.agent.operations.rules import enforce_script
+from lucos.agent.tables import TABLES
 from lucos.agent.web.service import DeviceGranter, UsageMeter, WebService
 from lucos.agent.web.site_gateway import SiteGateway
 from lucos.backups.control.runner import BackupRunner
@@ -55,7 +56,8 @@ class Agent(AgentComponents):
     ) -> None:
         self.config, self.node = config, config.agent.node
         self.runtime, self.transport, self.hypervisor, self.events = runtime, transport, hypervisor, events
-        self.roster = Roster(self)
+        self.tables = TABLES
+        self.roster = Roster(self, TABLES)
         self.controllers = ControllerSupervisor(self, self.note)
         self.sites = Sites(self, TlsLink)
         self.journal = Journal(self)

@@ -52,10 +52,11 @@ def _set_up_logs(path: str) -> None:
 
 async def _serve(config: AgentConfig) -> None:
     from lucos.agent.daemon import Daemon
+    from lucos.agent.tables import TABLES
     from lucos.sites.split.participant import Participant
     from lucos.sites.split.services import Services
 
-    if (participant := Participant(Services(config))).held:
+    if (participant := Participant(Services(config, TABLES))).held:
         participant.await_outcome()
     agent = Daemon(config)
     loop = asyncio.get_running_loop()

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from lucos.actors.ports import RegistryGet
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.agent.tables import TABLES
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import clear_ending
@@ -211,7 +212,7 @@ class _Move:
 
     def _check(self) -> None:
         check_change(self._old, self._change, self._recorded)
-        if Participant(Services(self._old)).held and not missing_addresses(self._old):
+        if Participant(Services(self._old, TABLES)).held and not missing_addresses(self._old):
             raise Refused("a site is being split off", hint="repeat the command after the split")
         if not self._has_units:
             refuse_running(self._old)

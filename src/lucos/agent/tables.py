@@ -1,8 +1,8 @@
-"""All tables of the registry."""
+"""All tables of the registry. To add a table, import it here."""
+
+# ruff: noqa: F401
 
 from __future__ import annotations
-
-from typing import Any
 
 from lucos.access.owners.admission import HOLDS
 from lucos.access.quotas.hours import METER, USAGE
@@ -39,7 +39,7 @@ from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, OTHER_SITES
 from lucos.networks.spanning import PRESENCE
 from lucos.power.bmc.records import BMCS
 from lucos.power.saving.settings import SAVING, SAVING_LEADER
-from lucos.registry.table import Scope, Secret, Table
+from lucos.registry.table import Secret, Table, Tables
 from lucos.resources.claim_index import CLAIMED
 from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS
@@ -51,7 +51,7 @@ from lucos.sites.split.record import REPORTS, SPLIT
 from lucos.storage.source_records import IMAGE_SOURCES
 from lucos.volumes.records import VOLUMES
 
-TABLES: tuple[Table[Any], ...] = (
+_RESTORE_ORDER: Tables = (
     CLUSTER_RULES,
     REMOVED,
     LAST_NUMBER,
@@ -63,77 +63,14 @@ TABLES: tuple[Table[Any], ...] = (
     USAGE,
     RECEIVERS,
     SCHEDULES,
-    TARGETS,
-    LUC_ID,
-    STATES,
-    TESTS,
-    SETTINGS,
-    SESSIONS,
-    TOTP_USES,
-    HOLDS,
-    METER,
-    OPERATION_RECORDS,
-    IDENTITY,
-    INVITATIONS,
-    NAMES,
-    RENEWAL,
-    UPGRADED,
-    ADDRESSES,
-    NUMBERS,
-    PUBLISHED,
-    CHECKPOINTS,
-    DISKS,
-    UNDO,
-    PARKED,
-    VES,
-    SPANS,
-    MOVES,
-    RENAMES,
     FORMER_NAMES,
-    IMAGE_RECORDS,
     IMAGE_SOURCES,
-    HOST_NETWORKS,
-    ENERGY,
-    PRESENCE,
-    OTHER_SITES,
-    PLATFORMS,
-    PLATFORM_SET,
-    CLAIMED,
-    HOSTS,
-    VMS,
-    ENDED,
-    HEAD,
-    VJOBS,
-    VOLUMES,
-    LOCK,
-    POWER,
-    BMCS,
-    SAVING,
-    SAVING_LEADER,
-    OFFERS,
-    PULLS,
-    PROTECTED,
-    SENDER,
-    STANDBYS,
-    RECOVERIES,
-    LOSSES,
-    SHARED_COPY,
-    SHARED_LEASE,
-    DIRECTORY,
-    ENTRIES,
-    SUMMARIES,
-    CONFIRMED,
-    OUTAGES,
-    EXCHANGER,
-    SPLIT,
-    REPORTS,
+    TARGETS,  # last, because scheduled backups start once a target exists
 )
+_IMPORTED = [value for value in globals().values() if isinstance(value, Table)]
 
-SHARED = tuple(table for table in TABLES if table.scope is Scope.CLUSTER)
-"""The tables that autonomous sites derive from the shared settings."""
+TABLES: Tables = (*(table for table in _IMPORTED if table not in _RESTORE_ORDER), *_RESTORE_ORDER)
+"""The cluster backup is written and restored in this order."""
 
 SECRETS = tuple(secret for secret in Secret if any(secret in table.secrets for table in TABLES))
 """The credentials that every host can read from the registry."""
-
-BACKED_UP = tuple(sorted((table for table in TABLES if table.backed_up), key=lambda table: table is TARGETS))
-"""In restore order. Targets come last, because scheduled backups start once a target exists."""

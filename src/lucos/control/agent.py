@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from lucos.model import Detail
     from lucos.model.events import EventKind
     from lucos.overlay import Member
+    from lucos.registry.table import Tables
 
 
 class RegistryProbe(NamedTuple):
@@ -46,6 +47,7 @@ class AgentContext(Protocol):
     node: str
     runtime: Runtime
     roster: Roster
+    tables: Tables
 
     @property
     def whole(self) -> bool:

@@ -12,7 +12,7 @@ from lucos.common.errors import Refused, Unreachable
 from lucos.model import Node
 from lucos.model.ready import ready
 from lucos.registry.client import Caller
-from lucos.registry.table import Table
+from lucos.registry.table import Owner, Table
 
 SAVER = "power saving"
 """The value of `by` for the power saver. No user name has a space."""
@@ -121,7 +121,7 @@ class HostPower(msgspec.Struct, frozen=True, omit_defaults=True):
         return replace(on, proof=self.proof, wake_s=self.wake_s)
 
 
-POWER = Table("power/host/", HostPower)
+POWER = Table("power/host/", HostPower, owner=Owner.HOST)
 
 
 async def power_records(caller: Caller) -> dict[str, HostPower]:

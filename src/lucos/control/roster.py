@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Container, Iterable
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 
 import msgspec
@@ -17,18 +18,22 @@ from lucos.actors.ports import Record
 from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, Refused
 from lucos.common.releases import PREVIOUS_RELEASE, is_before
-from lucos.control.power_states import POWER
-from lucos.environments.publishing.ports import NUMBERS, Numbers
+from lucos.environments.publishing.ports import NUMBERS
 from lucos.model.ready import ready
-from lucos.monitoring.energy.accounts import ENERGY
-from lucos.networks.settings import HOST_NETWORKS
-from lucos.networks.spanning import PRESENCE
 from lucos.overlay.members import Member, Status
-from lucos.power.bmc.records import BMCS
-from lucos.registry.client import NO_WRITE, Caller, NoWrite, compare_and_swap, find_record, overwrite, put
+from lucos.registry.client import (
+    NO_WRITE,
+    Caller,
+    NoWrite,
+    compare_and_swap,
+    find_record,
+    overwrite,
+    put,
+    retry_conflicts,
+)
 from lucos.registry.encoding import DamagedRecord
-from lucos.registry.table import Table
-from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS, PlatformSet
+from lucos.registry.table import OnSplit, Owner, Table, Tables
+from lucos.resources.cpu_models import PLATFORM_SET, PlatformSet
 from lucos.resources.ownership import HOSTS
 
 KEPT_S = 24 * 3600.0
@@ -80,7 +85,7 @@ class Named(msgspec.Struct, frozen=True):
         return self.admitted_s is not msgspec.UNSET and abs(unix_s() - self.admitted_s) < JOINING_S
 
 
-NAMES = Table("member/", Named)
+NAMES = Table("member/", Named, owner=Owner.HOST, on_split=OnSplit.DIVIDE)
 
 
 def named(public: CertificatePublicKeyTypes, address: str, *certificates: x509.Certificate) -> Named:
@@ -110,14 +115,14 @@ class Removal(msgspec.Struct, frozen=True):
     notice: bytes = b""
 
 
-REMOVED = Table("removed/", Removal, backed_up=True)
+REMOVED = Table("removed/", Removal, on_split=OnSplit.COPY, backed_up=True)
 
 
 class Roster:
-    """Reads and writes membership records through `ask`. Methods raise `Unreachable` if that fails."""
+    """Reads and writes membership records. Methods raise `Unreachable` if that fails."""
 
-    def __init__(self, caller: Caller) -> None:
-        self._caller = caller
+    def __init__(self, caller: Caller, tables: Tables) -> None:
+        self._caller, self._tables = caller, tables
         self.outdated: list[str] = []
         """The last result of `read_outdated`."""
 
@@ -170,23 +175,27 @@ class Roster:
         """A consistent snapshot of every member's key rotation progress."""
         return {node: host.progress for node, host in (await self.hosts()).items()}
 
-    async def remove(self, node: str, by: str, now_s: float, notice: bytes = b"") -> bool:
-        """Revoke the host's certificate and free its name. Returns False if the name had no owner.
+    async def remove(self, node: str, by: str, now_s: float, notice: bytes = b"") -> None:
+        """Delete the host's records, revoke its certificate and free its name.
 
-        Also deletes its platform record and its VM list: new VMs need not be compatible with the host, and
-        its VMs stop waiting for it. Each step is idempotent. The revocation comes late, because it cuts off a
-        host that is removing itself.
+        New VMs then need not be compatible with the host, and its VMs stop waiting for it. Each step is
+        idempotent. The revocation comes late, because it cuts off a host that is removing itself.
         """
-        for table in (PLATFORMS, HOST_NETWORKS, POWER, BMCS, ENERGY, PRESENCE):
-            if report := await table.record(self._caller, node):
-                await self.put(report.key, None, report)
+        for table in self._tables:
+            if table.owner is Owner.HOST and table not in (HOSTS, NAMES):
+                await table.delete(self._caller, node)
         if platforms := await PLATFORM_SET.record(self._caller):
             await overwrite(self._caller, platforms.key, PlatformSet(), platforms.version)
-        if numbers := await NUMBERS.record(self._caller):
-            others = {host: mine for host, mine in NUMBERS.value(numbers).hosts.items() if host != node}
-            await self.put(NUMBERS.prefix, Numbers(others), numbers)
-        if note := await HOSTS.record(self._caller, node):
-            await self.put(note.key, b"", note)
+        await NUMBERS.update(self._caller, "", lambda numbers: numbers and numbers.without({node}))
+        # The VM list is only emptied, since its record has the host's lease.
+        await compare_and_swap(
+            self._caller, HOSTS.key(node), bytes, lambda vms: NO_WRITE if vms is None else b""
+        )
+        if not await retry_conflicts(partial(self._revoke, node, by, now_s, notice)):
+            raise Refused(f"others keep changing the record of {node}", hint="repeat the command")
+
+    async def _revoke(self, node: str, by: str, now_s: float, notice: bytes) -> bool:
+        """Returns False if the name's record has changed meanwhile: it may list another certificate."""
         name = await NAMES.record(self._caller, node)
         owner = NAMES.value(name) if name else Named("", "")
 
@@ -199,7 +208,7 @@ class Roster:
 
         busy = Refused(f"{node} is being removed by others, too", hint="luc host ls shows whether it is gone")
         await compare_and_swap(self._caller, REMOVED.key(node), Removal, revoked, contended=busy)
-        return name is not None and await self.put(name.key, None, name)
+        return name is None or await self.put(name.key, None, name)
 
     async def knows(self, node: str) -> bool:
         return await NAMES.record(self._caller, node) is not None

@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from lucos.api.web import WebSettings
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Table
 
-SETTINGS = Table("web/settings", WebSettings)
+SETTINGS = Table("web/settings", WebSettings, on_split=OnSplit.COPY)

@@ -9,7 +9,7 @@ import msgspec
 
 from lucos.common.errors import InputError
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import OnSplit, Scope, Table
 
 ACCOUNTS_MAX = 2000
 NAMES_MAX = 2000
@@ -96,7 +96,7 @@ class Account(msgspec.Struct, frozen=True):
         return by == self.owner and time_s >= self.since_s
 
 
-ACCOUNTS = Table("owner/", Account, scope=Scope.CLUSTER, backed_up=True)
+ACCOUNTS = Table("owner/", Account, on_split=OnSplit.DIVIDE, scope=Scope.CLUSTER, backed_up=True)
 
 
 class Reservation(msgspec.Struct, frozen=True):
@@ -110,7 +110,7 @@ class Reservation(msgspec.Struct, frozen=True):
         return (self.owner, self.since_s) == (account.owner, account.since_s)
 
 
-RESERVATIONS = Table("reserved-name/", Reservation, backed_up=True)
+RESERVATIONS = Table("reserved-name/", Reservation, on_split=OnSplit.COPY, backed_up=True)
 
 
 def stem_of(name: str) -> str:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lucos.common.errors import InputError, Refused
 from lucos.networks.allotments import pool_of
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Owner, Table
 
 RULES_MAX = 256
 LINK_LOCAL = "169.254.0.0/16"
@@ -67,7 +67,7 @@ class NetworkSettings(msgspec.Struct, frozen=True):
         return replace(self, pool=str(pool))
 
 
-NETWORK_SETTINGS = Table("network/settings", NetworkSettings, backed_up=True)
+NETWORK_SETTINGS = Table("network/settings", NetworkSettings, on_split=OnSplit.DIVIDE, backed_up=True)
 
 
 class HostNetworks(msgspec.Struct, frozen=True):
@@ -78,7 +78,7 @@ class HostNetworks(msgspec.Struct, frozen=True):
     loaded: str = ""
 
 
-HOST_NETWORKS = Table("network/host/", HostNetworks)
+HOST_NETWORKS = Table("network/host/", HostNetworks, owner=Owner.HOST)
 
 
 class OtherSites(msgspec.Struct, frozen=True):

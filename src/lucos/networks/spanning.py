@@ -11,7 +11,7 @@ import msgspec
 
 from lucos.actors import Message
 from lucos.model import Interface
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Owner, Table
 
 SITE_NETWORKS = "site-networks"
 _BLOCKS = 16
@@ -52,7 +52,7 @@ class Presence(msgspec.Struct, frozen=True):
     cells: dict[str, ListedHost]
 
 
-PRESENCE = Table("network/spanning/", Presence)
+PRESENCE = Table("network/spanning/", Presence, owner=Owner.HOST, on_split=OnSplit.STAY)
 
 
 class HostReport(msgspec.Struct, frozen=True, omit_defaults=True):

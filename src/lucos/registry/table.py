@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
-from enum import StrEnum
-from typing import Generic, TypeVar
+from enum import Enum, StrEnum, auto
+from typing import Any, Generic, TypeVar
 
 from lucos.actors import Calls, perform
 from lucos.actors.ports import Record
@@ -28,6 +28,31 @@ class Scope(StrEnum):
     CLUSTER = "cluster"
 
 
+class Owner(Enum):
+    """Whose records a table has. Except for `SITE`, each key contains the name of its owner."""
+
+    SITE = auto()
+    HOST = auto()
+    """The removal of a host deletes its record."""
+    VE = auto()
+    """The key may name a VM or a volume instead. `lucos.environments.rename` must move the records."""
+    DISK = auto()
+    FLOATING_IP = auto()
+
+
+class OnSplit(Enum):
+    """What happens to a record when some hosts become an autonomous site."""
+
+    FOLLOW_OWNER = auto()
+    """The old site keeps its own records: identity, history, work under way, and agreements with others."""
+    STAY = auto()
+    """The new site never gets it. The old site drops it if its owner leaves."""
+    COPY = auto()
+    """For shared settings, and settings that each side changes alone from then on."""
+    DIVIDE = auto()
+    """A function in `lucos.sites.split.fates` decides by the content."""
+
+
 # The credentials that tables can hold. The cluster cannot rotate these credentials itself.
 class Secret(StrEnum):
     """Each value is printed after the removal of a host, unless the command can list the single secrets."""
@@ -48,11 +73,15 @@ class Table(Generic[T]):
     """The records under one key prefix. A prefix without a final slash is the key of a single record.
 
     The cluster backup includes the tables that are `backed_up`. `secrets` are the credentials in a table.
+    `owner_at` counts the path segments between the prefix and the name of the `owner`.
     """
 
     prefix: str
     kind: type[T]
     _: KW_ONLY
+    owner: Owner = Owner.SITE
+    owner_at: int = 0
+    on_split: OnSplit = OnSplit.FOLLOW_OWNER
     scope: Scope = Scope.SITE
     backed_up: bool = False
     secrets: tuple[Secret, ...] = ()
@@ -62,6 +91,10 @@ class Table(Generic[T]):
 
     def name(self, key: str) -> str:
         return key.removeprefix(self.prefix)
+
+    def owner_name(self, key: str) -> str:
+        segments = self.name(key).split("/")
+        return segments[self.owner_at] if self.owner_at < len(segments) else ""
 
     def owns(self, key: str) -> bool:
         return key.startswith(self.prefix) if self.prefix.endswith("/") else key == self.prefix
@@ -114,3 +147,7 @@ class Table(Generic[T]):
 
     async def delete(self, caller: Caller, name: str = "") -> None:
         await client.delete(caller, self.key(name))
+
+
+Tables = Sequence[Table[Any]]
+"""All tables. Code below the agent gets them as an argument, so the result never depends on imports."""

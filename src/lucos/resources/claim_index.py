@@ -18,7 +18,7 @@ from lucos.actors.conversation import success, together
 from lucos.common.errors import LucError, RegistryFailed
 from lucos.registry.client import retry_conflicts
 from lucos.registry.encoding import DamagedRecord
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Owner, Table
 from lucos.resources.ownership import HOSTS, VMS, Claim, naming
 
 READS_AT_ONCE = 8
@@ -38,7 +38,7 @@ class Claimed(msgspec.Struct, frozen=True):
     host_version: int = 0
 
 
-CLAIMED = Table("claimed/", Claimed)
+CLAIMED = Table("claimed/", Claimed, owner=Owner.HOST, on_split=OnSplit.STAY)
 
 
 class ClaimIndex:

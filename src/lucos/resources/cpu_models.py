@@ -16,9 +16,9 @@ from lucos.common.errors import LucError
 from lucos.model import Node, Platform, Resources, VmSpec, shared
 from lucos.registry.client import NO_WRITE, NoWrite, compare_and_swap, read
 from lucos.registry.encoding import decode, failure, record_of, write
-from lucos.registry.table import Table
+from lucos.registry.table import Owner, Table
 
-PLATFORMS = Table("platform/", Node)
+PLATFORMS = Table("platform/", Node, owner=Owner.HOST)
 TIMEOUT_S = 2.0
 
 

@@ -15,12 +15,12 @@ from lucos.actors import Calls, World, address
 from lucos.actors.ports import Record
 from lucos.common.errors import Refused
 from lucos.registry.client import put
-from lucos.registry.table import Table
+from lucos.registry.table import Owner, Table
 from lucos.resources.messages import HOST, CheckClaim
 
 # The longest time that a dead host's lease may still last.
 FREE_S = 10.0
-HOSTS = Table("host/", bytes)
+HOSTS = Table("host/", bytes, owner=Owner.HOST)
 
 
 class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -41,7 +41,7 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
         return Claim(_union(self.nodes, (node,)), self.epoch, "", _other(self.fenced, node))
 
 
-VMS = Table("vm/", Claim)
+VMS = Table("vm/", Claim, owner=Owner.VE)
 
 
 def _union(some: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:

@@ -17,10 +17,10 @@ from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import UnknownObject, Unreachable, from_wire
 from lucos.model.lifecycle import VolumeState
 from lucos.registry.client import NO_WRITE, NoWrite, compare_and_swap
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Owner, Table
 from lucos.volumes.lineage import Lineage
 
-VOLUMES = Table("volume/", Lineage)
+VOLUMES = Table("volume/", Lineage, owner=Owner.VE, on_split=OnSplit.DIVIDE)
 STORE_S = 60.0
 """Timeout for an answer or a progress report from the store."""
 AT_ONCE = 8

@@ -30,12 +30,13 @@ INTERNAL = {
     "store": ("image", "storage/*.py"),
     "screen": ("screen", "api/client.py"),
     "holdstandby": ("apply", "cluster/sites/copies/*.py"),
+    "leadupgrade": ("upgrade", "control/maintenance.py"),
     "depart": ("leave", "cluster/**/*.py"),
     **dict.fromkeys(
         ("sitestoupgrade", "showpackage", "stagepackage", "passpackage"), ("upgrade", "cluster/upgrade/*.py")
     ),
     **dict.fromkeys(
-        ("releases", "examinehost", "leadupgrade", "sendpackage", "installpackage", "reboothost"),
+        ("releases", "examinehost", "sendpackage", "installpackage", "reboothost"),
         ("upgrade", "cluster/upgrade/*.py"),
     ),
     **dict.fromkeys(

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from lucos.actors.ports import REGISTRY
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.agent.tables import TABLES
 from lucos.api.web import authority_mark
 from lucos.cluster import pki
 from lucos.cluster.disk_service import certificates
@@ -36,7 +37,7 @@ from support.registry_hosts import Host, Hosts, until
 async def renewing(host: Any, stack: AsyncExitStack, events: list[str]) -> Renewer:
     """Give the host what else an agent offers, and start its part."""
     host.node = host.name
-    host.roster = Roster(lambda question: host.runtime.ask(REGISTRY, question, 10.0))
+    host.roster = Roster(lambda question: host.runtime.ask(REGISTRY, question, 10.0), TABLES)
     own = KeyFiles(host.config.security).certificate()
     await host.get("registry")
     await host.roster.hold(host.name, named(own.public_key(), host.config.agent.listen, own))

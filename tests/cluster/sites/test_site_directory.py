@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors.ports import REGISTRY
+from lucos.agent.tables import TABLES
 from lucos.api import requests
 from lucos.api.answers import NodeRow
 from lucos.cluster import pki
@@ -67,7 +68,7 @@ async def test_a_site_rotates_its_ca_twice_without_contact(tmp_path, monkeypatch
         host.config = replace(host.config, agent=replace(host.config.agent, site="lyon"), security=security)
         await host.begin()
         await host.get("registry")
-        host.node, host.roster = "h4", Roster(partial(host.runtime.ask, REGISTRY, timeout_s=10.0))
+        host.node, host.roster = "h4", Roster(partial(host.runtime.ask, REGISTRY, timeout_s=10.0), TABLES)
         files, sites = KeyFiles(security), Sites(host, TlsLink)
         stack.push_async_callback(sites.close)
         await host.roster.hold("h4", named(files.certificate().public_key(), host.config.agent.listen))

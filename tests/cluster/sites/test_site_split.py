@@ -2,7 +2,7 @@
 
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from itertools import count
+from itertools import count, cycle, islice
 from random import Random
 from types import SimpleNamespace
 
@@ -26,7 +26,7 @@ from lucos.common.errors import Busy, Refused, Unreachable
 from lucos.common.retries import Attempts
 from lucos.control.config import AgentConfig, Identity, Images, RegistryConfig, Security
 from lucos.control.federation.directory import DIRECTORY, Directory
-from lucos.control.roster import NAMES, Named
+from lucos.control.roster import NAMES, Named, Roster
 from lucos.disks.store.storage_hosts import StorageHost
 from lucos.environments.publishing.floating_ips import ADDRESSES
 from lucos.environments.publishing.ports import PUBLISHED, Entrance, Published
@@ -41,10 +41,11 @@ from lucos.model import VirtualEnvironment, VmSpec
 from lucos.model.vm.data_disk import DataDisk
 from lucos.networks.settings import HOST_NETWORKS, HostNetworks
 from lucos.registry.client import put
+from lucos.registry.table import OnSplit
 from lucos.resources.ownership import HOSTS, VMS, Claim
 from lucos.sites.split import chunks, keys, participant, switch
 from lucos.sites.split.controller import Splitter
-from lucos.sites.split.fates import FATES
+from lucos.sites.split.fates import DIVIDERS
 from lucos.sites.split.participant import Participant
 from lucos.sites.split.plan import Plan
 from lucos.sites.split.record import REPORTS, SPLIT, Phase, Place, Split
@@ -97,7 +98,9 @@ class Host(Services):
         me = Identity(name, address, PLACES[name].site, seeds=(f"{loopback(2)}:7411",), state_dir=str(folder))
         security = Security(*(str(folder / path.name) for path in files))
         images = Images(("luc:",), offer=True, port=1)
-        super().__init__(AgentConfig(me, security, registry=RegistryConfig(managed=True), images=images))
+        super().__init__(
+            AgentConfig(me, security, registry=RegistryConfig(managed=True), images=images), TABLES
+        )
         self.cluster, self.name, self.files = cluster, name, KeyFiles(security)
         self.participant = Participant(self)
 
@@ -305,8 +308,20 @@ def cluster(tmp_path, monkeypatch):
         yield cluster
 
 
-def test_every_table_has_a_fate():
-    assert {table.prefix for table in FATES} == {table.prefix for table in TABLES}
+def test_every_divided_table_has_a_function():
+    assert DIVIDERS.keys() == {table for table in TABLES if table.on_split is OnSplit.DIVIDE}
+
+
+@pytest.mark.parametrize(("phase", "lost", "other"), [(Phase.COPY, "h3", "h2"), (Phase.LOCK, "h2", "h3")])
+def test_a_removal_deletes_a_report_that_another_host_needs_and_the_split_aborts(cluster, phase, lost, other):
+    for host in islice(cycle(cluster.hosts.values()), 600):
+        if cluster.split.phase is not phase:
+            host.step()
+    result(Roster(cluster.old.caller, TABLES).remove(lost, "h1", 0.0))
+    for name in [other] * 10 + ["h1"] * 10:
+        cluster.hosts[name].step()
+    assert cluster.old[REPORTS][other].waiting == f"{lost} left meanwhile"
+    assert cluster.split.phase is Phase.ABORTED
 
 
 def test_a_split_resumes_after_a_crash_at_every_write(cluster):
@@ -509,7 +524,7 @@ def test_a_vm_that_crosses_just_before_the_lock_rolls_the_split_back(cluster):
 
 def test_the_plan_names_obstacles_and_what_must_move_first(cluster):
     def plan(*placements):
-        return Plan(cluster.old.caller.snapshot(), START, placements, {"h3": 4096})
+        return Plan(TABLES, cluster.old.caller.snapshot(), START, placements, {"h3": 4096})
 
     assert (plan().names, [*plan().obstacles(), *plan().delays()]) == (
         {"shop", "orders+disk", "192.0.2.9"},
@@ -555,5 +570,5 @@ def test_no_write_is_confirmed_that_the_lock_or_the_bar_has_overtaken(cluster, t
 def test_a_seal_on_the_other_side_delays_the_split(cluster):
     lineage = cluster.old[VOLUMES]["blog.db/"].with_current(seals=(Seal("1" * 16, ("h2",)),))
     cluster.old.set(VOLUMES, "blog.db/", lineage)
-    delays = Plan(cluster.old.caller.snapshot(), START).delays()
+    delays = Plan(TABLES, cluster.old.caller.snapshot(), START).delays()
     assert [*delays] == ["h2 still has a checkpoint of the disk of blog.db"]

@@ -4,9 +4,12 @@ from functools import partial
 
 import pytest
 
+from lucos.agent.tables import TABLES
 from lucos.api import requests
+from lucos.environments.backups.records import TESTS, State
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.publishing.ports import PUBLISHED
+from lucos.environments.records.undo_log import PARKED
 from lucos.environments.rename.intent import RENAMES
 from lucos.environments.vefile.recorded import recorded_file
 from lucos.model.rules.script import ClusterRule, ClusterRules
@@ -14,6 +17,8 @@ from lucos.model.rules.terms import Bar
 from lucos.model.ve.edits import Edits
 from lucos.model.ve.rename import LikelyRename
 from lucos.model.vefile import VeFile
+from lucos.registry.encoding import write
+from lucos.registry.table import Owner
 from support.history.scripted import Script
 
 SHOP = """# the shop
@@ -93,6 +98,11 @@ def test_a_ve_takes_everything_along_and_no_record_keeps_the_old_name():
     story.do(requests.Checkpoint("shop", "", True))
     story.do(requests.Restore("shop"), "shop.db", "shop.web1", "shop.web2", "orders+disk")
     story.write()
+    registry, state = story.luc.registry, State("nas", "shop")
+    registry.answer("h1", write(state.key, state, 0)(1), 0.0)
+    # A boot test's VE cannot be renamed, and parked checkpoints are those of a deleted VE.
+    for table in {it for it in TABLES if it.owner in (Owner.VE, Owner.DISK)} - {TESTS, PARKED}:
+        assert any(map(table.owns, registry.records)), f"this story needs a record in {table.prefix}"
     before, written = story.ves()["shop"], story.writes("shop.db")
     assert story.renames("shop", "store").references == ("reports",)
     after = story.ves()["store"]

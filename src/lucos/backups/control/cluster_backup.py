@@ -9,7 +9,6 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.agent.tables import BACKED_UP
 from lucos.api.backups import OF_CLUSTER, BackupRow, TargetAccess
 from lucos.backups.rows import rows_of, target_of
 from lucos.cluster import pki
@@ -39,7 +38,8 @@ async def collect(agent: AgentContext) -> bytes:
         authorities = Path(agent.config.security.ca).read_bytes()
     except OSError as error:
         raise EnvironmentMissing(f"cannot read {error.filename}: {error.strerror}") from None
-    records = {record.key: record.value for table in BACKED_UP for record in await table.records(agent)}
+    tables = [table for table in agent.tables if table.backed_up]
+    records = {record.key: record.value for table in tables for record in await table.records(agent)}
     ves = [VES.name(record.key) for record in await VES.records(agent)]
     return msgspec.json.encode(Saved(authorities, records, ves))
 

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from lucos.common.errors import AlreadyExists, InputError, Refused
 from lucos.model.host_port import is_address
 from lucos.networks.allotments import CELLS_MAX
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Table
 
 ADDRESSES_MAX = 6
 SITES_MAX = 256
@@ -122,7 +122,7 @@ class Directory(msgspec.Struct, frozen=True):
 
 
 DIRECTORY = Table("sites/directory", Directory)
-ENTRIES = Table("sites/cell/", Entry)
+ENTRIES = Table("sites/cell/", Entry, on_split=OnSplit.COPY)
 
 
 def record_name(number: int) -> str:

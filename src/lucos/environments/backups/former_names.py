@@ -16,7 +16,7 @@ from lucos.environments.backups.retention import boards_of, in_order, series_of
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.rename import NameChange
 from lucos.registry.encoding import encoded
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Table
 
 FORMER_NAMES_MAX = 2000
 
@@ -33,7 +33,7 @@ class FormerName(msgspec.Struct, frozen=True):
     owner: str = ""
 
 
-FORMER_NAMES = Table("backup/renamed/", FormerName, backed_up=True)
+FORMER_NAMES = Table("backup/renamed/", FormerName, on_split=OnSplit.COPY, backed_up=True)
 
 
 async def note_rename(

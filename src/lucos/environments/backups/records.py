@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from lucos.api.backups import TargetAccess
 from lucos.model.ve.backup import Schedule
-from lucos.registry.table import Secret, Table
+from lucos.registry.table import OnSplit, Owner, Secret, Table
 
 LUC_ID = Table("backup/luc", str)
 TARGETS_MAX = 16
-TESTS = Table("backup/test/", str)
+TESTS = Table("backup/test/", str, owner=Owner.VE)
 """The VEs of `luc backup verify --boot`. One whose record has no lease was left behind."""
 PRUNE, SCRUB, DAMAGE = UPKEEP = "+prune", "+scrub", "+damage"
 """Reserved `State` names: a target's daily prune and scrub, and the damage that verification found."""
@@ -29,7 +29,9 @@ class TargetRecord(msgspec.Struct, frozen=True):
         return TARGETS.key(self.name)
 
 
-TARGETS = Table("backup/target/", TargetRecord, backed_up=True, secrets=(Secret.BACKUP_TARGETS,))
+TARGETS = Table(
+    "backup/target/", TargetRecord, on_split=OnSplit.COPY, backed_up=True, secrets=(Secret.BACKUP_TARGETS,)
+)
 """The host that has the lease of a target's record makes the scheduled backups."""
 
 
@@ -42,7 +44,7 @@ class TagSchedule(msgspec.Struct, frozen=True):
         return SCHEDULES.key(f"{self.schedule.target or ''}/{self.tag}")
 
 
-SCHEDULES = Table("backup/schedule/", TagSchedule, backed_up=True)
+SCHEDULES = Table("backup/schedule/", TagSchedule, on_split=OnSplit.COPY, backed_up=True)
 
 
 class State(msgspec.Struct, frozen=True):
@@ -78,5 +80,5 @@ class State(msgspec.Struct, frozen=True):
         return STATES.key(f"{self.target}/{self.name}/")
 
 
-STATES = Table("backup/state/", State)
+STATES = Table("backup/state/", State, owner=Owner.VE, owner_at=1)
 """The host that runs an attempt holds the lease of its state record."""

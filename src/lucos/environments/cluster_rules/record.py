@@ -8,9 +8,9 @@ from lucos.actors import Calls
 from lucos.common.errors import InputError
 from lucos.model.rules.script import ClusterRules
 from lucos.placement.constraints import SIGNATURES
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import OnSplit, Scope, Table
 
-CLUSTER_RULES = Table("rules/luc", ClusterRules, scope=Scope.CLUSTER, backed_up=True)
+CLUSTER_RULES = Table("rules/luc", ClusterRules, on_split=OnSplit.COPY, scope=Scope.CLUSTER, backed_up=True)
 # Below what etcd takes in one request.
 BYTES_MAX = 1024 * 1024
 

@@ -19,10 +19,10 @@ from lucos.networks.messages import PORTS, AddressFree, StandBack
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 from lucos.registry.client import TIMEOUT_S
-from lucos.registry.table import Table
+from lucos.registry.table import Owner, Table
 from lucos.resources.leases import LeaseSettings
 
-ADDRESSES = Table("address/", bytes)
+ADDRESSES = Table("address/", bytes, owner=Owner.FLOATING_IP)
 """Prefix of the addresses' records. `ports` creates and deletes them."""
 POLL_S, RETRY_S = 30.0, 0.7
 # Time for another host to take an address that this host offers.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from functools import partial
 from ipaddress import IPv4Address, ip_network
 from itertools import count
@@ -23,7 +23,7 @@ from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import callers
 from lucos.model.ve.network import TCP, UDP, Protocol, port_name
 from lucos.networks.messages import PORTS, Entrance
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Table
 
 # Per cluster, because every host reads the whole record after each change.
 PORTS_MAX = 2000
@@ -81,7 +81,7 @@ class Published(msgspec.Struct, frozen=True):
         return {place.rpartition(":")[0]: e.ve for place, e in places if not place.startswith(":")}
 
 
-PUBLISHED = Table("published", Published)
+PUBLISHED = Table("published", Published, on_split=OnSplit.DIVIDE)
 
 
 K = TypeVar("K")
@@ -96,8 +96,11 @@ class Numbers(msgspec.Struct, frozen=True):
 
     hosts: dict[str, tuple[int, ...]] = {}
 
+    def without(self, hosts: Container[str]) -> Numbers:
+        return Numbers({host: own for host, own in self.hosts.items() if host not in hosts})
 
-NUMBERS = Table("network/hosts", Numbers)
+
+NUMBERS = Table("network/hosts", Numbers, on_split=OnSplit.DIVIDE)
 
 
 def with_numbers(numbers: Numbers, hosts: Iterable[str]) -> Numbers:

@@ -17,12 +17,12 @@ from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import seal_of
 from lucos.registry.client import put, retry_conflicts, update
-from lucos.registry.table import Secret, Table
+from lucos.registry.table import Owner, Secret, Table
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.records import finish_tasks, read_named
 from lucos.volumes.seals import delete_seals
 
-CHECKPOINTS = Table("checkpoint/", VeCheckpoint, secrets=(Secret.GUESTS,))
+CHECKPOINTS = Table("checkpoint/", VeCheckpoint, owner=Owner.VE, secrets=(Secret.GUESTS,))
 FORGET_TIMEOUT_S = 60.0
 FOR_BACKUP = "for the backup to "
 """Prefix of the note of a checkpoint made by a backup. The backup target's name follows."""

@@ -17,7 +17,7 @@ from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.ves import VES
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
-from lucos.registry.table import Table
+from lucos.registry.table import Owner, Table
 
 
 class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -33,7 +33,7 @@ class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     tags: tuple[str, ...] = ()
 
 
-DISKS = Table("disk/", DiskRecord)
+DISKS = Table("disk/", DiskRecord, owner=Owner.DISK)
 
 
 class _Taken(Refused):

@@ -10,10 +10,10 @@ from lucos.actors import Calls
 from lucos.environments.records import checkpoints
 from lucos.model import VeCheckpoint, VirtualEnvironment
 from lucos.registry.client import put, records, update
-from lucos.registry.table import Secret, Table
+from lucos.registry.table import Owner, Secret, Table
 from lucos.volumes.lineage import Why
 
-PARKED = Table("undo-checkpoint/", VeCheckpoint, secrets=(Secret.GUESTS,))
+PARKED = Table("undo-checkpoint/", VeCheckpoint, owner=Owner.VE, owner_at=1, secrets=(Secret.GUESTS,))
 
 
 class Undo(msgspec.Struct, frozen=True):
@@ -34,7 +34,7 @@ class Undo(msgspec.Struct, frozen=True):
         return self.command is Why.RM and len(self.volumes) == len(self.ve.vms) and not self.by_apply
 
 
-UNDO = Table("undo/", Undo, secrets=(Secret.GUESTS,))
+UNDO = Table("undo/", Undo, owner=Owner.VE, secrets=(Secret.GUESTS,))
 
 
 async def read_undos(calls: Calls, ve: str = "") -> dict[str, Undo]:

@@ -13,9 +13,9 @@ from lucos.environments.waiting.queue import Occupied
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry import encoding
 from lucos.registry.client import TIMEOUT_S, ask, in_batches
-from lucos.registry.table import Secret, Table
+from lucos.registry.table import Owner, Secret, Table
 
-VES = Table("ve/", VirtualEnvironment, secrets=(Secret.GUESTS,))
+VES = Table("ve/", VirtualEnvironment, owner=Owner.VE, secrets=(Secret.GUESTS,))
 COMPARED_BYTES_MAX = 64 * 1024
 
 

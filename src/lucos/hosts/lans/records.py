@@ -6,7 +6,7 @@ import msgspec
 
 from lucos.actors import Answer, Ask, Fallible
 from lucos.model.safe_strings import InterfaceName, LanName
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Table
 
 LAN_SYNC = "lans"
 
@@ -26,7 +26,7 @@ class Lan(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"{interface}.{self.vlan}" if interface and self.vlan else interface
 
 
-LANS = Table("network/lan/", Lan, backed_up=True)
+LANS = Table("network/lan/", Lan, on_split=OnSplit.COPY, backed_up=True)
 
 
 class AskLans(Ask["HostLans"], frozen=True):

@@ -13,7 +13,7 @@ from lucos.actors.ports import Record, RecordChange, RegistryDelete, RegistryGet
 from lucos.common.retries import Attempts
 from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, StoreAway, Transaction
 from lucos.registry.client import overwrite_blocking
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Table
 
 if TYPE_CHECKING:
     from lucos.actors.real.threaded_registry import Connection
@@ -26,7 +26,7 @@ GIVE_UP_S = 10.0
 """How long writes with an unknown outcome are retried, to ride out a leader election."""
 PAUSE_S = 0.2
 
-IMAGE_RECORDS = Table("images/", bytes)
+IMAGE_RECORDS = Table("images/", bytes, on_split=OnSplit.DIVIDE)
 _END = "/"
 """Terminates each key, because the registry matches keys by prefix."""
 

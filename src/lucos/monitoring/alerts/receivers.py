@@ -10,7 +10,7 @@ import msgspec
 from lucos.api.alerts import Mail, ReceiverRow
 from lucos.common.errors import InputError
 from lucos.model.host_port import at_port, is_address
-from lucos.registry.table import Secret, Table
+from lucos.registry.table import OnSplit, Secret, Table
 
 RECEIVERS_MAX, ADDRESSES_MAX = 16, 20
 
@@ -62,7 +62,9 @@ class Receivers(msgspec.Struct, frozen=True):
     all: tuple[Receiver, ...] = ()
 
 
-RECEIVERS = Table("alert/receivers", Receivers, backed_up=True, secrets=(Secret.ALERT_RECEIVERS,))
+RECEIVERS = Table(
+    "alert/receivers", Receivers, on_split=OnSplit.COPY, backed_up=True, secrets=(Secret.ALERT_RECEIVERS,)
+)
 """The record is never deleted, so its version tells hosts whether they have the latest."""
 
 

@@ -9,7 +9,7 @@ from lucos.control.power_states import HostPower
 from lucos.hypervisors.simulated.energy import watts_at
 from lucos.model.energy import PowerDraw, WattsSource
 from lucos.model.ready import ready
-from lucos.registry.table import Table
+from lucos.registry.table import Owner, Table
 
 JOULES_PER_KWH = 3.6e6
 READINGS_MAX = 20_000
@@ -85,4 +85,4 @@ class EnergyAccount(msgspec.Struct, frozen=True):
         return self.used_j | {source: self.used_j.get(source, 0.0) + joules} if joules else self.used_j
 
 
-ENERGY = Table("energy/", EnergyAccount)
+ENERGY = Table("energy/", EnergyAccount, owner=Owner.HOST)

@@ -13,7 +13,7 @@ import msgspec
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.model.host_port import is_address
 from lucos.model.ready import ready
-from lucos.registry.table import Secret, Table
+from lucos.registry.table import Owner, Secret, Table
 
 REDFISH, IPMI, WOL = "redfish", "ipmi", "wol"
 SECOND_TRY_S = 3600.0
@@ -95,7 +95,7 @@ class Bmc(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
 
-BMCS = Table("power/bmc/", Bmc, secrets=(Secret.BMCS,))
+BMCS = Table("power/bmc/", Bmc, owner=Owner.HOST, secrets=(Secret.BMCS,))
 """Not backed up: after a restore, the same names may belong to other machines."""
 
 

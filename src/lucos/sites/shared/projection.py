@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from lucos.access.records import ACCESS
-from lucos.agent.tables import SHARED
 from lucos.common.errors import Busy
 from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
@@ -31,15 +30,15 @@ class Projection(NamedTuple):
 
 async def export_tables(agent: Caller) -> Entries:
     found: Entries = {}
-    for table in SHARED:
+    for table, projection in PROJECTIONS.items():
         if values := await table.values(agent):
-            found |= PROJECTIONS[table].export(values)
+            found |= projection.export(values)
     return found
 
 
 async def project(agent: Caller) -> None:
-    for table in SHARED:
-        if (apply := PROJECTIONS[table].apply) and not await retry_conflicts(partial(apply, agent)):
+    for table, projection in PROJECTIONS.items():
+        if projection.apply and not await retry_conflicts(partial(projection.apply, agent)):
             raise Busy(f"others keep changing the records {table.prefix}")
 
 
@@ -63,10 +62,10 @@ async def _apply_accounts(agent: Caller) -> bool:
 
 
 PROJECTIONS: dict[Table[Any], Projection] = {
-    ACCESS: Projection(lambda values: entries.of_access(values[0]), _apply_access),
-    ACCOUNTS: Projection(entries.of_accounts, _apply_accounts),
     # Rules may migrate VMs, so `SettingsSync` applies them in the background.
     CLUSTER_RULES: Projection(
         lambda values: entries.of_script(entries.Script(values[0].text, values[0].file, values[0].by)), None
     ),
+    ACCESS: Projection(lambda values: entries.of_access(values[0]), _apply_access),
+    ACCOUNTS: Projection(entries.of_accounts, _apply_accounts),
 }

@@ -11,10 +11,10 @@ from lucos.actors.ports import RegistryGet
 from lucos.common.clock import now_s
 from lucos.common.errors import Refused
 from lucos.registry.client import Caller, ask
-from lucos.registry.table import Secret, Table
+from lucos.registry.table import OnSplit, Secret, Table
 from lucos.sites.shared.replica import Copy
 
-SHARED_COPY = Table("shared/copy", Copy, secrets=(Secret.OIDC_CLIENT, Secret.LOGINS))
+SHARED_COPY = Table("shared/copy", Copy, on_split=OnSplit.COPY, secrets=(Secret.OIDC_CLIENT, Secret.LOGINS))
 """Not backed up: a restored cluster has a new CA and stands alone, with the settings from its own tables."""
 SHARED_LEASE = Table("shared/lease", bytes)
 CACHE_S = 600.0

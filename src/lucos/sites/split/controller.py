@@ -60,7 +60,7 @@ class Splitter(Controller):
     def __init__(self, agent: AgentComponents) -> None:
         super().__init__()
         self._agent = agent
-        self.participant = Participant(Services(agent.config), self._placements)
+        self.participant = Participant(Services(agent.config, agent.tables), self._placements)
         self.holds = False
         self._writes: dict[tuple[str, int], list[str]] = {}
 
@@ -86,7 +86,8 @@ class Splitter(Controller):
         return self._locked(reply.call_id, self._writes.pop((sender, reply.call_id), [])) or reply
 
     def _locked(self, call_id: int, keys: list[str]) -> RegistryReply | None:
-        if self.participant.locked and (names := self.participant.locked & {*map(name_of, keys)}):
+        locked = self.participant.locked
+        if locked and (names := locked & {name_of(self._agent.tables, key) for key in keys}):
             return RegistryReply(call_id, False, error=f"{min(names)} is moving to an autonomous site")
         return None
 
@@ -164,8 +165,6 @@ class Splitter(Controller):
             await agent.roster.remove(
                 host, agent.node, at_s := unix_s(), agent.services[Renewer].notice(host, at_s)
             )
-            if await agent.roster.knows(host):
-                raise Busy(f"the record of {host} has changed meanwhile")
             text = f"now belongs to the autonomous site {split.site}"
             agent.events.record(Event(at_s, agent.node, EventKind.NODE_REMOVED, host, text))
         await SPLIT.update(agent, "", lambda now: replace(split, phase=Phase.DONE) if now == split else now)

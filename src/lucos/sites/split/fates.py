@@ -9,78 +9,50 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from lucos.access.owners.admission import HOLDS
-from lucos.access.quotas.hours import METER, USAGE
-from lucos.access.records import ACCESS, SESSIONS, TOTP_USES
 from lucos.actors.ports import Record
-from lucos.cluster.etcd.identity import IDENTITY
-from lucos.cluster.renewal.record import RENEWAL
-from lucos.compat.retired_tables import UPGRADED
 from lucos.control.federation.directory import DIRECTORY, ENTRIES, Directory, Entry, record_name
-from lucos.control.federation.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
-from lucos.control.journal import OPERATION_RECORDS
-from lucos.control.maintenance import LOCK
-from lucos.control.power_states import POWER
-from lucos.control.roster import INVITATIONS, NAMES, REMOVED, Removal
-from lucos.control.web_settings import SETTINGS
+from lucos.control.roster import NAMES, REMOVED, Removal
 from lucos.disks.store.storage_hosts import StorageHost
-from lucos.environments.accounts import ACCOUNTS, RESERVATIONS, Account, stem_of
+from lucos.environments.accounts import ACCOUNTS, Account, stem_of
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
-from lucos.environments.backups.former_names import FORMER_NAMES
-from lucos.environments.backups.records import LUC_ID, SCHEDULES, STATES, TARGETS, TESTS
-from lucos.environments.cluster_rules.record import CLUSTER_RULES
-from lucos.environments.publishing.floating_ips import ADDRESSES
-from lucos.environments.publishing.ports import NUMBERS, PUBLISHED, Numbers, Published
+from lucos.environments.publishing.ports import NUMBERS, PUBLISHED, Published
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS
-from lucos.environments.records.moves import MOVES
-from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
-from lucos.environments.rename.intent import RENAMES
-from lucos.hosts.lans.records import LANS
 from lucos.images.blobs.catalogue import unpack_name
 from lucos.images.blobs.maintenance.garbage_collection import BLOB_KINDS
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.model import VirtualEnvironment
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import seal_image
-from lucos.monitoring.alerts.receivers import RECEIVERS
-from lucos.monitoring.energy.accounts import ENERGY
 from lucos.networks import allotments
 from lucos.networks.messages import Entrance
-from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, OTHER_SITES
-from lucos.networks.spanning import PRESENCE
-from lucos.power.bmc.records import BMCS
-from lucos.power.saving.settings import SAVING, SAVING_LEADER
-from lucos.registry.table import Table
-from lucos.resources.claim_index import CLAIMED
-from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
-from lucos.resources.ownership import HOSTS, VMS
-from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
-from lucos.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER, STANDBYS
-from lucos.sites.shared.store import SHARED_COPY, SHARED_LEASE
-from lucos.sites.spans.records import LOSSES
-from lucos.sites.split.record import REPORTS, SPLIT, Split
+from lucos.networks.settings import NETWORK_SETTINGS
+from lucos.registry.table import OnSplit, Owner, Table, Tables
+from lucos.sites.split.record import Split
 from lucos.sites.split.records import Records, image_records, values_in
-from lucos.storage.source_records import IMAGE_SOURCES
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.records import VOLUMES
 
 T = TypeVar("T")
 
-_NAME_IN_KEY: dict[Table[Any], Callable[[list[str]], str]] = {
-    **dict.fromkeys((VES, VMS, VOLUMES, CHECKPOINTS, UNDO, TESTS), lambda parts: stem_of(parts[0])),
-    **dict.fromkeys((PARKED, STATES), lambda parts: "".join(parts[1:2])),
-    DISKS: lambda parts: parts[0] + OF_DISK,
-    ADDRESSES: lambda parts: parts[0],
-}
+
+def table_of(tables: Tables, key: str) -> Table[Any] | None:
+    if IMAGE_RECORDS.owns(key):  # most records
+        return IMAGE_RECORDS
+    return next((table for table in tables if table.owns(key)), None)
 
 
-def name_of(key: str) -> str:
+def name_of(tables: Tables, key: str) -> str:
     """The VE, data disk or floating IP to which a record belongs; "" for any other record."""
-    found = (name(table.name(key).split("/")) for table, name in _NAME_IN_KEY.items() if table.owns(key))
-    return next(found, "")
+    table = table_of(tables, key)
+    if table is None or table.owner in (Owner.SITE, Owner.HOST):
+        return ""
+    name = table.owner_name(key)
+    if table.owner is Owner.DISK:
+        return name + OF_DISK
+    return stem_of(name) if table.owner is Owner.VE else name
 
 
 def all_specs(records: Records) -> list[VirtualEnvironment]:
@@ -93,8 +65,8 @@ def all_specs(records: Records) -> list[VirtualEnvironment]:
 class Side:
     """The records of the site (`moves`), or of the hosts that stay."""
 
-    def __init__(self, records: Records, split: Split, *, moves: bool) -> None:
-        self.records, self.split, self.moves = records, split, moves
+    def __init__(self, tables: Tables, records: Records, split: Split, *, moves: bool) -> None:
+        self._tables, self.records, self.split, self.moves = tables, records, split, moves
         self.other_hosts = split.staying if moves else split.moving
 
     def has_name(self, name: str) -> bool:
@@ -102,7 +74,24 @@ class Side:
 
     def value_of(self, record: Record) -> bytes | None:
         """A record's value on this side, or None if the side does not get the record."""
-        return (fate_of(record.key) or stays)(self, record)
+        if (table := table_of(self._tables, record.key)) is None:
+            return None if self.moves else record.value
+        match table.on_split:
+            case OnSplit.DIVIDE:
+                return DIVIDERS[table](self, record)
+            case OnSplit.COPY:
+                return record.value
+            case OnSplit.STAY if self.moves:
+                return None
+            case _:
+                return record.value if self.has_owner(table, record.key) else None
+
+    def has_owner(self, table: Table[Any], key: str) -> bool:
+        if table.owner is Owner.SITE:
+            return not self.moves
+        if table.owner is Owner.HOST:
+            return table.owner_name(key) not in self.other_hosts
+        return self.has_name(name_of([table], key))
 
     def values(self) -> dict[str, bytes]:
         values = {key: self.value_of(record) for key, record in self.records.items()}
@@ -132,29 +121,6 @@ class Side:
         }
 
 
-Fate = Callable[[Side, Record], bytes | None]
-
-
-def stays(side: Side, record: Record) -> bytes | None:
-    return None if side.moves else record.value
-
-
-def both(_side: Side, record: Record) -> bytes:
-    return record.value
-
-
-def by_name(side: Side, record: Record) -> bytes | None:
-    return record.value if side.has_name(name_of(record.key)) else None
-
-
-def by_host(side: Side, record: Record) -> bytes | None:
-    return None if record.key.rpartition("/")[2] in side.other_hosts else record.value
-
-
-def _stays_with_host(side: Side, record: Record) -> bytes | None:
-    return None if side.moves else by_host(side, record)
-
-
 def _edited(table: Table[T], edit: Callable[[Side, T], T | None], side: Side, record: Record) -> bytes | None:
     after = edit(side, before := table.value(record))
     return record.value if after == before else None if after is None else msgspec.json.encode(after)
@@ -164,7 +130,9 @@ def _member(side: Side, record: Record) -> bytes | None:
     """The old cell removes the site's hosts. In the site, a host reports `progress` once it has switched."""
     if not side.moves:
         return record.value
-    return by_host(side, record) and msgspec.json.encode(replace(NAMES.value(record), progress=None))
+    if not side.has_owner(NAMES, record.key):
+        return None
+    return msgspec.json.encode(replace(NAMES.value(record), progress=None))
 
 
 def _lineage(side: Side, lineage: Lineage) -> Lineage | None:
@@ -182,10 +150,6 @@ def _published(side: Side, known: Published) -> Published:
 
     vms = {ve: rows for ve, rows in known.vms.items() if side.has_name(ve)}
     return replace(known, ports=own(known.ports), at=own(known.at), vms=vms, udp=own(known.udp))
-
-
-def _numbers(side: Side, known: Numbers) -> Numbers:
-    return Numbers({host: own for host, own in known.hosts.items() if host not in side.other_hosts})
 
 
 def _account(side: Side, account: Account) -> Account:
@@ -220,46 +184,17 @@ def _image_record(side: Side, record: Record) -> bytes | None:
     return record.value if kept else None
 
 
-FATES: dict[Table[Any], Fate] = {
-    **dict.fromkeys(_NAME_IN_KEY, by_name),
-    **dict.fromkeys((HOSTS, HOST_NETWORKS, ENERGY, PLATFORMS, UPGRADED), by_host),
-    # Shared settings, and settings that each side changes alone from now on.
-    **dict.fromkeys((ACCESS, CLUSTER_RULES, SHARED_COPY, ENTRIES, REMOVED, RESERVATIONS), both),
-    **dict.fromkeys((SETTINGS, RECEIVERS, SCHEDULES, TARGETS, IMAGE_SOURCES), both),
-    # The site gets or makes its own.
-    **dict.fromkeys((IDENTITY, DIRECTORY, LAST_NUMBER, LUC_ID, RENEWAL, PLATFORM_SET, SPLIT), stays),
-    **dict.fromkeys((SUMMARIES, CONFIRMED, OUTAGES, EXCHANGER, SHARED_LEASE, METER, LOCK), stays),
-    **dict.fromkeys((CLAIMED, PRESENCE, REPORTS), _stays_with_host),
-    # History, work under way, and credentials of the old cell.
-    TOTP_USES: both,
-    **dict.fromkeys((USAGE, OPERATION_RECORDS, HOLDS, HEAD, VJOBS, ENDED, SESSIONS, INVITATIONS), stays),
-    # Agreements with other cells name the old cell. The plan keeps their VEs out of the site.
-    **dict.fromkeys((SPANS, MOVES, OFFERS, PULLS, PROTECTED, SENDER, STANDBYS, RECOVERIES), stays),
-    LANS: both,
-    POWER: by_host,
-    BMCS: by_host,
-    SAVING: both,
-    SAVING_LEADER: stays,
-    LOSSES: stays,
-    RENAMES: stays,  # the plan waits for them
-    FORMER_NAMES: both,
-    OTHER_SITES: stays,
+DIVIDERS: dict[Table[Any], Callable[[Side, Record], bytes | None]] = {
     NAMES: _member,
     IMAGE_RECORDS: _image_record,
     VOLUMES: partial(_edited, VOLUMES, _lineage),
     PUBLISHED: partial(_edited, PUBLISHED, _published),
-    NUMBERS: partial(_edited, NUMBERS, _numbers),
+    NUMBERS: partial(_edited, NUMBERS, lambda side, known: known.without(side.other_hosts)),
     ACCOUNTS: partial(_edited, ACCOUNTS, _account),
     NETWORK_SETTINGS: partial(
         _edited, NETWORK_SETTINGS, lambda side, known: replace(known, pool="") if side.moves else known
     ),
 }
-
-
-def fate_of(key: str) -> Fate | None:
-    if IMAGE_RECORDS.owns(key):  # most records
-        return _image_record
-    return next((fate for table, fate in FATES.items() if table.owns(key)), None)
 
 
 def founding_records(directory: Directory, split: Split, entry: Entry, now_s: float) -> dict[str, bytes]:

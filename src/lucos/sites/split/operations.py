@@ -131,8 +131,8 @@ def _describe(
         for host, each in survey.snapshots.items()
         if not (each.node.draining or each.node.closure)
     }
-    plan = Plan(records, split, placements_in(survey), free_mib)
-    side = Side(records, replace(split, names=plan.names), moves=True)
+    plan = Plan(agent.tables, records, split, placements_in(survey), free_mib)
+    side = Side(agent.tables, records, replace(split, names=plan.names), moves=True)
     accounts = values_in(records, ACCOUNTS)
     return SplitPlan(
         split.site,

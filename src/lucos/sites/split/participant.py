@@ -176,8 +176,7 @@ class Participant:
             case Phase.COPY:
                 self._copy_chunks(registry, split)
                 if founds:
-                    reports = self._reports(registry, split)
-                    own = {host: reports[host] for host in split.moving}
+                    own = self._site_reports(registry, split)
                     return replace(report, grants=report.grants or self._keys.grants(own, split.deputy))
             case Phase.VOTERS:
                 self._leave_etcd(registry, split)
@@ -186,7 +185,7 @@ class Participant:
                 if moves:
                     assert split.entry
                     self._keys.accept(
-                        split.entry, self._reports(registry, split)[split.founder].grants[self._node]
+                        split.entry, self._site_reports(registry, split)[split.founder].grants[self._node]
                     )
                 self._write(
                     _SPLIT, msgspec.json.encode(replace(split, names=frozenset()) if moves else split)
@@ -239,8 +238,8 @@ class Participant:
             self._pass_began_s, self._pass_is_last = now_s(), is_last
             records = registry.snapshot()
             if not is_last:
-                split = replace(split, names=Plan(records, split).names)
-            self._copy.begin(Side(records, split, moves=self._node == split.founder))
+                split = replace(split, names=Plan(self._services.tables, records, split).names)
+            self._copy.begin(Side(self._services.tables, records, split, moves=self._node == split.founder))
         if not self._copy.advance():
             raise Busy(f"{self._copy.checked} chunks verified, {amount(self._copy.copied_bytes)} copied")
         took_s = now_s() - self._pass_began_s
@@ -264,12 +263,19 @@ class Participant:
         if self._node == split.deputy:
             if not (keys := self._reports(registry, split)[split.founder].records):
                 raise Busy(f"{split.founder} has not saved the site's records yet")
-            side = Side(_store_records(registry), split, moves=True)
+            side = Side(self._services.tables, _store_records(registry), split, moves=True)
             self._write(RECORDS, self._keys.unseal(self._copy.load(side, keys)))
         return report
 
     def _reports(self, registry: Blocking, split: Split) -> dict[str, Report]:
         return result(reports_of(registry, split))
+
+    def _site_reports(self, registry: Blocking, split: Split) -> dict[str, Report]:
+        """The removal of a host deletes its report. The leader then aborts the split."""
+        reports = self._reports(registry, split)
+        if gone := [host for host in split.moving if not reports[host].request]:
+            raise Busy(f"{listed(gone, 3)} left meanwhile")
+        return {host: reports[host] for host in split.moving}
 
     def _lead(self, registry: Blocking, split: Split) -> None:
         hosts = {NAMES.name(record.key) for record in result(NAMES.records(registry))}
@@ -282,7 +288,7 @@ class Participant:
         after = replace(split, phase=split.phase.following, entry=reports[split.founder].entry)
         if split.phase in (Phase.COPY, Phase.VOTERS, Phase.HOLD):
             placements = self._placements()
-            plan = Plan(registry.snapshot(), split, placements)
+            plan = Plan(self._services.tables, registry.snapshot(), split, placements)
             self.uploads = [*plan.uploads()]
             whys = [*(f"{each.text}; {each.fix}" for each in plan.obstacles()), *plan.delays()]
             if split.phase is Phase.HOLD:  # stopped agents cannot resolve anything
@@ -337,7 +343,7 @@ class Participant:
     def drop_moved_records(self, split: Split) -> None:
         """In the old registry, once no host of the site uses that registry."""
         with closing(self._connect()) as registry:
-            side = Side(registry.snapshot(), split, moves=False)
+            side = Side(self._services.tables, registry.snapshot(), split, moves=False)
             if SPLIT.value(side.records[SPLIT.prefix]) != split:
                 raise Busy("another host has finished the split")
             # In key order: an address goes before `published`, and a replica's record before its verdict.

@@ -22,9 +22,10 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
 from lucos.networks.settings import HOST_NETWORKS
+from lucos.registry.table import Tables
 from lucos.resources.ownership import HOSTS, VMS, read_note
 from lucos.resources.schedulers.queue.records import VJOBS
-from lucos.sites.split.fates import all_specs, fate_of, name_of
+from lucos.sites.split.fates import all_specs, name_of, table_of
 from lucos.sites.split.record import Phase, Split
 from lucos.sites.split.records import Records, image_records, values_in
 from lucos.volumes.lineage import said
@@ -40,13 +41,14 @@ class Plan:
 
     def __init__(
         self,
+        tables: Tables,
         records: Records,
         split: Split,
         placements: Placements = (),
         free_mib: Mapping[str, int] | None = None,
     ) -> None:
         self._free_mib = Counter(free_mib)
-        self._records, self._split = records, split
+        self._tables, self._records, self._split = tables, records, split
         self._lineages = values_in(records, VOLUMES).values()
         self._ves, self._hosts = values_in(records, VES), values_in(records, NAMES)
         self._found = defaultdict[str, dict[str, str]](dict)  # by name and host: what is there
@@ -100,7 +102,7 @@ class Plan:
     def obstacles(self) -> Iterator[Obstacle]:
         """What an administrator must change."""
         records, split = self._records, self._split
-        if unknown := [key for key in records if fate_of(key) is None]:
+        if unknown := [key for key in records if table_of(self._tables, key) is None]:
             text = f"this release cannot divide the records {listed(unknown, 3)}"
             yield Obstacle(text, "luc cluster upgrade FILE.deb gives all hosts one release")
         for name in sorted({ve.renaming for ve in self._ves.values() if ve.renaming}):
@@ -207,7 +209,11 @@ class Plan:
         for host, name, _ in self.uploads():
             yield f"{host} is uploading {said(name)}"
         for key, record in records.items():
-            if record.holder and not ADDRESSES.owns(key) and (name := name_of(key)) in self.names:
+            if (
+                record.holder
+                and not ADDRESSES.owns(key)
+                and (name := name_of(self._tables, key)) in self.names
+            ):
                 yield f"{record.holder} is changing or backing up {name}"
         for lineage in self._lineages:
             migrates = lineage.current and len(lineage.current.hosts) > 1

@@ -11,7 +11,7 @@ from lucos.common.plain import listed
 from lucos.control.federation.directory import Entry
 from lucos.control.maintenance import SPLIT_KEY
 from lucos.registry.client import Caller
-from lucos.registry.table import Table
+from lucos.registry.table import OnSplit, Owner, Table
 
 NAMED_MAX = 5
 
@@ -116,7 +116,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 SPLIT = Table(SPLIT_KEY, Split)
-REPORTS = Table("split/host/", Report)
+REPORTS = Table("split/host/", Report, owner=Owner.HOST, on_split=OnSplit.STAY)
 
 
 async def reports_of(agent: Caller, split: Split) -> dict[str, Report]:

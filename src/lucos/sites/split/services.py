@@ -21,6 +21,7 @@ from lucos.control.config import AgentConfig, Security
 from lucos.disks.service import control
 from lucos.images.stores.base import ChunkStore
 from lucos.model.host_port import at_port
+from lucos.registry.table import Tables
 from lucos.sites.split.record import SPLIT
 from lucos.sites.split.records import Blocking
 
@@ -40,8 +41,8 @@ def seeds_of(config: AgentConfig) -> tuple[str, ...]:
 
 
 class Services:
-    def __init__(self, config: AgentConfig) -> None:
-        self.config = config
+    def __init__(self, config: AgentConfig, tables: Tables) -> None:
+        self.config, self.tables = config, tables
 
     def connect(self, endpoints: Sequence[str], security: Security) -> Blocking:
         tls = member.tls(replace(self.config, security=security))
