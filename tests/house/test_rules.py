@@ -35,7 +35,7 @@ SANS_IO = (
     "environments",
     "access/quotas",
     "compat/smbios_uuids.py",
-    "compat/error_causes.py",
+    "api/client.py",
     "compat/checkpoint_volumes.py",
     "compat/overlay_directory.py",
 )

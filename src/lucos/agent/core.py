@@ -13,7 +13,6 @@ from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.etcd.health import probe
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.renewal.renewer import Renewer
-from lucos.compat.older_hosts import UpgradeTracker
 from lucos.control.agent import RegistryProbe, Runtime
 from lucos.control.components import AgentComponents, Services, TunnelTransport
 from lucos.control.config import AgentConfig
@@ -76,7 +75,6 @@ class Agent(AgentComponents):
             DeviceGranter(self),
             self.backups,
             self.services[Renewer],
-            UpgradeTracker(self),
             UpkeepWaker(self),
             SiteGateway(self),
             SiteCopies(self),

@@ -56,6 +56,7 @@ from lucos.control.controller import Controller
 from lucos.control.event_log import COPIED, EVENTS, EventLog
 from lucos.control.guest_commands import run_in_guest
 from lucos.control.journal import JOURNAL
+from lucos.control.outdated_hosts import ReleaseWatcher
 from lucos.control.queries.description import AGENT
 from lucos.control.queries.examination import DOCTOR
 from lucos.control.streams import pump
@@ -192,9 +193,7 @@ class Daemon(Agent):
                 me.node, me.listen, certificate, roster, self.refuse, self.note, self._inquire, self.present
             )
         )
-        self.renewer = add(
-            Renewer(self, self.registry_supervisor, self._use_keys, self.disk_service.reloads, self.note)
-        )
+        self.renewer = add(Renewer(self, self.registry_supervisor, self._use_keys, self.note))
         self.splitter = Splitter(self)
         self._registry = open_registry(
             config,
@@ -293,7 +292,7 @@ class Daemon(Agent):
         self.note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self.note, EventKind.POLICY_FAILED))
         self.join_server.start()
-        self.controllers.start(*self.cluster_controllers(self.web.serves))
+        self.controllers.start(*self.cluster_controllers(self.web.serves), ReleaseWatcher(self))
         if self._installer.enabled:
             self.controllers.start(self._installer)
 

@@ -264,14 +264,6 @@ class DiskService:
             control.ask(self._folder, protocol.Void(dict(until)))
             self._voided = until
 
-    def reloads(self) -> bool:
-        """Whether the service uses renewed certificates without a restart; blocks. Raises `Unreachable`."""
-        try:
-            control.ask(self._folder, protocol.Reloads(), ANSWER_S)
-        except control.Unsupported:
-            return False
-        return True
-
     def close(self) -> None:
         self._closing.set()
 

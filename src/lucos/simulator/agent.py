@@ -102,7 +102,7 @@ class SimulatedAgent(Agent):
         self.config = replace(self.config, security=security)
         listen, certificate = self.config.agent.listen, KeyFiles(security).secrets().certificate
         self.services.add(Exclusion(self.node, listen, certificate, self.roster, self.refuse, self.note))
-        self.services.add(Renewer(self, self.registry_supervisor, on_change, lambda: True, self.note))
+        self.services.add(Renewer(self, self.registry_supervisor, on_change, self.note))
 
     def refuse(self, error: LucError) -> None:
         self.note(EventKind.AGENT_STOPPED, error.message)

@@ -102,7 +102,7 @@ def test_the_hosts_with_the_ca_key_withhold_it_whatever_the_witness_is_configure
 
 
 def start_renewer(host, stack):
-    part = renewer.Renewer(host, host.registry_supervisor, lambda *_: None, lambda: True, lambda *_: None)
+    part = renewer.Renewer(host, host.registry_supervisor, lambda *_: None, lambda *_: None)
     stack.push_async_callback(part.close)
     ControllerSupervisor(host, lambda *_: None).start(part)
     return part

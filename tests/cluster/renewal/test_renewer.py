@@ -41,9 +41,7 @@ async def renewing(host: Any, stack: AsyncExitStack, events: list[str]) -> Renew
     own = KeyFiles(host.config.security).certificate()
     await host.get("registry")
     await host.roster.hold(host.name, named(own.public_key(), host.config.agent.listen, own))
-    part = Renewer(
-        host, host.registry_supervisor, lambda *_: None, lambda: True, lambda kind, _: events.append(kind)
-    )
+    part = Renewer(host, host.registry_supervisor, lambda *_: None, lambda kind, _: events.append(kind))
     stack.push_async_callback(part.close)
     controllers = ControllerSupervisor(host, lambda kind, *_: events.append(kind))
     controllers.start(part)

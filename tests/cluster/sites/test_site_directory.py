@@ -75,7 +75,7 @@ async def test_a_site_rotates_its_ca_twice_without_contact(tmp_path, monkeypatch
         await admission.join(host, sites, partial(admission.admit, paris, paris.sites))
         before = files.secrets()
         keys = renewer.Renewer(
-            host, host.registry_supervisor, lambda *_: None, lambda: True, lambda *e: events.append(e[0])
+            host, host.registry_supervisor, lambda *_: None, lambda *e: events.append(e[0])
         )
         stack.push_async_callback(keys.close)
         ControllerSupervisor(host, print).start(keys)

@@ -53,7 +53,6 @@ HURRIED_S = 60.0
 RETRY_MAX_S = 3600.0
 # An action that has failed for this long is reported in `Progress.trouble`.
 TROUBLE_S = 30.0
-OLD_DISKS = "its disk service runs an earlier release (systemctl restart luc-disks there; guests wait for it)"
 
 log = logging.getLogger("lucos.keys")
 
@@ -61,8 +60,7 @@ log = logging.getLogger("lucos.keys")
 class Renewer(Controller):
     """Renews the host certificate, and takes part in key rotations.
 
-    `use(secrets, keyring)` is called whenever the key files change. `disks_reload()` blocks, and says whether
-    the disk service reloads changed files by itself.
+    `use(secrets, keyring)` is called whenever the key files change.
     """
 
     name = "key-renewal"
@@ -73,12 +71,11 @@ class Renewer(Controller):
         agent: AgentContext,
         keeper: RegistrySupervisor,
         use: Callable[[Secrets, list[bytes]], None],
-        disks_reload: Callable[[], bool],
         note: Callable[[EventKind, str], None],
     ) -> None:
         super().__init__()
         self._agent, self._keeper, self._config = agent, keeper, agent.config
-        self._use, self._disks_reload, self._note = use, disks_reload, note
+        self._use, self._note = use, note
         self._files = KeyFiles(agent.config.security)
         self._exchange = Exchange(agent, self._files, keeper.keepers)
         self._in_use: tuple[Secrets, list[bytes]] | None = None
@@ -215,8 +212,6 @@ class Renewer(Controller):
                 has = self._host_keys(change)
                 self._load()
                 if (duty := plan.duty(change, has)) is None:
-                    if change.kind is Kind.AUTHORITY and not await asyncio.to_thread(self._disks_reload):
-                        return Progress(trouble=OLD_DISKS)
                     return Progress(read.renewal.number)
                 done = await self._do(duty, read, change, has)
                 self._failing_s = None
