@@ -3,13 +3,12 @@
 import asyncio
 from functools import partial
 
-import msgspec
 import pytest
 
 from lucos.api import requests as r
 from lucos.api.web import Role
 from lucos.backups.control import service
-from lucos.backups.control.messages import AskBackups, BackupsTold
+from lucos.backups.control.messages import AskBackups
 from lucos.backups.control.runner import BackupRunner
 from lucos.backups.operations import relay, restore, settings
 from lucos.common.errors import AlreadyExists, Forbidden, Refused, UnknownObject, Unreachable
@@ -134,9 +133,7 @@ def test_members_use_the_backups_of_their_group_through_another_host(luc, monkey
             return await usual(to, question, timeout_s)
         relayed.append(message)
         try:
-            return BackupsTold(
-                0, msgspec.json.encode(await BackupRunner(luc.agents["h2"])._carry_out(message, []))
-            )
+            return await BackupRunner(luc.agents["h2"])._relayed(message, "h1/api")
         finally:
             relayed.pop()
 

@@ -10,14 +10,16 @@ from msgspec.structs import replace
 from site_history import SETTLE_S, SITES, SiteHistory
 
 from lucos.api import requests
+from lucos.control.calls import call
 from lucos.control.federation.service import REQUEST_S
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.workflows.parts import RecordSpan
 from lucos.model import VmState
-from lucos.sites.spans.parts import ask_tracker
 
 SHOP = """
 [ve]
@@ -60,7 +62,7 @@ class MigrationHistory(SiteHistory):
         await self.type("paris", requests.Run(ve))
         span = Span("id", (*SITES,), await VES.get(self.agent("paris"), ve.name), "1")
         for site in SITES:
-            await ask_tracker(self.agent(site), partial(RecordSpan, span=span))
+            await call(self.agent(site), ENVIRONMENTS, partial(RecordSpan, span=span), ACTION_TIMEOUT_S)
 
     async def drop_lost(self, site, lost):
         def dropped(span):

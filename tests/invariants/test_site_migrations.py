@@ -8,7 +8,6 @@ from functools import partial
 from unittest.mock import MagicMock
 
 import pytest
-from lucos.sites.spans.parts import ask_tracker
 from migration_history import SHOP, MigrationHistory
 from msgspec.structs import replace
 from site_history import SITES
@@ -18,11 +17,13 @@ from lucos.actors.crossing import Machine
 from lucos.agent.operations.vms import migrate
 from lucos.api import requests
 from lucos.common.errors import LucError
+from lucos.control.calls import call
 from lucos.control.context import Caller, Context
 from lucos.control.roster import REMOVED, Removal
 from lucos.environments.accounts import ACCOUNTS, Account, Quota
 from lucos.environments.backups.records import SCHEDULES, TARGETS, TagSchedule, TargetAccess, TargetRecord
-from lucos.environments.messages import CheckpointVe, RestoreVe, SwitchVe
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, RestoreVe, SwitchVe
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.moves import MOVES
@@ -208,12 +209,12 @@ def test_a_vm_waits_for_a_host_that_dies_before_the_first_upload(monkeypatch):
 def test_a_checkpoint_restores_the_data_disk_of_a_vm_that_has_returned():
     async def story(history):
         paris = history.agent("paris")
-        await ask_tracker(paris, partial(CheckpointVe, ve="shop"))
+        await call(paris, ENVIRONMENTS, partial(CheckpointVe, ve="shop"), ACTION_TIMEOUT_S)
         assert (await paris.call(requests.Migrate("shop.db", "lyon"))).ok
         assert (await history.agent("lyon").call(requests.Migrate("shop.db", "paris"))).ok
         history.calm_s["paris"], history.check_writes = 1e9, lambda: None
         history.volumes[0].allow(history.flushed)
-        await ask_tracker(paris, partial(RestoreVe, ve="shop"))
+        await call(paris, ENVIRONMENTS, partial(RestoreVe, ve="shop"), ACTION_TIMEOUT_S)
         assert "@" in (await VOLUMES.get(paris, "data+disk/")).current.origin
         assert (await DISKS.get(paris, "data")).vm == "shop.db"
 
@@ -241,7 +242,7 @@ def test_a_vm_leaves_only_for_a_site_that_continues_its_backups():
 
 
 async def checkpointed(agent):
-    await ask_tracker(agent, partial(CheckpointVe, ve="shop"))
+    await call(agent, ENVIRONMENTS, partial(CheckpointVe, ve="shop"), ACTION_TIMEOUT_S)
     return [vm.id for vm in (await CHECKPOINTS.values(agent))[-1].ve.vms]
 
 
@@ -261,7 +262,12 @@ def test_a_transfer_allows_checkpoints_but_no_pause_of_the_target():
         moving = await start_transfer(history)
         assert await checkpointed(history.agent("paris")) == ["shop.db"]
         with pytest.raises(LucError, match="is migrating"):
-            await ask_tracker(history.agent("lyon"), partial(SwitchVe, ve="shop", event="pause"))
+            await call(
+                history.agent("lyon"),
+                ENVIRONMENTS,
+                partial(SwitchVe, ve="shop", event="pause"),
+                ACTION_TIMEOUT_S,
+            )
         assert (await moving).ok
 
     play(story)

@@ -54,6 +54,7 @@ def site(monkeypatch):
 
     monkeypatch.setattr(asyncio, "to_thread", inline)
     monkeypatch.setattr("lucos.control.queries.trackers.HEALTH_S", 0.02)
+    monkeypatch.setattr("lucos.control.calls.HEALTH_S", 0.02)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         site = Site(f"http://127.0.0.1:{silent.getsockname()[1]}")
         # Without a quorum, etcd answers nothing until the timeout.
