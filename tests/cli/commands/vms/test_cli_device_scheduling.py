@@ -278,7 +278,7 @@ def test_a_new_setting_waits_for_the_upgrade_of_all_hosts(
 ) -> None:
     row = WITH_OPTION["numa_nodes"]._replace(since=lucos.__version__)
     monkeypatch.setattr("lucos.control.outdated_hosts.SETTINGS", [row])
-    admin.hosts(0, scheduler=SchedulerSettings("queue"))
+    admin.hosts(0, strategy="queue")
     roster, in_loop = admin.agent.roster, admin.agent._in_loop
     in_loop(roster.hold("h9", Named("h9", "h9", witness=False, release=PREVIOUS_RELEASE)))
     admin("launch mini a")
