@@ -213,7 +213,7 @@ def test_luc_uses_the_credentials_for_s3_that_it_was_given(
 
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "only luc has it")
     monkeypatch.setattr("lucos.agent.admin.open_images", open_images)
-    monkeypatch.setattr("lucos.agent.operations.images.run_worker", None)
+    monkeypatch.setattr("lucos.control.image_worker.run_worker", None)
     with agent_of(tmp_path, monkeypatch, "s3://images"):
         assert luc("image", "ls").code == 0
 
