@@ -35,7 +35,6 @@ SANS_IO = (
     "environments",
     "access/quotas",
     "compat/smbios_uuids.py",
-    "api/client.py",
     "compat/checkpoint_volumes.py",
     "compat/overlay_directory.py",
 )
