@@ -109,7 +109,7 @@ def test_the_life_of_a_server(fresh: WebLuc, typed: Typed, monkeypatch: pytest.M
         code, said = typed(f"web enable --port {fresh.port} {here}")
     assert (code, "Address already in use" in said, "luc_" in said) == (6, True, False)
     code, said = typed(f"web enable --port {fresh.port} {here}")
-    assert (code, f"luc login {fresh.url}" in said) == (0, True)
+    assert (code, "does not answer" in said, f"luc login {fresh.url}" in said) == (6, True, True)
     token = next(line for line in said.splitlines() if line.startswith("luc_"))
     first = {"user": "admin", "password": said.partition("password: ")[2].split()[0]}
     said = typed(f"web enable --port {fresh.port} {here}")[1]
