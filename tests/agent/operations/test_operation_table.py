@@ -29,7 +29,7 @@ INTERNAL = {
     "load": ("experiment run", "experiments/**/*.py"),
     "store": ("image", "storage/*.py"),
     "screen": ("screen", "api/client.py"),
-    "holdstandby": ("apply", "cluster/sites/copies/*.py"),
+    "holdstandby": ("apply", "sites/copies/*.py"),
     "leadupgrade": ("upgrade", "control/maintenance.py"),
     "depart": ("leave", "cluster/**/*.py"),
     **dict.fromkeys(
@@ -41,7 +41,7 @@ INTERNAL = {
     ),
     **dict.fromkeys(
         ("getpart", "planpart", "recordpart", "applypart", "detachpart"),
-        ("apply", "cluster/sites/spans/*.py"),
+        ("apply", "sites/spans/*.py"),
     ),
 }
 # Forms of earlier releases. Only their programs send them.
