@@ -33,10 +33,6 @@ def revision_of(ve: VirtualEnvironment | None) -> str:
     return sha256(to_json(ve)).hexdigest()[:12] if ve else "none"
 
 
-async def read(calls: Calls, name: str) -> VirtualEnvironment | None:
-    return await VES.get(calls, name)
-
-
 async def overwrite(calls: Calls, ve: VirtualEnvironment, hint: str = "") -> None:
     """Replace the VE's record. The caller holds its lock."""
 
