@@ -32,7 +32,7 @@ def run(story, keepalives_s=None):
         await asyncio.sleep(request.for_s)
         return NapTaken(request.call_id, host)
 
-    cluster = SimulatedCluster.small(4, 1)
+    cluster = SimulatedCluster.small(1, 4)
     agents = [SimulatedAgent(cluster, host) for host in ("h1", "h2", "h3")]
     for agent in agents:
         agent.runtime.share_loop(agents[0].runtime)
