@@ -39,6 +39,9 @@ class _Selector(selectors.SelectSelector):
             self.simulation.run(until_s, stop=lambda: self.answered)
         return []
 
+    def close(self) -> None:
+        """Stay open for the loop of the next `run`."""
+
 
 class _Loop(VirtualLoop):
     epoch_s = EPOCH_S
