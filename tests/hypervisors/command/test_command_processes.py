@@ -243,7 +243,12 @@ def test_a_vm_takes_orders_while_its_checkpoint_is_uploaded(
     host.booted().release()
     began, uploaded = Event(), Event()
     monkeypatch.setattr("lucos.hypervisors.common.adapter.Disks", lambda *_: host.disks)
-    host.disks.ask = lambda it: isinstance(it, Kept) and (began.set() or (uploaded.wait(PATIENCE_S) and 7))
+
+    def upload() -> int:
+        began.set()
+        return uploaded.wait(PATIENCE_S) and 7
+
+    host.disks.ask = lambda it: upload() if isinstance(it, Kept) else {}
     host.disks.step.return_value = None
     host.disks.equip.return_value = {}, SPEC
     host.disks.promise.return_value.__enter__.return_value[VM].disk = DISK.replace("1", "6")

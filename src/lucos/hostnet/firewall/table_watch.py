@@ -20,7 +20,7 @@ _TABLE_NAME = 1
 class TableWatch:
     """Calls `gone` with the tables that were deleted and not recreated. "" stands for any table."""
 
-    def __init__(self, gone: Callable[[set[str]], None]) -> None:
+    def __init__(self, gone: Callable[[set[str]], object]) -> None:
         self._gone = gone
         self._socket = netfilter_socket()
         self._socket.setblocking(False)
