@@ -34,7 +34,8 @@ class CellAgent(SimulatedAgent):
         self.site_controllers = {
             controller.name: controller
             for controller in self.cluster_controllers(lambda: False)
-            if ".sites." in type(controller).__module__ or controller.name in ("site-gateway", "metering")
+            if ".sites." in type(controller).__module__
+            or controller.name in ("site-directory", "site-gateway", "metering")
         }
         self.api = Api(self, self.socket)
 
