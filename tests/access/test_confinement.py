@@ -299,7 +299,9 @@ def test_a_name_that_is_deleted_meanwhile_does_not_mean_the_vm_of_another(
     luc.bob(r.Run(file=ve_file("vault")))
     luc.anna(r.Launch("mini", "db"))
     monkeypatch.setitem(
-        TABLE, r.Kill, dataclasses.replace(TABLE[r.Kill], owners=RULES[r.Kill]._replace(work=late))
+        TABLE,
+        r.Kill,
+        dataclasses.replace(TABLE[r.Kill], owners=dataclasses.replace(RULES[r.Kill], work=late)),
     )
     with pytest.raises(UnknownObject, match="not of a VE of anna"):
         luc.anna(r.Kill("db"))
