@@ -176,7 +176,7 @@ def measure(folder: Path, delay_s: float, *, trace: bool) -> None:
         return False
 
     wait_until(both_alive, TIMEOUT_S, "the agents", 1.0)
-    with closing(open_images(config)) as images, images.blobs.keeping():
+    with closing(open_images(config)) as images, images.blobs.protecting():
         images.catalogue.add("blank", images.blobs.create(2**24, chunks=[(0, b"\1" * CHUNK_BYTES)]))
     time.sleep(SETTLE_S)
     for name in ("first", "second"):

@@ -20,7 +20,7 @@ from benchmarks.images.backups import timed
 from benchmarks.images.durability import ADDRESS, Host, three_hosts
 from benchmarks.images.store import MIB
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.disks.service import control
 from lucos.images.peer import Peer
 from lucos.model.vm.durability import REPLICATED

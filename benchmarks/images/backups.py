@@ -130,7 +130,7 @@ def measure(folder: Path, chunks: int, s3: str) -> None:
     raw.touch()
     print(f"{'':42} {'LUC OS':>9} {'CPU':>9} {'restic':>9} {'CPU':>9} {'load':>14}")
     with service(folder / "old") as host, closing(host.open_blobs()) as blobs:
-        with blobs.keeping():
+        with blobs.protecting():
             blob = blobs.create(chunks * CHUNK_BYTES)
             Catalogue(blobs).add("db", blob)
         parent = ""
@@ -182,7 +182,7 @@ def scale(folder: Path, chunks: int) -> None:
     Repository.create(target)
     with service(folder / "old") as host, closing(host.open_blobs()) as blobs:
         for name, count in (("small", chunks // 64), ("large", chunks)):
-            with blobs.keeping():
+            with blobs.protecting():
                 data = ((index, numbers.bytes(4096)) for index in range(count))
                 Catalogue(blobs).add(name, blobs.create(count * 4096, chunk_bytes=4096, chunks=data))
             request = protocol.BackUp(name, target, name, {"db": name}, piece_bytes=1024)

@@ -18,7 +18,7 @@ from benchmarks.sim.runs import verdict
 from rich.console import Console
 from rich.table import Table
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.images.stores.wire import Dialler
 from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.model.vm.volume import seal_image

@@ -28,7 +28,7 @@ from benchmarks.sim.runs import verdict
 from rich.console import Console
 from rich.table import Table
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import Refused
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE

@@ -121,7 +121,7 @@ class Disk:
         self._random, self._values, self._days = Random(1), count(1), count(1)
         self._now: dict[int, int] = {}
         self.kept: dict[int, dict[int, int]] = {}
-        with self.blobs.keeping():
+        with self.blobs.protecting():
             self.blob = self.blobs.create(CHUNKS * SMALL, chunk_bytes=SMALL)
             Catalogue(self.blobs).add(VM, self.blob)
             self.blobs.pin("mirror", self.blob, 1)
@@ -132,7 +132,7 @@ class Disk:
         self._now |= changed
         blobs, chunks = self.blobs, [(index, chunk(value)) for index, value in changed.items()]
         base = blobs.latest(self.blob).number
-        with blobs.keeping():
+        with blobs.protecting():
             version = blobs.commit(self.blob, chunks, base=base, note=note, writer=bytes(8), interim=interim)
             blobs.pin("mirror", self.blob, version.number)
             blobs.unpin("mirror", self.blob, base)
@@ -152,7 +152,7 @@ class Disk:
             del self.kept[number]
         # A second one deletes what the first has put into the trash.
         for _ in range(2 if measure else next(self._days) % COLLECTED_DAYS == 0):
-            with self.blobs.keeping():
+            with self.blobs.protecting():
                 collect(self.blobs)
         if not measure:
             return None

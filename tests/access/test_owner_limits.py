@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.access.owners.stock import sizes_of
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.agent.catalog import answer
 from lucos.api import requests as r
 from lucos.api.web import Role

@@ -156,7 +156,7 @@ def test_the_kept_versions_of_a_disk_count(luc: OwnedLuc) -> None:
     luc.anna(r.Launch("mini", "web"))
     luc.anna(r.Delete("web"))
     luc.anna(r.Discard(luc.anna(r.Disks(set_aside=True))[0].id))
-    with closing(open_images(luc.agent.config)) as library, library.blobs.keeping():
+    with closing(open_images(luc.agent.config)) as library, library.blobs.protecting():
         blob = library.blobs.create(2**20)
         library.catalogue.add("web.web", blob, about={"of": "vm"})
         for number in range(1, 5):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lucos.access.orders import managed
 from lucos.access.owners import stock
-from lucos.actors.keeping import ListDisks
+from lucos.actors.disks import ListDisks
 from lucos.actors.ports import HYPERVISOR
 from lucos.agent.catalog import answer
 from lucos.api import requests
@@ -33,7 +33,7 @@ from lucos.storage import protocol
 from lucos.storage.backups.restores import Following
 from lucos.storage.repository import Repository, Target, new_key, sessions
 from support.images.backups import flip
-from support.images.simulated_backups import ROOM_BYTES, at_once, disk_service, nobody
+from support.images.simulated_backups import SPACE_BYTES, at_once, disk_service, nobody
 
 FILE = VeFile('[ve]\nname = "shop"\nimage = "mini"\ntags = ["prod"]\n[[vm]]\nname = "db"\n')
 
@@ -263,7 +263,7 @@ def test_a_restore_needs_room_in_the_store(host):
     made = host.do(requests.RunBackup("shop"))[0].image
     with host.open() as repository:
         ve = repository.document(repository.backup(made), "ve")
-        large = repository.write("shop", None, {"ve": ve + b" " * ROOM_BYTES}).id
+        large = repository.write("shop", None, {"ve": ve + b" " * SPACE_BYTES}).id
     with pytest.raises(Refused, match=r"the image store has .* free"):
         host.do(requests.RestoreBackup(backup=large, name="test"))
     host.do(requests.RestoreBackup(backup=large, name="test", force=True))

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.images.stores import StoreFailed
 from lucos.model.vm.volume import seal_image

@@ -14,7 +14,7 @@ from lucos.control.queries.listings import node_rows
 from lucos.model import Constraint, Restart
 from lucos.monitoring.doctor.checks.conditions import judge_conditions
 from lucos.resources.host.symptoms import PROBE_S, Flush, Memory, Probed, Space, Unwritable, judge_drives
-from lucos.resources.messages import HOST, KEEPER, VolumesChanged
+from lucos.resources.messages import HOST, VOLUME_MANAGER, VolumesChanged
 from lucos.volumes.manager import QUIET_S
 
 MIB, GIB, TIB = 1 << 20, 1 << 30, 1 << 40
@@ -54,7 +54,7 @@ def on_h1(story: Story, rules: tuple[Constraint, ...] = (), **disks_gib: int) ->
 def give_drives(story: Story, **room_gib: int) -> None:
     for node, gib in room_gib.items():
         story.luc.fleet.disks.drive_mib[node] = gib << 10
-        story.luc.simulation.transmit(node, "test", address(node, KEEPER), VolumesChanged())
+        story.luc.simulation.transmit(node, "test", address(node, VOLUME_MANAGER), VolumesChanged())
     story.pass_time(1.0)
 
 

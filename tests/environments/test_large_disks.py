@@ -9,7 +9,7 @@ from ve_stories import Story, environment
 from lucos.actors import address
 from lucos.environments.messages import ENVIRONMENTS, PlanVe
 from lucos.model import Constraint, Migrate, Restart
-from lucos.resources.messages import KEEPER, VolumesChanged
+from lucos.resources.messages import VOLUME_MANAGER, VolumesChanged
 from lucos.volumes.manager import QUIET_S
 
 TIB = 1 << 20
@@ -57,7 +57,7 @@ def test_a_plan_moves_two_small_vms_rather_than_a_large_one_and_says_what_it_cop
 def give_drives(story: Story, drive_mib: dict[str, int]) -> None:
     story.luc.fleet.disks.drive_mib |= drive_mib
     for node in drive_mib:
-        story.luc.simulation.transmit(node, "test", address(node, KEEPER), VolumesChanged())
+        story.luc.simulation.transmit(node, "test", address(node, VOLUME_MANAGER), VolumesChanged())
     story.pass_time(1.0)
 
 

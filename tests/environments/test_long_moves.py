@@ -13,7 +13,7 @@ from lucos.actors.ports import AbortMigration, Perform, Performed
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, MoveVm, PlanVe
 from lucos.hypervisors.simulated.adapter import SimulatedHypervisor
 from lucos.model import Constraint, Migrate, Restart, VirtualEnvironment
-from lucos.resources.messages import KEEPER, VolumesChanged
+from lucos.resources.messages import VOLUME_MANAGER, VolumesChanged
 from lucos.volumes.manager import QUIET_S
 
 COPY_S = 300.0
@@ -83,7 +83,7 @@ def test_a_destination_whose_agent_restarts_expects_the_vm_again(story: Story) -
 def test_the_part_of_a_disk_that_has_come_counts_once(story: Story) -> None:
     drives_mib = story.luc.fleet.disks.drive_mib
     drives_mib["h4"] = 3000
-    story.luc.simulation.transmit("h4", "test", address("h4", KEEPER), VolumesChanged())
+    story.luc.simulation.transmit("h4", "test", address("h4", VOLUME_MANAGER), VolumesChanged())
     begin_move(story)
     drives_mib["h4"] -= 1500
     story.pass_time(QUIET_S)

@@ -38,22 +38,22 @@ def cross() -> Case:
     """Two hosts that must both be emptied, each into the other: there is no solution, only an end."""
     drained = ("h1", "h2")
     return DvmsCase(
-        "cross", rooms=(1, 1), vms=(1, 1), drained=drained, bounds=Bounds(passes=12), solvable=False
+        "cross", capacities=(1, 1), vms=(1, 1), drained=drained, bounds=Bounds(passes=12), solvable=False
     )
 
 
 def two() -> Case:
     bounds = Bounds(crashes=1, passes=4)
-    return DvmsCase("two", rooms=(1, 1), vms=(1, 0), drained=("h1",), bounds=bounds)
+    return DvmsCase("two", capacities=(1, 1), vms=(1, 0), drained=("h1",), bounds=bounds)
 
 
 def rivals() -> Case:
-    return DvmsCase("rivals", rooms=(1, 1, 2), vms=(1, 1, 0), drained=("h1", "h2"))
+    return DvmsCase("rivals", capacities=(1, 1, 2), vms=(1, 1, 0), drained=("h1", "h2"))
 
 
 def late() -> Case:
     bounds = Bounds(overtakes=1, passes=6)
-    return DvmsCase("late", rooms=(1, 1, 1), vms=(1, 1, 0), drained=("h1",), bounds=bounds)
+    return DvmsCase("late", capacities=(1, 1, 1), vms=(1, 1, 0), drained=("h1",), bounds=bounds)
 
 
 def returning() -> Case:

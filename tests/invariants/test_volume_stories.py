@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 from lucos.api import requests
 from lucos.common.errors import Refused
 from lucos.environments.messages import ENVIRONMENTS

@@ -26,7 +26,7 @@ import sync_traps
 from whole_server import NETWORK, PATIENCE_S, Rack, Server
 
 from hostnet.namespaces import within
-from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.actors.disks import ImageTask, LocalDisk, Verb
 from lucos.common.errors import LucError
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.pools.table import PoolChange

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 from lucos.model.vm.redundancy import is_temporary
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from test_shared_pools import SharedHistory
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.disks.guest.attachment import Attach
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.mini import READY

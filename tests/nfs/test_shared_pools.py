@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.atomic_files import sync_folder, write_durably
 from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.guest.attachment import Attach

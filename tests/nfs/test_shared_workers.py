@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import LucError
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.pools.table import PoolChange

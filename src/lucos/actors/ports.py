@@ -9,7 +9,7 @@
 | Transport  | (World.send)  | gRPC and sealed UDP              | simulated network               |
 | Clock      | (World.after) | asyncio                          | virtual                         |
 
-`actors.links` has the messages of Links, `actors.keeping` those about disks and images, and
+`actors.links` has the messages of Links, `actors.disks` those about disks and images, and
 `actors.crossing` those for live migration between cells.
 Other hosts send the messages with a `tag` to the host actor, which
 checks and forwards them. The tag is the name that older agents know.
@@ -21,7 +21,7 @@ import msgspec
 
 from lucos.actors.attribution import By
 from lucos.actors.crossing import Arrival
-from lucos.actors.keeping import Attachment
+from lucos.actors.disks import Attachment
 from lucos.actors.message import Answer, Ask, Message, Reminder
 from lucos.actors.performed import Performed as Performed
 from lucos.actors.performed import Ran as Ran

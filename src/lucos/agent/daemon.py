@@ -93,7 +93,7 @@ from lucos.power.bmc.switches import BmcSwitches, read_watts
 from lucos.power.machine import LinuxMachine
 from lucos.resources.host.actor import Host
 from lucos.resources.host.symptoms import Probed
-from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside
+from lucos.resources.messages import HOST, RULES, SCHEDULER, VOLUME_MANAGER, StepAside
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.sites.admission import Admissions
 from lucos.sites.copies.boot_gate import BootGate
@@ -108,7 +108,7 @@ from lucos.volumes.manager import VolumeManager
 log = logging.getLogger("lucos.agent")
 
 LEAVE_TIMEOUT_S = 2.0
-STEP_ASIDE_TIMEOUT_S = 6.0
+LONG_LEASE_TIMEOUT_S = 6.0
 
 
 def _host_ports(config: AgentConfig) -> set[int]:
@@ -278,7 +278,7 @@ class Daemon(Agent):
         runtime.spawn(MEMBERSHIP, lambda world: self._peers.make_membership(world, self._encryption))
         runtime.spawn(NETWORKS, self._peers.make_networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease, witness=me.witness))
-        runtime.spawn(KEEPER, VolumeManager)
+        runtime.spawn(VOLUME_MANAGER, VolumeManager)
         runtime.spawn(RULES, lambda world: RulesWatcher(world, me.site))
         runtime.spawn(HOST, self._make_host)
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
@@ -372,7 +372,7 @@ class Daemon(Agent):
         await self.sites.close()
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.
-            self.note(EventKind.AGENT_STOPPED, str(self.refusal or await self._step_aside()))
+            self.note(EventKind.AGENT_STOPPED, str(self.refusal or await self._take_long_lease()))
             farewell = asyncio.Event()
             self.runtime.register_port("farewell", lambda _m, _s: farewell.set())
             self.runtime.deliver(MEMBERSHIP, Leave(), "farewell")
@@ -393,18 +393,18 @@ class Daemon(Agent):
         await self._solver.close()
         await self._policy.close()
 
-    async def _step_aside(self) -> str:
+    async def _take_long_lease(self) -> str:
         """Prepare the guests to run without an agent. Returns the text of the event."""
         try:
-            aside = await call(self, HOST, StepAside, STEP_ASIDE_TIMEOUT_S)
+            lease = await call(self, HOST, StepAside, LONG_LEASE_TIMEOUT_S)
         except Unreachable as error:
             return f"guests run on; those that may be restarted soon start on other hosts: {error.message}"
-        if not aside.leased:
+        if not lease.leased:
             return "guests run on"
-        lasts_s = aside.lasts_s
+        lasts_s = lease.lasts_s
         time = f"{lasts_s / 60:.0f} minutes" if lasts_s > 90 else f"{lasts_s:.0f} s"
-        text = f"guests run on; after {time} without an agent other hosts start {aside.leased} of them"
-        return f"{text} ({aside.error})" if aside.error else text
+        text = f"guests run on; after {time} without an agent other hosts start {lease.leased} of them"
+        return f"{text} ({lease.error})" if lease.error else text
 
     # --- used by API operations -------------------------------------------------------------------------
 
@@ -421,7 +421,7 @@ class Daemon(Agent):
     async def image_sizes(self, images: list[str]) -> dict[str, int]:
         return await asyncio.to_thread(self.hypervisor.disks.ask, protocol.Sizes(images))
 
-    async def image_room(self, images: list[str]) -> dict[str, int]:
+    async def image_usage(self, images: list[str]) -> dict[str, int]:
         return await asyncio.to_thread(self.hypervisor.disks.ask, protocol.Room(images))
 
     # --- wiring -----------------------------------------------------------------------------------------

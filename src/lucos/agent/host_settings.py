@@ -12,10 +12,10 @@ from lucos.resources.host.settings import HostSettings
 
 
 def host_settings(config: AgentConfig, platform: Platform) -> HostSettings:
-    most, room = capacity(config.host, machine())
+    most, available = capacity(config.host, machine())
     return HostSettings(
         capacity=most,
-        room=room,
+        room=available,
         memory_overcommit=config.host.memory_overcommit,
         site=config.agent.site,
         platform=platform,
@@ -44,5 +44,5 @@ def capacity(host: Host, whole: Resources) -> tuple[Resources, Resources]:
     free = Resources(whole.cpu_pct, whole.memory_mib - kept_mib)
     most = Resources(100.0 * host.cpus or free.cpu_pct, host.memory_mib or free.memory_mib)
     # An explicit `memory_mib` is assumed to leave enough for the host, so no reserve is subtracted.
-    room_mib = max(whole.memory_mib, most.memory_mib) if host.memory_mib else free.memory_mib
-    return most, Resources(max(free.cpu_pct, most.cpu_pct), room_mib)
+    available_mib = max(whole.memory_mib, most.memory_mib) if host.memory_mib else free.memory_mib
+    return most, Resources(max(free.cpu_pct, most.cpu_pct), available_mib)

@@ -19,7 +19,7 @@ from lucos.control.queries.trackers import all_hosts
 from lucos.hostnet.links import LinuxLinks
 from lucos.hosts.address_book import save_addresses
 from lucos.hosts.replica_handover import stay_if_undrained
-from lucos.resources.messages import KEEPER, VolumesChanged
+from lucos.resources.messages import VOLUME_MANAGER, VolumesChanged
 
 # How often a host with a partial view reads the addresses of all hosts.
 MEET_S = 600.0
@@ -51,7 +51,7 @@ class MemberSync(Controller):
         if (present := agent.present()) != self._present:
             self._present, self._changed_s = present, now_s()
         if now_s() < self._changed_s + RISK_S:
-            agent.runtime.deliver(KEEPER, VolumesChanged(), AGENT)
+            agent.runtime.deliver(VOLUME_MANAGER, VolumesChanged(), AGENT)
         with suppress(Unreachable):
             await stay_if_undrained(agent)
         await asyncio.to_thread(

@@ -102,9 +102,9 @@ def allowed(info: Any) -> str:
     """The values of a type, in words that follow "must be"."""
     match info:
         case inspect.Metadata():
-            said = info.extra_json_schema or {}
-            example = f", such as {said['examples'][0]}" if said.get("examples") else ""
-            return said.get("description") or allowed(info.type) + example
+            schema = info.extra_json_schema or {}
+            example = f", such as {schema['examples'][0]}" if schema.get("examples") else ""
+            return schema.get("description") or allowed(info.type) + example
         case inspect.UnionType():
             return " or ".join(allowed(it) for it in info.types if not isinstance(it, inspect.NoneType))
         case inspect.EnumType() | inspect.LiteralType():

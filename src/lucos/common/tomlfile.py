@@ -245,7 +245,7 @@ class Document:
         path, kind = ".".join(steps), getattr(field_info(shape, steps), "key_type", None)
         pattern = getattr(getattr(kind, "type", kind), "pattern", None)
         wrong = [repr(key) for key in self._value(steps) if pattern and not re.search(pattern, key)]
-        rule = _said(kind).get("description")
+        rule = _schema_of(kind).get("description")
         words = f"{path}: {wrong[0] if wrong else 'one of its names'} is not allowed"
         return self.error(path, words, f"use {rule}" if rule else "")
 
@@ -259,10 +259,10 @@ def _is_tables(value: object) -> bool:
     return isinstance(value, list) and bool(value) and isinstance(value[0], dict)
 
 
-def _said(info: Any) -> dict[str, Any]:
+def _schema_of(info: Any) -> dict[str, Any]:
     """The description and examples in a field's type annotation."""
     if isinstance(info, inspect.UnionType):
-        return next(filter(None, map(_said, info.types)), {})
+        return next(filter(None, map(_schema_of, info.types)), {})
     return (info.extra_json_schema or {}) if isinstance(info, inspect.Metadata) else {}
 
 
@@ -271,7 +271,7 @@ def _addition(name: str, info: Any) -> str:
     items = _items(info)
     struct = next(_structs(info if items is None else items), None)
     if struct is None:
-        examples = _said(info).get("examples")
+        examples = _schema_of(info).get("examples")
         return f"{name} = {_toml_value(examples[0]) if examples else '...'}"
     needed = [_addition(field.encode_name, field.type) for field in struct.fields if field.required]
     title = f"[{name}]" if items is None else f"[[{name}]]"

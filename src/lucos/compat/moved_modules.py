@@ -12,6 +12,7 @@ from typing import Any
 
 # Maps each released module path to the modules that now define its names.
 MOVED: dict[str, tuple[str, ...]] = {
+    "lucos.actors.keeping": ("lucos.actors.disks",),
     "lucos.agent.client": ("lucos.api.client",),
     "lucos.agent.cluster.etcd": ("lucos.cluster.etcd",),
     "lucos.agent.doctor": ("lucos.monitoring.doctor",),

@@ -50,7 +50,7 @@ class AgentComponents(AgentContext, Protocol):
     async def image_sizes(self, images: list[str], /) -> dict[str, int]:
         """The size in bytes of each image that exists."""
 
-    async def image_room(self, images: list[str], /) -> dict[str, int]:
+    async def image_usage(self, images: list[str], /) -> dict[str, int]:
         """The bytes that each image uses in the store, excluding its base."""
 
     def mark_leaving(self, leaving: bool) -> None:

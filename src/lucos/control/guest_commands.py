@@ -68,10 +68,10 @@ async def run_in_guests(agent: AgentContext, request: Exec, progress: Progress) 
     hosts: dict[str, asyncio.Semaphore] = defaultdict(
         lambda: asyncio.Semaphore(PER_HOST_WITH_DATA if bulky else PER_HOST)
     )
-    room_bytes = PRINTED_BYTES_MAX
+    available_bytes = PRINTED_BYTES_MAX
 
     async def one(vm: str) -> GuestRan:
-        nonlocal room_bytes
+        nonlocal available_bytes
         async with places:
             try:
                 node = where.get(vm) or host_of(survey, vm)
@@ -91,8 +91,8 @@ async def run_in_guests(agent: AgentContext, request: Exec, progress: Progress) 
                 return GuestRan(vm, error=error.in_full)
         printed = b64encode(ran.out) if request.binary else ran.out
         out, err = (data.decode(errors="replace") for data in (printed, ran.err))
-        room_bytes -= len(msgspec.json.encode((out, err)))
-        if room_bytes < 0:
+        available_bytes -= len(msgspec.json.encode((out, err)))
+        if available_bytes < 0:
             return GuestRan(vm, ran.code, error=CUT)
         return GuestRan(vm, ran.code, out, err, CUT if ran.cut else "")
 

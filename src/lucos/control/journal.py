@@ -113,7 +113,7 @@ class Run:
     digest: str
     cancellation: Cancellation
     work: asyncio.Task[Any] = field(init=False)
-    keeping: asyncio.Task[None] = field(init=False)
+    recording: asyncio.Task[None] = field(init=False)
     version: int = 0
     raised: LucError | None = None
 
@@ -144,7 +144,7 @@ class Run:
     async def result(self) -> Any:
         """Wait for the handler's result or exception. Cancelling the wait does not cancel the operation."""
         await asyncio.wait([self.work])
-        await asyncio.wait([self.keeping], timeout=RECORD_WAIT_S)
+        await asyncio.wait([self.recording], timeout=RECORD_WAIT_S)
         if self.raised:
             raise self.raised
         return self.work.result()
@@ -185,7 +185,7 @@ class Journal:
 
         Without a key, the operation does not wait for the registry.
         """
-        self._make_room()
+        self._make_space()
         name = _digest(caller, key)[:12] if key else secrets.token_hex(6)
         row = OperationRow(name, request.op, request.subject[:200], caller, self._agent.node, time.time())
         row = row if owner in ("", caller) else replace(row, owner=owner)
@@ -196,7 +196,7 @@ class Journal:
         self._runs[name] = run
         run.work = asyncio.create_task(work(run))
         run.work.add_done_callback(partial(_note_end, run, keeps_result))
-        run.keeping = asyncio.create_task(self._keep(run))
+        run.recording = asyncio.create_task(self._keep(run))
         return run
 
     async def close(self) -> None:
@@ -206,18 +206,22 @@ class Journal:
             run.cancellation.why = ""
             run.work.cancel()
         if runs:
-            await asyncio.wait([run.keeping for run in runs], timeout=RECORD_WAIT_S)
-        tasks = [*self._pruning, *self._freeing, *(task for run in runs for task in (run.work, run.keeping))]
+            await asyncio.wait([run.recording for run in runs], timeout=RECORD_WAIT_S)
+        tasks = [
+            *self._pruning,
+            *self._freeing,
+            *(task for run in runs for task in (run.work, run.recording)),
+        ]
         await cancel_and_wait(*tasks)
 
-    def _make_room(self) -> None:
+    def _make_space(self) -> None:
         if len(self._runs) < RUNS_MAX:
             return
         unrecorded = next((run for run in self._runs.values() if run.row.ended_s), None)
         if unrecorded is None:
             hint = "luc operation ls lists them; ask another host meanwhile"
             raise Refused(f"{self._agent.node} already runs {RUNS_MAX} operations", hint=hint)
-        unrecorded.keeping.cancel()
+        unrecorded.recording.cancel()
         del self._runs[unrecorded.row.id]
 
     async def _claim(self, run: Run) -> bool:

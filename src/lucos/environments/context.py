@@ -188,7 +188,7 @@ class TrackerContext:
         ve: str = "",
         nodes: Iterable[str] = (),
         *,
-        room: bool = False,
+        capacity: bool = False,
         new: bool = False,
         quick: bool = False,
         records: bool = True,
@@ -198,14 +198,14 @@ class TrackerContext:
         """Survey the hosts and the records. The result's `error` says why records could not be read.
 
         With `ve`, in a cluster larger than the membership view, only that VE's hosts and `nodes` are asked.
-        `room` adds the hosts in the view. This needs a recorded VE, or a `new` one whose VMs are all leased.
+        `capacity` adds the hosts in the view. This needs a recorded VE, or a `new` one with only leased VMs.
         Without `other_ves`, their records are read only if `ve` is not on record. With `namesakes`, only
         the records that may have the name `ve`, and those that the placer needs, are read.
         """
         if (
             ve
             and not self.surveyor.whole
-            and (part := await self._look_at(ve, nodes, room=room, new=new, namesakes=namesakes))
+            and (part := await self._look_at(ve, nodes, capacity=capacity, new=new, namesakes=namesakes))
         ):
             return part
         # Read records first: a returning host deletes its note, and then reports its VMs itself.
@@ -245,28 +245,37 @@ class TrackerContext:
         ve: str = "",
         nodes: Iterable[str] = (),
         *,
-        room: bool = False,
+        capacity: bool = False,
         new: bool = False,
         other_ves: bool = True,
         namesakes: bool = False,
     ) -> Surveyed:
         """As `poll`. Raises `RegistryFailed` when the records cannot be read."""
-        survey = await self.poll(ve, nodes, room=room, new=new, other_ves=other_ves, namesakes=namesakes)
+        survey = await self.poll(
+            ve, nodes, capacity=capacity, new=new, other_ves=other_ves, namesakes=namesakes
+        )
         if survey.error:
             raise RegistryFailed(survey.error)
         return survey
 
     async def survey_for(
-        self, ve: VirtualEnvironment, nodes: Iterable[str] = (), *, room: bool = True, namesakes: bool = False
+        self,
+        ve: VirtualEnvironment,
+        nodes: Iterable[str] = (),
+        *,
+        capacity: bool = True,
+        namesakes: bool = False,
     ) -> Surveyed:
-        """The survey that is needed to place `ve` on `nodes`, and with `room` also elsewhere."""
+        """The survey that is needed to place `ve` on `nodes`, and with `capacity` also elsewhere."""
         if {site_in(vm.near_to) for vm in ve.vms} - {"", *(member.site.lower() for member in self.members)}:
             return await self.survey()
         new = all(vm.leased for vm in ve.vms)
-        return await self.survey(ve.name, {*hosts_named(ve), *nodes}, room=room, new=new, namesakes=namesakes)
+        return await self.survey(
+            ve.name, {*hosts_named(ve), *nodes}, capacity=capacity, new=new, namesakes=namesakes
+        )
 
     async def _look_at(
-        self, name: str, nodes: Iterable[str], *, room: bool, new: bool, namesakes: bool
+        self, name: str, nodes: Iterable[str], *, capacity: bool, new: bool, namesakes: bool
     ) -> Surveyed | None:
         """Ask the hosts in the VE's ownership records. None if other hosts may have VMs of it."""
         keys = (VES.key(name), VMS.key(f"{name}."))
@@ -285,7 +294,7 @@ class TrackerContext:
         lost = claimed & (self.gone - self.left)
         named = set(nodes)
         needed = (named | claimed) - lost
-        hosts = needed | ({member.node for member in self.members} if room else set())
+        hosts = needed | ({member.node for member in self.members} if capacity else set())
         snapshots = await self.surveyor.some_hosts(sorted(hosts))
         missing = sorted(needed - snapshots.keys())
         ves = (ve,) if ve else ves

@@ -40,7 +40,7 @@ class DriveRelief:
         self._spared: dict[str, tuple[float, str]] = {}  # by VM: until when, and why
         self._stuck_s: float | None = None  # when it last found that no VM can leave
 
-    async def make_room(self, lack_mib: int) -> None:
+    async def free_space(self, lack_mib: int) -> None:
         world = self._ctx.world
         if self._busy or world.now_s() < self._next_s:
             return

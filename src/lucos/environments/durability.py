@@ -13,7 +13,7 @@ from lucos.environments.name_lookup import find_ve
 from lucos.model import RestartFrom, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import HOST, REPLICATED
-from lucos.volumes.lineage import Lineage, said
+from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.safety import newer_copies
 
 REPLICATING_HOSTS = 2
@@ -107,7 +107,7 @@ def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[
         if site := volume.came_from:
             risk += f"; this site's store lacks the data that came from {site}, whose trash keeps a copy"
         risk += newer_copies(volume, vm.ve)
-        data = f"the newest data of {said(name)}"
+        data = f"the newest data of {display_name(name)}"
         if volume.state is VolumeState.LOST:
             return f"{data} was on {listed(volume.removed) or 'a host that is gone'}{risk}"
         if volume.hosts and all(host in absent for host in volume.hosts):

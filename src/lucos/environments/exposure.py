@@ -19,13 +19,13 @@ from lucos.placement.problem import Problem
 from lucos.volumes.lineage import Lineage
 
 
-def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tuple[str, ...]) -> Exposure:
+def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], voters: tuple[str, ...]) -> Exposure:
     """Build the failover problem. Only memory and rules count: CPUs may be overloaded, and disks are thin."""
     nodes, snapshots = {}, survey.snapshots
     for name, snapshot in sorted(snapshots.items()):
-        room = snapshot.node.capacity - snapshot.reserved
+        available = snapshot.node.capacity - snapshot.reserved
         nodes[name] = replace(
-            snapshot.node, capacity=Resources(max(room.cpu_pct, 0), max(room.memory_mib, 0))
+            snapshot.node, capacity=Resources(max(available.cpu_pct, 0), max(available.memory_mib, 0))
         )
     instances = {vm.spec.id: vm for name in nodes for vm in snapshots[name].instances}
     for spec in (vm for ve in survey.ves for vm in ve.vms if vm.leased and vm.id in instances):
@@ -65,9 +65,9 @@ def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tupl
         moving,
         tuple(name for name, vm in instances.items() if not vm.spec.leased),
         copies,
-        keepers,
+        voters,
         tuple(
-            sorted({*survey.silent, *survey.lost, *keepers, *(n for n, _ in survey.away.values())} - {*nodes})
+            sorted({*survey.silent, *survey.lost, *voters, *(n for n, _ in survey.away.values())} - {*nodes})
         ),
     )
 

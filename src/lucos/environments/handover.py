@@ -107,7 +107,7 @@ def _departing(lineage: Lineage) -> Lineage:
     """Only the copy of the last departure is kept long. Earlier copies yield when space is short."""
     if lineage.current is None:
         return lineage
-    aside = tuple(
+    trashed = tuple(
         replace(v, why=Why.RM) if v.departed and v.why is Why.REPLACED else v for v in lineage.aside
     )
-    return replace(lineage, current=replace(lineage.current, departed=True), aside=aside)
+    return replace(lineage, current=replace(lineage.current, departed=True), aside=trashed)

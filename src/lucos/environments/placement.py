@@ -179,13 +179,13 @@ def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
         here = snapshot.instances
         needed = name in named or any(i.spec.id in own or i.spec.ve == ve.name for i in here)
         free = snapshot.node.capacity - snapshot.reserved - holding(here)
-        room = min(free.cpu_pct / BOOTING.cpu_pct, free.memory_mib / largest_mib) - coming[name]
+        available = min(free.cpu_pct / BOOTING.cpu_pct, free.memory_mib / largest_mib) - coming[name]
         shut = snapshot.violation or snapshot.node.draining or snapshot.node.refusal(ve.name)
         lacks = any(pool_shortage(snapshot.node, vm, {}) for vm in pooled)
         if counted and not lacks:
             units = snapshot.node.free_counted(here)
             lacks = all(shortage(each, units) for each in counted)
-        return not needed, bool(shut or lacks), -room, name
+        return not needed, bool(shut or lacks), -available, name
 
     ranked = sorted(map(rank, survey.snapshots))
     kept = [name for other, _, _, name in ranked if not other]
@@ -425,20 +425,22 @@ def _known(
     adopted = {vm.adopted.name for vm in ve.vms if vm.adopted}
     for name, snapshot in sorted(survey.snapshots.items()):
         here = {i.spec.id: i for i in (*snapshot.instances, *(c for c in coming if c.node == name))}
-        room = snapshot.node.capacity - snapshot.reserved
+        available = snapshot.node.capacity - snapshot.reserved
         # An adopted VM may already run there, unmanaged since the host restarted. Do not count it twice.
-        room = sum((vm.demand for vm in snapshot.strangers if vm.spec.id in adopted), room)
+        available = sum((vm.demand for vm in snapshot.strangers if vm.spec.id in adopted), available)
         load = holding(here.values())
-        offered = overbooked(room, name, (r for i in here.values() for r in i.spec.constraints))
+        offered = overbooked(available, name, (r for i in here.values() for r in i.spec.constraints))
         troubled = not load.fits(offered) or (any_trouble and bool(snapshot.violation))
         if snapshot.node.draining or (load.memory_mib > offered.memory_mib if overload else troubled):
-            room = Resources(max(room.cpu_pct, load.cpu_pct), max(room.memory_mib, load.memory_mib))
+            available = Resources(
+                max(available.cpu_pct, load.cpu_pct), max(available.memory_mib, load.memory_mib)
+            )
             shut.append(name)
         for vm in here.keys() & survey.coming.keys():
             # Raise load and capacity alike: VMs prefer other hosts, but may still boot side by side.
             here[vm] = replace(here[vm], demand=here[vm].demand + BOOTING)
-            room += BOOTING
-        nodes[name] = replace(snapshot.node, capacity=room, draining=False)
+            available += BOOTING
+        nodes[name] = replace(snapshot.node, capacity=available, draining=False)
         instances.update(here)
     instances |= {vm.id: _waiting(vm) for vm in ve.vms if vm.id not in instances}
     configuration = Configuration(nodes, instances)

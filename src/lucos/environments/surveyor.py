@@ -93,10 +93,10 @@ class Surveyor:
         """Survey a part of the ring for another host."""
         found = await self._ask_part(request.until, request.within_s * PATIENCE)
         found.told |= {node: _packed(snapshot) for node, snapshot in found.snapshots.items()}
-        snapshots, room = [], PART_BYTES_MAX
+        snapshots, capacity = [], PART_BYTES_MAX
         for node, packed in found.told.items():
-            room -= len(packed)
-            if room >= 0:
+            capacity -= len(packed)
+            if capacity >= 0:
                 snapshots.append(HostTold(bare(found.members[node]), packed))
             else:
                 found.silent[node] = None  # the survey's initiator asks it directly

@@ -197,7 +197,7 @@ class Environments(Actor):
             case TendVolumes(full=full, spared=spared):
                 perform(self._expiry.tend(full, spared))
             case FreeSpace(lack_mib=lack_mib):
-                perform(self._relief.make_room(lack_mib))
+                perform(self._relief.free_space(lack_mib))
             case Survey():
                 perform(self._survey(message, sender))
             case AddressVjobs():

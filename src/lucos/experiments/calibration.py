@@ -100,8 +100,8 @@ def predicted_s(batch: Batch, terms: dict[str, Any]) -> list[float]:
     simulation, hosts = Simulation(1), batch.hosts
     fleet = SimulatedFleet(simulation, FleetSettings(**terms))
     for name in dict.fromkeys(name for guest in batch.guests for name in (guest.host, guest.to) if name):
-        room = Resources(100.0 * hosts.cpus, hosts.memory_mib)
-        fleet.add_host(name, room, link_mibps=hosts.link_mibps or _UNLIMITED_MIBPS)
+        available = Resources(100.0 * hosts.cpus, hosts.memory_mib)
+        fleet.add_host(name, available, link_mibps=hosts.link_mibps or _UNLIMITED_MIBPS)
     ended_s: dict[str, float] = {}
     timed: dict[str, Guest] = {}
 

@@ -170,8 +170,8 @@ class Steps:
         began_s = clock()
         done = _succeeded(await self._call(requests.Checkpoint(self._ve, memory=step.memory)))
         figures = {"duration_s": clock() - began_s}
-        room_mib = self._testbed.room_mib([outcome.image for outcome in done.values() if outcome.image])
-        return figures if room_mib is None else figures | {"room_mib": room_mib}
+        available_mib = self._testbed.room_mib([outcome.image for outcome in done.values() if outcome.image])
+        return figures if available_mib is None else figures | {"room_mib": available_mib}
 
     async def _suspend(self, _: Step) -> None:
         self._slept_on = {vm: row.node for vm, row in (await self._running()).items()}

@@ -96,15 +96,15 @@ class Simulator(Testbed):
 
     def perform(self, run: Run, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         hosts, model = run.hosts, run.tables.hypervisor
-        room = Resources(100.0 * hosts.cpus * hosts.overcommit, hosts.memory_mib)
+        available = Resources(100.0 * hosts.cpus * hosts.overcommit, hosts.memory_mib)
         link_mibps = hosts.link_mibps or model.link_mibps
-        plans = tuple(HostPlan(name, "s1", room, link_mibps=link_mibps) for name in hosts.names)
+        plans = tuple(HostPlan(name, "s1", available, link_mibps=link_mibps) for name in hosts.names)
         cluster = SimulatedCluster(
             run.seed,
             Platform((SitePlan("s1"),), plans),
             scheduler=run.tables.scheduler,
             overlay="full" if run.spared != hosts.names else "oracle",
-            host=HostSettings(room, post_copy=hosts.post_copy, notices=True),
+            host=HostSettings(available, post_copy=hosts.post_copy, notices=True),
             fleet=replace(model, disks_stay=True),
             keep_events=False,
         )

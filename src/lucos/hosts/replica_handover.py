@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 
 from lucos.actors import address
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 from lucos.cluster.disk_service import LEAVES_TAG
 from lucos.common.errors import Refused
 from lucos.common.plain import amount, listed
@@ -20,8 +20,8 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.pools import DEFAULT_POOL
-from lucos.resources.messages import HOST, KEEPER, TakeSnapshot
-from lucos.volumes.lineage import Lineage, said
+from lucos.resources.messages import HOST, VOLUME_MANAGER, TakeSnapshot
+from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.messages import CheckVolumes
 
 POLL_S = 5.0
@@ -79,14 +79,17 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
                 _check_successor(me, survey, host, disk, 0 if name in seen else disk.moved_bytes)
             elif why := reports[host].failed.get(name):
                 raise Refused(
-                    f"{me} has the replica of {said(name)}, which {host} cannot store: {why}", hint=FORCE
+                    f"{me} has the replica of {display_name(name)}, which {host} cannot store: {why}",
+                    hint=FORCE,
                 )
             elif name in lineages and (volume := lineages[name].of_disk(disk.disk, host)):
                 # The VM has stopped. Its disk needs no replica once it is in the store.
-                agent.runtime.deliver(address(host, KEEPER), CheckVolumes(0, (name,), (volume.id,)), AGENT)
+                agent.runtime.deliver(
+                    address(host, VOLUME_MANAGER), CheckVolumes(0, (name,), (volume.id,)), AGENT
+                )
             seen.add(name)
             how = disk.progress or disk.at_risk or f"{host} makes another"
-            text = f"waiting until the replica of {said(name)} is elsewhere: {how}"
+            text = f"waiting until the replica of {display_name(name)} is elsewhere: {how}"
             await emit(Event(time.time(), me, EventKind.VM_PROGRESS, me, text))
         if not (thorough := not (kept or silent)):
             await asyncio.sleep(POLL_S)
@@ -102,7 +105,8 @@ def check_primaries(me: str, survey: Surveyed, lineages: Mapping[str, Lineage]) 
         if away or volume.state is VolumeState.LOST:
             hint = f"start its VM, or bring its host back; {FORCE}"
             raise Refused(
-                f"{me} may have the only replica of {said(name)}, whose host is unreachable", hint=hint
+                f"{me} may have the only replica of {display_name(name)}, whose host is unreachable",
+                hint=hint,
             )
 
 
@@ -112,7 +116,7 @@ def _check_readable(me: str, host: str, disk: LocalDisk, lineage: Lineage | None
     is_current = volume and host in volume.hosts and disk.disk in (volume.disk, volume.former)
     if is_current and disk.replicated and disk.unavailable and disk.replica in ("", me):
         raise Refused(
-            f"{me} may have the only replica of {said(disk.volume)}: on {host}, {disk.unavailable}",
+            f"{me} may have the only replica of {display_name(disk.volume)}: on {host}, {disk.unavailable}",
             hint=f"repair that, or start its VM on another host; {FORCE}",
         )
 
@@ -139,4 +143,4 @@ def _check_successor(me: str, survey: Surveyed, host: str, disk: LocalDisk, size
         which = f"no other host has free space for {amount(size_bytes)}"
     if not others:
         hint = f"add a host, or write {setting} into the file of {disk.vm} and luc apply that; {FORCE}"
-        raise Refused(f"{me} has the replica of {said(disk.volume)}, and {which}", hint=hint)
+        raise Refused(f"{me} has the replica of {display_name(disk.volume)}, and {which}", hint=hint)

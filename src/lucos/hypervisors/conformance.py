@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from uuid import uuid4
 
 from lucos.actors import Message
-from lucos.actors.keeping import (
+from lucos.actors.disks import (
     Attachment,
     ChangeImage,
     CloseDisk,
@@ -450,7 +450,7 @@ async def a_disk_stays_on_its_host_until_it_is_dropped(driver: HypervisorDriver)
 
 async def a_disk_that_was_fenced_is_set_aside(driver: HypervisorDriver) -> None:
     client, (spec, (disk, away, back, _)) = Client(driver), _volume()
-    vm, aside = spec.id, f"{disk}+aside"
+    vm, trashed = spec.id, f"{disk}+aside"
 
     async def change(*fields: Any) -> int:
         done = await client.ask(ChangeImage, ImageTask(*fields), host="h2")
@@ -459,11 +459,11 @@ async def a_disk_that_was_fenced_is_set_aside(driver: HypervisorDriver) -> None:
 
     await client.done(Boot(vm, "h1"), spec=spec, volumes={vm: Attachment(disk)})
     await client.done(Kill(vm, "h1"))
-    assert await change(Verb.RENAME, aside, vm, away) == 0
+    assert await change(Verb.RENAME, trashed, vm, away) == 0
     assert (await client.ask(StoreDisk, disk, vm)).superseded
-    assert (await client.ask(StoreDisk, disk, aside)).version
-    assert await change(Verb.RENAME, vm, aside, back)
-    assert await change(Verb.RENAME, aside, vm, away) == 0  # late
+    assert (await client.ask(StoreDisk, disk, trashed)).version
+    assert await change(Verb.RENAME, vm, trashed, back)
+    assert await change(Verb.RENAME, trashed, vm, away) == 0  # late
     assert (await client.image(vm)).writer == back
 
 

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 import msgspec
 
-from lucos.actors.keeping import Attachment
+from lucos.actors.disks import Attachment
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Unreachable
 from lucos.disks.guest.folders import Label

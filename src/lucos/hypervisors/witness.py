@@ -9,7 +9,7 @@ from functools import partial
 from typing import NoReturn
 
 from lucos.actors import Message
-from lucos.actors.keeping import Forget, Revert
+from lucos.actors.disks import Forget, Revert
 from lucos.actors.ports import Curb, Guard, Performed, Sample, Sampled
 from lucos.api.findings import Check, ok
 from lucos.common.errors import ErrorKind, LucError, Refused

@@ -22,8 +22,8 @@ class Drive(NamedTuple):
 
 def measure_drive(folder: Path, reclaimable_bytes: int = 0) -> Drive:
     usage = shutil.disk_usage(folder)
-    room_bytes = max(usage.free + reclaimable_bytes - spare_bytes(usage.total), 0)
-    return Drive(room_bytes, usage.free < min(FULL_SHARE * usage.total, FULL_BYTES))
+    available_bytes = max(usage.free + reclaimable_bytes - spare_bytes(usage.total), 0)
+    return Drive(available_bytes, usage.free < min(FULL_SHARE * usage.total, FULL_BYTES))
 
 
 def reserve_bytes(size_bytes: int) -> int:

@@ -171,7 +171,7 @@ class Networks(Actor):
             case Attached(network=network, interfaces=interfaces, silent=silent):
                 # Ignore reports from hosts that are not known to be present.
                 if network in self._joined and node_of(sender) in self._hosts:
-                    self._said(node_of(sender), network, interfaces, silent)
+                    self._note_report(node_of(sender), network, interfaces, silent)
                     self._disputes.heard(node_of(sender), network)
                     if self._host_addresses.may_change(network):
                         self._recheck_addresses()
@@ -299,7 +299,7 @@ class Networks(Actor):
         hosted = (self._joined - self._ingress).union(self._present())  # until now, or from now on
         for network in sorted(changed):
             here = self._attached(network)
-            self._said(self.world.node, network, here.interfaces, here.silent)
+            self._note_report(self.world.node, network, here.interfaces, here.silent)
             nodes = self._others() if self._whole else self._rendezvous.met(network)
             if self._whole and network not in hosted:
                 nodes = sorted(self._with_vms(network).intersection(nodes))
@@ -315,11 +315,11 @@ class Networks(Actor):
 
     # --- the others ---------------------------------------------------------------------------------------
 
-    def _said(
+    def _note_report(
         self, node: str, network: int, interfaces: tuple[Interface, ...], silent: tuple[str, ...]
     ) -> None:
         inherited = self._inherited.replace(network, self._hosts.get(node, ""), interfaces)
-        if self._locations.said(node, network, interfaces, silent) or inherited:
+        if self._locations.note_report(node, network, interfaces, silent) or inherited:
             self._neighbours.pop(network, None)
             self._passing.pop(network, None)
 
@@ -357,7 +357,7 @@ class Networks(Actor):
         for network in sorted(self._ingress):
             needed = {self.world.node, *self._with_vms(network)}
             for node in sorted(self._locations.by_host(network).keys() - needed):
-                self._said(node, network, (), ())
+                self._note_report(node, network, (), ())
 
     def partners(self) -> list[Member]:
         """The hosts that share a network with this one, if views do not hold all hosts."""

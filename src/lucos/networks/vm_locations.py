@@ -20,7 +20,7 @@ class VmLocations:
         # Each change makes a new dict, as `Group.checksum` caches by the dict's identity.
         self._by_host: dict[int, dict[str, tuple[str, ...]]] = {}
 
-    def said(
+    def note_report(
         self, node: str, network: int, interfaces: Iterable[Interface], silent: tuple[str, ...] = ()
     ) -> bool:
         """Record that `node` has exactly these VMs of `network`. `silent` is as in `Attached`.
@@ -89,13 +89,13 @@ class VmLocations:
         for node in nodes:
             if macs.intersection(reported := self.macs(node, network)):
                 left = [self._claims[network][mac][node] for mac in reported if mac not in macs]
-                self.said(node, network, left, self.silent(node, network))
+                self.note_report(node, network, left, self.silent(node, network))
 
     def forget(self, nodes: set[str]) -> None:
         """Forget these hosts and their VMs."""
         for network in self._claims:
             for node in nodes:
-                self.said(node, network, ())
+                self.note_report(node, network, ())
 
     def keep(self, networks: set[int]) -> None:
         """Forget all networks except these."""

@@ -180,15 +180,15 @@ class Finder:
         self._beliefs.hear(message.asker)
         after, before = self._around(message.key)
         me = bare(self._identity.record)
-        room = self._settings.datagram_bytes - FRAME_BYTES - record_bytes(me)
+        available = self._settings.datagram_bytes - FRAME_BYTES - record_bytes(me)
         members: tuple[list[Member], list[Member]] = ([], [])
         # Successors first: they hold what the key's owner holds.
         successors, predecessors = [(0, m) for m in after], [(1, m) for m in before]
         by_turns = filter(None, chain(*zip_longest(predecessors, successors[HOLDERS - 1 :])))
         for side, member in (*successors[: HOLDERS - 1], *by_turns):
             record = bare(member)
-            room -= record_bytes(record)
-            if room < 0:
+            available -= record_bytes(record)
+            if available < 0:
                 break
             members[side].append(record)
         found = RingFound(message.sequence, me, tuple(members[0]), tuple(members[1]))

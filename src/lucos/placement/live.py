@@ -222,12 +222,12 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
     nodes, vms, total_mib = dict(problem.cluster.nodes), dict(problem.cluster.vms), sum(needs_mib.values())
     bans, scarce = [], False
     for name, node in configuration.nodes.items():
-        if (room_mib := node.drive_room_mib) < total_mib and not node.draining:
+        if (available_mib := node.drive_room_mib) < total_mib and not node.draining:
             others = {vm: move_cost(configuration.instances[vm], name).drive_mib for vm in needs_mib}
-            if banned := tuple(vm for vm, mib in others.items() if mib > room_mib):
-                label = f"{name}{NO_DRIVE}, which takes {amount(room_mib * 2**20)} more"
+            if banned := tuple(vm for vm, mib in others.items() if mib > available_mib):
+                label = f"{name}{NO_DRIVE}, which takes {amount(available_mib * 2**20)} more"
                 bans.append(Constraint("ban", banned, (name,), label=label))
-            scarce |= sum(mib for mib in others.values() if mib <= room_mib) > room_mib
+            scarce |= sum(mib for mib in others.values() if mib <= available_mib) > available_mib
     if scarce:
         offered = {name: min(node.drive_room_mib, total_mib) for name, node in configuration.nodes.items()}
         for vm, mib in needs_mib.items():
@@ -343,14 +343,14 @@ def judged(rules: Iterable[Constraint]) -> list[Constraint]:
 
 def overbooked(capacity: Resources, node: str, rules: Iterable[Constraint]) -> Resources:
     """The capacity of `node` with overbooking. The smallest ratio applies."""
-    room = {CPU: capacity.cpu_pct, MEMORY: capacity.memory_mib}
+    available = {CPU: capacity.cpu_pct, MEMORY: capacity.memory_mib}
     most: dict[str, float] = {}
     for rule in rules:
-        if meaning_of(rule).overbooks and node in rule.nodes and rule.resource in room:
-            offered = virtual(room[rule.resource], rule.amount)
+        if meaning_of(rule).overbooks and node in rule.nodes and rule.resource in available:
+            offered = virtual(available[rule.resource], rule.amount)
             most[rule.resource] = min(offered, most.get(rule.resource, offered))
-    room |= most
-    return Resources(room[CPU], room[MEMORY])
+    available |= most
+    return Resources(available[CPU], available[MEMORY])
 
 
 def moment_of(configuration: Configuration, start: Moment | None = None) -> Moment:

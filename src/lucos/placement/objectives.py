@@ -164,8 +164,8 @@ def result_value(objective: Objective, arrays: Arrays, place: np.ndarray, online
     total = 0
     for node, table in enumerate(milliwatts(arrays)):
         if table is not None and online[node]:
-            room = max(int(arrays.capacity[node, cpu]), 1)
-            total += int(table[min(PERCENT * int(load[node, cpu]) // room, PERCENT)])
+            available = max(int(arrays.capacity[node, cpu]), 1)
+            total += int(table[min(PERCENT * int(load[node, cpu]) // available, PERCENT)])
     return total
 
 

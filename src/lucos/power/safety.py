@@ -19,7 +19,7 @@ from lucos.environments.messages import Surveyed
 from lucos.model.vm.redundancy import is_temporary
 from lucos.networks.encryption import RELAY_TAG
 from lucos.placement.problem import Problem
-from lucos.volumes.lineage import Lineage, said
+from lucos.volumes.lineage import Lineage, display_name
 
 VOTER, IMAGE_HOST = "is a member of the registry", "stores images"
 
@@ -141,8 +141,8 @@ def remaining_data(facts: Facts, host: str) -> Iterator[str]:
     for name, lineage in facts.lineages.items():
         for volume in lineage.volumes:
             if host in volume.hosts:
-                yield f"has {said(name)}"
+                yield f"has {display_name(name)}"
             elif volume.replica == host and (volume.hosts or volume.removed) and not volume.why:
-                yield f"has a replica of {said(name)}"
+                yield f"has a replica of {display_name(name)}"
         if any(host in seal.hosts for seal in lineage.seals.values()):
-            yield f"has a checkpoint of {said(name)}"
+            yield f"has a checkpoint of {display_name(name)}"

@@ -96,7 +96,7 @@ class Leases:
         self._flights = flights
         self._settings = settings
         self._ttl_s = settings.ttl_s
-        self._aside: Callable[[float, str], None] | None = None
+        self._on_long_lease: Callable[[float, str], None] | None = None
         self._curbed = False  # whether a previous agent's longer deadline has been cut to ours
         self._until_s = -inf
         self._beating = False
@@ -193,12 +193,12 @@ class Leases:
             self._ttl_s = self._settings.stopped_s
             self._renew(lambda error: None if error else self._reconcile())
 
-    def step_aside(self, then: Callable[[float, str], None]) -> None:
+    def take_long_lease(self, then: Callable[[float, str], None]) -> None:
         """Take a long lease before the agent stops. `then` gets its duration and an error text."""
 
         def renewed(error: LucError | None) -> None:
             if error or not self._seen:
-                self._stepped_aside(
+                self._long_lease_taken(
                     error.message if error else f"{self._world.node} has not read its VMs yet"
                 )
             else:
@@ -212,14 +212,14 @@ class Leases:
                 self._ttl_s = max(self._ttl_s, self._settings.stopped_s)
                 self._renew(renewed)
             else:
-                self._stepped_aside("")
+                self._long_lease_taken("")
 
-        self._aside = then
+        self._on_long_lease = then
         here = {sample.spec.id: str(sample.state) for sample in self._inventory.present()}
         leave_note(self._calls, self._world.node, here, noted)
 
-    def _stepped_aside(self, why: str) -> None:
-        then, self._aside = self._aside, None
+    def _long_lease_taken(self, why: str) -> None:
+        then, self._on_long_lease = self._on_long_lease, None
         if then is not None:
             then(max(0.0, self._until_s - self._world.now_s()), why)
 
@@ -339,7 +339,7 @@ class Leases:
         if self._keeping:
             return
         guard = partial(Guard, self._until_s, tuple(sorted(self._held)))
-        if self._aside is None:
+        if self._on_long_lease is None:
             self._world.send(HYPERVISOR, guard())
         else:
             self._calls.ask(HYPERVISOR, lambda c: guard(call_id=c), TIMEOUT_S, self._guarded)
@@ -347,7 +347,7 @@ class Leases:
     def _guarded(self, done: Performed | None) -> None:
         """The hypervisor has answered, so a stopping agent may exit."""
         ok = done is not None and done.ok
-        self._stepped_aside("" if ok else "the hypervisor did not answer in time")
+        self._long_lease_taken("" if ok else "the hypervisor did not answer in time")
 
     # --- the ownership records --------------------------------------------------------------------------
 

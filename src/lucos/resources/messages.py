@@ -10,7 +10,7 @@ from msgspec import UNSET, UnsetType
 from lucos.actors import Answer, Ask, Message, Reminder
 from lucos.actors.attribution import By
 from lucos.actors.crossing import Arrival
-from lucos.actors.keeping import Attachment
+from lucos.actors.disks import Attachment
 from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
@@ -22,7 +22,7 @@ from lucos.model.vm.redundancy import Redundancy
 
 HOST = "host"
 SCHEDULER = "scheduler"
-KEEPER = "volumes"
+VOLUME_MANAGER = "volumes"
 ENVIRONMENTS = "environments"
 RULES = "rules"
 HANDOVER = "handover"

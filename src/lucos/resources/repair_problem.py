@@ -73,26 +73,26 @@ def repair_problem(
     resumed: list[str] = []
     for name in sorted(snapshots):
         snapshot = snapshots[name]
-        room = room_of(snapshot, policy)
+        available = usable_capacity(snapshot, policy)
         draining = snapshot.node.draining or name == emptied
-        nodes[name] = replace(snapshot.node, capacity=room, draining=draining)
+        nodes[name] = replace(snapshot.node, capacity=available, draining=draining)
         for view in snapshot.vms:
             instances[view.instance.spec.id] = view.instance
             known.update(dict.fromkeys(view.instance.spec.constraints))
             if view.parked and view.instance.state is VmState.SLEEPING:
                 resumed.append(view.instance.spec.id)
-    rooms = (
+    capacities = (
         min(node.capacity.cpu_pct, snapshots[name].node.capacity.cpu_pct) for name, node in nodes.items()
     )
-    most_pct = max(rooms, default=0.0) * (1 - headroom)
+    most_pct = max(capacities, default=0.0) * (1 - headroom)
     anchored = {vm: i.node or "" for vm, i in instances.items() if i.anchored and i.node != emptied}
     evicted = [vm for name in sorted(snapshots) for vm in unwanted(snapshots[name]) if name != emptied]
     if anchored and (evicted or _urgent(Configuration(nodes, instances), known)):
         for name in dict.fromkeys(anchored.values()):
-            room = _keeping(
+            available = _raised_to_fit(
                 snapshots[name], nodes[name].capacity, anchors.load_pct(snapshots[name].instances)
             )
-            nodes[name] = replace(nodes[name], capacity=room)
+            nodes[name] = replace(nodes[name], capacity=available)
     elif anchored:
         for vm in [vm for vm in anchored if instances[vm].tethered and instances[vm].replica in nodes]:
             hosts = anchored.pop(vm), instances[vm].replica
@@ -135,8 +135,11 @@ def _urgent(configuration: Configuration, rules: Collection[Constraint]) -> bool
         if vm.node and vm.state in HOLDING:
             used_mib[vm.node] += vm.demand.memory_mib
     for name, node in configuration.nodes.items():
-        room = node.capacity
-        if used_mib[name] > room.memory_mib and used_mib[name] > overbooked(room, name, rules).memory_mib:
+        available = node.capacity
+        if (
+            used_mib[name] > available.memory_mib
+            and used_mib[name] > overbooked(available, name, rules).memory_mib
+        ):
             return True
     moment = moment_of(configuration)
     return any(broken(rule, moment) for rule in judged(rules))
@@ -185,12 +188,12 @@ def drain_problem(
     return problem_of(Configuration(nodes, instances), known, resumed=resumed, partly=partly, overload=True)
 
 
-def room_of(snapshot: Snapshot, policy: RepairPolicy) -> Resources:
+def usable_capacity(snapshot: Snapshot, policy: RepairPolicy) -> Resources:
     """What the host's VMs may use after a repair. That includes an overload by anchored VMs."""
-    room = snapshot.node.capacity - snapshot.reserved
+    available = snapshot.node.capacity - snapshot.reserved
     if snapshot.violation:
-        room = Resources(room.cpu_pct * policy.relief, room.memory_mib)
-    return _with_anchored(snapshot, room)
+        available = Resources(available.cpu_pct * policy.relief, available.memory_mib)
+    return _with_anchored(snapshot, available)
 
 
 def deferred(snapshot: Snapshot) -> bool:
@@ -215,23 +218,23 @@ def _anchors(snapshot: Snapshot) -> bool:
     return any(view.instance.stays for view in snapshot.vms)
 
 
-def _with_anchored(snapshot: Snapshot, room: Resources) -> Resources:
+def _with_anchored(snapshot: Snapshot, available: Resources) -> Resources:
     if not _anchors(snapshot):
-        return room
+        return available
     capacity_pct = _offered_pct(snapshot, snapshot.node.capacity)
-    return _keeping(snapshot, room, anchors.kept_pct(snapshot.instances, capacity_pct))
+    return _raised_to_fit(snapshot, available, anchors.kept_pct(snapshot.instances, capacity_pct))
 
 
-def _keeping(snapshot: Snapshot, room: Resources, load_pct: float) -> Resources:
-    """`room`, raised so that this load fits."""
+def _raised_to_fit(snapshot: Snapshot, available: Resources, load_pct: float) -> Resources:
+    """`available`, raised so that this load fits."""
     ratio = _offered_pct(snapshot, Resources(1.0)) or 1.0
     # The solver rounds capacities to tenths.
-    return Resources(max(room.cpu_pct, load_pct / ratio + 0.1), room.memory_mib)
+    return Resources(max(available.cpu_pct, load_pct / ratio + 0.1), available.memory_mib)
 
 
-def _offered_pct(snapshot: Snapshot, room: Resources) -> float:
+def _offered_pct(snapshot: Snapshot, available: Resources) -> float:
     rules = (rule for view in snapshot.vms for rule in view.instance.spec.constraints)
-    return overbooked(room, snapshot.node.name, rules).cpu_pct
+    return overbooked(available, snapshot.node.name, rules).cpu_pct
 
 
 def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -> str:
@@ -239,11 +242,13 @@ def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -
     if any(map(ruled, snapshots.values())):
         return ""
     wanted = sum((holding(s.instances) + s.reserved for s in snapshots.values()), Resources())
-    room = sum((_with_anchored(s, s.node.capacity) for s in snapshots.values() if s.node.online), Resources())
-    if wanted.cpu_pct > room.cpu_pct:
-        return f"{len(snapshots)} hosts have {room.cpu_pct:.0f} % CPU for {wanted.cpu_pct:.0f}"
-    if wanted.memory_mib > room.memory_mib:
-        return f"{len(snapshots)} hosts have {room.memory_mib:.0f} MiB for {wanted.memory_mib:.0f}"
+    available = sum(
+        (_with_anchored(s, s.node.capacity) for s in snapshots.values() if s.node.online), Resources()
+    )
+    if wanted.cpu_pct > available.cpu_pct:
+        return f"{len(snapshots)} hosts have {available.cpu_pct:.0f} % CPU for {wanted.cpu_pct:.0f}"
+    if wanted.memory_mib > available.memory_mib:
+        return f"{len(snapshots)} hosts have {available.memory_mib:.0f} MiB for {wanted.memory_mib:.0f}"
     lacking_pct = lack_pct(snapshots, policy)
     if lacking_pct <= 0.0:
         return ""
@@ -274,15 +279,15 @@ def _spare_pct(snapshot: Snapshot, policy: RepairPolicy = POLICY) -> float:
     """
     if ruled(snapshot) or not snapshot.node.online:
         return inf
-    room_pct = room_of(snapshot, policy).cpu_pct
-    least_pct = room_pct * (1.0 - policy.headroom)
+    available_pct = usable_capacity(snapshot, policy).cpu_pct
+    least_pct = available_pct * (1.0 - policy.headroom)
     # Cap each demand at what a host can give, and allow 0.1 for the precision of measurement.
     load_pct = sum(
         max(min(instance.demand.cpu_pct, least_pct) - 0.1, 0.0)
         for instance in snapshot.instances
         if instance.state in HOLDING
     )
-    return room_pct - load_pct if load_pct > room_pct else max(least_pct - load_pct, 0.0)
+    return available_pct - load_pct if load_pct > available_pct else max(least_pct - load_pct, 0.0)
 
 
 def overloaded(snapshot: Snapshot) -> bool:

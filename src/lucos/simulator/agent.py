@@ -157,4 +157,4 @@ class SimulatedAgent(Agent):
     async def image_sizes(self, _images: list[str]) -> dict[str, int]:
         return {}  # simulated images have no size
 
-    image_room = image_sizes
+    image_usage = image_sizes

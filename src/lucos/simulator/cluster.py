@@ -34,9 +34,9 @@ from lucos.resources.host.actor import Host
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import (
     HOST,
-    KEEPER,
     RULES,
     SCHEDULER,
+    VOLUME_MANAGER,
     Execute,
     SetDraining,
     StepAside,
@@ -188,9 +188,9 @@ class SimulatedCluster:
 
         With `disks_stay`, the disks of the VMs of VEs survive their host's power failure.
         """
-        room = capacity or Resources(200.0, 4096.0)
+        available = capacity or Resources(200.0, 4096.0)
         hosts = tuple(
-            HostPlan(f"h{i + 1}", f"s{i % sites + 1}", room, link_mibps=100.0) for i in range(nodes)
+            HostPlan(f"h{i + 1}", f"s{i % sites + 1}", available, link_mibps=100.0) for i in range(nodes)
         )
         names = tuple(SitePlan(f"s{i + 1}") for i in range(sites))
         platform = Platform(names, hosts, rules=rules)
@@ -223,7 +223,9 @@ class SimulatedCluster:
             node.spawn(POLICY, lambda world: SimulatedPolicy(world, self.policies))
         node.spawn(MEMBERSHIP, self._overlay)
         if self._environments:
-            node.spawn(KEEPER, lambda world: VolumeManager(world, quiet_s=max(self._quiet_s, QUIET_S)))
+            node.spawn(
+                VOLUME_MANAGER, lambda world: VolumeManager(world, quiet_s=max(self._quiet_s, QUIET_S))
+            )
         if host.rules:
             node.spawn(RULES, lambda world: RulesWatcher(world, plan.site))
         node.spawn(HOST, lambda world: Host(world, host))

@@ -136,7 +136,7 @@ class Sweep(SweepIndex[Run]):
         laws: InvariantsMode = "light",
         changed: Callable[[Sweep], None],
     ) -> None:
-        self._laws: InvariantsMode = laws
+        self._invariants: InvariantsMode = laws
         super().__init__(runs, out_dir, changed=changed)
 
     # --- On this machine ----------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ class Sweep(SweepIndex[Run]):
                 while waiting and len(under_way) < jobs:
                     folder = waiting.pop(0)
                     run = self.runs[folder]
-                    arguments = (run, self.out_dir / folder, self._laws, os.getpid())
+                    arguments = (run, self.out_dir / folder, self._invariants, os.getpid())
                     process = context.Process(target=_work, args=arguments)
                     process.start()
                     under_way[folder] = process
@@ -197,7 +197,9 @@ class Sweep(SweepIndex[Run]):
         with client:
             futures: dict[Any, str] = {}
             for folder in self.todo():
-                future = client.submit(_work_remotely, self.runs[folder], self._laws, pure=False, retries=0)
+                future = client.submit(
+                    _work_remotely, self.runs[folder], self._invariants, pure=False, retries=0
+                )
                 futures[future] = folder
                 self.enter(folder, RunState.RUNNING)
             try:

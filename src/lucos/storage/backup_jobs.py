@@ -96,7 +96,7 @@ class BackupJobs:
             Operation(protocol.ScrubTrouble, self.scrub_trouble),
             in_process(protocol.CompareDisk),
             Operation(protocol.PruneBackups, lambda **fields: self._prune(protocol.PruneBackups(**fields))),
-            Operation(protocol.RestoreRoom, self._room),
+            Operation(protocol.RestoreRoom, self._available),
             Operation(protocol.RestoreDisk, lambda **fields: self._restore(protocol.RestoreDisk(**fields))),
             Operation(protocol.UseTargets, self._use),
             Operation(protocol.Restores, self._restores),
@@ -138,9 +138,9 @@ class BackupJobs:
                 raise Refused(why, hint="it ends by itself, also if its host was removed")
         return self._run(asked.job, asked)
 
-    def _room(self) -> int | None:
+    def _available(self) -> int | None:
         left_bytes = sum(each.total_bytes - each.done_bytes for each in self._restores())
-        return None if (room := room_bytes(self._blobs)) is None else max(room - left_bytes, 0)
+        return None if (available := room_bytes(self._blobs)) is None else max(available - left_bytes, 0)
 
     def _use(self, targets: list[Target]) -> None:
         self._targets.keep_only(targets, lambda: [each.place for each in restores_in(self._blobs)])
@@ -244,9 +244,9 @@ class BackupJobs:
         self.adopt("")
         own = [each.blob for each in restores_in(self._blobs) if each.state.node == self._blobs.node]
         self._retries = {blob: self._retries.get(blob, (0.0, 0.0)) for blob in own}
-        room = FOLLOWERS - sum(blob in self._jobs for blob in own)
+        available = FOLLOWERS - sum(blob in self._jobs for blob in own)
         due = [blob for blob in own if blob not in self._jobs and self._retries[blob][1] <= time.monotonic()]
-        for blob in due[: max(room, 0)]:
+        for blob in due[: max(available, 0)]:
             pause_s = min(max(RETRY_S, 2 * self._retries[blob][0]), RETRY_MAX_S)
             self._retries[blob] = pause_s, time.monotonic() + pause_s
             self._start(blob, Follow(blob)).outcome.add_done_callback(lambda _: self._changed.set())

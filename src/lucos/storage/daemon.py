@@ -13,7 +13,7 @@ from threading import Event
 
 import msgspec
 
-from lucos.actors.keeping import FetchReport
+from lucos.actors.disks import FetchReport
 from lucos.actors.process import set_up_process, termination_event
 from lucos.disks.guest.cds import Cds
 from lucos.disks.guest.guest_disks import GuestDisks
@@ -72,7 +72,7 @@ def serve(
         forks = forks or stack.enter_context(closing(ForkServer()))
         copies = settings.folder.with_name(COPIES)
         registry = [*settings.registry]
-        storage_hosts = settings.find_keepers(registry, copies) if settings.shared else None
+        storage_hosts = settings.find_storage_hosts(registry, copies) if settings.shared else None
         if storage_hosts:
             storage_hosts.begin(settings.own_store)
         blobs = (

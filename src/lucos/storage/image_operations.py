@@ -26,7 +26,7 @@ from lucos.images.blobs import Version
 from lucos.images.blobs.catalogue import Named
 from lucos.images.blobs.chunks import check_codec
 from lucos.images.blobs.maintenance.repair import repair
-from lucos.images.blobs.maintenance.space_usage import room_of
+from lucos.images.blobs.maintenance.space_usage import usage_of
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.blobs.pins import orphans
 from lucos.images.formats.qemu import Progress
@@ -184,7 +184,7 @@ class ImageOperations:
         shown = [image for image in selected if request.everything or "of" not in image.shown_about]
         rows = [self._row(image, tags.get(image.blob, ())) for image in shown]
         if request.room:
-            taken = room_of(self.images.blobs, found)
+            taken = usage_of(self.images.blobs, found)
             rows = [msgspec.structs.replace(row, **taken[row.name]._asdict()) for row in rows]
         return answers.ImageList(rows, len(selected) - len(shown))
 

@@ -62,7 +62,7 @@ class JobFiles:
         size_bytes = file.seek(0, 2)
         file.seek(0)
         chunks = enumerate(iter(lambda: file.read(CHUNK_BYTES), b""))
-        with closing(self._images()) as images, images.blobs.keeping():
+        with closing(self._images()) as images, images.blobs.protecting():
             blob = images.blobs.create(size_bytes, chunks=chunks)
             images.catalogue.add(self._prefix + name, blob, about={"of": "job"})
 

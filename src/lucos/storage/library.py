@@ -143,7 +143,7 @@ class Library:
         for each in names:
             self.check_free(each)
         added: list[Named] = []
-        with patient_progress(progress, "storing") as report, self.blobs.keeping():
+        with patient_progress(progress, "storing") as report, self.blobs.protecting():
             blobs = [
                 self.blobs.create(
                     disk.size_bytes, codec=codec, chunks=disk.chunks(CHUNK_BYTES, report), note=note
@@ -193,7 +193,7 @@ class Library:
         Raises `Refused` while a VM runs with that one.
         """
         self._check_no_vm_has(name)
-        with patient_progress(progress, "storing") as report, self.blobs.keeping():
+        with patient_progress(progress, "storing") as report, self.blobs.protecting():
             chunks = disk.chunks(CHUNK_BYTES, report)
             blob = self.blobs.create(disk.size_bytes, codec=codec, chunks=chunks, note=note)
             version, found = self.blobs.latest(blob), examine(self.blobs.open(blob))
@@ -234,7 +234,7 @@ class Library:
         """Create an image from a version of another, without copying data. Returns the source version."""
         self.check_free(name)
         found = self.catalogue.resolve(source)
-        with self.blobs.keeping():
+        with self.blobs.protecting():
             number = found.version.number
             blob = self.blobs.clone(found.image.blob, number, note=f"from {found.image.name}@{number}")
             nvram, about = Nvram(self.blobs), found.image.plain_about | (about or {})

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from lucos.actors.keeping import FetchReport, ImageTask, LocalDisk, StoredImage
+from lucos.actors.disks import FetchReport, ImageTask, LocalDisk, StoredImage
 from lucos.disks.guest.attachment import Attach as Attach
 from lucos.disks.guest.folders import Label
 from lucos.disks.migration.crossing import Backlog

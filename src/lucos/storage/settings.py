@@ -101,7 +101,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         A folder for local `copies` lets this host ride out an outage of a remote store.
         """
         if self.shared:
-            storage_hosts = self.find_keepers(self.registry)
+            storage_hosts = self.find_storage_hosts(self.registry)
             storage_hosts.poll()
             return with_restores(storage_hosts.open(), self.targets)
         # Of several hosts that keep chunks, this one is the nearest to itself.
@@ -114,7 +114,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         settings = BlobSettings(replicas=self.replicas, placement="locality", near=near)
         return with_restores(Blobs(stores, settings, node=self.node), self.targets)
 
-    def find_keepers(self, registry: Sequence[str], copies: Path | None = None) -> StorageHosts:
+    def find_storage_hosts(self, registry: Sequence[str], copies: Path | None = None) -> StorageHosts:
         """The hosts that keep images, where they are `shared`; `registry` may change later."""
         records: ChunkStore = RegistryStore("of names and versions", partial(self.connect, registry))
         if copies:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls, World
 from lucos.actors.conversation import together
-from lucos.actors.keeping import BEHIND, Attachment, DisksListed, ImageTask, ListDisks, LocalDisk, Verb
+from lucos.actors.disks import BEHIND, Attachment, DisksListed, ImageTask, ListDisks, LocalDisk, Verb
 from lucos.actors.ports import HYPERVISOR, LAST, LEFT
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import amount, lasted, listed
@@ -21,7 +21,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import seal_of
-from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up, read_named
 from lucos.volumes.safety import newer_copies
 from lucos.volumes.seals import is_frozen, store_seals
@@ -120,7 +120,7 @@ class Acquisition:
             if lineage.busy:
                 await finish_tasks(self._calls, lineage)
             return Attachment(volume.disk, way.former, way.force, volume.version, way.source)
-        raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
+        raise Refused(f"other hosts keep changing {display_name(name)}", hint="try again")
 
     def _opened(self, source: str, way: _OpenPlan, salt: int, lineage: Lineage) -> Lineage:
         lineage = lineage.claimed()
@@ -129,7 +129,7 @@ class Acquisition:
             raise _Changed("")
         if before and before.reverting and way.former:
             hint = "try again when luc disk ls shows that it is done"
-            raise Refused(f"{said(name)} is still being restored", hint=hint)
+            raise Refused(f"{display_name(name)} is still being restored", hint=hint)
         goes_on = source in (LEFT, LAST)
         if before is None:
             lineage = lineage.add(VolumeState.STORED)
@@ -188,7 +188,7 @@ class Acquisition:
                 found = await self._has_image(name, source)
             if way := await self._way(lineage, source, found=found):
                 return way
-        raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
+        raise Refused(f"other hosts keep changing {display_name(name)}", hint="try again")
 
     async def _has_image(self, name: str, source: str) -> bool:
         """Whether a start from `source` would replace an image in the store."""
@@ -212,7 +212,7 @@ class Acquisition:
                 await change(self._calls, name, partial(_left_by, here))
                 return None
             if disk.unavailable and disk.ended and not disk.left:
-                why = f"{said(name)} is on {here}, where {disk.unavailable}"
+                why = f"{display_name(name)} is on {here}, where {disk.unavailable}"
                 return await self._without_hosts(lineage, source, why)
             if disk.ended and not (disk.left or disk.whole) and volume.removed and source in (LEFT, LAST):
                 return await self._without_hosts(lineage, source)  # its former host had the rest
@@ -221,7 +221,7 @@ class Acquisition:
                     return _OpenPlan(volume, force=True)
                 return _OpenPlan(volume, disk.disk if source in (LEFT, LAST) else "")
             if not disk.left or volume.hosts == (here,):
-                raise Refused(f"{said(name)} is still open on {here}", hint="try again in a moment")
+                raise Refused(f"{display_name(name)} is still open on {here}", hint="try again in a moment")
         if not volume.hosts:
             if source in (LEFT, LAST) and not self._is_fresh(name) and await self._spare_is_here(lineage):
                 return _OpenPlan(volume, volume.spare)
@@ -253,7 +253,9 @@ class Acquisition:
         doubted = [host for host in obstacle.hosts if host != here] if obstacle.silent else others
         if volume.state is VolumeState.OPEN and not await is_frozen(self._calls, volume, doubted or others):
             hint = f"if it is off permanently: luc host rm {others[-1]}"
-            raise Refused(f"{said(name)} may be in use on {listed(others)}: {obstacle.text}", hint=hint)
+            raise Refused(
+                f"{display_name(name)} may be in use on {listed(others)}: {obstacle.text}", hint=hint
+            )
         return await self._without_hosts(lineage, source, obstacle.text)
 
     async def _cancel_takeover(self, lineage: Lineage) -> bool:
@@ -272,7 +274,7 @@ class Acquisition:
                 return now
             if not frozen:
                 hint = f"try again in a moment; if it is off permanently: luc host rm {taker}"
-                raise Refused(f"{taker} is about to take {said(name)} over from {giver}", hint=hint)
+                raise Refused(f"{taker} is about to take {display_name(name)} over from {giver}", hint=hint)
             return _left_by(taker, now)
 
         await change(self._calls, name, step)
@@ -303,7 +305,10 @@ class Acquisition:
                 else:
                     return await self._promoted(name, volume, hosts, behind=bool(how))
         if source == LEFT and volume:
-            lost = f"the newest data of {said(name)} was on {listed(volume.removed) or 'a host that is gone'}"
+            lost = (
+                f"the newest data of {display_name(name)} "
+                f"was on {listed(volume.removed) or 'a host that is gone'}"
+            )
             raise Refused(
                 (why or lost) + newer_copies(volume, self._spec.ve), hint=from_store_hint(name, self._spec.id)
             )
@@ -315,7 +320,9 @@ class Acquisition:
         """Record a promoted replica. Empty `hosts` means that the store has all of the volume's data."""
         if not hosts:
             if (await look_up(self._calls, [name])).images[name].writer != volume.heir:
-                raise Refused(f"{said(name)} began again elsewhere", hint="luc disk ls shows where it is")
+                raise Refused(
+                    f"{display_name(name)} began again elsewhere", hint="luc disk ls shows where it is"
+                )
             return _OpenPlan(volume, force=True)
         lineage = await change(self._calls, name, partial(Lineage.promoted, heir=volume.heir, node=hosts[0]))
         if behind:
@@ -367,7 +374,7 @@ class Acquisition:
             if kept
             else ""
         )
-        text = f"{said(lineage.name)} goes back in time: it lacks {lacks}{rest}"
+        text = f"{display_name(lineage.name)} goes back in time: it lacks {lacks}{rest}"
         text += newer_copies(before, self._spec.ve)
         self._world.emit(
             EventKind.VOLUME_BEHIND, self._spec.id, text, id=kept, unsaved_bytes=before.unsaved_bytes

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.actors.disks import ImageTask, LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState, after_volume_event
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX, Token, seal_image, sealed
@@ -273,10 +273,10 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     def tidy(self) -> Lineage:
         """Drop the trash entries that have no data left."""
         awaited = {task.image for task in self.tasks}
-        aside = tuple(
+        trashed = tuple(
             v for v in self.aside if v.hosts or v.stored or v.removed or v.snapshot or v.image in awaited
         )
-        return self if len(aside) == len(self.aside) else replace(self, aside=aside)
+        return self if len(trashed) == len(self.aside) else replace(self, aside=trashed)
 
     # --- Events of the volume that has the name ---------------------------------------------------------
 
@@ -439,6 +439,6 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return lineage
 
 
-def said(name: str) -> str:
+def display_name(name: str) -> str:
     """Format a volume's name for a message."""
     return f"the disk {name.removesuffix(OF_DISK)}" if name.endswith(OF_DISK) else f"the disk of {name}"

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Actor, Calls, Message, Reminder, Timer, UnderWay, World, address, perform
 from lucos.actors.conversation import together
-from lucos.actors.keeping import (
+from lucos.actors.disks import (
     Attachment,
     CloseDisk,
     DisksListed,
@@ -43,7 +43,7 @@ from lucos.resources.leases import end_here
 from lucos.resources.messages import (
     ENVIRONMENTS,
     HOST,
-    KEEPER,
+    VOLUME_MANAGER,
     DriveMeasured,
     Executed,
     PrepareVolumes,
@@ -53,7 +53,7 @@ from lucos.resources.messages import (
     VolumesPrepared,
 )
 from lucos.volumes.acquisition import Acquisition, sources_of
-from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
 from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_lineages
 from lucos.volumes.renaming import name_of
@@ -229,7 +229,7 @@ class VolumeManager(Actor):
             return
         self._due |= names
         for name, giver in givers.items():  # fall back to the store
-            self.world.send(address(giver, KEEPER), CheckVolumes(0, (name,), store=(name,)))
+            self.world.send(address(giver, VOLUME_MANAGER), CheckVolumes(0, (name,), store=(name,)))
         for name, disk in slept.items():
             with suppress(LucError):  # then its VM boots
                 await change(self._calls, name, partial(_still_asleep, disk))
@@ -417,7 +417,8 @@ class VolumeManager(Actor):
             new = volume.state is VolumeState.ASIDE and not known
             if new and volume.is_unexpected:
                 text = (
-                    f"{said(name)} on {node} is in the trash; luc trash restore disk {volume.id} brings "
+                    f"{display_name(name)} on {node} is in the trash; "
+                    f"luc trash restore disk {volume.id} brings "
                     "it back"
                 )
                 self.world.emit(EventKind.VOLUME_SET_ASIDE, name, text, id=volume.id)
@@ -485,7 +486,7 @@ class VolumeManager(Actor):
                 self.world.emit(
                     EventKind.VM_FENCED,
                     disk.vm,
-                    f"{said(name)} was moved to the trash meanwhile: the VM stops here",
+                    f"{display_name(name)} was moved to the trash meanwhile: the VM stops here",
                 )
                 end_here(self.world, self._calls, disk.vm)
                 self._due.add(name)
@@ -497,7 +498,7 @@ class VolumeManager(Actor):
             case Duty.ASK if volume:
                 self._due.add(name)
                 for host in volume.hosts[volume.hosts.index(node) + 1 :]:
-                    self.world.send(address(host, KEEPER), CheckVolumes(0, (name,)))
+                    self.world.send(address(host, VOLUME_MANAGER), CheckVolumes(0, (name,)))
             case Duty.STORE if volume and not state.uploading:
                 blocked = lineage.tasks if volume.why else lineage.busy
                 if blocked or self.world.now_s() < state.retry_s:
@@ -527,7 +528,7 @@ class VolumeManager(Actor):
                 for name in sorted(ids.keys() & {vm, *(image.partition("@")[0] for image in answer.images)}):
                     await change(self._calls, name, step)
         elif answer and answer.kind is not ErrorKind.REFUSED:
-            text = f"{said(vm)} is only on {self.world.node}: {answer.error}"
+            text = f"{display_name(vm)} is only on {self.world.node}: {answer.error}"
             self.world.emit(EventKind.VOLUME_UNSAVED, vm, text)
         await self._calls.pause(SOON_S if answer and answer.ok else QUIET_S)
         del self._arrivals[vm]
@@ -564,7 +565,7 @@ class VolumeManager(Actor):
                 ended |= now is not None and now.disk != volume.disk
             if not ended:
                 if not self._disks[disk].retry_s and not volume.why:
-                    text = f"{said(name)} is only on {node}: {error.message}"
+                    text = f"{display_name(name)} is only on {node}: {error.message}"
                     self.world.emit(EventKind.VOLUME_UNSAVED, name, text)
                 self._failed[name] = error.message
                 self._disks[disk].retry_s = self.world.now_s() + SOON_S
@@ -622,13 +623,13 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
                     unfetched_mib[disk.pool] = unfetched_mib.get(disk.pool, 0) + left_mib
             elif not disk.whole:
                 coming_bytes += disk.moved_bytes - disk.local_bytes
-    room_mib = None if report.room_bytes is None else max(report.room_bytes - coming_bytes, 0) >> 20
+    available_mib = None if report.room_bytes is None else max(report.room_bytes - coming_bytes, 0) >> 20
     stopped = {
         it.volume: it.at_risk for it in report.disks if it.at_risk and it.disk in current and not it.vm
     }
     return DriveMeasured(
         disk_mib,
-        room_mib,
+        available_mib,
         replica_mib,
         {vm: disk.at_risk for vm, disk in degraded.items()},
         stopped,
@@ -652,7 +653,9 @@ def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:
     lineage = lineage.claimed()
     volume = lineage.current
     if request.purpose is Purpose.RESUME and volume and volume.hosts and node not in volume.hosts:
-        raise Refused(f"{said(lineage.name)} is on {volume.hosts[-1]} by now", hint="luc disk ls shows it")
+        raise Refused(
+            f"{display_name(lineage.name)} is on {volume.hosts[-1]} by now", hint="luc disk ls shows it"
+        )
     if volume is None or volume.state is not VolumeState.OPEN:
         return lineage
     if request.purpose is Purpose.RESUME:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lucos.actors import Answer, Ask, Message
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 
 ANSWER_S = 15.0
 

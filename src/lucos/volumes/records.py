@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls
 from lucos.actors.conversation import together
-from lucos.actors.keeping import ChangeImage, ImagesFound, ImageTask, LookUpImages, Verb
+from lucos.actors.disks import ChangeImage, ImagesFound, ImageTask, LookUpImages, Verb
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import UnknownObject, Unreachable, from_wire
 from lucos.model.lifecycle import VolumeState

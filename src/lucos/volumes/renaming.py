@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
-from lucos.actors.keeping import LocalDisk, Verb
+from lucos.actors.disks import LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import token_of
 from lucos.volumes.lineage import Lineage, Why

@@ -8,7 +8,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.actors.keeping import LocalDisk, StoredImage
+from lucos.actors.disks import LocalDisk, StoredImage
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import NAMELESS, token_of
 from lucos.volumes.lineage import Lineage, Seal, Volume, Why

@@ -14,14 +14,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from lucos.actors import Calls, World, address
-from lucos.actors.keeping import RevertDisk
+from lucos.actors.disks import RevertDisk
 from lucos.actors.ports import Performed
 from lucos.common.backoff import Backoff
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.model.events import EventKind
 from lucos.model.vm.volume import sealed
-from lucos.resources.messages import KEEPER
-from lucos.volumes.lineage import Lineage, Seal, Why, said
+from lucos.resources.messages import VOLUME_MANAGER
+from lucos.volumes.lineage import Lineage, Seal, Why, display_name
 from lucos.volumes.records import STORE_S, change, finish_tasks
 from lucos.volumes.seals import add_seal, change_seals, delete_seals, new_seal_id, seal_stopped
 from lucos.volumes.transfers import OnProgress, check, notify
@@ -48,7 +48,7 @@ async def revert_need(calls: Calls, lineage: Lineage, seal: str, gone: Container
     if not disks:
         return None  # a disk in a failed pool may still be open
     order = partial(RevertDisk, disk=volume.disk, seal=seal, dry_run=True)
-    answer: Performed | None = await calls.reply(address(volume.hosts[0], KEEPER), order, STORE_S)
+    answer: Performed | None = await calls.reply(address(volume.hosts[0], VOLUME_MANAGER), order, STORE_S)
     if not (answer and answer.ok):
         return None
     return Need("" if disks[0].shared else volume.hosts[0], disks[0].pool, answer.space_share)
@@ -83,7 +83,7 @@ async def revert_in_place(world: World, calls: Calls, name: str, seal: str, why:
         now = lineage.current
         same = now and now.is_closed and (now.disk, now.origin) == (volume.disk, volume.origin)
         if not same or {seal, snapshot or seal} - lineage.seals.keys():
-            raise Refused(f"{said(name)} has changed meanwhile", hint="try again")
+            raise Refused(f"{display_name(name)} has changed meanwhile", hint="try again")
         if snapshot:
             first = not any(each.undo == undo for each in lineage.aside)
             lineage = lineage.with_snapshot(snapshot, why, undo if first else "")
@@ -111,10 +111,12 @@ async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lin
         answer = next(iter((await check(calls, [replace(lineage, aside=())])).values()), None)
         disks = [disk for disk in answer.disks if disk.disk == volume.disk] if answer else []
         if answer is None or answer.error or any(disk.unavailable for disk in disks):
-            raise Unreachable(f"{said(name)} has become unreachable during its restore", hint="luc disk ls")
+            raise Unreachable(
+                f"{display_name(name)} has become unreachable during its restore", hint="luc disk ls"
+            )
         if why := answer.failed.get(name):
             hint = "its host tries again; luc doctor --all says what is wrong"
-            raise OperationFailed(f"{said(name)} is not restored yet: {why}", hint=hint)
+            raise OperationFailed(f"{display_name(name)} is not restored yet: {why}", hint=hint)
         for disk in disks:
             tell(name, disk.progress or "restoring its disk")
         lineage = await change(calls, name, lambda unchanged: unchanged)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable
 
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 from lucos.common.plain import amount, counted, listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import sealed
-from lucos.volumes.lineage import Lineage, Seal, Volume, Why, said
+from lucos.volumes.lineage import Lineage, Seal, Volume, Why, display_name
 
 UNTRACKED = "unknown: a host of an earlier release had it last"
 _REASONS = {
@@ -114,7 +114,9 @@ def seal_losses(
         ):
             holders = {*seal.hosts, *({seal.replica} & {replica})} - {""}
             if node in holders and all(host in absent for host in holders - {node}):
-                found[seal.id] = f"a checkpoint of {said(lineage.name)}: {sealed(lineage.name, seal.id)}"
+                found[seal.id] = (
+                    f"a checkpoint of {display_name(lineage.name)}: {sealed(lineage.name, seal.id)}"
+                )
     return found
 
 
@@ -125,7 +127,7 @@ def losses(lineages: Iterable[Lineage], node: str, absent: Container[str] = ()) 
         for volume in lineage.volumes:
             if volume.fresh or volume.asleep or volume.state is VolumeState.DELETED:
                 continue
-            name = said(lineage.name)
+            name = display_name(lineage.name)
             about = f" (about {amount(volume.unsaved_bytes)})" if volume.unsaved_bytes else ""
             unsaved = f"{name}: what was written since it was last stored{about}"
             if node not in volume.hosts:

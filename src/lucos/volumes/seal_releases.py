@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
 from lucos.actors import Calls, Message, World, address, perform
-from lucos.actors.keeping import LocalDisk, ReleaseSeal, RevertDisk
+from lucos.actors.disks import LocalDisk, ReleaseSeal, RevertDisk
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import LucError, OperationFailed
 from lucos.model.events import EventKind
 from lucos.model.vm.durability import replica_wait_s
-from lucos.resources.messages import KEEPER
-from lucos.volumes.lineage import Lineage, Volume, said
+from lucos.resources.messages import VOLUME_MANAGER
+from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.records import STORE_S, change
 
@@ -111,7 +111,8 @@ class SealReleases:
             if seal not in self._failures:
                 verb = "restore" if work == self._revert else "upload"
                 text = (
-                    f"{self._world.node} cannot {verb} a checkpoint of {said(disk.volume)}: {error.message}"
+                    f"{self._world.node} cannot {verb} a checkpoint "
+                    f"of {display_name(disk.volume)}: {error.message}"
                 )
                 self._world.emit(EventKind.VOLUME_UNSAVED, disk.volume, text)
             self._failures[seal] = error.message, self._world.now_s() + RETRY_S
@@ -130,8 +131,8 @@ class SealReleases:
     async def _disk_with(self, seal: str, name: str, volume: Volume) -> LocalDisk | None:
         if len(volume.hosts) != 1 or self._world.node in volume.hosts:
             return None
-        keeper, question = address(volume.hosts[0], KEEPER), partial(CheckVolumes, names=(name,))
-        answer: VolumesChecked | None = await self._calls.reply(keeper, question, ANSWER_S)
+        manager, question = address(volume.hosts[0], VOLUME_MANAGER), partial(CheckVolumes, names=(name,))
+        answer: VolumesChecked | None = await self._calls.reply(manager, question, ANSWER_S)
         disks = answer.disks if answer else ()
         return next((it for it in disks if it.disk == volume.disk and seal in it.seals and not it.left), None)
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls, address
 from lucos.actors.conversation import together
-from lucos.actors.keeping import ImageTask, LocalDisk, SealDisk, Verb
+from lucos.actors.disks import ImageTask, LocalDisk, SealDisk, Verb
 from lucos.actors.ports import Performed
 from lucos.actors.world import Random
 from lucos.common.backoff import Backoff
@@ -23,9 +23,9 @@ from lucos.common.errors import LucError, Refused
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
-from lucos.resources.messages import KEEPER
+from lucos.resources.messages import VOLUME_MANAGER
 from lucos.resources.ownership import HOSTS
-from lucos.volumes.lineage import Lineage, Seal, Volume, said
+from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_named
@@ -55,7 +55,7 @@ def new_seal_id(random: Random) -> str:
 async def seal_stopped(calls: Calls, volume: Volume, seal: str, *, temporary: bool = False) -> bool:
     """Have the host of a closed volume make a seal from `add_seal`. Returns whether it confirms that."""
     order = partial(SealDisk, disk=volume.disk, seal=seal, temporary=temporary)
-    answer: Performed | None = await calls.reply(address(volume.hosts[0], KEEPER), order, STORE_S)
+    answer: Performed | None = await calls.reply(address(volume.hosts[0], VOLUME_MANAGER), order, STORE_S)
     return bool(answer and answer.ok)
 
 
@@ -78,7 +78,7 @@ async def delete_seals(calls: Calls, names: Iterable[str], ids: Collection[str])
     for lineage in lineages:
         for host in sorted(_hosts(lineage)):
             question = partial(CheckVolumes, names=(lineage.name,))
-            calls.ask(address(host, KEEPER), question, ANSWER_S, lambda _: None)
+            calls.ask(address(host, VOLUME_MANAGER), question, ANSWER_S, lambda _: None)
 
 
 async def local_seals(calls: Calls, lineages: Iterable[Lineage]) -> set[str]:
@@ -121,13 +121,13 @@ async def _store(
         await calls.pause(pause_s)
         pause_s = _POLLS.after(pause_s)
         question = partial(CheckVolumes, names=(name,), seals=left)
-        asked = {host: (address(host, KEEPER), question) for host in sorted(_hosts(lineage) - silent)}
+        asked = {host: (address(host, VOLUME_MANAGER), question) for host in sorted(_hosts(lineage) - silent)}
         answers: Mapping[str, VolumesChecked | None] = await calls.replies(asked, ANSWER_S)
         silent |= watch.silent(answers)
         searched = lineage if all(answer or host in silent for host, answer in answers.items()) else None
         for host, answer in ((host, answer) for host, answer in answers.items() if answer):
             if why := answer.error or next(filter(None, map(answer.failed.get, left)), ""):
-                text = f"{host} cannot upload a checkpoint of {said(name)}: {why}"
+                text = f"{host} cannot upload a checkpoint of {display_name(name)}: {why}"
                 raise Refused(text, hint="luc doctor --all says what is wrong")
             if _has_lost_its_pool(lineage, host, answer.disks):
                 failed.add(host)
@@ -141,7 +141,7 @@ def _has_lost_its_pool(lineage: Lineage, host: str, disks: Iterable[LocalDisk]) 
     """Whether the current disk is unavailable. Raises `Refused` while its VM prevents a promotion."""
     lost = [it for it in disks if it.unavailable and lineage.of_disk(it.disk, host) is lineage.current]
     for disk in (disk for disk in lost if disk.vm):
-        why = f"the checkpoints of {said(lineage.name)} are on {host}, where {disk.unavailable}"
+        why = f"the checkpoints of {display_name(lineage.name)} are on {host}, where {disk.unavailable}"
         raise Refused(why, hint=f"luc kill {disk.vm}, then repeat this to use its replica")
     return bool(lost)
 
@@ -154,8 +154,8 @@ def _hosts(lineage: Lineage) -> set[str]:
 
 def _unavailable(lineage: Lineage, seal: str, silent: Collection[str]) -> str:
     if hosts := [host for host in lineage.seals[seal].hosts if host in silent]:
-        return f"the checkpoint of {said(lineage.name)} is on {listed(hosts)}, which does not answer"
-    return f"no reachable host or drive has the checkpoint of {said(lineage.name)}"
+        return f"the checkpoint of {display_name(lineage.name)} is on {listed(hosts)}, which does not answer"
+    return f"no reachable host or drive has the checkpoint of {display_name(lineage.name)}"
 
 
 async def promote_replica(calls: Calls, lineage: Lineage, silent: Collection[str]) -> bool:
@@ -169,7 +169,7 @@ async def promote_replica(calls: Calls, lineage: Lineage, silent: Collection[str
 
     def reserve(now: Lineage) -> Lineage:
         if now.current != volume or now.busy:
-            raise Refused(f"{said(name)} has changed meanwhile", hint="try again")
+            raise Refused(f"{display_name(name)} has changed meanwhile", hint="try again")
         return now.with_heir()
 
     reserved = (await change(calls, name, reserve)).current

@@ -8,14 +8,14 @@ from math import inf
 from typing import NamedTuple
 
 from lucos.actors import Calls, World, address
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import may_be_volume, seal_of
-from lucos.resources.messages import KEEPER
-from lucos.volumes.lineage import Lineage, Volume, said
+from lucos.resources.messages import VOLUME_MANAGER
+from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import read_lineages, read_named
@@ -45,7 +45,7 @@ class StillCopying(Refused):
 def notify(world: World, lineage: Lineage) -> None:
     """Tell the hosts of a record that it has changed. They also find that out by themselves, later."""
     for host in sorted({host for volume in lineage.volumes for host in volume.hosts}):
-        world.send(address(host, KEEPER), CheckVolumes(0, (lineage.name,)))
+        world.send(address(host, VOLUME_MANAGER), CheckVolumes(0, (lineage.name,)))
 
 
 async def check(
@@ -62,7 +62,7 @@ async def check(
         return tuple(each for each in store if each in ids or each in names[host])
 
     questions = {
-        host: (address(host, KEEPER), partial(CheckVolumes, names=tuple(mine), store=wanted(host)))
+        host: (address(host, VOLUME_MANAGER), partial(CheckVolumes, names=tuple(mine), store=wanted(host)))
         for host, mine in names.items()
     }
     return await calls.replies(questions, ANSWER_S)
@@ -85,14 +85,14 @@ async def wait_stored(
     names: Collection[str],
     tell: OnProgress,
     gone: Iterable[str] = (),
-    aside: Collection[str] = (),
+    trashed: Collection[str] = (),
     *,
     or_closed: bool = False,
     patience_s: float = inf,
 ) -> dict[str, Obstacle]:
     """Upload these volumes to the store, and wait. Returns the obstacle of each volume that fails.
 
-    `aside` selects volumes in the trash by id, instead of the current volumes. With `or_closed`, it is enough
+    `trashed` selects volumes in the trash by id, instead of the current ones. With `or_closed`, it is enough
     that one host reports the complete, closed disk. Raises `StillCopying` after about `patience_s`.
     """
     obstacles: dict[str, Obstacle] = {}
@@ -105,7 +105,7 @@ async def wait_stored(
         lineages = await watch.read(partial(read_named, calls, {*names} - obstacles.keys()))
         waiting: list[Lineage] = []
         for name, lineage in lineages.items():
-            wanted = (v for v in lineage.volumes if (v.id in aside if aside else not v.why))
+            wanted = (v for v in lineage.volumes if (v.id in trashed if trashed else not v.why))
             if (volume := next(wanted, None)) is None or not volume.hosts:
                 continue
             answer = answers.get(volume.hosts[0])
@@ -119,10 +119,10 @@ async def wait_stored(
         if not waiting:
             return obstacles
         if (patience_s := patience_s - pause_s) < 0:
-            raise StillCopying(f"{said(waiting[0].name)} is being uploaded", hint="try again later")
+            raise StillCopying(f"{display_name(waiting[0].name)} is being uploaded", hint="try again later")
         await calls.pause(pause_s)
         pause_s = Backoff(PAUSE_FIRST_S, PAUSE_MAX_S, factor=1.5).after(pause_s)
-        wanted_now = aside or [each.name for each in waiting if answers or not or_closed]
+        wanted_now = trashed or [each.name for each in waiting if answers or not or_closed]
         answers = await check(calls, waiting, silent, wanted_now)
         silent |= watch.silent(answers)
 
@@ -147,7 +147,9 @@ async def store_images(
         if volume and volume.state is VolumeState.CLOSED and name in obstacles:
             raise Refused(obstacles[name].text, hint=f"try again when that is fixed; {older}")
         if volume and volume.state is VolumeState.LOST and volume.removed:
-            raise Refused(f"the newest data of {said(name)} was on {listed(volume.removed)}", hint=older)
+            raise Refused(
+                f"the newest data of {display_name(name)} was on {listed(volume.removed)}", hint=older
+            )
         if volume and (seal := volume.last_seal):
             for why in (await store_seals(calls, [name], tell, gone, [seal])).values():
                 raise Refused(why, hint=f"fix that, or make a new one with luc checkpoint create; {older}")
@@ -168,18 +170,20 @@ def _obstacle(
             return None
         disk = _disk_of(volume, answer.disks)
         if disk and disk.vm and not disk.left:
-            return Obstacle(f"{disk.vm} has {said(name)}, on {host}", (host,), vm=disk.vm)
+            return Obstacle(f"{disk.vm} has {display_name(name)}, on {host}", (host,), vm=disk.vm)
         if disk and disk.unavailable and disk.ended and not disk.left:
-            return Obstacle(f"{said(name)} is on {host}, where {disk.unavailable}", (host,))
+            return Obstacle(f"{display_name(name)} is on {host}, where {disk.unavailable}", (host,))
         if why := answer.error or answer.failed.get(name):
-            return Obstacle(f"{said(name)} is only on {host}, which cannot store it now: {why}", (host,))
+            return Obstacle(
+                f"{display_name(name)} is only on {host}, which cannot store it now: {why}", (host,)
+            )
         # A disk that is not closed waits for confirmation from its possible migration destination.
         working |= not quiet or bool(disk and disk.ended and not (disk.left or volume.is_offered(host, disk)))
         if disk and disk.progress:
             tell(name, disk.progress)
     if working:
         return None
-    return Obstacle(f"{said(name)} is on {listed(quiet)}, which does not answer", quiet, silent=True)
+    return Obstacle(f"{display_name(name)} is on {listed(quiet)}, which does not answer", quiet, silent=True)
 
 
 def _disk_of(volume: Volume, disks: Iterable[LocalDisk]) -> LocalDisk | None:
@@ -218,7 +222,7 @@ async def _on_their_way(
     """Whether a disk is leaving `node` now, and by volume why others are not."""
     stuck = dict[str, str]()
     question = partial(CheckVolumes, everything=True, stopped=True, evacuate=evacuate)
-    answer: VolumesChecked | None = await calls.reply(address(node, KEEPER), question, ANSWER_S)
+    answer: VolumesChecked | None = await calls.reply(address(node, VOLUME_MANAGER), question, ANSWER_S)
     if answer is None or answer.error:
         raise Unreachable(f"{node} cannot list its disks: {answer.error if answer else 'no answer'}")
     disks = [disk for disk in answer.disks if disk.left or not disk.vm]
@@ -235,9 +239,9 @@ async def _on_their_way(
         host = volume.hosts[-1] if volume and volume.hosts and disk in leaving else node
         there = others.get(host, answer)
         if why := answer.failed.get(name):
-            stuck[name] = f"{said(name)} is only on {node}, which cannot store it now: {why}"
+            stuck[name] = f"{display_name(name)} is only on {node}, which cannot store it now: {why}"
         elif there is None or there.error:
-            stuck[name] = f"a part of {said(name)} is still on {node}, and {host} does not answer"
+            stuck[name] = f"a part of {display_name(name)} is still on {node}, and {host} does not answer"
         elif name in hopeless:
             stuck[name] = hopeless[name]
         else:

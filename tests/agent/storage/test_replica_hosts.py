@@ -14,7 +14,7 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.hosts.replica_handover import check_primaries
 from lucos.model import VirtualEnvironment
 from lucos.monitoring.doctor.checks.volumes import examine_volumes
-from lucos.resources.messages import KEEPER, VolumesChanged
+from lucos.resources.messages import VOLUME_MANAGER, VolumesChanged
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.volumes.manager import QUIET_S
@@ -146,7 +146,7 @@ def test_a_host_stays_if_no_other_can_take_its_replica(nodes: int, why: str) -> 
     story = Story(nodes, shop())
     story.disks.drive_mib |= dict.fromkeys(story.luc.names, GIB)
     for host in story.luc.names:
-        story.agent(host).runtime.deliver(KEEPER, VolumesChanged(), "test")
+        story.agent(host).runtime.deliver(VOLUME_MANAGER, VolumesChanged(), "test")
     story.pass_time(1.0)
     with pytest.raises(Refused, match=why):
         story.do(requests.Depart(), story.replica())

@@ -70,7 +70,7 @@ class Host:
 
     def image(self, name: str, size_mib: int) -> None:
         chunks = ((index, noise((name, index), CHUNK_BYTES)) for index in range(size_mib * 4))
-        with self.blobs.keeping():
+        with self.blobs.protecting():
             Catalogue(self.blobs).add(name, self.blobs.create(size_mib << 20, chunks=chunks))
 
     def back_up(self, target: Target, name: str) -> protocol.Backup:
@@ -221,7 +221,7 @@ def test_a_guest_fetches_as_little_of_a_large_disk_before_it_answers(
         mini = host.blobs.open(Catalogue(host.blobs).get("mini").blob)
         system = ((at, mini.read(at * CHUNK_BYTES, CHUNK_BYTES)) for at in range(mini.version.chunks))
         data = ((at, noise(at, CHUNK_BYTES)) for at in range(4096, (1 << 40) // CHUNK_BYTES, 4096))
-        with host.blobs.keeping():
+        with host.blobs.protecting():
             Catalogue(host.blobs).add("large", host.blobs.create(1 << 40, chunks=chain(system, data)))
         backups = [host.back_up(target, name) for name in ("mini", "large")]
     fetched_bytes = []

@@ -141,12 +141,12 @@ def test_a_mount_point_without_its_drive_is_not_filled(
 
 
 def test_a_prune_without_any_room_says_what_it_needs(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    def no_room(*_: object) -> None:
+    def lack_of_capacity(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with site.open() as repository, monkeypatch.context() as patch:
-        patch.setattr(os, "fsync", no_room)
-        patch.setattr(os, "fdatasync", no_room)
+        patch.setattr(os, "fsync", lack_of_capacity)
+        patch.setattr(os, "fdatasync", lack_of_capacity)
         with pytest.raises(StoreFailed, match="is full") as full:
             repository.prune(())
     assert full.value.hint.startswith("free 32 MiB on its drive")

@@ -104,7 +104,7 @@ def test_a_guest_works_before_its_data_is_there(site: Site, luc: Luc, tmp_path: 
 
 @pytest.mark.parametrize("chunks", [0, 3, 200])
 def test_small_disks_come_back_too(site: Site, luc: Luc, chunks: int) -> None:
-    with site.blobs.keeping():
+    with site.blobs.protecting():
         blob = site.blobs.create(chunks * CHUNK, chunk_bytes=CHUNK)
         Catalogue(site.blobs).add("small", blob)
     if chunks:
@@ -205,7 +205,7 @@ def test_data_follows_for_a_clone_and_not_for_nobody(site: Site, luc: Luc) -> No
     assert not restores_in(blobs)
     assert not any([*provider.store.list(disk.refs(0, 1)[0].key[:10])] for provider in blobs.providers.all)
     restore = luc.restore(site, backup.id)
-    with blobs.keeping():
+    with blobs.protecting():
         catalogue.add("clone", blobs.clone(restore.blob))
     catalogue.remove("copy")
     with pytest.raises(AlreadyExists):

@@ -94,9 +94,9 @@ def test_the_hosts_with_the_ca_key_withhold_it_whatever_the_witness_is_configure
         start_renewer(h1, stack)
         await w.roster.report(w.name, named(w.files.certificate().public_key(), w.config.agent.listen))
         used = h1.files.authorities().used
-        assert await Exchange(h2, h2.files, h2.registry_supervisor.keepers).fetch(used, ["h1"])
+        assert await Exchange(h2, h2.files, h2.registry_supervisor.voters).fetch(used, ["h1"])
         with pytest.raises(Unreachable, match="is a witness, which gets no CA key"):
-            await Exchange(w, w.files, w.registry_supervisor.keepers).fetch(used, ["h1"])
+            await Exchange(w, w.files, w.registry_supervisor.voters).fetch(used, ["h1"])
 
     tell(tmp_path, story, configured=False)
 

@@ -231,7 +231,7 @@ class Cluster:
 
     def add_image(self, name, host, **about):
         data = self.images[name] = Random(name).randbytes(CHUNK_BYTES)
-        with self.blobs(self.old, host) as blobs, blobs.keeping():
+        with self.blobs(self.old, host) as blobs, blobs.protecting():
             blob = blobs.create(CHUNK_BYTES, chunk_bytes=CHUNK_BYTES, chunks=[(0, data)])
             Catalogue(blobs).add(name, blob, about=about)
 

@@ -96,7 +96,7 @@ def test_what_was_written_before_and_after_is_kept(hosts: Pair) -> None:
 def test_a_disk_begins_larger_than_its_image(hosts: Pair, blobs: Blobs) -> None:
     h1, _ = hosts
     odd = SIZE + 512  # ends within a chunk
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(odd, chunk_bytes=CHUNK)
         blobs.write(blob, odd - 512, b"\5" * 512)
         Catalogue(blobs).add("odd", blob)
@@ -121,7 +121,7 @@ def test_a_disk_that_grew_in_the_store_alone_is_kept_and_grows_again(
 ) -> None:
     """The answer of the store was lost, and with it that the disk has grown."""
     h1, _ = hosts
-    with blobs.keeping():
+    with blobs.protecting():
         Catalogue(blobs).add("odd", blobs.create(SIZE + 512, chunk_bytes=CHUNK))
     h1.disks.attach(Attach("a", "odd", VM))
     h1.disks.prepare("a", VM, "odd")

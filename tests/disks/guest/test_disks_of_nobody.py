@@ -7,7 +7,7 @@ from test_guests import CHUNK, HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
-from lucos.actors.keeping import Verb
+from lucos.actors.disks import Verb
 from lucos.common.errors import Refused, UnknownObject
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import SAVED

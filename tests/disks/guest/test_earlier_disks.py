@@ -12,7 +12,7 @@ from test_guests import CHUNK, HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
-from lucos.actors.keeping import LocalDisk, StoredImage
+from lucos.actors.disks import LocalDisk, StoredImage
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.folders import Label
 from lucos.disks.guest.generations import Generations

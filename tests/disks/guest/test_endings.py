@@ -17,7 +17,7 @@ from test_guests import CHUNK, SIZE, HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
-from lucos.actors.keeping import LocalDisk, Verb
+from lucos.actors.disks import LocalDisk, Verb
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.generations import Generations

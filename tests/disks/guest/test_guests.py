@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.actors.disks import ImageTask, LocalDisk, Verb
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
@@ -132,7 +132,7 @@ class HostOfDisks:
 @pytest.fixture
 def blobs() -> Iterator[Blobs]:
     blobs = Blobs([MemoryStore()])
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(SIZE, chunk_bytes=CHUNK)
         blobs.write(blob, 0, b"\1" * (8 * CHUNK))
         Catalogue(blobs).add("base", blob, about={"ready": "up"})
@@ -428,7 +428,7 @@ def test_hosts_keep_images_for_each_other(tmp_path: Path) -> None:
         for folder in folders:
             wait_until(lambda folder=folder: control.answers(folder), 30.0, f"the service in {folder}")
         blobs = Blobs([open_store(url) for url in stores], BlobSettings(replicas=2))
-        with closing(blobs), blobs.keeping():
+        with closing(blobs), blobs.protecting():
             blob = blobs.create(SIZE, chunk_bytes=CHUNK)
             blobs.write(blob, 0, b"\1" * (8 * CHUNK))
             Catalogue(blobs).add("base", blob)

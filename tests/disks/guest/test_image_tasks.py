@@ -13,7 +13,7 @@ from test_guests import HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import AlreadyExists, Refused
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.generations import Generations

@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 from test_guests import SIZE, HostOfDisks
 
-from lucos.actors.keeping import Verb
+from lucos.actors.disks import Verb
 from lucos.common.errors import Refused
 from lucos.disks.guest import nvram
 from lucos.disks.guest.attachment import Attach
@@ -26,7 +26,7 @@ VM = "shop.db"
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HostOfDisks]:
     monkeypatch.setattr(nvram, "LIBVIRT", tmp_path / "libvirt")
     with closing(Blobs([MemoryStore()])) as blobs:
-        with blobs.keeping():
+        with blobs.protecting():
             Catalogue(blobs).add("base", blobs.create(SIZE))
         host = HostOfDisks(tmp_path / "h1", blobs)
         yield host

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.actors.disks import ImageTask, LocalDisk, Verb
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.common.errors import Refused, UnknownObject
 from lucos.disks.guest import nvram

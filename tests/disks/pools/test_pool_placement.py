@@ -94,18 +94,18 @@ def test_a_migration_needs_space_in_each_pool_for_its_own_disks():
 def test_an_incoming_disk_counts_once_while_it_is_copied():
     drive, coming = Drive(), Counter(fast=1000)
     drive.pools_measured((FAST,), Counter())
-    assert drive.pool_room_mib(coming) == {"fast": FAST.room_mib - 1000}
+    assert drive.pool_free_mib(coming) == {"fast": FAST.room_mib - 1000}
     drive.pools_measured((replace(FAST, free_bytes=FAST.free_bytes - (600 << 20)),), coming)
-    assert drive.pool_room_mib(coming) == {"fast": FAST.room_mib - 1000}
+    assert drive.pool_free_mib(coming) == {"fast": FAST.room_mib - 1000}
 
 
 def test_a_disk_that_follows_its_vm_counts_until_it_is_whole():
     drive = Drive()
     drive.pools_measured((FAST,), Counter())
     drive.arrived("shop.db", 0, {"fast": 1000})
-    assert drive.pool_room_mib(Counter()) == {"fast": FAST.room_mib - 1000}
+    assert drive.pool_free_mib(Counter()) == {"fast": FAST.room_mib - 1000}
     drive.measured(DriveMeasured({"shop.db": 1000}, unfetched_mib={"fast": 400}), {})
-    assert drive.pool_room_mib(Counter()) == {"fast": FAST.room_mib - 400}
+    assert drive.pool_free_mib(Counter()) == {"fast": FAST.room_mib - 400}
 
 
 @pytest.mark.parametrize("check", [check_ve, check_earlier])

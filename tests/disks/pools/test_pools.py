@@ -11,7 +11,7 @@ from threading import Event, Thread
 
 import pytest
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest import folders
 from lucos.disks.guest.attachment import Attach

@@ -70,7 +70,7 @@ class Story:
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         blobs = stack.enter_context(closing(Blobs([MemoryStore()])))
-        with blobs.keeping():
+        with blobs.protecting():
             Catalogue(blobs).add("base", blobs.create(SIZE, chunk_bytes=1 << 16))
         self.h2, self.h3, self.h1 = hosts = [Host(folder / name, blobs) for name in ("h2", "h3", "h1")]
         self.cable = stack.enter_context(closing(Cable(self.h2)))

@@ -15,7 +15,7 @@ from threading import Event, Thread
 import pytest
 from msgspec.structs import replace
 
-from lucos.actors.keeping import BEHIND, ImageTask, Verb
+from lucos.actors.disks import BEHIND, ImageTask, Verb
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.compat.disk_journals import CHANGE
 from lucos.disks.guest.attachment import Attach

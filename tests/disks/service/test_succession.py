@@ -31,7 +31,7 @@ def settings(tmp_path: Path) -> Iterator[ServiceSettings]:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     store = str(tmp_path / "store")
-    with closing(Blobs([open_store(store)])) as blobs, blobs.keeping():
+    with closing(Blobs([open_store(store)])) as blobs, blobs.protecting():
         Catalogue(blobs).add("base", blobs.create(1 << 20))
     settings = ServiceSettings("h1", tmp_path / "guests", tmp_path / "nbd", "127.0.0.1", port, (store,))
     with subprocess.Popen(settings.command()) as first:

@@ -81,7 +81,7 @@ def hosts(address: str) -> Iterator[tuple[MovingHost, MovingHost]]:
         folder = Path(stack.enter_context(TemporaryDirectory()))
         create_authority(folder / "pki")
         blobs = stack.enter_context(closing(Blobs([MemoryStore()])))
-        with blobs.keeping():
+        with blobs.protecting():
             Catalogue(blobs).add("base", blobs.create(1024 * 1024))
         pair = [MovingHost(f"h{n}", address, folder, blobs, stack) for n in (1, 2)]
         pair[0].disks.attach(Attach("a", "base", VM))

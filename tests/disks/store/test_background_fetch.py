@@ -37,7 +37,7 @@ HOLES = {index: bytes(CHUNK) for index in (2, 300, 30_000)}
 
 
 def make_image(blobs, size_bytes=8 << 30):
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(size_bytes, chunk_bytes=CHUNK, codec="zstd", chunks=[*CHUNKS.items()])
         Catalogue(blobs).add("debian", blob)
     return blobs.open(blob)

@@ -85,7 +85,7 @@ def upload(blobs: Blobs, data: bytes, size_bytes: int = 0) -> str:
 
 
 def add_image(host: Host, name: str = "debian", data: bytes = DATA) -> None:
-    with closing(host.settings.open_blobs()) as blobs, blobs.keeping():
+    with closing(host.settings.open_blobs()) as blobs, blobs.protecting():
         Catalogue(blobs).add(name, upload(blobs, data, DRIVE_BYTES))
 
 
@@ -169,7 +169,7 @@ def test_a_damaged_only_copy_is_not_deleted(start: Start) -> None:
 
 def test_a_writer_that_has_not_heard_of_the_leave_loses_nothing(start: Start) -> None:
     h1 = start(1)
-    with closing(h1.settings.open_blobs()) as blobs, blobs.keeping():
+    with closing(h1.settings.open_blobs()) as blobs, blobs.protecting():
         blob, h2 = upload(blobs, DATA), start(2)
         h1.ask(protocol.HandOver(alone=False))
         Catalogue(blobs).add("debian", blob)
@@ -303,7 +303,7 @@ def test_the_first_copy_of_a_replica_stops_before_the_drive_is_full(start: Start
             with pytest.raises(StoreFailed, match="reserved for guests"):
                 Session("new", replica).apply(1, After.FLUSH, write)
             in_sync = Session("in sync", replica)
-            in_sync.apply(1, After.IN_STEP, memoryview(b""))
+            in_sync.apply(1, After.IN_SYNC, memoryview(b""))
             in_sync.apply(2, After.FLUSH, write)
 
 

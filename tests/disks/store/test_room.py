@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from test_storage_hosts import CHUNK, DATA, Host, free_port, make_image
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.pins import renew_pins
@@ -29,7 +29,7 @@ from support.images.memory_store import MemoryStore
 
 def closed_disk(blobs: Blobs, folder: Path) -> None:
     """A mirror of a blob without a name."""
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(CHUNK, chunk_bytes=CHUNK, chunks=[(0, folder.name.encode().ljust(CHUNK))])
         Mirror.create(folder, blobs, blobs.open(blob)).close()
 
@@ -93,7 +93,7 @@ def test_a_collection_follows_a_drop_and_is_repeated_for_writers(monkeypatch: py
 
     with closing(Collector(blobs, command, lambda: None)) as background:
         blobs.freed = background.freed
-        with blobs.keeping():
+        with blobs.protecting():
             blobs.drop(blob, 1)
             wait_until(lambda: last_collection(blobs).number > 1, 30.0, "a second collection")
             assert any("chunks/" in key for key in [*store.objects])
@@ -201,7 +201,7 @@ def test_a_collection_that_fails_says_what_to_do_and_blocks_no_other_host(
 def test_a_host_that_died_holds_up_no_collection_once_that_is_known(end: str) -> None:
     store = MemoryStore()
     h1, h2 = (Blobs([store], node=node) for node in ("h1", "h2"))
-    with h2.keeping() as name:
+    with h2.protecting() as name:
         intent = store.objects[f"intents/{name}"]
     store.objects |= {"intents/a": intent, "collections/00000001": b'{"by":%b}' % intent}
     move_away(store, **({"host": "h2.example.org", "node": ""} if "upgraded" in end else {}))
@@ -217,7 +217,7 @@ def test_a_writer_whose_host_was_removed_publishes_nothing(monkeypatch: pytest.M
     monkeypatch.setattr(intents, "SHARED_S", 0.0)
     store = MemoryStore()
     h1, h2 = (Blobs([store], node=node) for node in ("h1", "h2"))
-    with h2.keeping():
+    with h2.protecting():
         blob = h2.create()
         move_away(store)
         release(h1, "h2")

@@ -39,7 +39,7 @@ DATA = b"\1" * CHUNK + b"\2" * CHUNK + bytes(CHUNK) + b"\3" * CHUNK
 
 
 def make_image(blobs: Blobs, name: str) -> None:
-    with blobs.keeping():
+    with blobs.protecting():
         chunks = [(at // CHUNK, DATA[at : at + CHUNK]) for at in range(0, len(DATA), CHUNK)]
         Catalogue(blobs).add(name, blobs.create(len(DATA), chunk_bytes=CHUNK, chunks=chunks))
 
@@ -124,7 +124,7 @@ class Host:
     def wait_mended(self, *nodes: str, behind: Iterable[str] = ()) -> None:
         """Wait for a complete repair among `nodes`, of which those `behind` were unreachable since."""
         expected = RepairRecord(frozenset(nodes), frozenset(behind))
-        records = self.settings.find_keepers(self.settings.registry).records
+        records = self.settings.find_storage_hosts(self.settings.registry).records
 
         def mended() -> bool:
             try:

@@ -12,7 +12,7 @@ from threading import Event, Thread
 import msgspec
 import pytest
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.service import control
@@ -156,7 +156,7 @@ def forks() -> Iterator[ForkServer]:
 @pytest.fixture
 def servers(forks: ForkServer, tmp_path: Path) -> Iterator[Servers]:
     """h1 has an image from before the cluster was created."""
-    with closing(Blobs([FileStore(tmp_path / "h1" / "store")])) as blobs, blobs.keeping():
+    with closing(Blobs([FileStore(tmp_path / "h1" / "store")])) as blobs, blobs.protecting():
         chunks = [(at // CHUNK, DATA[at : at + CHUNK]) for at in range(0, len(DATA), CHUNK)]
         Catalogue(blobs).add("debian", blobs.create(len(DATA), chunk_bytes=CHUNK, chunks=chunks))
     servers = Servers(tmp_path, forks)

@@ -138,7 +138,7 @@ def test_a_terabyte_is_neither_uploaded_nor_replicated_again():
     disk.data.written += 1 << 20
     replica = disk.replica
     assert story.renames("wiki", "staging").vms == {"wiki.wiki": "staging.staging"}
-    assert (disk.vm, disk.unsaved_mib >> 20, replica.in_step) == ("staging.staging", 1, True)
+    assert (disk.vm, disk.unsaved_mib >> 20, replica.in_sync) == ("staging.staging", 1, True)
     assert story.store.replicas == {"staging.staging": replica}
 
 

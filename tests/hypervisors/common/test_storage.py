@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import astuple
 
 from lucos.actors import Message, UnderWay
-from lucos.actors.keeping import Attachment, CloseDisk, DiskStored, ListDisks, LocalDisk, StoreDisk
+from lucos.actors.disks import Attachment, CloseDisk, DiskStored, ListDisks, LocalDisk, StoreDisk
 from lucos.disks.guest.locks import UPLOADS_MAX
 from lucos.hypervisors.common.volumes import Storage
 from lucos.hypervisors.disk_client import Disks

@@ -17,7 +17,7 @@ import pytest
 from hosts import DISKS_PORT, DISKS_SOCKET, HostUnderTest
 
 from lucos.actors import Message, UnderWay
-from lucos.actors.keeping import CloseDisk, DropDisk, StoreDisk
+from lucos.actors.disks import CloseDisk, DropDisk, StoreDisk
 from lucos.actors.ports import AbortMigration, DomainChanged, Subscribe
 from lucos.common.errors import EnvironmentMissing, ErrorKind, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor

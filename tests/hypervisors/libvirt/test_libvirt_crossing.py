@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from test_libvirt import LibvirtDriver, runner  # noqa: F401
 
 from lucos.actors.crossing import Arrival, ContinueVm, DescribeVm, SendVm
-from lucos.actors.keeping import Attachment
+from lucos.actors.disks import Attachment
 from lucos.actors.ports import Checkpoint, Hold
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.streams import SocketStream

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.replicas import primary

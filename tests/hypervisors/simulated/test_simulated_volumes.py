@@ -1,4 +1,4 @@
-"""The simulated port does with disks and images what `actors.keeping` says."""
+"""The simulated port does with disks and images what `actors.disks` says."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from simulated_hosts import Hosts
 
 from lucos.actors import UnderWay
-from lucos.actors.keeping import (
+from lucos.actors.disks import (
     Attachment,
     ChangeImage,
     DiskStored,

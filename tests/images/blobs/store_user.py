@@ -30,7 +30,7 @@ def main() -> None:
     folder, seed, acts = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
     random, blobs = Random(seed), Blobs([FileStore(folder)])
     catalogue = Catalogue(blobs)
-    with blobs.keeping():  # others collect meanwhile
+    with blobs.protecting():  # others collect meanwhile
         log = blobs.create(chunk_bytes=SMALL)
         catalogue.add(f"log{seed}", log)
     contents = bytearray()
@@ -42,7 +42,7 @@ def main() -> None:
         # All write to one blob as well, a line each.
         blobs.append(catalogue.get("shared").blob, b"%d %d\n" % (seed, act))
         promise("line", seed, act)
-        with blobs.keeping():
+        with blobs.protecting():
             catalogue.add(f"clone{seed}.{act}", blobs.clone(log))
         if random.random() < 0.7:
             catalogue.remove(f"clone{seed}.{act}")

@@ -35,7 +35,7 @@ class Hosts:
 def hosts() -> Hosts:
     """With the image `one`: DATA at version 2."""
     hosts = Hosts()
-    with closing(hosts.open()) as blobs, blobs.keeping():
+    with closing(hosts.open()) as blobs, blobs.protecting():
         blob = blobs.create(chunk_bytes=SMALL)
         blobs.append(blob, DATA)
         Catalogue(blobs).add("one", blob)
@@ -47,7 +47,7 @@ def test_all_goes_on_without_any_one_store(hosts: Hosts, lost: int) -> None:
     hosts.stores[lost].failing = True
     with closing(hosts.open()) as blobs:
         catalogue = Catalogue(blobs)
-        with blobs.keeping():
+        with blobs.protecting():
             catalogue.add("two", blobs.clone(catalogue.get("one").blob))
             catalogue.add("new", blobs.create(SMALL, chunk_bytes=SMALL, chunks=[(0, b"n" * SMALL)]))
         two = catalogue.get("two").blob

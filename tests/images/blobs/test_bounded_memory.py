@@ -43,7 +43,7 @@ def chunks(values: Iterable[int]) -> list[tuple[int, bytes]]:
 
 
 def image(blobs: Blobs, name: str, values: range) -> str:
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(values.stop * SMALL, chunk_bytes=SMALL, chunks=chunks(values))
         return Catalogue(blobs).add(name, blob).blob
 
@@ -93,7 +93,7 @@ def test_long_lists_of_another_host_are_worked_off_in_parts(
         kept = {key for key, _ in files.list("chunks/")}
         name = files.get("names/back")
         files.delete(["names/gone", "names/back"])
-        with blobs.keeping():
+        with blobs.protecting():
             assert collect(blobs).objects == 0
             assert len([*files.list("chunks/")]) == 20
             files.put([("names/back", name)])

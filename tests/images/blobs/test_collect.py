@@ -71,7 +71,7 @@ class World:
 
     def import_image(self, blobs: Blobs) -> None:
         name, data = f"i{next(self._names)}", pattern(self.random)
-        with blobs.keeping():
+        with blobs.protecting():
             blob = blobs.create(chunk_bytes=SMALL)
             blobs.append(blob, data)
             Catalogue(blobs).add(name, blob)
@@ -81,7 +81,7 @@ class World:
         source = self.random.choice(sorted(self.images))
         name = f"i{next(self._names)}"
         number, data = self.random.choice(sorted(self.images[source].items()))
-        with blobs.keeping():
+        with blobs.protecting():
             Catalogue(blobs).add(name, blobs.clone(Catalogue(blobs).get(source).blob, number))
         self.images[name] = {1: data}
 
@@ -267,7 +267,7 @@ def test_a_writer_holds_back_only_what_it_may_need() -> None:
     with world.user(world.store) as blobs:
         world.import_image(blobs)
         world.remove(blobs)
-        with blobs.keeping():
+        with blobs.protecting():
             blob = blobs.create(chunk_bytes=SMALL)
             blobs.append(blob, b"x" * SMALL)
             waiting = collect(blobs)
@@ -285,7 +285,7 @@ def test_an_image_that_gets_another_name_meanwhile_can_be_opened(moment: int) ->
     store = MemoryStore()
     blobs = Blobs([store])
     catalogue = Catalogue(blobs)
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(SMALL, chunk_bytes=SMALL)
         catalogue.add("b", blob)
         catalogue.add("aa", blobs.create())
@@ -297,7 +297,7 @@ def test_an_image_that_gets_another_name_meanwhile_can_be_opened(moment: int) ->
         return 1.0
 
     # Somebody else writes all the time, so nothing is deleted yet.
-    with Blobs([store]).keeping():
+    with Blobs([store]).protecting():
         assert collect(Blobs([HookedStore(store, rename)])).waiting_for
         if "names/a" in store.objects:
             assert catalogue.resolve("a").version.blob == blob
@@ -317,7 +317,7 @@ def test_a_disk_that_is_saved_faster_than_a_collection_looks_keeps_its_data(apar
         return Blobs(others, records=home) if apart else Blobs([home])
 
     blobs = user(home)
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(SMALL, chunk_bytes=SMALL, chunks=[(0, b"x" * SMALL)])
         Catalogue(blobs).add("disk", blob)
     collect(user(Slow(objects=home.objects)))
@@ -327,7 +327,7 @@ def test_a_disk_that_is_saved_faster_than_a_collection_looks_keeps_its_data(apar
 def test_writers_of_other_machines_are_waited_for_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     store = MemoryStore()
     blobs = Blobs([store])
-    with blobs.keeping() as name:
+    with blobs.protecting() as name:
         blobs.append(blobs.create(chunk_bytes=SMALL), b"x" * SMALL)
         intent = msgspec.json.decode(store.objects[f"intents/{name}"])
     # What a writer leaves whose machine burnt down; its clock was years behind.
@@ -344,7 +344,7 @@ def test_writers_of_other_machines_are_waited_for_but_not_for_ever(monkeypatch: 
 def test_a_write_that_stood_still_for_half_a_day_is_not_published(monkeypatch: pytest.MonkeyPatch) -> None:
     blobs = Blobs([MemoryStore()])
     began_s = time.monotonic()
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create()
         monkeypatch.setattr(time, "monotonic", lambda: began_s + 13 * 3600)
         with pytest.raises(Refused, match="no progress for 13 h"):
@@ -390,7 +390,7 @@ class SmallStore(MemoryStore):
 def test_a_full_store_can_be_collected() -> None:
     store = SmallStore()
     blobs = Blobs([store])
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(chunk_bytes=SMALL)
         Catalogue(blobs).add("one", blob)
     data = b"".join(bytes([byte]) * SMALL for byte in range(1, 200))
@@ -428,7 +428,7 @@ def test_what_was_said_of_a_blob_that_is_gone_goes_too() -> None:
 
 def test_pinned_blobs_and_versions_stay() -> None:
     blobs = Blobs([MemoryStore()])
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(chunk_bytes=SMALL)
         blobs.append(blob, b"x" * SMALL)
         blobs.append(blob, b"y" * SMALL)

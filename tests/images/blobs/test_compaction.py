@@ -24,7 +24,7 @@ class Disk:
 
     def __init__(self, blobs: Blobs, chunks: int = CHUNKS) -> None:
         self.blobs, self.values, self._next = blobs, {}, count(1)
-        with blobs.keeping():
+        with blobs.protecting():
             self.blob = Catalogue(blobs).add("disk", blobs.create(chunks * SMALL, chunk_bytes=SMALL)).blob
 
     def commit(
@@ -61,7 +61,7 @@ def test_days_of_saves_leave_what_the_checkpoints_have() -> None:
             checkpoint = disk.commit([0], interim=False)
             kept[checkpoint.number] = dict(disk.values)
             for _ in range(2):
-                with blobs.keeping():  # somebody always writes
+                with blobs.protecting():  # somebody always writes
                     collect(blobs)
     assert max(requests) < 1.05 * requests[0]
     assert len([*registry.list("blobs/")]) <= 6 * len(kept)

@@ -37,7 +37,7 @@ class Host:
         return 1.0
 
     def add(self, name: str, *chunks: int) -> None:
-        with self.blobs.keeping():
+        with self.blobs.protecting():
             data = [(index, bytes([byte]) * CHUNK) for index, byte in enumerate(chunks)]
             self.catalogue.add(name, self.blobs.create(len(chunks) * CHUNK, chunk_bytes=CHUNK, chunks=data))
 

@@ -30,7 +30,7 @@ SMALL = 4096
 
 
 def image(blobs: Blobs, name: str = "web") -> str:
-    with blobs.keeping():
+    with blobs.protecting():
         return Catalogue(blobs).add(name, blobs.create(SMALL, chunk_bytes=SMALL)).blob
 
 
@@ -164,7 +164,7 @@ def test_dropped_versions_go_though_somebody_always_writes() -> None:
         blob = image(blobs)
         for _ in range(3):
             save(blobs, blob, 5)
-            with blobs.keeping():
+            with blobs.protecting():
                 assert collect(blobs).waiting_for
                 assert collect(blobs).waiting_for  # passes on what the one before has left
         for each in (registry, store):

@@ -51,7 +51,7 @@ class Site:
                 before_chunk(index)
                 yield index, data
 
-        with self.blobs.keeping():
+        with self.blobs.protecting():
             blob = self.blobs.create(len(CHUNKS) * SMALL, chunk_bytes=SMALL, chunks=chunks())
             Catalogue(self.blobs).add("disk", blob)
         assert self.blobs.read(blob, 1, 0, len(CHUNKS) * SMALL) == b"".join(data for _, data in CHUNKS)
@@ -98,7 +98,7 @@ def test_a_write_of_days_survives_the_collections_of_other_hosts(site: Site) -> 
 
 @pytest.mark.parametrize("removed", [False, True])
 def test_a_renewed_intent_ends_with_its_host(site: Site, removed: bool) -> None:
-    with site.blobs.keeping():
+    with site.blobs.protecting():
         site.hours += 2
         site.blobs.intents.renew()
         assert site.collect_elsewhere().waiting_for

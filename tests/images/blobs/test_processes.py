@@ -74,7 +74,7 @@ def check(folder: Path, promises: list[list[str]]) -> None:
 
 def shared_store(folder: Path) -> None:
     blobs = Blobs([FileStore(folder)])
-    with blobs.keeping():
+    with blobs.protecting():
         Catalogue(blobs).add("shared", blobs.create(chunk_bytes=4096))
     blobs.close()
 

@@ -19,7 +19,7 @@ DATA = b"".join(bytes([number]) * SMALL for number in range(1, 9))
 def two_images(stores: list[FaultyStore], replicas: int) -> Blobs:
     """`one` has DATA at version 2 and another first chunk at 3; `two` is a clone of its version 2."""
     blobs = Blobs(stores, BlobSettings(replicas=replicas))
-    with blobs.keeping():
+    with blobs.protecting():
         blob = blobs.create(chunk_bytes=SMALL, codec="lz4")
         blobs.append(blob, DATA)
         blobs.write(blob, 0, b"x" * SMALL)

@@ -91,7 +91,7 @@ def test_loose_chunks_stay_and_a_collection_gives_room_back(tmp_path: Path) -> N
         catalogue = Catalogue(blobs)
 
         def add(name: str, pieces: list[bytes]) -> str:
-            with blobs.keeping():
+            with blobs.protecting():
                 return catalogue.add(
                     name, blobs.create(len(pieces) * CHUNK_BYTES, chunks=enumerate(pieces))
                 ).blob

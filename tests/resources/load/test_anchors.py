@@ -10,7 +10,7 @@ from lucos.model import Resources
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.load.anchors import PAUSE_S, OverloadClock
 from lucos.resources.load.violations import MonitorSettings
-from lucos.resources.messages import KEEPER, VolumesChanged
+from lucos.resources.messages import VOLUME_MANAGER, VolumesChanged
 from lucos.resources.schedulers.consolidation import ConsolidationSettings
 from lucos.resources.schedulers.dvms import DvmsSettings
 from lucos.resources.schedulers.entropy import EntropySettings
@@ -64,7 +64,7 @@ def test_jobs_with_large_disks_move_only_for_an_overload_that_has_lasted_as_long
     fullest = max(map(fleet.host, queue.luc.names), key=lambda host: len(host.domains))
     for domain in fullest.domains.values():
         domain.disk.written += 20_000
-    queue.simulation.transmit(fullest.name, "test", address(fullest.name, KEEPER), VolumesChanged())
+    queue.simulation.transmit(fullest.name, "test", address(fullest.name, VOLUME_MANAGER), VolumesChanged())
     queue.pass_time(1.0)
     for vm in list(fullest.domains)[:3]:
         fleet.set_demand(vm, 90.0)

@@ -13,7 +13,14 @@ from lucos.actors.ports import SetSpec, Solve, Solved
 from lucos.actors.simulated.solver import SimulatedSolver, SimulatedThought
 from lucos.model import Constraint
 from lucos.model.vm.pools import PoolRow
-from lucos.resources.messages import HOST, KEEPER, SCHEDULER, PoolsMeasured, SetDraining, VolumesChanged
+from lucos.resources.messages import (
+    HOST,
+    SCHEDULER,
+    VOLUME_MANAGER,
+    PoolsMeasured,
+    SetDraining,
+    VolumesChanged,
+)
 from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.none import Nobody
 from lucos.resources.schedulers.queue import QueueSettings
@@ -208,7 +215,7 @@ def test_an_overload_that_must_wait_holds_up_no_other(story: Story) -> None:
 def give_drives(story: Story, **drive_mib: int) -> None:
     story.luc.fleet.disks.drive_mib |= drive_mib
     for node in drive_mib:
-        story.simulation.transmit(node, "test", address(node, KEEPER), VolumesChanged())
+        story.simulation.transmit(node, "test", address(node, VOLUME_MANAGER), VolumesChanged())
     story.pass_time(1.0)
 
 

@@ -41,7 +41,7 @@ class DataChecks:
 
     def __init__(self, cluster: Script, backups: BackupService) -> None:
         self._cluster, self._backups = cluster, backups
-        self._laws, self._store, self._fail = cluster.laws, cluster.store, cluster.fail
+        self._invariants, self._store, self._fail = cluster.laws, cluster.store, cluster.fail
         self._kept: dict[str, Kept] = {}  # by note
         self._snapshots: dict[str, Writes] = {}
         self._undone: dict[str, dict[str, Writes]] = {}  # by undo record, what it must bring back
@@ -51,7 +51,7 @@ class DataChecks:
         cluster.on_rename.append(self._follow)
 
     def begin(self, command: Command) -> Check | None:
-        laws = self._laws
+        laws = self._invariants
         self._began_s, self._back = self._cluster.simulation.now_s, command.back
         self._before = {name: (it, it.writes) for name, it in laws.latest.items() if laws.is_settled(name)}
         if method := getattr(self, f"_on_{type(command.request).__name__.lower()}", None):
@@ -61,7 +61,7 @@ class DataChecks:
 
     @property
     def _calm(self) -> bool:
-        return self._laws.troubled_s < self._began_s
+        return self._invariants.troubled_s < self._began_s
 
     def _follow(self, names: NameChange) -> None:
         self._undone.clear()
@@ -83,19 +83,19 @@ class DataChecks:
     def _check_copy(self, what: str, volume: str, has: Writes) -> None:
         """A copy has all that was flushed before its command."""
         data, flushed = self._before.get(volume, (None, frozenset()))
-        if data and self._laws.latest.get(volume) is data:
+        if data and self._invariants.latest.get(volume) is data:
             self._cluster.counts["copies checked"] += 1
-            if missing := self._laws.owed(flushed) - has:
+            if missing := self._invariants.owed(flushed) - has:
                 self._fail(9, f"{what} lacks the writes {sorted(missing)} to {volume}")
 
     def _expect(self, writes: dict[str, Writes], verb: str) -> None:
         """A command has given these volumes exactly these writes."""
-        running = {disk.volume: disk for _, disk in self._laws.in_use()}
+        running = {disk.volume: disk for _, disk in self._invariants.in_use()}
         for name, wanted in writes.items() if self._calm else ():
             self._cluster.counts["rollbacks checked"] += 1
             if name not in running:
-                self._laws.promise(name, wanted)
-            elif (began := self._laws.began[name]) != wanted and not running[name].fresh:
+                self._invariants.promise(name, wanted)
+            elif (began := self._invariants.began[name]) != wanted and not running[name].fresh:
                 self._fail(
                     9, f"after {verb}, {name} has the writes {sorted(began)} instead of {sorted(wanted)}"
                 )
@@ -127,7 +127,7 @@ class DataChecks:
             self._before[vm] = data, data.writes
             if made := [it for it in self._store.published - images if it.startswith(vm.replace(".", "-"))]:
                 self._check_copy(f"the image {max(made)}", vm, self._stored(max(made)))
-            elif self._laws.owed(data.writes) and self._laws.troubled_s == -inf:
+            elif self._invariants.owed(data.writes) and self._invariants.troubled_s == -inf:
                 self._fail(9, f"no image was made of {vm}")
 
     def _on_stop(self, request: requests.Stop) -> Check:
@@ -140,7 +140,7 @@ class DataChecks:
         self._check_stored(self._vms(request.image) if request.image in off else ())
 
     def _check_stored(self, vms: Iterable[VmSpec]) -> None:
-        laws, off = self._laws, {vm for ve in self._cluster.ves().values() for vm in ve.off}
+        laws, off = self._invariants, {vm for ve in self._cluster.ves().values() for vm in ve.off}
         for vm in (it.id for it in vms if it.id in off and laws.is_settled(it.id) and not it.fresh):
             volume = laws.lineages.get(vm, Lineage(vm, "")).current
             if volume and volume.state is VolumeState.STORED and not laws.records_lost:
@@ -164,7 +164,7 @@ class DataChecks:
             self._expect({name: had[name] for name in mine[max(mine)].volumes if name in had}, "undo")
 
     def _on_checkpoint(self, request: requests.Checkpoint) -> Check:
-        cluster, laws, ve = self._cluster, self._laws, self._cluster.ves().get(request.target)
+        cluster, laws, ve = self._cluster, self._invariants, self._cluster.ves().get(request.target)
         # After an attach that got no answer, the record may list a disk that the VM lacks.
         specs = (
             [vm, *(it.spec for it in cluster.fleet.lives(vm.id))][-1] for vm in self._vms(request.target)
@@ -201,14 +201,14 @@ class DataChecks:
         (made,) = yield
         has = self._backups.writes[made.image]
         for name in sorted({*volumes_of(vms)} - {vm.id for vm in vms if vm.fresh}):
-            if name in has or self._laws.troubled_s == -inf:
+            if name in has or self._invariants.troubled_s == -inf:
                 self._check_copy("the backup", name, has.get(name, frozenset()))
 
     def _on_snapshotdisk(self, request: requests.SnapshotDisk) -> Check:
         made = yield
         version = f"{request.disk}{OF_DISK}@{made.image.partition('@')[2]}"
         self._snapshots[version] = self._stored(version)
-        if self._laws.troubled_s == -inf:
+        if self._invariants.troubled_s == -inf:
             self._check_copy("the snapshot", request.disk + OF_DISK, self._snapshots[version])
 
     def _on_revertdisk(self, request: requests.RevertDisk) -> Check:

@@ -41,7 +41,7 @@ class Site:
         self.target = target or Target(str(folder / "nas"), new_key())
         self.nas = Path(self.target.address)
         Repository.create(self.target)
-        with blobs.keeping():
+        with blobs.protecting():
             self.blob = blobs.create(3 * BRANCH * CHUNK, chunk_bytes=CHUNK)
             Catalogue(blobs).add("db", self.blob, about={"of": "vm", "firmware": "uefi"})
 

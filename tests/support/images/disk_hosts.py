@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks

@@ -7,7 +7,7 @@ from lucos.storage import protocol
 from lucos.storage.repository import Repository
 from lucos.storage.repository.verify import Scrub
 
-ROOM_BYTES = 50_000
+SPACE_BYTES = 50_000
 
 
 def at_once(work):
@@ -24,7 +24,7 @@ async def disk_service(following, _agent, request, _silence_s=None):
     if isinstance(request, protocol.UseTargets | protocol.Restores | protocol.CancelBackupJob):
         return following
     if isinstance(request, protocol.RestoreRoom):
-        return ROOM_BYTES
+        return SPACE_BYTES
     with Repository.open(request.target) as repository:
         match request:
             case protocol.BackUp():

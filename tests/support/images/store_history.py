@@ -22,7 +22,7 @@ import msgspec
 import pytest
 
 from lucos.actors.boot import boot_id
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.cluster import etcd
 from lucos.cluster.disk_service import GUESTS
 from lucos.cluster.join import host_detection, leave, setup, systemd
@@ -336,7 +336,7 @@ class StoreHistory:
         name, blobs = f"base{next(self._numbers)}", self.some_host().blobs
         self.note("image import", name)
         chunks = [self._chunk() for _ in range(CHUNKS)]
-        with blobs.keeping():
+        with blobs.protecting():
             Catalogue(blobs).add(
                 name, blobs.create(CHUNKS * CHUNK, chunk_bytes=CHUNK, chunks=enumerate(chunks))
             )

@@ -288,7 +288,7 @@ class Cluster:
     def open_store(self, without: Host | None) -> Blobs:
         """Within `in_copy`: the image store on the drives of all hosts but one."""
         hosts = [host.settings for host in self.hosts if host is not without]
-        records = hosts[0].find_keepers(hosts[0].registry).records
+        records = hosts[0].find_storage_hosts(hosts[0].registry).records
         stores = [FileStore(host.offered) for host in hosts if records.has([f"hosts/{host.node}"])]
         return Blobs(stores or [MemoryStore()], BlobSettings(threads=1), records)
 

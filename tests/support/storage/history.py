@@ -15,7 +15,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.actors.disks import ImageTask, LocalDisk, Verb
 from lucos.common.errors import LucError
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.generations import Generations
@@ -657,5 +657,5 @@ def _read_image(blobs: Blobs, name: str) -> bytes:
 
 def _import(blobs: Blobs, name: str, data: bytes) -> None:
     chunks = enumerate(data[at : at + CHUNK] for at in range(0, len(data), CHUNK))
-    with blobs.keeping():
+    with blobs.protecting():
         Catalogue(blobs).add(name, blobs.create(CHUNKS * CHUNK, chunk_bytes=CHUNK, chunks=chunks))

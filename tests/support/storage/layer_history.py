@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import LucError
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.mirrors.local.chain import read_chain

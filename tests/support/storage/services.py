@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from random import Random
 
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.service import control
 from lucos.images.blobs import Blobs
@@ -99,7 +99,7 @@ def write(guest: Client, block: int, value: int) -> None:
 
 @contextmanager
 def services(folder: Path, number: int, changes: str = "") -> Iterator[list[Service]]:
-    with closing(Blobs([open_store(str(folder / "store"))])) as blobs, blobs.keeping():
+    with closing(Blobs([open_store(str(folder / "store"))])) as blobs, blobs.protecting():
         blobs.write(blob := blobs.create(), 0, IMAGE)
         Catalogue(blobs).add("base", blob)
     with ExitStack() as stack:

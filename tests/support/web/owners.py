@@ -37,7 +37,7 @@ def ve_file(name: str, more: str = "", *, ve: str = "") -> VeFile:
 
 def add_image(config: AgentConfig, name: str, **more: Any) -> None:
     """An empty disk of 1 GiB."""
-    with closing(open_images(config)) as library, library.blobs.keeping():
+    with closing(open_images(config)) as library, library.blobs.protecting():
         library.catalogue.add(name, library.blobs.create(2**30), **more)
 
 

@@ -240,7 +240,7 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
     sizes = await sizes_of(agent, {*stored, *images_in(vms), *(disk.image for disk in disks)})
     # With its checkpoints, a disk can take more than its size.
     versioned = sorted(name for name in stored if not is_plain(name))
-    room = await asyncio.to_thread(versions_bytes, agent.config, versioned) if versioned else {}
+    usage = await asyncio.to_thread(versions_bytes, agent.config, versioned) if versioned else {}
     # A disk can be larger than its VE file says, and only its host knows. So can a VM, until it reboots.
     absent = {member.node for member in agent.members() if not member.present}
     hosts = {host for each in volumes.values() for host in each.hosts} - absent
@@ -254,13 +254,13 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
     layers = {disk.disk: disk.sealed_bytes for report in reports.values() for disk in report.disks}
     if seals := {name: [seal.id for seal in it.seals] for name, it in volumes.items() if it.seals}:
         for name, size_bytes in (await asyncio.to_thread(seals_bytes, agent.config, seals)).items():
-            room[name] = room.get(name, 0) + size_bytes + layers.get(volumes[name].disk, 0)
+            usage[name] = usage.get(name, 0) + size_bytes + layers.get(volumes[name].disk, 0)
     uploads = (name.rpartition("+")[2] for name in stock.images if name.endswith(account.upload_mark))
     return merged(
         of_vms(vms, sizes.__getitem__),
         of_vms((vm for vm in running if vm.ve in names and vm.ve in live.ves), lambda _: 0),
         *(of_disk(disk, sizes.__getitem__) for disk in disks),
-        {name: Amount(disk_bytes=max(sizes[name], room.get(name, 0))) for name in stored},
+        {name: Amount(disk_bytes=max(sizes[name], usage.get(name, 0))) for name in stored},
         {name: Amount(disk_bytes=on_hosts.get(it.disk, it.unsaved_bytes)) for name, it in volumes.items()},
         *(in_pool(name, pools[it.disk]) for name, it in volumes.items() if it.disk in pools),
         *map(of_upload, uploads),

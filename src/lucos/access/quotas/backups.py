@@ -48,7 +48,7 @@ def schedule_fault(quota: Quota, schedule: Schedule) -> str:
     return ""
 
 
-def check_room(account: Account, target: str, rows: Iterable[BackupRow], under_way: int) -> None:
+def check_backup_quota(account: Account, target: str, rows: Iterable[BackupRow], under_way: int) -> None:
     """`rows` are the owner's part of a prune's plan. Scheduled backups that await the prune are free."""
     limit = account.quota.backups
     used = under_way + sum(row.charge == MANUAL or bool(row.charge and row.kept) for row in rows)

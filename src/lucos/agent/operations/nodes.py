@@ -92,8 +92,8 @@ async def exposure(context: Context, request: requests.Exposure) -> Exposure:
     restarts = any(vm.leased for ve in survey.ves for vm in ve.on)
     if request.restarting and not (restarts and len(survey.snapshots) > 1):
         return Exposure("")
-    keepers = known_voters(agent.config)
-    return await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), keepers)
+    voters = known_voters(agent.config)
+    return await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), voters)
 
 
 @operation(requests.Nodes, needs=Permission.LOOK)

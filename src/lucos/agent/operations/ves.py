@@ -69,10 +69,10 @@ async def ves(context: Context, request: requests.Ves) -> list[VeRow]:
     if request.tags:
         survey = replace(survey, ves=tuple(select(survey.ves, request.tags)))
     off = [vm for ve in survey.ves for vm in ve.off]
-    room = Counter(await context.agent.image_room(off) if off else {})
+    available = Counter(await context.agent.image_usage(off) if off else {})
     for name, lineage in (await lineages_of(context.agent)).items() if off else ():
-        room[name] += lineage.current.unsaved_bytes if lineage.current else 0
-    return ve_rows(survey, room)
+        available[name] += lineage.current.unsaved_bytes if lineage.current else 0
+    return ve_rows(survey, available)
 
 
 # Owners must send a file: a raw record could set fields that a file cannot.

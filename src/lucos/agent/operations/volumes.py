@@ -15,7 +15,7 @@ from lucos.access.orders import managed, placed
 from lucos.access.owners import growth
 from lucos.access.owners.rules import masked, rule
 from lucos.access.owners.scope import Scope
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 from lucos.api import requests
 from lucos.api.answers import DeletionRow, DiskRow, Outcome
 from lucos.common.errors import InputError, LucError
@@ -110,7 +110,7 @@ async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
         raise none_tagged("disk", request.tags, (tag for record in every for tag in record.tags))
     where = locations(await survey_of(context.agent)) if any(record.vm for record in found) else {}
     kept = [record.disk.kept for record in found]
-    room = await context.agent.image_room(kept) if kept else {}
+    used_bytes = await context.agent.image_usage(kept) if kept else {}
     images = [*kept, *(each.disk.image for each in found if each.disk.image)]
     sizes = await context.agent.image_sizes(images) if images else {}
     rows = await _current_rows(context) if found or request.volumes else []
@@ -118,7 +118,7 @@ async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
 
     def data_row(record: DiskRecord) -> DiskRow:
         disk = record.disk
-        used = room.get(disk.kept) or record.vm in where  # without a record: by an earlier release
+        used = used_bytes.get(disk.kept) or record.vm in where  # without a record: by an earlier release
         unrecorded = DiskRow(disk.name, 0, safety=UNTRACKED if used else "no VM has written to it")
         return replace(
             others.pop(("data", disk.name), unrecorded),
@@ -128,7 +128,7 @@ async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
             image=disk.image,
             owner=record.owner,
             tags=record.tags,
-            room_mib=room.get(disk.kept, 0) / 2**20,
+            room_mib=used_bytes.get(disk.kept, 0) / 2**20,
             size_mib=max(1024.0 * disk.size_gib, sizes.get(disk.kept, sizes.get(disk.image, 0)) / 2**20),
         )
 

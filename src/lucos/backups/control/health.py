@@ -16,7 +16,7 @@ from lucos.control import backup_targets as registry
 from lucos.control.agent import AgentContext
 from lucos.control.queries.trackers import documents_of
 from lucos.environments.backups.records import DAMAGE, PRUNE, SCRUB, UPKEEP, State
-from lucos.environments.backups.retention import said
+from lucos.environments.backups.retention import display_name
 from lucos.environments.backups.schedules import Duty, duties
 from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
@@ -131,6 +131,6 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
         elif name == SCRUB:
             yield Status.WARNING, why, f"it is retried within an hour; luc backup verify --target {target}"
         elif name == OF_CLUSTER:
-            yield status, f"{said(name)}: {why}", f"luc backup create --cluster --target {target}"
+            yield status, f"{display_name(name)}: {why}", f"luc backup create --cluster --target {target}"
         else:
             yield status, f"{name}: {why}", f"luc backup create {name} --target {target}"

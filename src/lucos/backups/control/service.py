@@ -41,6 +41,6 @@ async def restores(agent: AgentContext, silence_s: float = ASK_S) -> list[Follow
     return await ask_service(agent, protocol.Restores(), silence_s)
 
 
-async def store_room(agent: AgentContext) -> int | None:
+async def store_free_bytes(agent: AgentContext) -> int | None:
     """The image store's free bytes for further restores. None if there is no limit."""
     return await ask_service(agent, protocol.RestoreRoom())

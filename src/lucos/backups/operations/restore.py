@@ -16,7 +16,7 @@ from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER, BackupRow
-from lucos.backups.control.service import store_room
+from lucos.backups.control.service import store_free_bytes
 from lucos.backups.control.targets import hosts_without, in_repository, job, note, probe
 from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, quiet, rows_at
@@ -82,7 +82,7 @@ async def restore_backup(
         if request.name not in ("", ve.name) and (left_out := _not_copied(ve)):
             await context.warn(request.name, f"the copy has no {left_out}: luc set {request.name} adds them")
         if not request.force:
-            await _check_room(context, row)
+            await _check_space(context, row)
         newest = [each for each in rows if (each.name, each.luc) == (row.name, row.luc)][-1]
         if newest != row:  # an old retention policy might prune backups that the newer one keeps
             with suppress(Damaged):
@@ -123,10 +123,12 @@ def _later_ones(row: BackupRow, newest: BackupRow) -> str:
     )
 
 
-async def _check_room(context: Context, row: BackupRow) -> None:
-    room_bytes = await store_room(context.agent)
-    if room_bytes is not None and row.data_bytes > room_bytes:
-        why = f"{row.name} has {amount(row.data_bytes)}, and the image store has {amount(room_bytes)} free"
+async def _check_space(context: Context, row: BackupRow) -> None:
+    available_bytes = await store_free_bytes(context.agent)
+    if available_bytes is not None and row.data_bytes > available_bytes:
+        why = (
+            f"{row.name} has {amount(row.data_bytes)}, and the image store has {amount(available_bytes)} free"
+        )
         raise Refused(why, hint="free some space, or add hosts; --force if the store has most of that data")
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
-from lucos.access.quotas.backups import MANUAL, SCHEDULED, check_room, is_own, schedule_fault
+from lucos.access.quotas.backups import MANUAL, SCHEDULED, check_backup_quota, is_own, schedule_fault
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import cluster_backup
@@ -32,7 +32,7 @@ from lucos.environments.accounts import ACCOUNTS, Account
 from lucos.environments.backups.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
 from lucos.environments.backups.former_names import FORMER_NAMES, last_rename
 from lucos.environments.backups.records import TargetRecord
-from lucos.environments.backups.retention import boards_of, said
+from lucos.environments.backups.retention import boards_of, display_name
 from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records import ves
@@ -106,7 +106,7 @@ async def _nearer_host(context: Context, target: TargetRecord, name: str) -> str
 async def _back_up_in_turn(context: Context, target: TargetRecord, name: str, remark: str) -> Outcome:
     if name != OF_CLUSTER:
         await _ve_called(context, name)
-    what = f"another backup of {said(name)} to {target.name}"
+    what = f"another backup of {display_name(name)} to {target.name}"
     async with registry.turn(context.agent, target.name, name, what, partial(context.progress, name)):
         return await _back_up(context, target, name, remark)
 
@@ -164,7 +164,7 @@ async def _check_quota(context: Context, target: TargetRecord, account: Account,
     under_way = {state.name for state in states if state.target == target.name} & account.names.keys()
     rows = await planned(context, target, "", Keep() if target.append_only else None)
     live = {ve.name: ve for ve in await documents_of(context.whole_agent, ves.VES)}
-    check_room(
+    check_backup_quota(
         account, target.name, (row for row in rows if is_own(account, row, live)), len(under_way - {name})
     )
 
@@ -249,5 +249,5 @@ async def _send(
 async def _peer(context: Context, taken: Snapshot, volume: str) -> Peer:
     node = taken.hosts.get(volume, "")
     if not (node and (member := await member_of(context.whole_agent, node))):
-        raise _SealLost(f"{lineage.said(volume)} has left its host")
+        raise _SealLost(f"{lineage.display_name(volume)} has left its host")
     return Peer(node, storage_address(member), context.agent.config.images.port)

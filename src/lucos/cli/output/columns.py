@@ -84,8 +84,8 @@ def _left(amount_s: float) -> str:
     return f"in {whole_seconds(amount_s)}" if amount_s > 0 else "missed"
 
 
-def _over(wanted: float, room: float) -> str:
-    return "red" if wanted > room > 0 else ""
+def _over(wanted: float, available: float) -> str:
+    return "red" if wanted > available > 0 else ""
 
 
 def _notes(row: NodeRow) -> list[str]:

@@ -34,7 +34,7 @@ UNABLE_S = 900.0
 
 log = logging.getLogger("lucos.registry")
 
-KEEPER = "registry-keeper"
+SUPERVISOR = "registry-keeper"
 
 
 class WhichRegistry(Ask["ThisRegistry"], frozen=True):
@@ -148,7 +148,7 @@ class MemberManager:
         key = authority_key(self._config)
         secret = key.read_bytes() if key.exists() and not witness else b""
         order = partial(KeepRegistry, member=member, peers=peers, authority_key=secret)
-        asking = asyncio.create_task(call(self._agent, address(host, KEEPER), order, START_TIMEOUT_S))
+        asking = asyncio.create_task(call(self._agent, address(host, SUPERVISOR), order, START_TIMEOUT_S))
         try:
             # Other changes wait for this one, so stop waiting for a host that is gone.
             while not asking.done():

@@ -22,7 +22,7 @@ from lucos.cluster.etcd.connection import place_of
 from lucos.cluster.etcd.defragmentation import Note
 from lucos.cluster.etcd.identity import odd_one_out
 from lucos.cluster.etcd.member_changes import (
-    KEEPER,
+    SUPERVISOR,
     Keeping,
     KeepRegistry,
     MemberManager,
@@ -109,7 +109,7 @@ class RegistrySupervisor(Controller):
 
     def start(self) -> None:
         super().start()
-        self.listen(self._agent, KEEPER, {WhichRegistry: self._describe, KeepRegistry: self._keep})
+        self.listen(self._agent, SUPERVISOR, {WhichRegistry: self._describe, KeepRegistry: self._keep})
 
     # --- leaving ------------------------------------------------------------------------------------------
 
@@ -169,7 +169,7 @@ class RegistrySupervisor(Controller):
         async with self.changing:
             await asyncio.to_thread(member.restart, self._config, authorities)
 
-    async def keepers(self) -> set[str]:
+    async def voters(self) -> set[str]:
         """The hosts that run a member of the managed etcd. Raises `Unreachable`."""
         if not self._managed:
             return set()
@@ -355,7 +355,9 @@ class RegistrySupervisor(Controller):
         voters = (known(self._config).members.keys() - {self._node}) & {*self._agent.present()}
         self._confirmed &= voters
         returned = sorted(voters - self._confirmed)
-        for host, answer in (await call_each(self._agent, returned, KEEPER, WhichRegistry, ROUND_S)).items():
+        for host, answer in (
+            await call_each(self._agent, returned, SUPERVISOR, WhichRegistry, ROUND_S)
+        ).items():
             if self._id in answer.before:
                 path = await asyncio.to_thread(save_replaced, self._config)
                 log.warning("%s has recovered the registry; the replaced records are in %s", host, path)
@@ -369,7 +371,7 @@ class RegistrySupervisor(Controller):
         others = [other.node for other in self._agent.members() if other.present and other.node != self._node]
         asked = rng().sample(others, min(ASKED_MAX, len(others)))
         self._tries += bool(asked)
-        return await call_each(self._agent, asked, KEEPER, WhichRegistry, ASK_TIMEOUT_S)
+        return await call_each(self._agent, asked, SUPERVISOR, WhichRegistry, ASK_TIMEOUT_S)
 
     async def _identify(self) -> str:
         """The registry's id, which is created if it has none."""

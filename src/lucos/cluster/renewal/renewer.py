@@ -69,15 +69,15 @@ class Renewer(Controller):
     def __init__(
         self,
         agent: AgentContext,
-        keeper: RegistrySupervisor,
+        supervisor: RegistrySupervisor,
         use: Callable[[Secrets, list[bytes]], None],
         note: Callable[[EventKind, str], None],
     ) -> None:
         super().__init__()
-        self._agent, self._keeper, self._config = agent, keeper, agent.config
+        self._agent, self._supervisor, self._config = agent, supervisor, agent.config
         self._use, self._note = use, note
         self._files = KeyFiles(agent.config.security)
-        self._exchange = Exchange(agent, self._files, keeper.keepers)
+        self._exchange = Exchange(agent, self._files, supervisor.voters)
         self._in_use: tuple[Secrets, list[bytes]] | None = None
         self._reported: tuple[int, Progress] | None = None
         self._number = -1
@@ -233,7 +233,7 @@ class Renewer(Controller):
                         plan.missing(change, has)[0], holders(self._agent, change.maker)
                     )
                 except Unreachable:
-                    hosts, voters = await self._agent.roster.progress(), await self._keeper.keepers()
+                    hosts, voters = await self._agent.roster.progress(), await self._supervisor.voters()
                     if not plan.is_lost(change, self._agent.node, has, hosts, voters):
                         raise
                     await read.write(plan.ask(read.renewal, change.kind))
@@ -245,12 +245,12 @@ class Renewer(Controller):
                 await self._certify(change.wanted, change.maker)
             case Duty.RESTART:
                 waiting = plan.awaited(read.renewal, await self._steps())
-                answers = await self._keeper.answering()
+                answers = await self._supervisor.answering()
                 if not plan.may_restart(self._agent.node, answers, waiting):
                     if silent := [host for host, answered in answers.items() if not answered]:
                         raise Unreachable(f"it waits for the registry's member on {', '.join(silent)}")
                     return False
-                await self._keeper.restart(change.accepted)
+                await self._supervisor.restart(change.accepted)
         return True
 
     async def _write(self, change: Change) -> None:
@@ -259,14 +259,14 @@ class Renewer(Controller):
             await asyncio.to_thread(self._files.write_keyring, [keyring[key] for key in change.accepted])
             return
         authorities = parse_authorities(change.certificates.encode())
-        async with self._keeper.changing:
+        async with self._supervisor.changing:
             await asyncio.to_thread(self._files.accept_authorities, authorities, change.accepted)
 
     async def _add_secret(self, kind: Kind, secret: bytes) -> None:
         if kind is Kind.MEMBERSHIP:
             await asyncio.to_thread(self._files.write_keyring, [*self._files.keyring().values(), secret])
             return
-        async with self._keeper.changing:
+        async with self._supervisor.changing:
             if member.holds_ca_key(self._config):
                 await asyncio.to_thread(self._files.add_authority_key, secret)
 

@@ -83,7 +83,7 @@ async def ve_from(
 async def drafted(context: Context, record: VirtualEnvironment, vms: Sequence[VmSpec], edits: Edits) -> Draft:
     def edit(_diagnostics: _Diagnostics) -> Draft:
         draft = edited(record, vms, edits)
-        _room_after(record.name, draft.ve.vms)
+        _bytes_left_after(record.name, draft.ve.vms)
         return draft
 
     return await _off_loop(context, edit)
@@ -115,10 +115,12 @@ async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
 
     def read(diagnostics: _Diagnostics) -> list[Vjob]:
         vjobs = [*map(checked_vjob, request.vjobs)]
-        room_bytes = REQUEST_BYTES_MAX
+        available_bytes = REQUEST_BYTES_MAX
         for job in request.files:
             more = _vjobs_of(job, diagnostics.reading(job.file, names))
-            room_bytes = _room_after("the batch jobs", (vm for each in more for vm in each.vms), room_bytes)
+            available_bytes = _bytes_left_after(
+                "the batch jobs", (vm for each in more for vm in each.vms), available_bytes
+            )
             vjobs += more
         for vjob in vjobs:
             _check_reach(context, {rule: None for vm in vjob.vms for rule in vm.constraints}, vjob.vms)
@@ -229,22 +231,22 @@ async def _off_loop(context: Context, read: Callable[[_Diagnostics], T]) -> T:
 
 
 def _allowed(context: Context, ve: VirtualEnvironment) -> VirtualEnvironment:
-    _room_after(ve.name, ve.vms)
+    _bytes_left_after(ve.name, ve.vms)
     _check_reach(context, ve.constraints, ve.vms)
     return ve
 
 
-def _room_after(what: str, vms: Iterable[VmSpec], room_bytes: int = REQUEST_BYTES_MAX) -> int:
+def _bytes_left_after(what: str, vms: Iterable[VmSpec], available_bytes: int = REQUEST_BYTES_MAX) -> int:
     """Subtract the VMs' encoded size from the request size limit. Raises `InputError` if it is exceeded.
 
     Counts VM by VM: each VM carries its rules, so a short file can expand to gigabytes.
     """
     for vm in vms:
-        if (room_bytes := room_bytes - len(msgspec.json.encode(vm))) < 0:
+        if (available_bytes := available_bytes - len(msgspec.json.encode(vm))) < 0:
             limit = f"more than the {REQUEST_BYTES_MAX >> 20} MiB that an agent takes"
             hint = "describe the VMs in several VEs, or with fewer rules"
             raise InputError(f"too large: the VMs of {what} and their rules have {limit}", hint=hint)
-    return room_bytes
+    return available_bytes
 
 
 def _check_reach(context: Context, rules: Iterable[Constraint], vms: Iterable[VmSpec]) -> None:

@@ -17,7 +17,7 @@ from lucos.hypervisors.adapters import Guests
 from lucos.model import VmSpec
 from lucos.model.vm.redundancy import UNCOUNTED, Degradation, StoreCopies
 from lucos.resources.messages import Snapshot
-from lucos.volumes.lineage import said
+from lucos.volumes.lineage import display_name
 
 _ANSWER_S = 5.0
 _NO_COUNT = StoreCopies(
@@ -43,7 +43,7 @@ class ClusterRedundancy:
         """Everything that is degraded, except the replicas of running VMs: see `VmView.at_risk`."""
         found = {each.subject: each for report in self._reports[::-1] for each in report.degraded}
         more = [
-            Degradation("disk", said(name), f"{said(name)} is degraded: {why}", "luc disk ls")
+            Degradation("disk", display_name(name), f"{display_name(name)} is degraded: {why}", "luc disk ls")
             for name, why in sorted(self._stopped.items())
         ]
         if (store := self._store).problem:

@@ -28,7 +28,7 @@ from lucos.registry.client import TIMEOUT_S
 from lucos.registry.encoding import decode
 from lucos.registry.table import Table
 from lucos.resources.host.snapshots import AskRoom
-from lucos.resources.messages import HOST, KEEPER, TakeSnapshot
+from lucos.resources.messages import HOST, VOLUME_MANAGER, TakeSnapshot
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.messages import CheckVolumes, VolumesChecked
 from lucos.volumes.records import VOLUMES
@@ -37,7 +37,7 @@ SURVEY_TIMEOUT_S = 6.0
 # A survey that takes longer may be waiting for a registry without a quorum.
 SLOW_S = 0.5
 LOOKUP_S = 5.0
-ROOM_TIMEOUT_S = 3.0
+CAPACITY_TIMEOUT_S = 3.0
 REPORT_S = 5.0
 NAMED_MAX = 5
 
@@ -126,7 +126,7 @@ async def warn_of_silent(agent: AgentContext, silent: Sequence[str], emit: Emit)
 
 async def warn_of_overloads(agent: AgentContext, nodes: Iterable[str], emit: Emit) -> None:
     """Warn about CPU overload on hosts that have just received VMs, the worst first."""
-    loads = await call_each(agent, sorted({*nodes}), HOST, AskRoom, ROOM_TIMEOUT_S)
+    loads = await call_each(agent, sorted({*nodes}), HOST, AskRoom, CAPACITY_TIMEOUT_S)
     found = [over for host, it in loads.items() if (over := overload_of(host, it.load_pct, it.capacity_pct))]
     found.sort(key=lambda over: over.capacity_pct / over.load_pct)
     for over in found[:NAMED_MAX]:
@@ -202,5 +202,5 @@ async def specs_on(agent: AgentContext, hosts: Iterable[str]) -> list[VmSpec]:
 async def reports_of(agent: AgentContext, hosts: Iterable[str]) -> dict[str, VolumesChecked]:
     """Disk reports by host. Hosts that fail to report are omitted."""
     question = partial(CheckVolumes, everything=True)
-    reports = await call_each(agent, sorted({*hosts}), KEEPER, question, REPORT_S)
+    reports = await call_each(agent, sorted({*hosts}), VOLUME_MANAGER, question, REPORT_S)
     return {host: report for host, report in reports.items() if not report.error}

@@ -20,6 +20,6 @@ async def volume_versions(context: Context, checkpoint: VeCheckpoint, what: str 
     for name in missing:
         volume = lineages[name].current if name in lineages else None
         if name in stored or name in checkpoint.disks or (volume and (volume.hosts or volume.removed)):
-            why = f"the newest data of {lineage.said(name)} is not in the store; no {what} was made"
+            why = f"the newest data of {lineage.display_name(name)} is not in the store; no {what} was made"
             raise Refused(why, hint="luc disk ls shows where it is")
     return {name: versions[name] for name in wanted if name in versions}

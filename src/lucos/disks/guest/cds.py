@@ -48,7 +48,7 @@ class Cds:
         about = {key: value for key, value in found.image.about.items() if key != CD} if found else {}
         name = "+".join(("empty", "for", *about.values()))
         if not self._catalogue.has(name):
-            with suppress(AlreadyExists), self._blobs.keeping():
+            with suppress(AlreadyExists), self._blobs.protecting():
                 self._catalogue.add(name, self._blobs.create(1 << 20), about={**about, "of": "empty"})
         return name
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
 from lucos.disks.guest.folders import FRESH, DiskFolder, Label
-from lucos.disks.guest.generations import Generations, Superseded, said
+from lucos.disks.guest.generations import Generations, Superseded, display_name
 from lucos.disks.guest.vm_images import about_for
 from lucos.disks.migration.disk_transfer import Frozen
 from lucos.disks.mirrors import Mirror, MirrorSettings, Source
@@ -94,7 +94,7 @@ class DiskCreator:
             with self._blobs.records.surely():
                 image = vm if self._blobs.records.home.has([f"names/{vm}"]) else label.origin
             if image != vm and least and not (force or label.fresh):
-                raise Refused(f"the store has lost the image of {said(vm)}", hint=_LOST)
+                raise Refused(f"the store has lost the image of {display_name(vm)}", hint=_LOST)
             return self._make(folder, label, image, size_bytes)
         except StoreAway as away:
             if not alone or not (least or force):
@@ -201,7 +201,7 @@ class DiskCreator:
 
         mirror.gather()
         mirror.settle()
-        with self._blobs.keeping():
+        with self._blobs.protecting():
             mirror.rebase(in_image)
 
     def _keep_if_writer(self, image: str, blob: str, check: Callable[[], None]) -> None:
@@ -216,7 +216,7 @@ class DiskCreator:
 
     def _make(self, folder: DiskFolder, label: Label, image: str, size_bytes: int) -> Made:
         vm = label.volume
-        with self._blobs.keeping():
+        with self._blobs.protecting():
             with self._blobs.records.surely():
                 found = self._catalogue.resolve(image)
             name = image.partition("@")[0]

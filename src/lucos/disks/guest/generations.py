@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from hashlib import sha256
 from typing import NamedTuple
 
-from lucos.actors.keeping import BEHIND
+from lucos.actors.disks import BEHIND
 from lucos.common.errors import Refused
 from lucos.disks.guest.folders import FRESH
 from lucos.images.blobs import Blobs
@@ -30,7 +30,7 @@ class Superseded(Refused):
     """The volume has a later writer."""
 
 
-def said(owner: str) -> str:
+def display_name(owner: str) -> str:
     """How messages name a disk's owner: a VM or a data disk."""
     return f"the disk {owner.removesuffix(OF_DISK)}" if owner.endswith(OF_DISK) else owner
 
@@ -179,7 +179,7 @@ class Generations:
     def require(self, vm: str, disk: str) -> None:
         """Raise `Superseded` unless the disk is the VM's current writer, and not a fresh disk."""
         if self._record(vm) != disk:
-            raise Superseded(f"{said(vm)} began again elsewhere, or was deleted")
+            raise Superseded(f"{display_name(vm)} began again elsewhere, or was deleted")
 
     def end(self, vm: str, disk: str, *, vacant: bool = False) -> None:
         """Record that a disk needs no more uploads. With `vacant`, the volume has released its name."""
@@ -224,4 +224,4 @@ class Generations:
 
 
 def superseded(vm: str) -> Superseded:
-    return Superseded(f"{said(vm)} began again elsewhere: this is what it was before")
+    return Superseded(f"{display_name(vm)} began again elsewhere: this is what it was before")

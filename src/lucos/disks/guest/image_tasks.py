@@ -12,9 +12,9 @@ from math import inf
 
 from msgspec.structs import replace
 
-from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
+from lucos.actors.disks import BEHIND, ImageTask, StoredImage, Verb
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
-from lucos.disks.guest.generations import Generations, Superseded, said
+from lucos.disks.guest.generations import Generations, Superseded, display_name
 from lucos.disks.guest.nvram import Nvram
 from lucos.disks.guest.vm_images import SNAPSHOT, about_for, memory_of
 from lucos.disks.replication.roles import Replication
@@ -75,7 +75,7 @@ class ImageTasks:
             return 0, release_removed(self._blobs, task.source)
         if task.verb is Verb.PROBE:
             return 0, self._probe(task.image, task.fence)
-        with self._blobs.keeping(), suppress(Superseded):
+        with self._blobs.protecting(), suppress(Superseded):
             match task.verb:
                 case Verb.COPY:
                     self._copy(task.source, task.image, task.unless, held=task.held)
@@ -238,7 +238,7 @@ class ImageTasks:
         before, latest = latest, self._catalogue.resolve(image).version
         self._generations.check(image, fence)
         if latest == before or not self._same(latest, version):
-            raise Refused(f"{said(image)} got another version meanwhile", hint="try again")
+            raise Refused(f"{display_name(image)} got another version meanwhile", hint="try again")
         self._nvram.adopt(files, latest)
         self._generations.end(image, fence)
 
@@ -293,7 +293,7 @@ class ImageTasks:
     def _check_stored(self, volume: str) -> None:
         if self._generations.has_newer(volume):
             hint = "luc disk ls shows where it is"
-            raise Refused(f"a host has newer writes to {said(volume)} than the store", hint=hint)
+            raise Refused(f"a host has newer writes to {display_name(volume)} than the store", hint=hint)
 
     def _named(self, name: str) -> Named | None:
         """Read an image's name record, bypassing local copies, which may be stale."""

@@ -17,7 +17,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors.boot import boot_id
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 from lucos.common.errors import LucError, OperationFailed, UnknownObject
 from lucos.compat.disk_labels import Writers, guess_label, read_writers
 from lucos.disks.guest.folders import DiskFolder, Label
@@ -234,7 +234,7 @@ class Inventory:
             if unavailable:  # no resync can read the disk
                 replica = replica or primary.recorded_replica
         elif not left and replicated and record.state.stopped and content.unsaved_bytes:
-            replica = state.in_step if state else ""
+            replica = state.in_sync if state else ""
             at_risk = "" if replica else "it has had no replica since its VM ended"
             peer = next((it for it in self._disks.replication.nearest() if it.name == replica), None)
             replica_leaves = bool(peer and peer.leaves)

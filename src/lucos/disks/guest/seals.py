@@ -206,7 +206,7 @@ class Seals:
 
     def _store(self, disk: str, seal: str, abort: Event) -> None:
         mirror = self._disks.opened(disk)
-        with self._transfer(disk, "storing a checkpoint", abort) as progress, self._blobs.keeping():
+        with self._transfer(disk, "storing a checkpoint", abort) as progress, self._blobs.protecting():
             if (image := self._image(seal)) and image.number == EMPTY_SEAL_VERSION:
                 version = replace(self._commit(mirror, seal, progress), note=image.note)
                 with suppress(Superseded):  # first, as commands wait only for the seal's image

@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
-from lucos.disks.guest.generations import Generations, said
+from lucos.disks.guest.generations import Generations, display_name
 from lucos.disks.guest.nvram import Nvram
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -40,7 +40,7 @@ class VmImages:
         if self._catalogue.has(disk):
             return
         about = {"of": "vm"}
-        with self._blobs.keeping():
+        with self._blobs.protecting():
             if image:
                 found = self._catalogue.resolve(image)
                 about = {**found.image.about, **about}
@@ -59,12 +59,13 @@ class VmImages:
         """
         name = image.partition("@")[0]
         if not self._catalogue.has(name):
-            raise UnknownObject(f"{said(name)} has no versions yet, as no VM has run with it")
+            raise UnknownObject(f"{display_name(name)} has no versions yet, as no VM has run with it")
         found = self._catalogue.resolve(image)
         number = seal_of(image) or found.version.number
         if self._generations.is_open(name):
             raise Refused(
-                f"the host that had {said(name)} last has yet to hand it over", hint="try again in a moment"
+                f"the host that had {display_name(name)} last has yet to hand it over",
+                hint="try again in a moment",
             )
         latest = self._blobs.latest(self._catalogue.get(name).blob)
         # A version of its own: the latest may go with a checkpoint, or with the next save.
@@ -94,7 +95,7 @@ class VmImages:
     def remember(self, image: str, path: str) -> None:
         """Store a VM's memory file with the matching disk version (`NAME@NUMBER`)."""
         memory = DiskFile(Path(path), "raw", Path(path).stat().st_size)
-        with self.transfer(image, "storing its memory") as progress, self._blobs.keeping():
+        with self.transfer(image, "storing its memory") as progress, self._blobs.protecting():
             chunks = memory.chunks(CHUNK_BYTES, progress)
             blob = self._blobs.create(memory.size_bytes, chunks=chunks, note=f"as {image} slept")
             self._forget_memory(image)  # of another image that had this name
@@ -165,7 +166,7 @@ def numbered(blobs: Blobs, reference: str) -> str:
     if not (seal := seal_of(reference)):
         return reference
     catalogue, nvram, name = Catalogue(blobs), Nvram(blobs), reference.partition("@")[0]
-    with blobs.keeping(), blobs.records.surely():
+    with blobs.protecting(), blobs.records.surely():
         version, latest = catalogue.resolve(reference).version, catalogue.resolve(name).version
         if version.blob != latest.blob:
             files, version = nvram.of(reference, version), insert_seal(blobs, latest, version, seal)

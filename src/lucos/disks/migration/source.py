@@ -123,14 +123,14 @@ class MigrationSource:
             if folder.departure.result is None:
                 folder.departure.result = self._disks.replication.hand_over(disk, mirror, replica)
             replicas, known, lacking = folder.departure.result
-            in_step = bool(replica) and replica == known and (cloneable or not is_shared(folder.record.pool))
-            handover = listing(handover, lacking) if in_step else mirror.freeze(brief=brief)
+            in_sync = bool(replica) and replica == known and (cloneable or not is_shared(folder.record.pool))
+            handover = listing(handover, lacking) if in_sync else mirror.freeze(brief=brief)
             self._disks.handovers.record(folder)
             base, begun, node = mirror.known_base, folder.record.unclaimed, self._disks.replication.node
             shared = locate(folder.path, proof=disk) if cloneable and folder.ended else None
             seals = mirror.seals.lasting
             return Frozen(
-                handover, mirror.epoch, base, mirror.own, begun, in_step, replicas, node, seals, shared
+                handover, mirror.epoch, base, mirror.own, begun, in_sync, replicas, node, seals, shared
             )
 
     def lend(self, disk: str, replica: str) -> None:

@@ -141,7 +141,7 @@ class Base:
         """Extend the disk of a closed mirror with zeros. Raises `LucError`."""
         self.catch_up()
         if size_bytes > self.state.size_bytes:
-            with self._blobs.keeping():
+            with self._blobs.protecting():
                 version = self.snapshot().version
                 self.move(self._blobs.enlarge(version, size_bytes, bytes.fromhex(self.state.id)))
 

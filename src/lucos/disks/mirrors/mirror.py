@@ -270,7 +270,7 @@ class Mirror(LazyDisk):
             if unchanged and (interim or not has_lost_nodes(self._blobs, self.base)):
                 return self.base
             epoch = self.epoch if epoch is None else epoch
-            with self._blobs.keeping():
+            with self._blobs.protecting():
                 try:
                     return self._publish(note, epoch, marked, interim)
                 except Overwritten as error:
@@ -581,7 +581,7 @@ class Mirror(LazyDisk):
         return version
 
     def _clone(self) -> str:
-        with self._blobs.keeping():
+        with self._blobs.protecting():
             self._base.check_stored()
             blob = self._blobs.clone(self._base.state.blob, self._base.state.number)
             version = self._blobs.latest(blob)

@@ -237,7 +237,7 @@ class Transmission:
         if failure or not command & wire.FUA:
             self._answer(command, cookie, failure)
         else:
-            self._do_aside(self._do, command, cookie, 0, 0)
+            self._do_in_worker(self._do, command, cookie, 0, 0)
         return begin, end
 
     def _splice(self, offset: int, length: int) -> tuple[int, int, int]:
@@ -276,11 +276,11 @@ class Transmission:
         if failure := self._refusal(command, offset, length):
             self._answer(command, cookie, failure)
         elif command & wire.COMMAND != READ:
-            self._do_aside(self._do, command, cookie, offset, length)
+            self._do_in_worker(self._do, command, cookie, offset, length)
         elif self._disk.has(offset, length):
             self._read(command, cookie, offset, length)
         else:
-            self._do_aside(self._read, command, cookie, offset, length)
+            self._do_in_worker(self._read, command, cookie, offset, length)
 
     def _refusal(self, command: int, offset: int, length: int) -> int:
         """Why a request cannot be done, as an errno; 0 if it can."""
@@ -301,7 +301,7 @@ class Transmission:
             return errno.ENOTSUP
         return 0
 
-    def _do_aside(self, what: Callable[[int, int, int, int], None], *request: int) -> None:
+    def _do_in_worker(self, what: Callable[[int, int, int, int], None], *request: int) -> None:
         """Run a request in a worker thread, or inline if all workers are busy."""
         if not self._slow.start(partial(self._alone, what, *request)):
             what(*request)

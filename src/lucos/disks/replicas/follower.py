@@ -75,9 +75,9 @@ class Follower:
         self._flusher = Thread()
 
     @property
-    def in_step(self) -> bool:
+    def in_sync(self) -> bool:
         link = self.link
-        return link is not None and link.in_step
+        return link is not None and link.in_sync
 
     @property
     def left_bytes(self) -> int:
@@ -143,9 +143,9 @@ class Follower:
 
     def begin_flush(self, after: After = After.FLUSH) -> Receipt:
         link = self.link
-        return self.request(link, after) if link and link.in_step else _unanswered
+        return self.request(link, after) if link and link.in_sync else _unanswered
 
-    def flush_aside(self, link: Link) -> None:
+    def flush_in_background(self, link: Link) -> None:
         """Begin a flush that no guest waits for, unless one runs."""
         if not self._flusher.is_alive():
             receipt = self.request(link, After.FLUSH, patient=True)

@@ -35,7 +35,7 @@ class Link:
         self._key = f"{remote.id}-{opening.session}"
         self._connections: set[Connection] = set()
         self._spare: deque[Connection] = deque()
-        self.broken = self.in_step = False
+        self.broken = self.in_sync = False
         self._stream = self.borrow()
         try:
             self.opened = remote.open(self._stream, opening)
@@ -124,7 +124,7 @@ class Link:
 
     def cut(self) -> None:
         """Break the session, so that all calls fail, including blocked ones."""
-        self.broken, self.in_step = True, False
+        self.broken, self.in_sync = True, False
         for connection in [*self._connections]:
             with suppress(OSError):
                 socket.socket.shutdown(connection.sock, socket.SHUT_RDWR)  # that of TLS drops its state

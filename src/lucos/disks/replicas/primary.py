@@ -182,7 +182,7 @@ class Primary:
 
     def _do_without(self) -> None:
         """Complete a flush by withdrawing the records of the replicas that do not confirm it."""
-        self.wait_in_step()
+        self.wait_in_sync()
         answered = {follower for follower in self._replicas if follower.record and follower.confirm()}
         if self._strays or any(each.record and each not in answered for each in self._replicas):
             with self._recording:
@@ -203,12 +203,12 @@ class Primary:
 
     # --- The agent --------------------------------------------------------------------------------------
 
-    def wait_in_step(self) -> None:
+    def wait_in_sync(self) -> None:
         """Wait until a replica is in sync and recorded, or the disk is degraded."""
 
         def is_over() -> bool:
             recorded = [follower for follower in self._replicas if follower.record]
-            safe = recorded and not self._strays and all(follower.in_step for follower in recorded)
+            safe = recorded and not self._strays and all(follower.in_sync for follower in recorded)
             return bool(safe) or self._closing.is_set() or self._patience_s() <= 0.0
 
         with self._changed:
@@ -218,7 +218,7 @@ class Primary:
     @property
     def replica(self) -> str:
         """The host whose replica is in sync and recorded; "" for none."""
-        return next((each.node for each in self._replicas if each.in_step and each.noted), "")
+        return next((each.node for each in self._replicas if each.in_sync and each.noted), "")
 
     @property
     def is_idle(self) -> bool:
@@ -240,7 +240,7 @@ class Primary:
     @property
     def progress(self) -> str:
         """The progress of a resync, as text for users; "" if none runs."""
-        coming = [each for each in self._replicas if each.link and not each.in_step and not each.failures]
+        coming = [each for each in self._replicas if each.link and not each.in_sync and not each.failures]
         best = min(coming, key=lambda follower: follower.left_bytes, default=None)
         return f"copying it to {best.node}: {amount(best.left_bytes)} left" if best else ""
 
@@ -266,7 +266,7 @@ class Primary:
         for each in self._replicas:
             if each.awaited and monotonic() - each.heard_s < PATIENCE_S:
                 return f"after a migration, the old disk on {each.node} is becoming its replica"
-        troubles = [f"{each.node} {_failure(each.error)}" for each in self._replicas if not each.in_step]
+        troubles = [f"{each.node} {_failure(each.error)}" for each in self._replicas if not each.in_sync]
         return "; ".join(filter(None, dict.fromkeys((*troubles, self._trouble)))) or "it has no replica yet"
 
     def change(self, holder: Holder | None, policy: Policy) -> None:
@@ -291,29 +291,29 @@ class Primary:
         """Seal the disk and its copies between the same two writes. Returns the `replica`, if that has it."""
         receipts: list[Receipt] = []
 
-        def in_step() -> list[tuple[Follower, Link]]:
+        def in_sync() -> list[tuple[Follower, Link]]:
             links = ((each, each.link) for each in self._followers)
-            return [(each, link) for each, link in links if link and link.in_step]
+            return [(each, link) for each, link in links if link and link.in_sync]
 
         def send(made: Seal, modified: bytes) -> None:
-            receipts.extend(follower.send_seals(link, made, modified) for follower, link in in_step())
+            receipts.extend(follower.send_seals(link, made, modified) for follower, link in in_sync())
 
         if self.holder:
-            self.wait_in_step()
-        for follower, link in in_step():  # or the guest's writes would wait for this flush
+            self.wait_in_sync()
+        for follower, link in in_sync():  # or the guest's writes would wait for this flush
             follower.request(link, After.FLUSH, patient=True)()
         try:
             self.mirror.seal(seal, sealed=send)
         finally:
             for receipt in receipts:
                 receipt()
-        return next((it.node for it in self._replicas if it.in_step and it.noted and seal in it.seals), "")
+        return next((it.node for it in self._replicas if it.in_sync and it.noted and seal in it.seals), "")
 
     @property
     def replicated_seals(self) -> frozenset[str]:
         """The seals of the replica that is in sync, or that flushes still wait for."""
         waiting = self._patience_s() > 0.0
-        found = (it.seals for it in self._replicas if it.record and (waiting or (it.in_step and it.noted)))
+        found = (it.seals for it in self._replicas if it.record and (waiting or (it.in_sync and it.noted)))
         return next(found, frozenset())
 
     @property
@@ -348,7 +348,7 @@ class Primary:
                 raise _not_copied(follower.error, passing=False)
             self._reconnect(follower, rate_bytes_s)
             if follower.link or self._is_copy_lost() or (follower.awaited and not self._is_overdue(follower)):
-                return None if follower.in_step else follower.left_bytes
+                return None if follower.in_sync else follower.left_bytes
             raise _not_copied(follower.error, passing=True)
 
     def _is_copy_lost(self) -> bool:
@@ -474,7 +474,7 @@ class Primary:
                 with self._recording:
                     self._strays |= bool(follower.record)
                     self._remove(follower)
-        ready = [follower for follower in self._replicas if follower.in_step]
+        ready = [follower for follower in self._replicas if follower.in_sync]
         self._place(ready)
         if ready and (self.mirror.whole or ready[0].noted):
             self._settle(holder, min(ready, key=lambda each: (self._rank(each.node), not each.noted)))
@@ -569,11 +569,11 @@ class Primary:
                     link.prune()
         except OSError as error:
             follower.lose(link, error)
-        if not link.in_step:
+        if not link.in_sync:
             return
         long = monotonic() - link.flushed_s > FLUSH_S or len(link.pending) > PENDING_MAX
         if link.pending and (long or follower is self._destination):
-            follower.flush_aside(link)
+            follower.flush_in_background(link)
         if follower.request(link, After.ANSWER)():
             with suppress(LucError):  # the base of a mirror of an earlier release is known only to the store
                 follower.rebase(link)
@@ -681,7 +681,7 @@ class Primary:
             _drop(follower)
 
     def _is_overdue(self, follower: Follower) -> bool:
-        if follower.in_step or (follower.link and follower.failures < FAILURES_MAX):
+        if follower.in_sync or (follower.link and follower.failures < FAILURES_MAX):
             return False
         silent_s = monotonic() - follower.heard_s
         if follower.awaited and silent_s < PATIENCE_S:
@@ -740,7 +740,7 @@ class Primary:
 
     def _save(self, *, closed: bool = False) -> None:
         def gist() -> object:
-            return self._strays, [(it, it.record, it.noted, it.in_step, it.seals) for it in self._replicas]
+            return self._strays, [(it, it.record, it.noted, it.in_sync, it.seals) for it in self._replicas]
 
         if self.holder and ((now := gist()) != self._saved or closed):
             known = tuple(self._known(follower, behind=True) for follower in self._replicas)
@@ -749,7 +749,7 @@ class Primary:
 
     def _known(self, it: Follower, *, behind: bool) -> Known:
         with it.lock:
-            pending = [*it.link.pending] if it.link and not it.in_step else []
+            pending = [*it.link.pending] if it.link and not it.in_sync else []
             lacking = it.behind.copy()
         for chunk in pending:
             lacking.mark(chunk, chunk + 1)

@@ -46,14 +46,14 @@ class Kind(IntEnum):
 class After(IntEnum):
     """What the replica's host does after applying a batch and all earlier ones.
 
-    `IN_STEP` is the flush that ends a resync. Only then is the replica crash-consistent. `COUNTED` is the
+    `IN_SYNC` is the flush that ends a resync. Only then is the replica crash-consistent. `COUNTED` is the
     flush before the replica is recorded as in sync.
     """
 
     NOTHING = 0
     ANSWER = 1
     FLUSH = 2
-    IN_STEP = 3
+    IN_SYNC = 3
     COUNTED = 4
 
 

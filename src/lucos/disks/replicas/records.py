@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from lucos.actors.keeping import BEHIND
+from lucos.actors.disks import BEHIND
 from lucos.disks.guest.generations import Generations, Journal, Superseded, superseded
 from lucos.disks.mirrors import Mirror
 from lucos.disks.replicas.protocol import new_id

@@ -12,11 +12,11 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from uuid import uuid4
 
-from lucos.actors.keeping import BEHIND
+from lucos.actors.disks import BEHIND
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.compat.disk_journals import read_journal, replay
 from lucos.disks.guest.folders import Label
-from lucos.disks.guest.generations import Generations, Journal, said
+from lucos.disks.guest.generations import Generations, Journal, display_name
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.replicas.protocol import RECOVERED_NOTE, Probe, Promotion, RemoteReplica
 from lucos.disks.replicas.records import taken
@@ -92,7 +92,10 @@ class Recovery:
                         replay(changes, mirror)
                 return mirror.commit(RECOVERED_NOTE)
         except OSError as error:
-            why = f"the journal of {said(records[0].vm)} cannot be applied on this host: {error.strerror}"
+            why = (
+                f"the journal of {display_name(records[0].vm)} "
+                f"cannot be applied on this host: {error.strerror}"
+            )
             raise OperationFailed(why, hint="luc doctor shows whether its disk is full") from error
 
     def _take(self, vm: str, fence: str, *, behind: bool = False, disk: str = "") -> list[Journal]:
@@ -109,11 +112,11 @@ class Recovery:
             verdict = self._generations.judge(found[0].name, taken(writer))
             if found[0] not in self._generations.journals(vm):
                 self._generations.drop(found)  # the verdict, which came after the record had gone
-                raise Refused(f"{said(vm)} has another replica by now", hint="try again")
+                raise Refused(f"{display_name(vm)} has another replica by now", hint="try again")
             if verdict == BEHIND and not behind:
                 raise _only_there(vm)
             if self._generations.writer(vm) not in (writer, fence):
-                raise Refused(f"{said(vm)} has begun again meanwhile", hint="try again")
+                raise Refused(f"{display_name(vm)} has begun again meanwhile", hint="try again")
         self._generations.fence(vm, fence)
         return found
 
@@ -163,7 +166,7 @@ class Recovery:
             yield RemoteReplica(self._reach(record), record.replica)
         except (OSError, LucError, NoObject) as error:
             raise Refused(
-                f"the last writes to {said(record.vm)} cannot be read from {node}: {error}",
+                f"the last writes to {display_name(record.vm)} cannot be read from {node}: {error}",
                 hint=f"bring back {node} or the host that had the disk; luc start --from-store gives them up",
             ) from error
 
@@ -174,6 +177,6 @@ class Recovery:
 
 def _only_there(vm: str) -> Refused:
     return Refused(
-        f"the host that had {said(vm)} last still has what was written, and no replica was in sync",
+        f"the host that had {display_name(vm)} last still has what was written, and no replica was in sync",
         hint="try again when that host is back; luc start --from-store continues without it",
     )

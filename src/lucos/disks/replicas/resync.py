@@ -29,10 +29,10 @@ class Resync(ChunkCopy):
             replay_seals(follower, link, self._rate_bytes_s)
         if not link.broken:
             self._copy(follower.behind)
-        if not link.broken and self._flush(After.IN_STEP):
-            link.in_step = True
+        if not link.broken and self._flush(After.IN_SYNC):
+            link.in_sync = True
             if link.broken:
-                link.in_step = False
+                link.in_sync = False
             self._done()
 
     def _differing(self, connection: Connection, turn: dict[int, int]) -> list[int]:

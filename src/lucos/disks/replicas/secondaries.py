@@ -125,7 +125,7 @@ class Session:
         if after >= After.FLUSH:
             with self.using():
                 self.mirror.flush()
-                if after == After.IN_STEP:
+                if after == After.IN_SYNC:
                     self._first_copy = False
                     (self.mirror.local.folder / PARTIAL).unlink(missing_ok=True)
                     sync_folder(self.mirror.local.folder)

@@ -39,7 +39,7 @@ class State(msgspec.Struct, frozen=True):
     closed: bool = False
 
     @property
-    def in_step(self) -> str:
+    def in_sync(self) -> str:
         """The host whose replica was in sync when the state was saved."""
         return next((known.node for known in self.replicas if known.noted and known.record), "")
 

@@ -28,7 +28,7 @@ class Durability:
         """
         self._disks.replicate(disk, f"{vm}\n{image}" if on else "", Policy(other_site, group))
         if on and (primary := self._primaries.get(disk)):
-            primary.wait_in_step()
+            primary.wait_in_sync()
 
     def unsaved(self, disks: list[str]) -> tuple[int, float]:
         """How many flushed bytes only this host may have, and since when (Unix time, for people)."""

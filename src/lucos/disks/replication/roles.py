@@ -75,7 +75,7 @@ class Replication:
         self._hosts = hosts
         self._address = address
         self._peers = peers
-        self._set_aside = set_aside
+        self._move_to_trash = set_aside
         self._closing = Event()
         self._thread = Thread(target=self._run, name="replicas", daemon=True)
         if not borrowed:
@@ -210,7 +210,7 @@ class Replication:
                 "the registry has lost the record of the replica %s, so it goes to the trash", replica
             )
             try:
-                self._set_aside(replica)
+                self._move_to_trash(replica)
             except (LucError, NoObject, OSError) as error:
                 log.error("the replica %s stays where it is: %s", replica, error)
         if secondaries.gone:

@@ -19,7 +19,7 @@ from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refuse
 from lucos.common.retries import Attempts, retry
 from lucos.disks.guest.creation import DiskCreator
 from lucos.disks.guest.folders import DiskFolder, Label, disk_names
-from lucos.disks.guest.generations import Generations, said
+from lucos.disks.guest.generations import Generations, display_name
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.guest.vm_images import VmImages
 from lucos.disks.migration.disk_transfer import Hosts, RemoteDisk
@@ -84,7 +84,15 @@ class ServedDisks:
         self._hosts = Hosts(dial)
         self.reach = self._hosts.reach
         self.replication = Replication(
-            folder, blobs, self._hosts, address, peers, copy_bytes_s, self._set_aside, self.pools, replicas
+            folder,
+            blobs,
+            self._hosts,
+            address,
+            peers,
+            copy_bytes_s,
+            self._move_to_trash,
+            self.pools,
+            replicas,
         )
         self.images = VmImages(blobs, self.generations)
         self.nvram = self.images.nvram
@@ -208,7 +216,7 @@ class ServedDisks:
         # A host of an earlier release may have run the VM meanwhile, and no record shows that.
         if not token_of(writer) and not may_commit(former.name, writer, untold=former.untold):
             hint = "try again in a minute, when the older data is in the trash"
-            raise Refused(f"{said(vm)} began again elsewhere: this host has older data", hint=hint)
+            raise Refused(f"{display_name(vm)} began again elsewhere: this host has older data", hint=hint)
 
     @contextmanager
     def creating(self, folder: GuestDisk, record: DiskRecord) -> Iterator[None]:
@@ -456,7 +464,7 @@ class ServedDisks:
                 log.warning("the fresh disk %s is deleted later: %s", folder.name, error)
                 folder.retry = "delete"
 
-    def _set_aside(self, replica: str) -> None:
+    def _move_to_trash(self, replica: str) -> None:
         """Turn a replica into a stopped disk without a VM, which then appears in this host's inventory."""
         folder, secondaries = self.folder(f"replica-{replica}"), self.replication.secondaries
         with self.locks.held(folder.name):

@@ -14,7 +14,7 @@ from threading import Event, Thread
 from time import monotonic
 from typing import TypeVar
 
-from lucos.actors.keeping import FetchReport
+from lucos.actors.disks import FetchReport
 from lucos.common.errors import LucError
 from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.mirrors.base import Base

@@ -38,7 +38,7 @@ from lucos.environments.workflows.suspend_resume import switch
 from lucos.model import DataDisk, Outcome, VeState, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.volumes.lineage import Lineage, Why, said
+from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, look_up, read_named
 
 _AS_COPY = "--as NAME restores a copy beside it"
@@ -132,7 +132,7 @@ async def _check_names(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
             images |= (await look_up(ctx.calls, [name])).images
         if images[name].version or (name in lineages and lineages[name].current):
             hint = f"{_AS_COPY}; luc disk ls shows that disk, and luc disk rm moves it to the trash"
-            raise AlreadyExists(f"{said(name)} is left from before", hint=hint)
+            raise AlreadyExists(f"{display_name(name)} is left from before", hint=hint)
 
 
 def _taken(disk: DataDisk) -> AlreadyExists:

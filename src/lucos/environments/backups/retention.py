@@ -24,7 +24,7 @@ ID_MIN = 4
 BOARDS_MAX = 16
 
 
-def said(name: str) -> str:
+def display_name(name: str) -> str:
     return "the cluster" if name == OF_CLUSTER else name
 
 
@@ -79,7 +79,7 @@ def of_name(rows: Sequence[BackupRow], name: str) -> list[BackupRow]:
     hint = f"it has backups of {listed(names)}" if names else "luc backup create VE makes one"
     if any(row.id.startswith(name) for row in rows):
         hint += f"; to select a backup by its id, write --backup {name}"
-    raise UnknownObject(f"the target has no backup of {said(name)}", hint=hint)
+    raise UnknownObject(f"the target has no backup of {display_name(name)}", hint=hint)
 
 
 def describe(row: BackupRow) -> str:
@@ -112,14 +112,18 @@ def choose(rows: Sequence[BackupRow], name: str, backup: str = "", *, salvage: b
     if backup:
         found = [row for row in rows if len(backup) >= ID_MIN and row.id.startswith(backup.lower())]
         if len(found) != 1:
-            what = "several backups begin with" if found else f"{said(name) or 'the target'} has no backup"
+            what = (
+                "several backups begin with"
+                if found
+                else f"{display_name(name) or 'the target'} has no backup"
+            )
             raise UnknownObject(f"{what} {backup}", hint=f"{listing} shows the ids")
         return found[0]
-    check_one_origin(rows, said(name))
+    check_one_origin(rows, display_name(name))
     newest = min(rows, key=_age)
     if newest.damaged and not salvage:
         hint = f"name it or an older one with --backup ID; {listing} shows them"
-        raise Refused(f"the newest backup of {said(name)}, {newest.id}, is damaged", hint=hint)
+        raise Refused(f"the newest backup of {display_name(name)}, {newest.id}, is damaged", hint=hint)
     return newest
 
 

@@ -67,15 +67,16 @@ class Standing:
         nodes = {}
         for name, node in self._nodes.items():
             snapshot = self._survey.snapshots[name]
-            room, used_mib = node.capacity - snapshot.reserved, holding(snapshot.instances).memory_mib
+            available, used_mib = node.capacity - snapshot.reserved, holding(snapshot.instances).memory_mib
             if name in self._overfull and self._overfull[name] <= {*ves}:
                 used_mib = 0.0
-            room = Resources(
-                max(room.cpu_pct, load_pct(snapshot.instances) + 0.1), max(room.memory_mib, used_mib)
+            available = Resources(
+                max(available.cpu_pct, load_pct(snapshot.instances) + 0.1),
+                max(available.memory_mib, used_mib),
             )
             drained = replace(node.kept_terms, closed="is draining", closed_to=())
             terms = drained if node.draining else node.terms
-            nodes[name] = replace(node, capacity=room, draining=False, terms=terms)
+            nodes[name] = replace(node, capacity=available, draining=False, terms=terms)
         mine = {vm for vm in self.against if self._instances[vm].spec.ve in ves}
         rules = (
             rule

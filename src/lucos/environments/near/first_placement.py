@@ -41,6 +41,6 @@ def wishes(
         }
         for vm in (vm for vm, wished in sites.items() if wished == site and vm in configuration.instances):
             demand = configuration.instances[vm].demand
-            if host := next((name for name, room in free.items() if demand.fits(room)), None):
+            if host := next((name for name, available in free.items() if demand.fits(available)), None):
                 free[host] -= demand
                 yield Constraint("fence", (vm,), tuple(free), continuous=False, weight=1, label=UNNAMED)

@@ -205,7 +205,7 @@ async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
         vms = {name: rows for name, rows in known.vms.items() if name != ve}
         after = Published(ports | wanted.ports, at | wanted.at, vms | wanted.vms, udp | wanted.udp)
         if wanted != Published():
-            _check_room(after, len(others))
+            _check_space(after, len(others))
         return after
 
     after = await PUBLISHED.update(calls, "", claimed)
@@ -224,7 +224,7 @@ async def _free(calls: Calls, addresses: set[str]) -> None:
         await ADDRESSES.update(calls, place, lambda _record: None)
 
 
-def _check_room(after: Published, others: int) -> None:
+def _check_space(after: Published, others: int) -> None:
     if len(after.entrances) > PORTS_MAX:
         raise Refused(f"VEs of this cluster publish {others} ports; the limit is {PORTS_MAX}")
     if len(after.addresses) > ADDRESSES_MAX:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from lucos.actors import Calls, perform
-from lucos.actors.keeping import Forget
+from lucos.actors.disks import Forget
 from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import LucError, OperationFailed, UnknownObject, Unreachable
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec

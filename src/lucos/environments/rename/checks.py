@@ -32,7 +32,7 @@ from lucos.environments.workflows.terminate import check_ended
 from lucos.model import VeState, VirtualEnvironment, VmState
 from lucos.model.names import VE_NAME_RULE, VM_NAME_RULE, VmName, host_name, is_ve_name
 from lucos.model.ve.rename import NameChange
-from lucos.volumes.lineage import said
+from lucos.volumes.lineage import display_name
 from lucos.volumes.records import finish_tasks, look_up, read_named
 
 _LATER = "try again when that has finished; luc events shows its progress"
@@ -115,7 +115,7 @@ async def _check_idle(
     await check_ended(ctx, survey, ve, ids, "rename it")
     for name, lineage in (await read_named(ctx.calls, volumes_of(v for v in ve.on if v.id in ids))).items():
         if lineage.current and lineage.current.hosts[1:]:  # the next start would wait for that copy
-            raise Occupied(ve.name, f"{said(name)} is still being copied from its former host")
+            raise Occupied(ve.name, f"{display_name(name)} is still being copied from its former host")
     running = (STATES.value(record).name for record in await STATES.records(ctx.calls) if record.holder)
     if ve.name in running or await TESTS.record(ctx.calls, ve.name):
         raise Occupied(ve.name, f"a backup of {ve.name} is being made or tested")

@@ -49,11 +49,11 @@ def read_job(table: JobTable, ve: VirtualEnvironment, places: Places) -> Vjob:
             raise places.error(f"{path!r} cannot be a result", "job", 0, "results", hint=hint)
     # With a lease, a VM can start again elsewhere while its host is silent, and never runs twice.
     vms = tuple(msgspec.structs.replace(vm, leased=bool(table.run)) for vm in ve.vms)
-    said_pct = float(max(parse_workload(vm.workload).cpu_pct for vm in vms))
+    stated_pct = float(max(parse_workload(vm.workload).cpu_pct for vm in vms))
     return Vjob(
         ve.name,
         vms,
-        table.cpu_pct or said_pct or 100.0 * min(vm.cpu for vm in vms),
+        table.cpu_pct or stated_pct or 100.0 * min(vm.cpu for vm in vms),
         table.priority,
         table.duration_s,
         table.deadline_s,

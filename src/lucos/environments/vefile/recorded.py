@@ -57,12 +57,12 @@ def current_text(ve: VirtualEnvironment) -> str:
         text = VeText(ve.source)
         text.data["ve"]["name"] = ve.name
         _extend_counts(text, ve)
-        said = text.parsed()
+        stated = text.parsed()
     except InputError:
-        text, said = VeText(""), VirtualEnvironment(ve.name, ())
+        text, stated = VeText(""), VirtualEnvironment(ve.name, ())
         put(text.data, {"ve": {"name": ve.name}, "vm": [], "backup": plain(schedule_in(ve.source))})
     for update in (_update_ve, _update_network, _update_vms, _update_disks, _update_ports, _update_rules):
-        update(text, said, ve)
+        update(text, stated, ve)
     _update_cloud_init(text, ve)
     return text.text
 
@@ -82,8 +82,8 @@ def plain(value: object) -> Any:
     return None if value is msgspec.UNSET else msgspec.json.decode(msgspec.json.encode(value))
 
 
-def _differences(said: Data, wanted: Data) -> Data:
-    return {key: wanted.get(key) for key in wanted | said if said.get(key) != wanted.get(key)}
+def _differences(stated: Data, wanted: Data) -> Data:
+    return {key: wanted.get(key) for key in wanted | stated if stated.get(key) != wanted.get(key)}
 
 
 def _extend_counts(text: VeText, ve: VirtualEnvironment) -> None:
@@ -97,28 +97,28 @@ def _extend_counts(text: VeText, ve: VirtualEnvironment) -> None:
             group["count"] += 1
 
 
-def _update_ve(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+def _update_ve(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:
     head = text.data["ve"]
     for key in ("tags", "after", "sites"):
-        if {*(getattr(said, key) or ())} != {*(wanted := getattr(ve, key) or ())}:
+        if {*(getattr(stated, key) or ())} != {*(wanted := getattr(ve, key) or ())}:
             put(head, {key: [*wanted] or None})
     for group in text.data["vm"]:
         if group.get("site", "").lower() not in (ve.sites or ()):
             group.pop("site", None)
-    if changed := _differences(plain(said.reliability), plain(ve.reliability)):
+    if changed := _differences(plain(stated.reliability), plain(ve.reliability)):
         put(text.data.setdefault("reliability", {}), changed)
         if "standby" in changed and "durability" in head:
             head["durability"] = head["durability"].partition(TO_SITE)[0]
 
 
-def _update_network(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+def _update_network(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:
     if (network := ve.network) is None:
         text.data.pop("network", None)
         return
-    had = said.network or Network()
+    had = stated.network or Network()
 
     def keys(of: Network) -> Data:
-        has_subnet = had.subnet or (network.fixed and not said.vms)
+        has_subnet = had.subnet or (network.fixed and not stated.vms)
         has_subnet6 = had.subnet6 or network.subnet6 != range6_of(network.number)
         return {
             "subnet": (has_subnet and of.subnet) or None,
@@ -127,13 +127,13 @@ def _update_network(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironme
             "allow": plain(of.allow.get("")),
         }
 
-    if (changed := _differences(keys(had), keys(network))) or not said.network:
+    if (changed := _differences(keys(had), keys(network))) or not stated.network:
         put(text.data.setdefault("network", {}), changed)
 
 
-def _vm_keys(ve: VirtualEnvironment, vm: VmSpec, said: VmSpec, *, fixed: bool) -> Data:
-    """The keys of [[vm]]. Values that the cluster chose appear only if the file, `said`, names them."""
-    named_macs = {link.mac for link in said.links}
+def _vm_keys(ve: VirtualEnvironment, vm: VmSpec, stated: VmSpec, *, fixed: bool) -> Data:
+    """The keys of [[vm]]. Values that the cluster chose appear only if the file, `stated`, names them."""
+    named_macs = {link.mac for link in stated.links}
 
     def nic(link: LanLink) -> Data:
         chosen = link.mac[:3] == lan_mac(0)[:3] and link.mac not in named_macs
@@ -144,13 +144,13 @@ def _vm_keys(ve: VirtualEnvironment, vm: VmSpec, said: VmSpec, *, fixed: bool) -
     keys = {key: getattr(vm, key) for key in _SAME_KEYS if getattr(vm, key) != getattr(_BLANK, key)}
     is_default = vm.waits_for_host or (vm.durability == HOST and ve.reliability.restart is Restart.NEVER)
     keys |= vm.hardware.chosen() | {
-        "memory_mib": None if "memory_mib" in said.unset else vm.memory_mib,
+        "memory_mib": None if "memory_mib" in stated.unset else vm.memory_mib,
         "cpu_model": cold(vm).cpu_model or None,
         "disk": "fresh" if vm.fresh else "kept",
         "durability": None if is_default else vm.durability,
         "replica": OTHER_SITE if vm.other_site else None,
         "cdrom": (vm.cdroms if any(vm.cdroms[1:]) else vm.cdroms[0]) if vm.cdroms else None,
-        "uuid": (said.uuid and vm.uuid) or None,
+        "uuid": (stated.uuid and vm.uuid) or None,
         "notes": vm.notes or None,
         "pool": vm.pool or None,
         "devices": dict(vm.devices or ()) or None,
@@ -163,13 +163,15 @@ def _vm_keys(ve: VirtualEnvironment, vm: VmSpec, said: VmSpec, *, fixed: bool) -
     return dict(plain(keys | (nic(vm.lan) if vm.lan else own)))
 
 
-def _update_vms(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
-    written, changes = {vm.id: vm for vm in said.vms}, {}
+def _update_vms(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+    written, changes = {vm.id: vm for vm in stated.vms}, {}
     fixed = "subnet" in text.data.get("network", ())
     for vm in ve.vms:
         if (was := written.pop(vm.id, None)) is None:
             text.data["vm"].append({"name": short(vm.id)})
-        had = _vm_keys(said, was, was, fixed=fixed) if was else {"disk": text.data["ve"].get("disk", "kept")}
+        had = (
+            _vm_keys(stated, was, was, fixed=fixed) if was else {"disk": text.data["ve"].get("disk", "kept")}
+        )
         if changed := _differences(had, _vm_keys(ve, vm, was or _BLANK, fixed=fixed)):
             changes[short(vm.id)] = changed
     text.drop("vm", text.tables_of(map(short, written)))
@@ -177,7 +179,7 @@ def _update_vms(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) 
         put(table, changes[names_in(table)[0]])
 
 
-def _update_disks(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+def _update_disks(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:
     had, wanted = (
         {
             disk.name: {
@@ -189,7 +191,7 @@ def _update_disks(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment
             for vm in each.vms
             for disk in vm.disks
         }
-        for each in (said, ve)
+        for each in (stated, ve)
     )
     tables = {table["name"]: table for table in text.data.get("disk", ())}
     for name, keys in wanted.items():
@@ -199,14 +201,14 @@ def _update_disks(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment
     put(text.data, {"disk": [tables[n] for n in (tables if is_ordered else wanted) if n in wanted] or None})
 
 
-def _update_ports(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+def _update_ports(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:
     ids, kept = {vm.id for vm in ve.vms}, []
     for entry in ve.published:
         if not (vms := [short(vm) for vm in entry.vms if vm in ids]):
             continue
         if not (table := text.port(entry.port, entry.protocol, entry.address)):
             text.data.setdefault("publish", []).append(table)
-        if entry not in said.published or len(vms) < len(entry.vms):
+        if entry not in stated.published or len(vms) < len(entry.vms):
             check = None if entry.check == entry.protocol else entry.check
             table.clear()
             to = f"{text.target(vms)}:{entry.at}"
@@ -217,12 +219,12 @@ def _update_ports(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment
         text.data.setdefault("network", {})
 
 
-def _update_rules(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+def _update_rules(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:
     """Rewrite a script that does not give the recorded rules. The old script stays as a comment."""
     script, ids = text.data.get("constraints", {}).get("plasma", ""), {vm.id: None for vm in ve.vms}
     wanted = [line for rule in ve.constraints if (line := _statement(rule, ids))]
     if script:
-        is_costly = len(ids) > _RECOMPILED_VMS_MAX and ids.keys() == {vm.id for vm in said.vms}
+        is_costly = len(ids) > _RECOMPILED_VMS_MAX and ids.keys() == {vm.id for vm in stated.vms}
         if is_costly or any(map(uses_names, ve.constraints)):
             return
         with suppress(InputError):

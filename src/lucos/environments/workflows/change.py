@@ -78,7 +78,7 @@ from lucos.volumes.records import read_named
 
 ORDER_TIMEOUT_S = 35.0
 WATCH_S = 5.0
-_MAKE_ROOM = "free capacity with luc migrate or luc stop, then run luc plan again"
+_FREE_CAPACITY = "free capacity with luc migrate or luc stop, then run luc plan again"
 CHANGED = "the cluster has changed since the plan was made"
 
 
@@ -130,7 +130,7 @@ async def _propose(
     answer, problem = posed
     solution = solution_of(answer, problem, what)
     if beyond := beyond_hosts(solution.plan):
-        raise Refused(f"{what}: hosts cannot carry out the plan, in which {beyond}", hint=_MAKE_ROOM)
+        raise Refused(f"{what}: hosts cannot carry out the plan, in which {beyond}", hint=_FREE_CAPACITY)
     proposal = Proposal(
         request.ve.name if request.ve else "",
         solution.plan,
@@ -195,7 +195,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
     # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
     foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
     await ctx.check_unlocked(request.ve.name)
-    survey = await ctx.survey_for(request.ve, hosts, room=foreign)
+    survey = await ctx.survey_for(request.ve, hosts, capacity=foreign)
     check_awake(survey, request.ve.name, hosts)
     check_still(survey, request.ve.name)
     moving = {step.action.vm for step in request.plan.actions if isinstance(step.action, Migrate)}
@@ -338,7 +338,7 @@ def _check_plan(plan: Plan, problem: Problem) -> None:
     if faults := check(problem, plan):
         raise Refused(f"{CHANGED}: {faults[0]}", hint="luc plan shows what would be done now")
     if beyond := beyond_hosts(plan):
-        raise Refused(f"hosts cannot carry out this plan, in which {beyond}", hint=_MAKE_ROOM)
+        raise Refused(f"hosts cannot carry out this plan, in which {beyond}", hint=_FREE_CAPACITY)
 
 
 async def _check_moves(ctx: TrackerContext, request: ApplyVe) -> None:

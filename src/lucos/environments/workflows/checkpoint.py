@@ -16,7 +16,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import Ask, Message, Reminder, address
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.actors.ports import Checkpoint, Hold, LetGo, RenewHold
 from lucos.common.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.common.plain import counted

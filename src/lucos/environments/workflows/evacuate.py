@@ -33,12 +33,12 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import HOLDING
 from lucos.placement.problem import Problem
 from lucos.resources import ownership
-from lucos.resources.messages import HOST, KEEPER, Execute, SetDraining
+from lucos.resources.messages import HOST, VOLUME_MANAGER, Execute, SetDraining
 from lucos.resources.plan_execution import RESEND_S
 from lucos.resources.repair_problem import drain_problem, plan_of
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.resources.schedulers.queue.vjob import VjobRecord
-from lucos.volumes.lineage import Lineage, said
+from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.messages import StopKeeping
 from lucos.volumes.records import change, read_lineages, with_replicas
 from lucos.volumes.safety import losses, seal_losses
@@ -52,7 +52,7 @@ SUSPENDS_AT_ONCE = 8
 
 async def empty_host(ctx: TrackerContext, request: EmptyHost) -> tuple[Outcome, ...]:
     def tell(name: str, progress: str) -> None:
-        ctx.progress(request.node, f"{said(name)}: {progress}")
+        ctx.progress(request.node, f"{display_name(name)}: {progress}")
 
     stuck = await wait_empty(ctx.world, ctx.calls, request.node, tell, evacuate=request.evacuate)
     return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())
@@ -74,7 +74,7 @@ async def list_losses(ctx: TrackerContext, request: ListLosses) -> tuple[Outcome
 
 async def forget_host(ctx: TrackerContext, request: ForgetHost) -> tuple[Outcome, ...]:
     if request.node == ctx.world.node:
-        ctx.world.send(KEEPER, StopKeeping())
+        ctx.world.send(VOLUME_MANAGER, StopKeeping())
     for name, lineage in (await read_lineages(ctx.calls)).items():
         if lineage.without_host(request.node) != lineage:
             notify(ctx.world, await change(ctx.calls, name, partial(Lineage.without_host, node=request.node)))

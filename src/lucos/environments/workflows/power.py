@@ -345,13 +345,13 @@ async def _after_failure(
 
 async def _move_anywhere(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]:
     """Migrate a VM to any host, preferring the least disk copying. Each host checks capacity and rules."""
-    survey = await ctx.survey(ve_of(request.vm), room=True)
+    survey = await ctx.survey(ve_of(request.vm), capacity=True)
     vm = resolve_vm(survey, request.vm)
     await _check_idle(ctx, survey, vm)
     here, instance = host_of(survey, vm), instances_of(survey)[vm]
     check_movable(instance.spec)
     if survey.partial and instance.replica and instance.replica not in survey.snapshots:
-        survey = await ctx.survey(ve_of(vm), (instance.replica,), room=True)
+        survey = await ctx.survey(ve_of(vm), (instance.replica,), capacity=True)
 
     def rank(name: str) -> tuple[int, bool, float]:
         there = survey.snapshots[name]

@@ -34,7 +34,7 @@ async def reboot(ctx: TrackerContext, request: RebootVms) -> tuple[Outcome, ...]
     """A VM that does not boot with its changes boots without them."""
     name, vms = request.ve, request.vms
     async with ctx.lock(name):
-        survey = await ctx.survey(name, room=True)
+        survey = await ctx.survey(name, capacity=True)
         ve, here = resolve_ve(survey, name), _running(survey, name)
         check_own(ctx, ve, name)
         wanted = {vm.id: vm for vm in ve.on if vm.id in here and ve.state is VeState.RUNNING}
@@ -93,7 +93,7 @@ async def boot_again(
     if not vms:
         return {}
     try:
-        survey = await ctx.survey(name, room=True)
+        survey = await ctx.survey(name, capacity=True)
         ve, present = with_machines(survey, resolve_ve(survey, name)), instances_of(survey, name)
         missing = [vm for vm in ve.vms if vm.id in vms and vm.id not in present]
         await check_ended(ctx, survey, ve, [vm.id for vm in missing if not vm.leased], f"luc start {name}")

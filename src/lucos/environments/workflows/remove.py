@@ -9,7 +9,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors.conversation import together
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.compat.checkpoint_volumes import record_volume_ids
 from lucos.environments.accounts import ACCOUNTS
@@ -27,7 +27,7 @@ from lucos.model import Kill, Outcome, VeState, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.volumes.lineage import Lineage, Why, said
+from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
 from lucos.volumes.seals import park_seals, promote_replica
 from lucos.volumes.transfers import StillCopying, held_disks, notify, wait_stored
@@ -92,7 +92,7 @@ async def gather_disks(
         if lineage.busy:
             await finish_tasks(ctx.calls, lineage)
         if lineage.current and lineage.current.state is VolumeState.LOST:
-            missing[vm] = f"the newest data of {said(vm)} was on a host that is gone"
+            missing[vm] = f"the newest data of {display_name(vm)} was on a host that is gone"
     return missing
 
 

@@ -196,7 +196,9 @@ class Restarter:
         own = (vm for vm in specs if self.images.get(vm.id) in (LEFT, LAST))
         near = {vm.id: host for vm in own if (host := holder(vm, self._lineages, absent))}
         if self._survey.partial and (others := {*near.values()} - self._survey.snapshots.keys()):
-            self._survey = await self._ctx.survey(self._ve.name, sorted(others), room=True, other_ves=False)
+            self._survey = await self._ctx.survey(
+                self._ve.name, sorted(others), capacity=True, other_ves=False
+            )
         self._near = {vm: host for vm, host in near.items() if host in self._survey.snapshots}
 
     def _unsaved_mib(self, vm: VmSpec) -> int:

@@ -64,7 +64,7 @@ from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
-from lucos.volumes.lineage import Lineage, Why, said
+from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
 from lucos.volumes.reverts import revert_in_place
 from lucos.volumes.transfers import held_disks, notify
@@ -219,7 +219,7 @@ async def _versions(
     versions = await located(ctx.calls, checkpoint)
     for name in checkpoint.disks:
         if name not in versions and not name.endswith(OF_DISK):
-            why = f"checkpoint {checkpoint.number} is not whole any more: {said(name)} was deleted"
+            why = f"checkpoint {checkpoint.number} is not whole any more: {display_name(name)} was deleted"
             raise Refused(why, hint=f"luc checkpoint ls {checkpoint.ve.name} shows the others")
     attached = {disk.kept for vm in ve.vms for disk in vm.disks} if ve and ve.span else set()
     returned = {  # from another site, each as a new volume

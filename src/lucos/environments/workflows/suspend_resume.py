@@ -88,11 +88,11 @@ async def _switch(ctx: TrackerContext, request: SwitchVe, *, again: bool) -> tup
         await store_origins(ctx, origins_of([vm for vm in known.vms if vm.id in starting]))
     async with ctx.lock(request.ve):
         # Resumed VMs may need other hosts.
-        survey = await ctx.survey(request.ve, room=request.event != "suspend", other_ves=False)
+        survey = await ctx.survey(request.ve, capacity=request.event != "suspend", other_ves=False)
         ve, endings = resolve_ve(survey, request.ve), tuple[Outcome, ...]()
         if ve.ending and not request.event:
             endings = await finish_endings(ctx, ve.name)
-            survey = await ctx.survey(request.ve, room=True, other_ves=False)
+            survey = await ctx.survey(request.ve, capacity=True, other_ves=False)
             left = find_ve(survey, ve.name)
             if left is None or left.state not in _WANTED or (left.settled and not request.restart):
                 return endings

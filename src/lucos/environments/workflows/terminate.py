@@ -33,7 +33,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import every_s
 from lucos.resources import ownership
-from lucos.resources.messages import KEEPER
+from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Volume
 from lucos.volumes.messages import CheckVolumes
 from lucos.volumes.records import AT_ONCE, read_named
@@ -202,7 +202,7 @@ async def stop_vms(
     saved_often = {vm.id: vm for vm in ve.vms if every_s(vm.durability)}
     for outcome in (each for each in outcomes if each.ok and each.node and each.vm in saved_often):
         names = tuple(volumes_of([saved_often[outcome.vm]]))
-        ctx.world.send(address(outcome.node, KEEPER), CheckVolumes(0, names, store=names))
+        ctx.world.send(address(outcome.node, VOLUME_MANAGER), CheckVolumes(0, names, store=names))
     fresh, note = {vm.id for vm in ve.vms if vm.fresh}, 'its disk is deleted, as its file says disk = "fresh"'
     return tuple(
         replace(o, note=f"{o.note}; {note}".removeprefix("; ")) if o.ok and o.vm in fresh else o

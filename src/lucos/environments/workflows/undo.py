@@ -35,7 +35,7 @@ from lucos.environments.workflows.terminate import check_ended, has_ended, stop_
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.volumes.lineage import Volume, Why, said
+from lucos.volumes.lineage import Volume, Why, display_name
 from lucos.volumes.records import read_named
 
 _BY_HAND = "luc trash ls lists its disks, and luc trash restore disk brings one back"
@@ -146,7 +146,7 @@ async def _check(
     for volume_name, volume in volumes.items():
         if volume.removed:
             hosts = listed(volume.removed)
-            why = f"the newest data of {said(volume_name)} is on {hosts}, which was removed"
+            why = f"the newest data of {display_name(volume_name)} is on {hosts}, which was removed"
             raise Refused(why, hint=f"let {hosts} join again; for older data, {_BY_HAND}")
     if undo.command is Why.RM and (now.span != undo.ve.span if now else undo.ve.is_part):
         raise Refused(f"{name} was changed since luc rm, and other sites may have its VMs", hint=_BY_HAND)

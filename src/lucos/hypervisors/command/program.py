@@ -85,11 +85,11 @@ class Program:
                 raise self._failure(operation, code, text, tail)
         return self.decode(operation, text.strip() or b"{}", answer)
 
-    def decode(self, operation: str, said: bytes, answer: type[T]) -> T:
+    def decode(self, operation: str, output: bytes, answer: type[T]) -> T:
         try:
-            return msgspec.json.decode(said, type=answer)
+            return msgspec.json.decode(output, type=answer)
         except (msgspec.MsgspecError, UnicodeError) as error:
-            text = one_line(said[:80].decode(errors="replace"))
+            text = one_line(output[:80].decode(errors="replace"))
             hint = "docs/reference/hypervisors.md says what it must answer"
             raise OperationFailed(f"{self.path} {operation} answered {text}: {error}", hint=hint) from None
 

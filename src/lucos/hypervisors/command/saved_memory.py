@@ -68,11 +68,11 @@ def renew(path: Path, disk: str, spec: VmSpec) -> None:
     )
     record = replace(was, disk=disk, spec=spec, board=replace(was.board, disks=disks_of(spec, disk)))
     with path.open("r+b") as file:
-        room_bytes = len(file.readline()) - 1
-        if len(line := msgspec.json.encode(replace(head, record=record))) > room_bytes:
+        available_bytes = len(file.readline()) - 1
+        if len(line := msgspec.json.encode(replace(head, record=record))) > available_bytes:
             raise Refused(f"{path} has no space for a description of {len(line)} bytes")
         file.seek(0)
-        file.write(line.ljust(room_bytes))
+        file.write(line.ljust(available_bytes))
 
 
 def write(process: Process, head: Head, path: Path, user: QemuUser) -> None:
@@ -89,7 +89,7 @@ def write(process: Process, head: Head, path: Path, user: QemuUser) -> None:
             door.bind(str(place))
             reserve(place, user)
             door.listen()
-            keeping = thread.submit(_keep, door, file, process)
+            storing = thread.submit(_keep, door, file, process)
             try:
                 process.send(str(place), 0.0)
             except BaseException:
@@ -98,7 +98,7 @@ def write(process: Process, head: Head, path: Path, user: QemuUser) -> None:
             finally:
                 door.shutdown(socket.SHUT_RDWR)
                 # A full drive is the root cause of the program's failure, so that error takes precedence.
-                size_bytes = keeping.result()
+                size_bytes = storing.result()
             if not size_bytes or process.aborted.is_set():
                 raise OperationFailed(f"the memory of {process.vm} was not received completely")
             file.flush()

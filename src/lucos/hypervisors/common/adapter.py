@@ -21,7 +21,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from lucos.actors import Message, UnderWay
 from lucos.actors.crossing import Arrival, ContinueVm, DescribeVm, Machine, SendVm, VmDescribed, held_error
-from lucos.actors.keeping import Forget, Revert
+from lucos.actors.disks import Forget, Revert
 from lucos.actors.ports import (
     AbortMigration,
     Checkpoint,

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from lucos.actors.keeping import Forget
+from lucos.actors.disks import Forget
 from lucos.actors.ports import Checkpoint, Hold
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.tasks import Tasks, cancel_and_wait

@@ -1,4 +1,4 @@
-"""Answers the messages of `actors.keeping` about disks and images, by way of the disk service.
+"""Answers the messages of `actors.disks` about disks and images, by way of the disk service.
 
 They may take hours and come by the thousand, so they share no threads and no limits with actions on VMs.
 """
@@ -17,7 +17,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from lucos.actors import Message, UnderWay
-from lucos.actors.keeping import (
+from lucos.actors.disks import (
     ChangeImage,
     CloseDisk,
     DisksListed,
@@ -141,7 +141,7 @@ class Storage:
         holders = await self._holders()
         machines = {machine.disk: machine.spec for machine in holders.values() if machine.disk}
         labels = {name: label for found in machines.items() for name, label in labels_of(*found).items()}
-        found, full, room_bytes = await self._ask(protocol.ListDisks(labels))
+        found, full, available_bytes = await self._ask(protocol.ListDisks(labels))
         if any(not (each.disk in holders or each.ended or each.left) for each in found):
             holders |= await self._holders()  # its VM may have started meanwhile
         self._listed = {each.disk: each for each in found}
@@ -152,7 +152,9 @@ class Storage:
             return replace(disk, progress=self._step(disk.disk)) if disk.disk in waiting else disk
 
         waiting = {disk for disk, _ in self._queued}
-        return DisksListed(call_id, tuple(map(joined, found)), full, room_bytes=room_bytes, replicas=replicas)
+        return DisksListed(
+            call_id, tuple(map(joined, found)), full, room_bytes=available_bytes, replicas=replicas
+        )
 
     async def _holders(self) -> dict[str, Machine]:
         """The VM that uses each disk.

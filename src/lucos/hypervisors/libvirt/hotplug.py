@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 
 import msgspec
 
-from lucos.actors.keeping import Attachment
+from lucos.actors.disks import Attachment
 from lucos.actors.ports import RunCommand, SetSpec
 from lucos.common.errors import LucError, Refused
 from lucos.common.retries import Attempts

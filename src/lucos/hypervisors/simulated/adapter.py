@@ -10,7 +10,7 @@ import msgspec
 
 from lucos.actors import Actor, Message, Reminder, UnderWay, World, address
 from lucos.actors.crossing import ContinueVm, DescribeVm, SendVm, VmDescribed
-from lucos.actors.keeping import (
+from lucos.actors.disks import (
     ChangeImage,
     CloseDisk,
     DisksListed,
@@ -205,12 +205,14 @@ class SimulatedHypervisor(Actor):
             self.world.send(sender, answer)
 
     def _keep(self, message: Message, sender: str) -> None:
-        """Answer the messages of `actors.keeping`."""
+        """Answer the messages of `actors.disks`."""
         host, disks, store = self._host, self._disks, self._store
         match message:
             case ListDisks(call_id=call_id):
-                full, room_bytes = host.name in disks.full, disks.room_bytes(host)
-                self.world.send(sender, DisksListed(call_id, disks.report(host), full, room_bytes=room_bytes))
+                full, available_bytes = host.name in disks.full, disks.room_bytes(host)
+                self.world.send(
+                    sender, DisksListed(call_id, disks.report(host), full, room_bytes=available_bytes)
+                )
             case StoreDisk():
                 self._store_disk(message, sender)
             case SealDisk(call_id=call_id):

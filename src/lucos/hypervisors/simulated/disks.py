@@ -1,4 +1,4 @@
-"""Simulates the disk services of the fleet's hosts, by the rules of `actors.keeping`.
+"""Simulates the disk services of the fleet's hosts, by the rules of `actors.disks`.
 
 A VM that was added with `SimulatedFleet.place` has no simulated disks, and costs nothing here.
 """
@@ -14,7 +14,7 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.keeping import Attachment, LocalDisk, ReleaseSeal, RevertDisk, SealDisk
+from lucos.actors.disks import Attachment, LocalDisk, ReleaseSeal, RevertDisk, SealDisk
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import (
     AlreadyExists,
@@ -436,16 +436,16 @@ class Disks:
         if not (disk.ended or disk.left):
             raise Refused(f"the disk {name} on {host.name} has not ended")
         store.require(host)
-        aside = image.endswith(TRASH_SUFFIX)
-        if not aside:
+        trashed = image.endswith(TRASH_SUFFIX)
+        if not trashed:
             self.check(disk)
         disk.served = True
 
         def uploaded(error: LucError | None) -> None:
-            if error or not (aside or self._may_commit(disk)):
+            if error or not (trashed or self._may_commit(disk)):
                 done(0, error or Superseded(f"{image} began again elsewhere"))
                 return
-            if aside:
+            if trashed:
                 version = store.commit(image, disk.data)
             else:
                 version = self.commit(disk, disk.data)
@@ -534,7 +534,7 @@ class Disks:
         for earlier in takewhile(seal.__ne__, disk.seals):
             disk.seals[earlier].overtaken = True
         store.add(disk.volume, version.data, passing=True)
-        if (replica := store.replicas.get(disk.volume)) and not (replica.in_step or seal in replica.seals):
+        if (replica := store.replicas.get(disk.volume)) and not (replica.in_sync or seal in replica.seals):
             del store.replicas[disk.volume]
 
     # --- Commits --------------------------------------------------------------------------------------
@@ -621,11 +621,11 @@ class Disks:
 
     def _is_in_sync(self, disk: HostDisk) -> bool:
         replica = disk.replica
-        return replica is not None and replica.in_step and self._store.replicas.get(disk.volume) is replica
+        return replica is not None and replica.in_sync and self._store.replicas.get(disk.volume) is replica
 
     def _replica_takes_writes(self, disk: HostDisk) -> bool:
         """Whether a flush can complete without marking the replica as out of sync in the store."""
-        if disk.replica is None or not disk.replica.in_step:
+        if disk.replica is None or not disk.replica.in_sync:
             return True
         return (
             disk.replicated and self._is_in_sync(disk) and self._store.connects(disk.host, disk.replica.host)
@@ -638,8 +638,8 @@ class Disks:
         """Mark the replica as out of sync in the store. Returns False if that cannot be recorded."""
         if not self._may_record(disk):
             return False
-        if disk.replica and disk.replica.in_step:
-            disk.replica.data, disk.replica.in_step = copy(disk.data), False
+        if disk.replica and disk.replica.in_sync:
+            disk.replica.data, disk.replica.in_sync = copy(disk.data), False
             self._store.ask_registry(disk.host, registry_load.WITHDRAW_REPLICA)
             self._store.changes += 1
         return True
@@ -681,7 +681,7 @@ class Disks:
             return
         mib = disk.unsaved_mib
         if former and former.host is host:
-            if former.in_step:
+            if former.in_sync:
                 return
             mib, former.consistent = abs(disk.data.written - former.data.written), False
         pause_s = mib / self._settings.disk_copy_mibps if self._settings.disk_copy_mibps else 0.0

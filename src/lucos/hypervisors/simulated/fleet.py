@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from lucos.actors.crossing import Crossing
-from lucos.actors.keeping import Attachment
+from lucos.actors.disks import Attachment
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, Perform, Performed, VmSample
 from lucos.actors.simulated import Simulation
 from lucos.common.errors import Busy, ErrorKind, InputError, LucError, OperationFailed, Refused, UnknownObject

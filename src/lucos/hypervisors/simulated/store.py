@@ -7,7 +7,7 @@ from copy import copy
 
 import msgspec
 
-from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
+from lucos.actors.disks import BEHIND, ImageTask, StoredImage, Verb
 from lucos.actors.simulated import Simulation
 from lucos.actors.simulated.registry import SimulatedRegistryStore
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject, Unreachable
@@ -70,14 +70,14 @@ class Writer(msgspec.Struct, frozen=True):
 
 
 class Replica(msgspec.Struct, eq=False):
-    """The replica of a disk on `host`. While in sync (`in_step`), it shares `data` with the disk.
+    """The replica of a disk on `host`. While in sync (`in_sync`), it shares `data` with the disk.
 
     An out-of-sync replica is not `consistent` during its resync.
     """
 
     host: Host
     data: Disk
-    in_step: bool = True
+    in_sync: bool = True
     consistent: bool = True
     seals: dict[str, Version] = {}
 
@@ -196,8 +196,8 @@ class Store:
         latest = self.find(name)
         number, age_s = (latest.number, self._simulation.now_s - latest.changed_s) if latest else (0, 0.0)
         replica = self.replicas.get(name)
-        in_step = replica.host.name if replica and replica.in_step else ""
-        return StoredImage(number, age_s, self.writer(name), self.is_open(name), in_step)
+        in_sync = replica.host.name if replica and replica.in_sync else ""
+        return StoredImage(number, age_s, self.writer(name), self.is_open(name), in_sync)
 
     # --- Tasks ----------------------------------------------------------------------------------------
 
@@ -209,7 +209,7 @@ class Store:
             return 0, tuple(sorted(self.pinned))
         if task.verb is Verb.PROBE:
             replica = self.replicas.get(task.image) if self.writer(task.image) == task.fence else None
-            found = replica and replica.in_step and self.connects(host, replica.host)
+            found = replica and replica.in_sync and self.connects(host, replica.host)
             return 0, (replica.host.name,) if replica and found else ()
         self.changes += 1
         made: tuple[str, ...] = ()
@@ -276,7 +276,7 @@ class Store:
         if writer.disk == task.fence or is_later(writer.disk, task.fence):
             return (writer.promoted,) if writer.disk == task.fence else ()
         replica = self.replicas.get(name)
-        if replica is None or not (replica.in_step or (task.source == BEHIND and replica.consistent)):
+        if replica is None or not (replica.in_sync or (task.source == BEHIND and replica.consistent)):
             raise Refused(f"{name} has no replica in sync")
         if not self.connects(host, replica.host):
             raise Unreachable(f"{replica.host.name} has the replica of {name}, and does not answer")
@@ -287,7 +287,7 @@ class Store:
 
     def _commit_replica(self, host: Host, name: str) -> bool:
         replica = self.replicas.get(name)
-        if replica is None or not (replica.in_step and self.connects(host, replica.host)):
+        if replica is None or not (replica.in_sync and self.connects(host, replica.host)):
             return False
         self.commit(name, replica.data, passing=True)
         return True

@@ -138,7 +138,7 @@ class Blobs:
             )
             return self.versions.create(fields, source, {}, publish=publish) if self.records.apart else None
 
-    def keeping(self) -> AbstractContextManager[str]:
+    def protecting(self) -> AbstractContextManager[str]:
         """Within this context, protect this thread's new, unnamed blobs from garbage collection."""
         return self.intents.held()
 

@@ -99,7 +99,7 @@ class Provider:
         self._alone = alone
         self.mark = mark(store.name)
         self.near = near
-        self._room: tuple[float, float] = (0.0, float("-inf"))
+        self._available: tuple[float, float] = (0.0, float("-inf"))
         self._avoided_s = 0.0
         self._until_s = 0.0
         self._silent_until_s = 0.0
@@ -171,15 +171,15 @@ class Provider:
 
     def free_bytes(self) -> float:
         """The provider's cached free space; infinite for a store without a limit."""
-        room, asked_s = self._room
+        available, asked_s = self._available
         if time.monotonic() - asked_s > FREE_SPACE_CACHED_S:
             try:
                 free = self.store.free_bytes()
-                room = float("inf") if free is None else free
+                available = float("inf") if free is None else free
             except StoreFailed:
-                room = 0
-            self._room = room, time.monotonic()
-        return room
+                available = 0
+            self._available = available, time.monotonic()
+        return available
 
     def _avoid(self, why: str) -> None:
         now_s = time.monotonic()

@@ -135,5 +135,7 @@ class Copies:
 
     def _free(self, after_bytes: int = 0) -> float:
         """The fraction of the file system that is free after writing `after_bytes`."""
-        room = os.statvfs(self._copies.root)
-        return (room.f_bavail * room.f_frsize - after_bytes) / (room.f_blocks * room.f_frsize)
+        available = os.statvfs(self._copies.root)
+        return (available.f_bavail * available.f_frsize - after_bytes) / (
+            available.f_blocks * available.f_frsize
+        )

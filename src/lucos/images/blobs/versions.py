@@ -254,9 +254,9 @@ class Versions:
             return (leaf for leaf in leaves if leaf[1] // FANOUT not in written)
 
         # Whole versions, as a part frees nothing; first those of which least is left.
-        freed, room = set(), COMPACTED_MAX
+        freed, available = set(), COMPACTED_MAX
         for holder, size in reversed(Counter(holder for holder, _ in left()).most_common()):
-            if (room := room - size) >= 0:
+            if (available := available - size) >= 0:
                 freed.add(holder)
         return [first for holder, first in left() if holder in freed] if freed else []
 

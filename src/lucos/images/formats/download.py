@@ -132,7 +132,7 @@ def fetched(url: str, folder: Path, progress: Progress) -> Iterator[Path]:
                 raise Refused(f"another process is fetching {url}")
             if not source.mark:
                 file.truncate()
-            _check_room(url, place, (source.size_bytes or 0) - os.fstat(file.fileno()).st_size)
+            _check_space(url, place, (source.size_bytes or 0) - os.fstat(file.fileno()).st_size)
             _fetch(url, source, answer, file, progress)
             try:
                 yield place / name
@@ -162,7 +162,7 @@ def _locked(file: IO[bytes]) -> bool:
     return True
 
 
-def _check_room(url: str, folder: Path, needed_bytes: int) -> None:
+def _check_space(url: str, folder: Path, needed_bytes: int) -> None:
     free_bytes = unreserved_bytes(folder)
     if needed_bytes > free_bytes:
         raise OperationFailed(

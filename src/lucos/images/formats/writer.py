@@ -133,9 +133,9 @@ def _fill_device(disk: Readable, device: Path, progress: Progress) -> None:
             raise Refused(f"{device} is in use", hint=f"lsblk {device} shows what uses it") from None
         raise OperationFailed(f"cannot write {device}: {error.strerror}") from None
     try:
-        room_bytes = os.lseek(fd, 0, os.SEEK_END)
-        if room_bytes < disk.size_bytes:
-            raise InputError(f"{device} is too small: {room_bytes:,} of {disk.size_bytes:,} bytes")
+        available_bytes = os.lseek(fd, 0, os.SEEK_END)
+        if available_bytes < disk.size_bytes:
+            raise InputError(f"{device} is too small: {available_bytes:,} of {disk.size_bytes:,} bytes")
         at = 0
         for offset, block in blocks_of(disk, progress):
             _zero(fd, at, offset)

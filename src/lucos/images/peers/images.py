@@ -17,7 +17,7 @@ from lucos.images.blobs.chunks import digest
 from lucos.images.peers.messages import News
 from lucos.images.plain_file import write_all
 
-ROOM_BYTES = 64 * 1024 * 1024
+SPACE_BYTES = 64 * 1024 * 1024
 
 PAGE_BYTES = 64
 """Changes are reported in pages of this size: 512 chunks."""
@@ -115,7 +115,7 @@ class Originals:
             if self._file is None:
                 self._file = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 - see `close`
             slot = len(self._slots)
-            if (slot + 1) * self._chunk_bytes > ROOM_BYTES:
+            if (slot + 1) * self._chunk_bytes > SPACE_BYTES:
                 _, slot = self._slots.popitem(last=False)
             data = memoryview(bytearray(self._chunk_bytes))
             size_bytes = read_into(data, chunk * self._chunk_bytes)

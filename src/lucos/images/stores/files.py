@@ -271,8 +271,8 @@ class FileStore:
             if self._reserve:
                 cached_bytes = evictable_bytes(self._cache, Path(self.root)) if self._cache else 0
                 return unreserved_bytes(self.root, cached_bytes)
-            room = os.statvfs(self.root)
-            return room.f_bavail * room.f_frsize
+            available = os.statvfs(self.root)
+            return available.f_bavail * available.f_frsize
 
     def seal(self) -> bool:
         """Refuse new chunks from all processes of this host, until `unseal`. False while one is writing."""

@@ -179,7 +179,7 @@ class Tables:
                         self.db.execute("BEGIN IMMEDIATE")
                         return work()
                 except sqlite3.OperationalError as error:
-                    if not (_lacks_room(error) and _take_from_reserve(self._folder)):
+                    if not (_lacks_space(error) and _take_from_reserve(self._folder)):
                         raise
 
 
@@ -318,7 +318,7 @@ class Index:
                 try:
                     return self._connect()
                 except sqlite3.OperationalError as error:
-                    if not (_lacks_room(error) and _take_from_reserve(self._folder)):
+                    if not (_lacks_space(error) and _take_from_reserve(self._folder)):
                         raise
 
     def _connect(self) -> Tables:
@@ -380,7 +380,7 @@ def _failure(error: sqlite3.Error | UnicodeDecodeError, inode: int) -> OSError:
     return OSError(errno.EIO, f"the index of its packs: {error}")
 
 
-def _lacks_room(error: sqlite3.Error) -> bool:
+def _lacks_space(error: sqlite3.Error) -> bool:
     """Whether an error may mean a full drive. SQLite reports an exhausted quota as an I/O error."""
     return error.sqlite_errorcode in (
         sqlite3.SQLITE_FULL,

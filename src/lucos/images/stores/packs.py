@@ -168,7 +168,7 @@ class Packs:
         self._ask(self._index.change, lambda _: None)  # it cannot be tried again once chunks were taken
         self._index.keep_reserve()
         try:
-            with self._index.held(), self._pack_with_room() as (pack, fd, end):
+            with self._index.held(), self._pack_with_space() as (pack, fd, end):
                 records, end = self._append(pack, fd, end, chunks, vouch=vouch)
                 replaced = self._index.change(lambda tables: tables.enter(pack, end, records))
         except Unusable as fault:
@@ -259,7 +259,7 @@ class Packs:
         return records, end
 
     @contextmanager
-    def _pack_with_room(self) -> Iterator[tuple[int, int, int]]:
+    def _pack_with_space(self) -> Iterator[tuple[int, int, int]]:
         """Lock a pack that is not full. Yields its number, file descriptor and length."""
         begun = self._index.change(lambda tables: tables.packs(PACK_BYTES))
         for pack in chain(begun, iter(partial(secrets.randbits, 63), None)):

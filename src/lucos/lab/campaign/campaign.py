@@ -35,7 +35,7 @@ from lucos.simulator.campaign import Fault, Kind, Meanwhile, draw
 from lucos.simulator.campaign.faults import CONDITIONS
 from lucos.storage.library import Library
 from lucos.storage.mini import install_mini
-from lucos.volumes.lineage import said
+from lucos.volumes.lineage import display_name
 
 HELD_S = 15.0
 """How long a fault lasts before it is repaired: longer than a lease."""
@@ -329,7 +329,7 @@ class Campaign:
         for volume in self._volumes:
             session = self._observer.ledger.latest(volume)
             if session is None or now_s - session.last_s > 3.0:
-                wrong.append(f"nothing is flushed to {said(volume)}")
+                wrong.append(f"nothing is flushed to {display_name(volume)}")
         broken = []
         for ve in self.ves:
             nodes = [rows[vm.id].node for vm in ve.vms if vm.id in rows]

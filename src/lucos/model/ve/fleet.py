@@ -47,7 +47,7 @@ def check_memory(vms: Sequence[VmSpec], free_mib: Collection[float], hint: str) 
         all_mib = sum(max(free, 0) for free in free_mib)
         if len(large) > sum(places) or sum(large) > all_mib:
             fitting = counted(sum(places), "VM")
-            room = f", room for {fitting} of {size_mib} MiB" if len(large) > sum(places) else ""
+            available = f", room for {fitting} of {size_mib} MiB" if len(large) > sum(places) else ""
             full = f"; full hosts: {places.count(0)} of {len(places)}" if 0 in places else ""
             need = f"{counted(len(large), 'VM')} would need {sum(large):,} MiB of memory"
-            raise Refused(f"{need}, and the hosts have {all_mib:,.0f} MiB free{room}{full}", hint=hint)
+            raise Refused(f"{need}, and the hosts have {all_mib:,.0f} MiB free{available}{full}", hint=hint)

@@ -159,7 +159,7 @@ class Doctor:
         off = {finding.node for finding in general}
         members = {name: member for name, member in members.items() if name not in off}
         general += judge_stopped([node for node in await self._stopped() if node not in off])
-        general += self._keepers(members.values())
+        general += self._voter_findings(members.values())
         general += await examine_volumes(self._agent)
         general += await examine_backups(self._agent)
         general += await examine_alerts(self._agent)
@@ -188,7 +188,7 @@ class Doctor:
             return [Finding(node, "agent", Status.ERROR, "its agent did not answer", f"luc doctor on {node}")]
         return answer.findings
 
-    def _keepers(self, members: Collection[Member]) -> list[Finding]:
+    def _voter_findings(self, members: Collection[Member]) -> list[Finding]:
         config = self._agent.config
         if not config.registry.managed:
             return []

@@ -94,9 +94,9 @@ class Outbox:
             if known is not None and known.present:
                 used = len(encode_frame(to, address(self._world.node, self._world.name), message))
                 # Two bytes for the head of a longer array.
-                room = self._settings.datagram_bytes - used - 2
+                available = self._settings.datagram_bytes - used - 2
                 included = {node, *(member.node for member in about)}
-                news = self._news.take(room, len(self._table.members), included)
+                news = self._news.take(available, len(self._table.members), included)
                 message = build((self._identity.record, *about, *news))
         self._world.send(to, message)
 

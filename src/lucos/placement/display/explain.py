@@ -44,11 +44,11 @@ def conflict(problem: Problem, solution: Solution) -> list[str]:
         lines.append("these cannot hold together; without any one of them, the others can:")
         lines += [f"  - {_rule(rule)}" for rule in core.constraints]
         ratios = ratios_of(problem) if core.capacities else {}
-        for room in core.capacities:
-            own = problem.cluster.nodes[room.node].capacity.get(room.resource, 0.0)
-            ratio = ratios.get((room.node, room.resource), 1.0)
+        for available in core.capacities:
+            own = problem.cluster.nodes[available.node].capacity.get(available.resource, 0.0)
+            ratio = ratios.get((available.node, available.resource), 1.0)
             sold = f", overbooked {ratio:.10g} times" if ratio > 1 else ""
-            lines.append(f"  - {room.node} offers {amount_text(own * ratio, room.resource)}{sold}")
+            lines.append(f"  - {available.node} offers {amount_text(own * ratio, available.resource)}{sold}")
     return lines or ["no plan was found, and none was proved impossible; a larger --budget may find one"]
 
 
@@ -181,11 +181,11 @@ class _Explanation:
         """Rules that forbid `node`, resources that it lacks, and how full it would be with the VM."""
         status = self._put(node)
         used = self.replay.used[node]
-        room = {resource: self.capacities.of(node, resource) for resource in used}
+        available = {resource: self.capacities.of(node, resource) for resource in used}
         exceeded = self.capacities.exceeded
         lacks = [rc for rc, n in status.amounts.items() if n and exceeded(node, rc, used.get(rc, 0.0))]
         rules = [r for r in (*self.naming, *self.of_node.get(node, ())) if self._breaks(r, node)]
-        load = max((used[rc] / room[rc] for rc in used if room[rc]), default=0.0)
+        load = max((used[rc] / available[rc] for rc in used if available[rc]), default=0.0)
         self._change(status, self.last)
         return [_rule(rule) for rule in rules], lacks, load
 

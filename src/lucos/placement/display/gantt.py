@@ -146,13 +146,13 @@ def _bar(step: PlannedAction, last_s: float, cells: int) -> str:
     return (" " * start + bar).ljust(cells)
 
 
-def _ticks(last_s: float, room: int) -> list[float]:
-    """Round axis ticks from 0 to `last_s`, with at most `room` intervals."""
+def _ticks(last_s: float, available: int) -> list[float]:
+    """Round axis ticks from 0 to `last_s`, with at most `available` intervals."""
     step = 10.0**-6
-    while last_s / step > room:
+    while last_s / step > available:
         for factor in (2, 2.5, 2):
             step *= factor
-            if last_s / step <= room:
+            if last_s / step <= available:
                 break
     return [i * step for i in range(int(last_s / step + 1e-9) + 1)]
 

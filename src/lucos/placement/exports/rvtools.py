@@ -57,10 +57,10 @@ def missing_vms(hosts: Sequence[tuple[Host, Row]], vms: Mapping[str, Sequence[Ro
         else:
             own, unit = ("memory", "MiB") if column == "vram" else ("cpus", "vCPUs")
             has = sum(vm.total(own) for vm in on)
-        key, said = (host.cluster, column), row.total(column)
-        lacking[key] = lacking.get(key, 0.0) + said - has
-        if said > has:
-            short.setdefault(key, []).append(f"{host.name} ({has:.0f} of {said:.0f} {unit})")
+        key, stated = (host.cluster, column), row.total(column)
+        lacking[key] = lacking.get(key, 0.0) + stated - has
+        if stated > has:
+            short.setdefault(key, []).append(f"{host.name} ({has:.0f} of {stated:.0f} {unit})")
     names = [name for key in short if lacking[key] > _HIDDEN_MIB * (key[1] == "vram") for name in short[key]]
     if names:
         yield f"the sheets disagree: {VMS} lacks VMs that {HOSTS} counts on {listed(names, 3)}; {_AGAIN}"
@@ -85,10 +85,10 @@ def _running(vms: Sequence[Row]) -> list[Row]:
 
 def missing_hosts(hosts: Sequence[Row], clusters: Sequence[Row]) -> Iterator[str]:
     """A cluster without any row in vHost is no part of the export."""
-    has, said = Counter(row["cluster"] for row in hosts), dict[str, float]()
+    has, stated = Counter(row["cluster"] for row in hosts), dict[str, float]()
     for row in clusters:
-        said[row["name"]] = said.get(row["name"], 0.0) + row.total("numhosts")
-    if names := [f"{name} ({has[name]} of {n:.0f})" for name, n in said.items() if 0 < has[name] < n]:
+        stated[row["name"]] = stated.get(row["name"], 0.0) + row.total("numhosts")
+    if names := [f"{name} ({has[name]} of {n:.0f})" for name, n in stated.items() if 0 < has[name] < n]:
         yield f"the sheets disagree: {HOSTS} lacks hosts of {CLUSTERS} in {listed(names, 3)}; {_AGAIN}"
 
 

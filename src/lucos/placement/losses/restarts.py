@@ -87,9 +87,9 @@ class Restarts:
 
     def _options(self, vm: int) -> Ints:
         state = self._state
-        return np.flatnonzero(state.allowed(vm) & self._has_room(vm).all(axis=1)).astype(np.int32)
+        return np.flatnonzero(state.allowed(vm) & self._has_capacity(vm).all(axis=1)).astype(np.int32)
 
-    def _has_room(self, vm: int) -> np.ndarray:
+    def _has_capacity(self, vm: int) -> np.ndarray:
         """Whether the VM fits, by host and resource."""
         return np.asarray(self._state.load + self._arrays.need[vm] <= self._state.room)
 
@@ -156,18 +156,18 @@ class Restarts:
         """Why a VM finds no host after the other VMs are placed."""
         arrays, state = self._arrays, self._state
         left, allowed = state.online & ~arrays.closed, state.allowed(vm)
-        room = self._has_room(vm)
+        available = self._has_capacity(vm)
         if not left.any():
             return "no host is left"
-        if (left & room.all(axis=1)).any() or not allowed.any():
+        if (left & available.all(axis=1)).any() or not allowed.any():
             own = state.rules_of[vm]
             alone = [rule for rule in own if isinstance(rule, Allow) and not (rule.nodes & left).any()]
             rules = {rule.rule: None for rule in alone or (*own, *state.totals) if rule.rule >= 0}
             names = [name_of(arrays.problem.constraints[rule]) for rule in rules]
             return f"no host{' with room' if allowed.any() else ''} is allowed by {listed(names, 3)}"
-        for r in np.flatnonzero(~room[allowed].any(axis=0)).tolist():
+        for r in np.flatnonzero(~available[allowed].any(axis=0)).tolist():
             free = np.where(allowed, (state.room - state.load)[:, r].clip(min=0), -1)
             needed = amount_text(arrays.shown(int(arrays.need[vm, r]), r), arrays.resources[r])
-            roomiest, most = arrays.nodes[int(free.argmax())], arrays.shown(int(free.max()), r)
-            return f"it needs {needed}, and {roomiest} has the most left, {most:.10g}"
+            emptiest, most = arrays.nodes[int(free.argmax())], arrays.shown(int(free.max()), r)
+            return f"it needs {needed}, and {emptiest} has the most left, {most:.10g}"
         return f"no host has capacity for its {' and '.join(arrays.resources)} at once"

@@ -93,8 +93,8 @@ def units_of(problem: Problem, plan: Plan | None = None) -> Units:
         most = max(sum(taken) + sum(offered), 1.0)
         scale = _common({*taken, *asked.get(resource, ())}, WHOLE_MAX / most, EXACT_MAX / most)
         if scale is None:
-            room = min((amount for amount in offered if amount > 0), default=1.0)
-            parts = min(PARTS * (len(taken) + 1) / room, ROUGH_MAX / most)
+            available = min((amount for amount in offered if amount > 0), default=1.0)
+            parts = min(PARTS * (len(taken) + 1) / available, ROUGH_MAX / most)
             units.scale[resource] = 2.0 ** math.floor(math.log2(parts))
             units.slack[resource] = len(taken) + 1
             continue

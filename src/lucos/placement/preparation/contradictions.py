@@ -215,9 +215,9 @@ class _Places:
                 left = [self._left(vm) for vm in running]
                 if any(len(nodes) >= len(running) for nodes, _ in left):
                     continue
-                room = frozenset[str]().union(*(nodes for nodes, _ in left))
-                if 0 < len(room) < len(running):
+                available = frozenset[str]().union(*(nodes for nodes, _ in left))
+                if 0 < len(available) < len(running):
                     others = dict.fromkeys(named(other) for _, rules in left for other in rules)
                     with_them = f" with {' and '.join(others)}" if others else ""
-                    count = f"{len(running)} VMs run, {len(room)} nodes are left to them"
+                    count = f"{len(running)} VMs run, {len(available)} nodes are left to them"
                     yield f"{named(rule)}{with_them}: {count}"

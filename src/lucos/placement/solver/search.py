@@ -132,7 +132,7 @@ class Search:
         return int((self.arrays.target == RUNNING).sum()) * len(self.arrays.nodes)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the total capacity covers the total demand. If not, searching is pointless."""
         needed = self.arrays.need[self.arrays.runs].sum(axis=0)
         return bool((needed <= usable_amounts(self.arrays).sum(axis=0)).all())

@@ -47,7 +47,7 @@ def solve(problem: Problem, budget: Budget = PLAIN, on_progress: Progress | None
 
 
 def _solve(search: Search, budget: Budget, on_progress: Progress | None) -> Solution:
-    if not search.arrays.clashes and search.has_room:
+    if not search.arrays.clashes and search.has_capacity:
         _repair(search)
         if search.proved:
             return search.solution(Status.OPTIMAL)

@@ -83,8 +83,8 @@ class Capacities:
         self, node: str, resource: str, verb: str, amount: float, who: Sequence[str], at_s: float
     ) -> Fault:
         """A capacity fault, such as `N1 would hold 12 of 10 cpu: V1, V5`."""
-        room = amount_text(self.of(node, resource), resource)
-        text = f"{node} {verb} {amount:.10g} of {room}: {listed(who)}"
+        available = amount_text(self.of(node, resource), resource)
+        text = f"{node} {verb} {amount:.10g} of {available}: {listed(who)}"
         return Fault(at_s, text, self._overbooked.get((node, resource)), (node,), tuple(who))
 
     def judge_result(self, replay: Replay, at_s: float) -> Iterator[Fault]:

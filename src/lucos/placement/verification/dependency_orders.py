@@ -215,11 +215,11 @@ def heaviest_closure(
                 push(other, one, -amount)
 
 
-def _peak(orders: _Orders, changes: Mapping[Event, int], room: int) -> tuple[int, list[int]]:
-    """The worst-case growth of a sum, and the steps that cause it; (0, []) if all gains fit in `room`."""
+def _peak(orders: _Orders, changes: Mapping[Event, int], available: int) -> tuple[int, list[int]]:
+    """The worst-case growth of a sum, and the steps that cause it; (0, []) if the gains fit `available`."""
     events = list(changes)
     gains = {k: changes[event] for k, event in enumerate(events) if changes[event] > 0}
-    if sum(gains.values()) <= room:
+    if sum(gains.values()) <= available:
         return 0, []
     losses = {k: -changes[event] for k, event in enumerate(events) if changes[event] < 0}
     needs = {
@@ -239,9 +239,9 @@ def _capacity_faults(orders: _Orders, origin: Replay, capacities: Capacities) ->
     """Hosts that may come to hold more than they offer (or than they held at first)."""
     for (node, resource), changes in orders.changes.items():
         base = origin.units.whole(origin.used[node].get(resource, 0.0), resource)
-        room = max(capacities.units(node, resource) - base, 0)
-        more, at_fault = _peak(orders, changes, room)
-        if more > room:
+        available = max(capacities.units(node, resource) - base, 0)
+        more, at_fault = _peak(orders, changes, available)
+        if more > available:
             vms = [orders.steps[i].vm for i in at_fault]
             held = origin.units.shown(base + more, resource)
             yield capacities.fault(node, resource, "may hold", held, vms, orders.start_s(at_fault))
@@ -357,9 +357,9 @@ def _sum_faults(rule: HardRule, orders: _Orders, origin: Replay) -> Iterator[Fau
         for node in nodes:
             for event, amount in orders.changes.get((node, resource), {}).items():
                 changes[event] += amount
-    room = max(most - base, 0)
-    more, at_fault = _peak(orders, changes, room)
-    if more > room:
+    available = max(most - base, 0)
+    more, at_fault = _peak(orders, changes, available)
+    if more > available:
         total = units.shown(base + more, resource) if resource else base + more
         text = f"it may come to {total:.10g}"
         vms = tuple(orders.steps[i].vm for i in at_fault)

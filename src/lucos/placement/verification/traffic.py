@@ -68,11 +68,13 @@ class Traffic:
             text = f"no network path leads from {action.source} to {action.destination}"
             yield Fault(at_s, text, nodes=(action.source, action.destination), vms=(action.vm,))
         for hop in route or ():
-            used, room = self._used_mbps[hop], self._capacity_mbps[hop[:2]]
-            if used > room + ROUNDING_MBPS and hop not in self._reported:
+            used, available = self._used_mbps[hop], self._capacity_mbps[hop[:2]]
+            if used > available + ROUNDING_MBPS and hop not in self._reported:
                 self._reported.add(hop)
                 where = f"{hop[0]} {hop[1]}" + (f" from {hop[2][1]}" if hop[2] else "")
-                yield Fault(at_s, f"{where} would carry {used:.10g} of {room:.10g} Mbit/s", vms=(action.vm,))
+                yield Fault(
+                    at_s, f"{where} would carry {used:.10g} of {available:.10g} Mbit/s", vms=(action.vm,)
+                )
 
     def _add(self, action: AnyAction, sign: int) -> None:
         if not isinstance(action, Migrate):

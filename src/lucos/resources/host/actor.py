@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from lucos.actors import Actor, Calls, Message, Reminder, UnderWay, World, address, perform
 from lucos.actors.attribution import on_behalf
 from lucos.actors.crossing import ContinueVm, SendVm
-from lucos.actors.keeping import Attachment
+from lucos.actors.disks import Attachment
 from lucos.actors.message import actor_of, node_of
 from lucos.actors.ports import (
     HYPERVISOR,
@@ -75,8 +75,8 @@ from lucos.resources.load.violations import Monitor
 from lucos.resources.messages import (
     ENVIRONMENTS,
     HOST,
-    KEEPER,
     SCHEDULER,
+    VOLUME_MANAGER,
     AskTurn,
     Cause,
     CheckBoots,
@@ -228,7 +228,7 @@ class Host(Actor):
                     self._heartbeats.fail(vm, f"{why}, so it restarts from its replica")
             case PoolsMeasured():
                 if self._inventory.drive.pools_measured(message.pools, self._inventory.coming_by_pool()):
-                    self.world.send(KEEPER, VolumesChanged())
+                    self.world.send(VOLUME_MANAGER, VolumesChanged())
             case Probed():
                 self._inventory.conditions = self._conditions.take(message, self._inventory.drive.pools)
                 self._snapshots.drives = message.drives
@@ -264,7 +264,7 @@ class Host(Actor):
                     sender, self._snapshots.last_sample(call_id, self.world.now_s(), self._sampled_s)
                 )
             case AskRoom(call_id=call_id):
-                self.world.send(sender, self._snapshots.room(call_id, self.world.now_s()))
+                self.world.send(sender, self._snapshots.available(call_id, self.world.now_s()))
             case Execute():
                 self._execute(message, sender)
             case SendVm():
@@ -286,7 +286,7 @@ class Host(Actor):
             case SetDraining():
                 self._set_draining(message, sender)
             case StepAside(call_id=call_id):
-                self._step_aside(call_id, sender)
+                self._take_long_lease(call_id, sender)
             case _ if isinstance(message, Order):
                 if not self._precedence.defers(message, sender):
                     self._orders.take(message, sender)
@@ -802,12 +802,12 @@ class Host(Actor):
         self._admission.reserve(request, admitted)
         perform(keep_alive())
 
-    def _step_aside(self, call_id: int, sender: str) -> None:
+    def _take_long_lease(self, call_id: int, sender: str) -> None:
         def done(lasts_s: float, error: str) -> None:
             leased = sum(sample.spec.leased for sample in self._inventory.present())
             self.world.send(sender, SteppedAside(call_id, leased, lasts_s, error))
 
-        self._leases.step_aside(done)
+        self._leases.take_long_lease(done)
 
     def _set_draining(self, order: SetDraining, sender: str) -> None:
         if order.closing:

@@ -63,7 +63,7 @@ class Admission:
                 return f"{vm} cannot begin without its description"
             if order.spec.adopted and self._inventory.others.runs(order.spec.adopted.name):
                 return ""
-            return self._no_room(order.spec, order.overbook)
+            return self._lack_of_capacity(order.spec, order.overbook)
         if sample is None or (sample.incoming and not (sample.crosses_in and isinstance(order.action, Kill))):
             return f"{vm} is not on {self._world.node}"
         if isinstance(order.action, Migrate) and order.action.destination == self._world.node:
@@ -83,12 +83,12 @@ class Admission:
         if isinstance(order.action, Resume):
             now_s = self._world.now_s()
             demand = self._inventory.instance(sample, now_s).demand
-            return self._inventory.no_room(sample.spec, demand, now_s, overbook=order.overbook)
+            return self._inventory.lack_of_capacity(sample.spec, demand, now_s, overbook=order.overbook)
         return ""
 
-    def _no_room(self, spec: VmSpec, overbook: bool) -> str:
+    def _lack_of_capacity(self, spec: VmSpec, overbook: bool) -> str:
         expected = Resources(spec.held_pct(expected_cpu_pct(spec.workload)), spec.plain_mib)
-        return self._inventory.no_room(spec, expected, self._world.now_s(), overbook=overbook)
+        return self._inventory.lack_of_capacity(spec, expected, self._world.now_s(), overbook=overbook)
 
     def confirm(self, order: Execute, then: Callable[[str], None]) -> None:
         """Check an admitted action again if the cluster rules have changed.
@@ -99,7 +99,7 @@ class Admission:
         if not order.brings or spec is None or spec.adopted:
             then("")
         else:
-            self._terms.confirm(lambda: self._no_room(spec, order.overbook), then)
+            self._terms.confirm(lambda: self._lack_of_capacity(spec, order.overbook), then)
 
     def report_overload(self, vm: str) -> None:
         """Emit `node.overbooked` if CPU is short here now that `vm` has been admitted."""
@@ -126,16 +126,18 @@ class Admission:
         vm, inventory = request.spec.id, self._inventory
         disk_mib = 0 if request.disk_mib is UNSET else request.disk_mib
 
-        def no_room() -> str:
+        def lack_of_capacity() -> str:
             now_s = self._world.now_s()
-            return inventory.no_room(request.spec, request.demand, now_s, overbook=request.overbook)
+            return inventory.lack_of_capacity(request.spec, request.demand, now_s, overbook=request.overbook)
 
         if self._outside(request.partition):
             error = f"{self._world.node} has left partition {request.partition}"
         elif vm in inventory.reservations or inventory.get(vm) is not None:
             error = f"{vm} is already on its way to or on {self._world.node}"
         else:
-            error = no_room() or inventory.reported_node().closure or inventory.no_drive(vm, disk_mib)
+            error = (
+                lack_of_capacity() or inventory.reported_node().closure or inventory.no_drive(vm, disk_mib)
+            )
             error = error or inventory.no_pool(request.spec, request.pool_mib or {})
         if error:
             then(error)
@@ -173,4 +175,4 @@ class Admission:
             else:
                 self._preparations.connect(request.spec, connected, incoming=True)
 
-        self._terms.confirm(no_room, confirmed)
+        self._terms.confirm(lack_of_capacity, confirmed)

@@ -35,16 +35,16 @@ class Drive:
         before, self.pools = self.pools, pools
         return [it.name for it in before if it.problem] != [it.name for it in pools if it.problem]
 
-    def pool_room_mib(self, coming_mib: Counter[str]) -> dict[str, int]:
-        """Like `room_besides_mib`, for `Node.pools`."""
+    def pool_free_mib(self, coming_mib: Counter[str]) -> dict[str, int]:
+        """Like `free_besides_mib`, for `Node.pools`."""
         found, unfetched_mib = {}, Counter(self._measured.unfetched_mib)
         for arrived in self._arrived_pool_mib.values():
             unfetched_mib.update(arrived)
         for pool in (it for it in self.pools if it.name != DEFAULT_POOL and not it.problem):
             coming, before_mib = self._pools_before.get(pool.name, (0, 0))
             start_mib = before_mib if coming and coming == coming_mib[pool.name] else pool.room_mib
-            room_mib = min(pool.room_mib, start_mib - coming_mib[pool.name])
-            found[pool.name] = max(room_mib - unfetched_mib[pool.name], 0)
+            available_mib = min(pool.room_mib, start_mib - coming_mib[pool.name])
+            found[pool.name] = max(available_mib - unfetched_mib[pool.name], 0)
         return found
 
     def awaited_pool(self, spec: VmSpec) -> str:
@@ -82,16 +82,18 @@ class Drive:
 
     @property
     def room_mib(self) -> int | None:
-        room_mib = self._measured.room_mib
-        return None if room_mib is None else room_mib - sum(self._arrived_mib.values())
+        available_mib = self._measured.room_mib
+        return None if available_mib is None else available_mib - sum(self._arrived_mib.values())
 
-    def room_besides_mib(self, coming_mib: dict[str, int]) -> int | None:
+    def free_besides_mib(self, coming_mib: dict[str, int]) -> int | None:
         """Free space once these disks have arrived. Space used since their copy began counts as copied."""
-        if (room_mib := self.room_mib) is None:
+        if (available_mib := self.room_mib) is None:
             return None
         coming, before_mib = self._before
-        there_mib = max(before_mib - room_mib, 0) if coming == coming_mib and before_mib is not None else 0
-        return max(room_mib - max(sum(coming_mib.values()) - there_mib, 0), 0)
+        there_mib = (
+            max(before_mib - available_mib, 0) if coming == coming_mib and before_mib is not None else 0
+        )
+        return max(available_mib - max(sum(coming_mib.values()) - there_mib, 0), 0)
 
     @property
     def has_large(self) -> bool:

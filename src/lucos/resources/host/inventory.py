@@ -52,10 +52,12 @@ class Traits(msgspec.Struct):
 
 
 class Inventory:
-    def __init__(self, node: Node, room: Resources | None = None, memory_overcommit: float = 1.0) -> None:
-        """The cluster's VMs share `room` with unmanaged VMs. It defaults to the host's capacity."""
+    def __init__(
+        self, node: Node, available: Resources | None = None, memory_overcommit: float = 1.0
+    ) -> None:
+        """The cluster's VMs share `available` with unmanaged VMs. It defaults to the host's capacity."""
         self.node = node
-        self.others = Others(node, room, memory_overcommit)
+        self.others = Others(node, available, memory_overcommit)
         self._memory_limit_mib = inf
         self._numa: tuple[NumaNode, ...] = ()
         self.demands = DemandTracker()
@@ -149,16 +151,16 @@ class Inventory:
 
     def reported_node(self) -> Node:
         """The host with its conditions, and its free drive space after the incoming disks have arrived."""
-        node, room_mib = self.node, self.drive.room_besides_mib(self.coming_mib())
+        node, available_mib = self.node, self.drive.free_besides_mib(self.coming_mib())
         if self.conditions:
             node = replace(node, conditions=self.conditions)
         if node.counted and (coming := [it.spec for it in self._coming().values() if it.spec.counted]):
             node = replace(node, promised={spec.id: dict(spec.counted) for spec in coming})
-        if self.drive.pools and (pools := self.drive.pool_room_mib(self.coming_by_pool())):
+        if self.drive.pools and (pools := self.drive.pool_free_mib(self.coming_by_pool())):
             node = replace(node, pools=pools)
         if self.drive.pools and (shared := tuple(it.name for it in self.drive.pools if it.shared)):
             node = replace(node, shared_pools=shared)
-        return node if room_mib is None else replace(node, drive_mib=room_mib)
+        return node if available_mib is None else replace(node, drive_mib=available_mib)
 
     def coming_by_pool(self) -> Counter[str]:
         return sum((Counter(each.pool_mib) for each in self.reservations.values()), Counter[str]())
@@ -414,13 +416,15 @@ class Inventory:
 
     def no_drive(self, vm: str, disk_mib: int) -> str:
         """Why the drive cannot hold `disk_mib` of a VM's disks; "" if it can."""
-        room_mib, needed_mib = self.reported_node().drive_room_mib, MoveCost(0.0, disk_mib).drive_mib
-        if needed_mib <= room_mib:
+        available_mib, needed_mib = self.reported_node().drive_room_mib, MoveCost(0.0, disk_mib).drive_mib
+        if needed_mib <= available_mib:
             return ""
-        left = f"the drive of {self.node.name} has space for {amount(room_mib * 2**20)}"
+        left = f"the drive of {self.node.name} has space for {amount(available_mib * 2**20)}"
         return f"{left}, and the disks of {vm} need {amount(needed_mib << 20)}"
 
-    def no_room(self, spec: VmSpec, demand: Resources, now_s: float, *, overbook: bool = False) -> str:
+    def lack_of_capacity(
+        self, spec: VmSpec, demand: Resources, now_s: float, *, overbook: bool = False
+    ) -> str:
         """Why the VM cannot be admitted, counting all reservations; "" if it can. See `Execute.overbook`."""
         node = self.node
         # A VM that is suspended here may be able to resume nowhere else. It migrates once it runs.

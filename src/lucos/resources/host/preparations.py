@@ -14,7 +14,7 @@ from lucos.model.events import EventKind
 from lucos.networks.lans import on_lans
 from lucos.networks.messages import NETWORKS, Prepare, Prepared, Unprepare
 from lucos.resources.messages import (
-    KEEPER,
+    VOLUME_MANAGER,
     PrepareVolumes,
     Purpose,
     VolumesChanged,
@@ -39,7 +39,7 @@ class Preparations:
         self._connected: set[str] = set()
         self._prepared: set[str] = set()
         if has_volumes:  # an earlier host actor may have had actions under way
-            world.send(KEEPER, VolumesDone(""))
+            world.send(VOLUME_MANAGER, VolumesDone(""))
             world.send(NETWORKS, Unprepare(""))
 
     def connect(self, spec: VmSpec, then: Callable[[str], None], *, incoming: bool = False) -> None:
@@ -87,7 +87,7 @@ class Preparations:
         if purpose is Purpose.EXPECT:
             self._expected.add(spec.id)
         question = partial(PrepareVolumes, purpose=purpose, spec=spec, image=image, only=only, source=source)
-        self._calls.ask(KEEPER, question, SILENCE_S, answered, told=on_progress)
+        self._calls.ask(VOLUME_MANAGER, question, SILENCE_S, answered, told=on_progress)
 
     def done(self, vm: str, *, failed: bool) -> None:
         self._expected.discard(vm)
@@ -96,17 +96,17 @@ class Preparations:
             self._world.send(NETWORKS, Unprepare(vm))
         if vm in self._prepared:
             self._prepared.remove(vm)
-            self._world.send(KEEPER, VolumesDone(vm, failed))
+            self._world.send(VOLUME_MANAGER, VolumesDone(vm, failed))
 
     def volumes_changed(self) -> None:
         """Notify the volume manager that a VM's spec has changed, which may have detached disks."""
         if self.has_volumes:
-            self._world.send(KEEPER, VolumesChanged())
+            self._world.send(VOLUME_MANAGER, VolumesChanged())
 
     def recheck_volumes(self) -> None:
         """Compare all disks with their records, which `luc cluster recover` may have rolled back."""
         if self.has_volumes:
-            self._world.send(KEEPER, VolumesChanged(records=True))
+            self._world.send(VOLUME_MANAGER, VolumesChanged(records=True))
 
     def settle(self, reserved: Container[str]) -> None:
         """End the preparations for incoming VMs that are not `reserved`, whether they arrived or not."""

@@ -86,7 +86,7 @@ class Snapshots:
             self.power,
         )
 
-    def room(self, call_id: int, now_s: float) -> Room:
+    def available(self, call_id: int, now_s: float) -> Room:
         inventory = self._inventory
         capacity = inventory.capacity() if inventory.ruled else inventory.node.capacity
         load_pct = inventory.load(now_s).cpu_pct

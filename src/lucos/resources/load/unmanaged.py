@@ -10,12 +10,14 @@ from lucos.resources.load.demand import DemandTracker
 class Others:
     """Unmanaged load. Managed VMs get the host's capacity, or the unused part of `room` if that is less."""
 
-    def __init__(self, node: Node, room: Resources | None = None, memory_overcommit: float = 1.0) -> None:
+    def __init__(
+        self, node: Node, available: Resources | None = None, memory_overcommit: float = 1.0
+    ) -> None:
         self._memory_overcommit = memory_overcommit
         self._node = node
-        self._room = room or node.capacity
+        self._available = available or node.capacity
         self._demands = DemandTracker()
-        self._set_aside = Resources()
+        self._withheld = Resources()
         self.vms: tuple[Instance, ...] = ()
 
     def runs(self, name: str) -> bool:
@@ -24,12 +26,12 @@ class Others:
 
     def read(self, reading: Sampled) -> bool:
         """Apply a reading. Returns whether anything may have changed."""
-        if not (reading.others or self.vms) and reading.set_aside_mib == self._set_aside.memory_mib:
+        if not (reading.others or self.vms) and reading.set_aside_mib == self._withheld.memory_mib:
             return False
         time_s = reading.time_s + reading.took_s
         self._demands.update(tuple(vm for vm in reading.others if vm.wanted_pct < 0.0), time_s)
         self.vms = tuple(self._instance(vm, time_s) for vm in reading.others)
-        self._set_aside = Resources(0.0, reading.set_aside_mib)
+        self._withheld = Resources(0.0, reading.set_aside_mib)
         return True
 
     def take(self, name: str) -> None:
@@ -42,12 +44,12 @@ class Others:
 
     @property
     def used(self) -> Resources:
-        return sum((vm.demand for vm in self.vms), self._set_aside)
+        return sum((vm.demand for vm in self.vms), self._withheld)
 
     @property
     def left(self) -> Resources:
         """The resources that the cluster's VMs may use now."""
-        most, free = self._node.capacity, self._room - self.used
+        most, free = self._node.capacity, self._available - self.used
         memory_mib = max(min(most.memory_mib, free.memory_mib), 0.0) * self._memory_overcommit
         return Resources(max(min(most.cpu_pct, free.cpu_pct), 0.0), memory_mib)
 

@@ -307,11 +307,11 @@ class _Round:
             fits &= self._pools_mib[pool] >= mib
         hosts = np.flatnonzero(among & fits)
         margin = np.sqrt(self.squares[hosts] + self._vm_squares[vm])
-        room = self.cpu[hosts] - self.mean[hosts] - self._vm_mean[vm] - margin
-        hosts, room = hosts[room >= 0], room[room >= 0]
+        available = self.cpu[hosts] - self.mean[hosts] - self._vm_mean[vm] - margin
+        hosts, available = hosts[available >= 0], available[available >= 0]
         if self._vm_replica[vm] >= 0 and self._vm_replica[vm] in hosts:
             return self._vm_replica[vm]
-        return int(hosts[np.lexsort((room, self._watts_per_cpu[hosts]))[0]]) if len(hosts) else None
+        return int(hosts[np.lexsort((available, self._watts_per_cpu[hosts]))[0]]) if len(hosts) else None
 
     def _shift(self, vm: int, source: int, to: int) -> None:
         self._vms_of[source].remove(vm)

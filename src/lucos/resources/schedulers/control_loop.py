@@ -61,7 +61,7 @@ class Controlled(Actor):
         self._calls = Calls(world)
         self._allegiance = Allegiance(world)
         self._round: Round | None = None
-        self._aside: Round | None = None  # an earlier one, which still carries out a proposal
+        self._previous: Round | None = None  # an earlier one, which still carries out a proposal
         self._began_s = 0.0
         self._loops = 0
         self._missed: dict[str, int] = {}
@@ -80,13 +80,13 @@ class Controlled(Actor):
             case Violation(since_s=since_s):
                 self._still_there(since_s)
             case MembersChanged():
-                for each in filter(None, (self._aside, self._round)):
+                for each in filter(None, (self._previous, self._round)):
                     each.nodes_died({c.node for c in message.changed if c.after in ("dead", "left")})
             case _Loop(claim=claim) if claim == self.election.claim and self._round is None:
                 self._begin()
             case _Lasts(number=number) if number == self._loops and self._round is not None:
                 if self._round.follows_proposal:
-                    self._aside, self._round = self._round, None
+                    self._previous, self._round = self._round, None
                     self._begin()
                 else:
                     self.world.after(max(self._settings.period_s, 1.0), message)
@@ -100,9 +100,9 @@ class Controlled(Actor):
         return filter(None, (self._settings.controller,))
 
     def _changed(self) -> None:
-        for each in filter(None, (self._aside, self._round)):
+        for each in filter(None, (self._previous, self._round)):
             each.stop()
-        self._aside = self._round = None
+        self._previous = self._round = None
         claim = self.election.claim
         if claim is None:
             return
@@ -126,7 +126,7 @@ class Controlled(Actor):
         rarely = self._loops % RARELY == 0
         nodes = [n for n in self.election.registered if rarely or self._missed.get(n, 0) < SILENT_MAX]
         # A proposal for some of the hosts would contradict the one that is under way.
-        number, propose = self._loops, None if self._aside else self._propose
+        number, propose = self._loops, None if self._previous else self._propose
         if propose:
             self.world.after(self._settings.period_s, _Lasts(number))
         self._round = Round(
@@ -138,7 +138,7 @@ class Controlled(Actor):
             self.decide,
             lambda result: self._ended(number, nodes, result),
             propose,
-            self._aside,
+            self._previous,
         )
 
     def decide(self, snapshots: dict[str, Snapshot]) -> Problem | Plan | None:
@@ -147,7 +147,7 @@ class Controlled(Actor):
 
     def _ended(self, number: int, asked: list[str], result: Result) -> None:
         if number != self._loops:
-            self._aside = None
+            self._previous = None
             return
         self._round = None
         for node in asked:

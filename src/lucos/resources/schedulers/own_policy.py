@@ -35,8 +35,8 @@ _STATES: dict[VmState, Literal["running", "paused", "suspended"]] = {
 Hosts = tuple[str, ...]
 
 
-def host_of(node: Node, room: Resources, power: PowerDraw | UnsetType) -> policies.Host:
-    free = (0.0, 0.0) if node.draining else (max(room.cpu_pct, 0.0), max(room.memory_mib, 0.0))
+def host_of(node: Node, available: Resources, power: PowerDraw | UnsetType) -> policies.Host:
+    free = (0.0, 0.0) if node.draining else (max(available.cpu_pct, 0.0), max(available.memory_mib, 0.0))
     host = policies.Host(node.name, node.site, *free, node.draining, node.kept_terms.tags)
     return replace(host, watts=power.watts, watts_source=power.source.value) if power else host
 

@@ -170,10 +170,10 @@ class _Moves:
         for host in hosts:
             if self._nodes[host].refusal(vm.spec.ve) or self._nodes[host].lacked_pool(vm.spec):
                 continue
-            room, after = self._capacity[host], self._held[host] + vm.demand
-            if after.fits(Resources(room.cpu_pct * self._settings.upper, room.memory_mib)):
+            available, after = self._capacity[host], self._held[host] + vm.demand
+            if after.fits(Resources(available.cpu_pct * self._settings.upper, available.memory_mib)):
                 if self._space[host].fits(vm):
-                    fitting.append((host == vm.replica, after.cpu_pct - room.cpu_pct, host))
+                    fitting.append((host == vm.replica, after.cpu_pct - available.cpu_pct, host))
                 else:
                     self.drive_lacked = True
         return max(fitting, default=(False, 0.0, ""))[2]

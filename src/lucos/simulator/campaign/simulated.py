@@ -60,8 +60,8 @@ class SimulatedCampaign:
     def __init__(self, seed: int, count: int) -> None:
         self.seed = seed
         self.faults = draw(seed, count)
-        room = Resources(200.0, 1024.0)
-        self.luc = SimulatedCluster.small(seed, HOSTS, sites=SITES, capacity=room, disks_stay=True)
+        available = Resources(200.0, 1024.0)
+        self.luc = SimulatedCluster.small(seed, HOSTS, sites=SITES, capacity=available, disks_stay=True)
         self.simulation = self.luc.simulation
         self.ves = {ve.name: ve for ve in (_ve("shop", 3, memory=True), _ve("blog", 2, memory=False))}
         self.vms = [vm.id for ve in self.ves.values() for vm in ve.vms]

@@ -13,7 +13,7 @@ Make = Callable[[], Case]
 
 
 def _dvms(name: str, bounds: Bounds) -> Make:
-    rooms, vms, drained = {
+    capacities, vms, drained = {
         # One host must be drained, and the other has free capacity.
         "two": ((1, 1), (1, 0), ("h1",)),
         # The next host is full: the partition must grow.
@@ -23,7 +23,7 @@ def _dvms(name: str, bounds: Bounds) -> Make:
         # The same with a free host for each.
         "four": ((1, 1, 1, 1), (1, 1, 0, 0), ("h1", "h2")),
     }[name.partition("-")[0]]
-    return lambda: DvmsCase(name, rooms=rooms, vms=vms, drained=drained, bounds=bounds)
+    return lambda: DvmsCase(name, capacities=capacities, vms=vms, drained=drained, bounds=bounds)
 
 
 def _swim(name: str, count: int, bounds: Bounds, *, joining: bool = False) -> Make:

@@ -74,16 +74,16 @@ class DvmsCase(Case):
         self,
         name: str,
         *,
-        rooms: tuple[int, ...],
+        capacities: tuple[int, ...],
         vms: tuple[int, ...],
         drained: tuple[str, ...],
         bounds: Bounds | None = None,
         solvable: bool = True,
     ) -> None:
         self.name = name
-        self.nodes = tuple(f"h{i + 1}" for i in range(len(rooms)))
+        self.nodes = tuple(f"h{i + 1}" for i in range(len(capacities)))
         self.bounds = bounds or Bounds()
-        self._rooms = dict(zip(self.nodes, rooms, strict=True))
+        self._capacities = dict(zip(self.nodes, capacities, strict=True))
         self._vms = {
             host: tuple(VmSpec(f"ve.{host}{'abcdef'[i]}", "ve", "mini", memory_mib=VM_MIB) for i in range(n))
             for host, n in zip(self.nodes, vms, strict=True)
@@ -107,8 +107,8 @@ class DvmsCase(Case):
         node.spawn(HYPERVISOR, lambda world: Hypervisor(world, self._vms[node.name]))
 
     def boot(self, node: ExploredNode) -> None:
-        room = Resources(400.0, float(VM_MIB * self._rooms[node.name]))
-        host = HostSettings(room, migration_address=node.name, period_s=2.0)
+        available = Resources(400.0, float(VM_MIB * self._capacities[node.name]))
+        host = HostSettings(available, migration_address=node.name, period_s=2.0)
         node.spawn(SOLVER, Solver)
         node.spawn(MEMBERSHIP, lambda world: ToldMembership(world, self.nodes))
         node.spawn(HOST, lambda world: Host(world, host))

@@ -77,7 +77,7 @@ class Explorer:
         self.states: list[State] = []  # by number
         self._numbers: dict[State, int] = {}
         self._taken: dict[tuple[int, Move], tuple[int, str]] = {}
-        self._laws: dict[tuple[object, ...], str] = {}
+        self._invariants: dict[tuple[object, ...], str] = {}
         self._quiescing: set[int] = set()
         self.initial = self._begin()
 
@@ -177,7 +177,7 @@ class Explorer:
         effects = Told(name, facts[outcome.node], facts[before], outcome.sent, outcome.emitted, world)
         ledger, invariant = self.case.account(ledger, effects)
         after = State(tuple(nodes), _sorted(mail), ledger)
-        return after, outcome.error or invariant or self._law(after)
+        return after, outcome.error or invariant or self._invariant(after)
 
     def _step(self, state: State, move: Move) -> tuple[list[int], Outcome]:
         """The hosts' states at the time of `move`, and the outcome at its host."""
@@ -192,11 +192,11 @@ class Explorer:
         """The events that actors emit during `move`."""
         return () if move.kind == "lose" else self._step(state, move)[1].emitted
 
-    def _law(self, state: State) -> str:
+    def _invariant(self, state: State) -> str:
         key = (*(self.steps.facts_number[node] for node in state.nodes), state.ledger)
-        invariant = self._laws.get(key)
+        invariant = self._invariants.get(key)
         if invariant is None:
-            invariant = self._laws[key] = self.case.broken(self._facts(state), state.ledger)
+            invariant = self._invariants[key] = self.case.broken(self._facts(state), state.ledger)
         return invariant
 
     def _post(

@@ -117,8 +117,8 @@ def _misfits(scenario: Scenario, hosts: int) -> Iterator[tuple[str, str, str]]:
         return
     cpu, memory_mib, _ = sizes[first]
     if table.placement in ("first-fit", "best-fit"):
-        room = f"{cpu:g} cores and {memory_mib} MiB"
-        words = f"the {hosts} hosts have room for {first} of {count} VMs: none has {room} for the next"
+        available = f"{cpu:g} cores and {memory_mib} MiB"
+        words = f"the {hosts} hosts have room for {first} of {count} VMs: none has {available} for the next"
         yield field, words, "raise vms.overcommit, or lower the number of VMs"
         return
     vms = f"{count} VMs" if table.kind else f"{count} VMs of {memory_mib} MiB"

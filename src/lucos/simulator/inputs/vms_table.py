@@ -113,8 +113,8 @@ class Placer:
         self._speeds = np.array([host.speed for host in hosts])
         self._order = list(range(len(hosts)))
         if table.placement == "random":
-            rooms = [int(host.capacity.memory_mib) // smallest_mib for host in hosts]
-            self._order = [host for host, room in enumerate(rooms) for _ in range(room)]
+            capacities = [int(host.capacity.memory_mib) // smallest_mib for host in hosts]
+            self._order = [host for host, available in enumerate(capacities) for _ in range(available)]
             random.shuffle(self._order)
         self._each = {"concentrated": inf, "n-by-host": table.n}.get(table.placement, 1)
         self._at = self._here = 0

@@ -25,5 +25,5 @@ def shutdown_violations(bmcs: SimulatedBmcs, name: str) -> Iterator[str]:
     for disk in storage.disks.on.get(host, ()):
         yield f"{name} shuts down with the disk {disk}"
     for volume, replica in storage.store.replicas.items():
-        if replica.host is host and replica.in_step:
+        if replica.host is host and replica.in_sync:
             yield f"{name} shuts down with the replica of {volume}"

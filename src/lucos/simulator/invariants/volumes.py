@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import Any
 
-from lucos.actors.keeping import Verb
+from lucos.actors.disks import Verb
 from lucos.environments.records.checkpoints import CHECKPOINTS, locate
 from lucos.hypervisors.simulated.disks import TORN, HostDisk
 from lucos.hypervisors.simulated.host import Disk, Domain

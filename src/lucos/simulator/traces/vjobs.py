@@ -45,14 +45,14 @@ def _job(
     name: str, vms: list[int], trace: Trace, load_pct: np.ndarray, begin_s: float, settings: VjobsSettings
 ) -> Job:
     """Build one vjob. Each VM demands its mean load throughout."""
-    owner, room = trace.owner[vms[0]], settings.capacity
-    if max(trace.cpu[vms]) * 100 > room.cpu_pct or max(trace.memory_mib[vms]) > room.memory_mib:
+    owner, available = trace.owner[vms[0]], settings.capacity
+    if max(trace.cpu[vms]) * 100 > available.cpu_pct or max(trace.memory_mib[vms]) > available.memory_mib:
         size = f"{max(trace.cpu[vms]):g} CPUs and {max(trace.memory_mib[vms]):.0f} MiB"
         words = f"a VM of the job {owner} has up to {size}: it fits on no host"
         raise InputError(
             words, file=settings.trace, hint="raise vjobs.capacity, or import it with fewer --cpus"
         )
-    if sum(trace.cpu[vms]) * 100 > settings.hosts * room.cpu_pct:
+    if sum(trace.cpu[vms]) * 100 > settings.hosts * available.cpu_pct:
         words = f"the job {owner} needs {sum(trace.cpu[vms]):g} cores, the {settings.hosts} hosts have less"
         raise InputError(words, file=settings.trace, hint="raise vjobs.hosts")
     runs_s = trace.end_s[vms] - trace.start_s[vms]

@@ -25,7 +25,7 @@ from lucos.model.events import EventKind
 from lucos.networks.messages import PORTS
 from lucos.overlay import MEMBERSHIP
 from lucos.overlay.messages import Remove
-from lucos.resources.messages import HOST, KEEPER, StepAside
+from lucos.resources.messages import HOST, VOLUME_MANAGER, StepAside
 from lucos.sites.admission import introduce
 from lucos.sites.split.fates import name_of
 from lucos.sites.split.participant import POLL_S, Participant
@@ -112,20 +112,22 @@ class Splitter(Controller):
             return
         await asyncio.to_thread(self.participant.step)
         for host, name, volume in self.participant.uploads:
-            agent.runtime.deliver(address(host, KEEPER), CheckVolumes(0, (name,), (volume,)), SPLITTER)
+            agent.runtime.deliver(
+                address(host, VOLUME_MANAGER), CheckVolumes(0, (name,), (volume,)), SPLITTER
+            )
         if self.participant.waits:  # each try reads all records
             self.period_s = WAITING_S
         if self.participant.copying and split.phase not in (Phase.LOCK, Phase.HOLD):
             self.wake()
         if self.participant.must_hold:
-            await self._step_aside(split)
+            await self._take_long_lease(split)
 
-    async def _step_aside(self, split: Split) -> None:
+    async def _take_long_lease(self, split: Split) -> None:
         """Only a restart ends the long lease, so the agent also stops if the split aborts here."""
         agent = self._agent
-        aside = await call(agent, HOST, StepAside, ANSWER_S)
-        if aside.error:
-            after = split.aborted(f"{agent.node} got no long lease: {aside.error}")
+        lease = await call(agent, HOST, StepAside, ANSWER_S)
+        if lease.error:
+            after = split.aborted(f"{agent.node} got no long lease: {lease.error}")
             await SPLIT.update(agent, "", lambda now: after if now == split else now)
         self.holds = True
         agent.stop_soon()

@@ -93,14 +93,14 @@ class Participant:
 
     def await_outcome(self) -> None:
         """Work without an agent, until this host has switched or the split is aborted."""
-        said, split = "", self._saved()
+        reported, split = "", self._saved()
         hint = f"guests keep running; luc site split {split.site} on {split.leader} shows the progress"
         write_ending(self._config.agent.socket, Busy(f"it waits for the split of {split.site}", hint=hint))
         for _ in Attempts(POLL_S):
             try:
                 self.step()
             except (LucError, OSError) as error:
-                if said != (said := str(error)):
+                if reported != (reported := str(error)):
                     log.warning("the split waits: %s", error)
                     if isinstance(error, Busy):
                         why = f"it waits for the split of {split.site}: {error}"

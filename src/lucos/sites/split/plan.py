@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address, ip_network
 
-from lucos.actors.keeping import BEHIND
+from lucos.actors.disks import BEHIND
 from lucos.api.answers import Obstacle
 from lucos.common.plain import listed
 from lucos.control.maintenance import CONFLICTS, Work, running_in
@@ -28,7 +28,7 @@ from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.sites.split.fates import all_specs, name_of, table_of
 from lucos.sites.split.record import Phase, Split
 from lucos.sites.split.records import Records, image_records, values_in
-from lucos.volumes.lineage import said
+from lucos.volumes.lineage import display_name
 from lucos.volumes.records import VOLUMES
 
 COMMANDS_MAX = 20
@@ -59,7 +59,7 @@ class Plan:
                 if volume.state is VolumeState.CLOSED or volume == lineage.spare:
                     at_rest[name].update(volume.hosts)
                 elif volume is lineage.current:
-                    self._found[name] |= dict.fromkeys(volume.hosts, said(lineage.name))
+                    self._found[name] |= dict.fromkeys(volume.hosts, display_name(lineage.name))
                 elif volume.state is not VolumeState.DELETED:
                     in_trash[name].update(volume.hosts)
         claims = values_in(records, VMS).items()
@@ -205,9 +205,9 @@ class Plan:
         """What ends by itself."""
         records = self._records
         for volume, host in self.crossing_replicas().items():
-            yield f"the replica of {said(volume)} is still on {host}"
+            yield f"the replica of {display_name(volume)} is still on {host}"
         for host, name, _ in self.uploads():
-            yield f"{host} is uploading {said(name)}"
+            yield f"{host} is uploading {display_name(name)}"
         for key, record in records.items():
             if (
                 record.holder
@@ -218,12 +218,12 @@ class Plan:
         for lineage in self._lineages:
             migrates = lineage.current and len(lineage.current.hosts) > 1
             if stem_of(lineage.name) in self.names and (lineage.tasks or migrates):
-                yield f"{said(lineage.name)} is being moved or changed"
+                yield f"{display_name(lineage.name)} is being moved or changed"
             other_side = self._split.staying if stem_of(lineage.name) in self.names else self._split.moving
             for host in sorted(
                 other_side.keys() & {it for seal in lineage.seals.values() for it in seal.hosts}
             ):
-                yield f"{host} still has a checkpoint of {said(lineage.name)}"
+                yield f"{host} still has a checkpoint of {display_name(lineage.name)}"
         for move in values_in(records, MOVES).values():
             if move.host in self._split.moving:
                 yield f"{move.vm} is migrating between {move.host} and {move.peer}"

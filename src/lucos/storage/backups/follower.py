@@ -53,7 +53,7 @@ class Follower:
         self._blobs = blobs
         self._restore = restore
         self._progress = progress
-        self._done_bytes = self._room_bytes = 0
+        self._done_bytes = self._available_bytes = 0
         self._damage: Damaged | None = None
         self._report_s = self._poll_s = 0.0
         self._writers: set[str] | None = None
@@ -99,7 +99,7 @@ class Follower:
                             self._note(data)
                         else:
                             whole.append((ref_of(entry), data))
-                    self._take_room(len(whole) * disk.chunk_bytes)
+                    self._take_space(len(whole) * disk.chunk_bytes)
                     if len(storing) == BATCHES:
                         storing.popleft().result()
                     storing.append(Started(blobs.threads, partial(blobs.providers.store, whole)))
@@ -132,13 +132,13 @@ class Follower:
         found = [there for there in answers.values() if isinstance(there, set)]
         return {key for key in keys if sum(key in there for there in found) < providers.quorum}
 
-    def _take_room(self, size_bytes: int) -> None:
-        self._room_bytes -= size_bytes
-        if self._room_bytes < 0:
-            if (room := room_bytes(self._blobs)) is not None and room < size_bytes:
+    def _take_space(self, size_bytes: int) -> None:
+        self._available_bytes -= size_bytes
+        if self._available_bytes < 0:
+            if (available := room_bytes(self._blobs)) is not None and available < size_bytes:
                 hint = "free some space or add a host; the restore continues automatically"
                 raise StoreFailed("the image store is nearly full", hint=hint)
-            self._room_bytes = min(room or SPACE_CHECK_BYTES, SPACE_CHECK_BYTES) - size_bytes
+            self._available_bytes = min(available or SPACE_CHECK_BYTES, SPACE_CHECK_BYTES) - size_bytes
 
     def _note(self, damage: Damaged) -> None:
         self._damage = self._damage or damage

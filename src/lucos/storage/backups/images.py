@@ -99,7 +99,7 @@ def restore_disk(
         if blobs.versions.first(blob).note != note:
             raise AlreadyExists(f"there is an image {image} already", hint=f"luc image rm {image}")
         return next((each for each in restores_in(blobs) if each.blob == blob), None)
-    with Repository.open(target) as repository, blobs.keeping() as intent, ExitStack() as undo:
+    with Repository.open(target) as repository, blobs.protecting() as intent, ExitStack() as undo:
         manifest, pages = repository.backup(backup), repository.pages
         found = repository.disk(manifest, disk)
         state = Following(image, backup, target.address, blobs.node, 0, found.data_bytes, ve=ve)

@@ -106,7 +106,7 @@ def _converse(
 
 def _publish(images: Library, job: Publish, *, as_slot: bool = False) -> Copy:
     blobs, nvram = images.blobs, Nvram(images.blobs)
-    with blobs.keeping():
+    with blobs.protecting():
         slot, copy = images.catalogue.resolve(job.reference)
         about = {key: value for key, value in slot.about.items() if as_slot or key != "of"}
         if job.as_version:

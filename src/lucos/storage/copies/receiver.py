@@ -79,7 +79,7 @@ def _open_slot(images: Library, slot: Slot, wanted: Description) -> Version:
     def empty() -> str:
         return blobs.create(chunk_bytes=wanted.chunk_bytes, codec=wanted.codec)
 
-    with blobs.keeping(), blobs.records.surely():
+    with blobs.protecting(), blobs.records.surely():
         if not catalogue.has(slot.image):
             about = {key: value for key, value in wanted.about.items() if key in _BOOT_KEYS}
             catalogue.add(slot.image, empty(), about=about | {"of": "copy"})
@@ -112,7 +112,7 @@ class _Receiver:
         chunks: Chunks = {}
         leaves: set[int] = set()
         end_s = time.monotonic() + PUBLISH_S
-        with self._blobs.keeping():
+        with self._blobs.protecting():
             try:
                 while offer := self._channel.read(Hashes).by_index:
                     self._receive_batch(offer, chunks)

@@ -55,7 +55,7 @@ def send(images: Library, channel: Channel, source: Source, progress: protocol.P
 def _pinned(blobs: Blobs, version: Version, folder: Path) -> Iterator[None]:
     """Pin a clone, so that users can still delete the version. A locked file marks the pin as in use."""
     folder.mkdir(exist_ok=True)
-    with blobs.keeping():
+    with blobs.protecting():
         clone = blobs.clone(version.blob, version.number)
         marker = (folder / clone).open("w")
         fcntl.flock(marker, fcntl.LOCK_EX)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.actors.keeping import LocalDisk
+from lucos.actors.disks import LocalDisk
 from lucos.common.errors import OperationFailed
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.guest_disks import GuestDisks

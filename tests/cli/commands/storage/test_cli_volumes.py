@@ -301,7 +301,7 @@ def test_disks_that_an_earlier_release_has_stopped_are_listed(shop):
     records = shop.hosts.registry.records
     for key in [key for key in records if key.startswith("volume/")]:
         del records[key]
-    shop.agent.image_sizes = shop.agent.image_room = stored
+    shop.agent.image_sizes = shop.agent.image_usage = stored
     rows = json.loads(shop.does("disk", "ls", "-o", "json").out)
     assert [row["name"] for row in rows] == ["orders", DB, "shop.web"]
     assert all("an earlier release" in row["safety"] for row in rows)

@@ -220,9 +220,9 @@ def rm(cli: Cli, name: Name, yes: Yes = False) -> None:
         say("any data on the disk stays in the trash for a day, unless space runs low: luc trash ls")
 
 
-def _user_of(aside: str, client: Client) -> str:
-    """The VM that runs with the disk that the volume `aside` would replace; "" if none."""
-    was = {(row.kind, row.name) for row in client.call(requests.Disks(set_aside=True)) if row.id == aside}
+def _user_of(trashed: str, client: Client) -> str:
+    """The VM that runs with the disk that the volume `trashed` would replace; "" if none."""
+    was = {(row.kind, row.name) for row in client.call(requests.Disks(set_aside=True)) if row.id == trashed}
     rows = (row for row in client.call(requests.Disks(volumes=True)) if (row.kind, row.name) in was)
     return next((row.vm for row in rows if row.state == VolumeState.OPEN), "")
 

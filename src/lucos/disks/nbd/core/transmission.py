@@ -78,7 +78,7 @@ class CoreTransmission(Transmission):
                 self._map.collect_notes()
                 self._map.disk.shorten_notes()
             elif event == core.READ_FAILED:
-                self._do_aside(partial(self._read, whole=True), READ, *cursor.failed)
+                self._do_in_worker(partial(self._read, whole=True), READ, *cursor.failed)
             elif event == core.TURN:
                 self._has_turn = self._shares.begin(self.export.name)
                 cursor.draining = self._has_turn or self._leaving
@@ -127,7 +127,7 @@ class CoreTransmission(Transmission):
         cursor.aside = not (alone and 0 < cursor.writes <= LOG_WRITES_MAX and self._flush_s < LOG_FLUSH_S)
         cursor.writes, cursor.mixed = 0, False
         if cursor.aside:
-            self._do_aside(self._do, wire.FLUSH, cookie, 0, 0)
+            self._do_in_worker(self._do, wire.FLUSH, cookie, 0, 0)
         else:
             self._do(wire.FLUSH, cookie, 0, 0)
 

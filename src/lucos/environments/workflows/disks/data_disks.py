@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lucos.actors.keeping import Revert
+from lucos.actors.disks import Revert
 from lucos.actors.ports import HYPERVISOR, LAST, Checkpoint, Performed, SetSpec
 from lucos.common.errors import (
     AlreadyExists,

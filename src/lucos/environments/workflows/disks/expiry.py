@@ -21,7 +21,7 @@ from lucos.environments.workflows.disks.trash import delete_volumes
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.registry.client import update
-from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.records import change, finish_tasks, look_up, read_lineages, release_pins
 from lucos.volumes.settings import VolumeSettings
 from lucos.volumes.transfers import notify
@@ -55,10 +55,10 @@ class Expiry:
     async def _tend(self, full: str, spared: frozenset[str]) -> None:
         calls = self._ctx.calls
         lineages, undos = await read_lineages(calls), await read_undos(calls)
-        aside = [
+        trashed = [
             (name, v) for name, each in lineages.items() for v in each.aside if v.state is VolumeState.ASIDE
         ]
-        known = {*undos, *(_trash_key(volume) for _, volume in aside)}
+        known = {*undos, *(_trash_key(volume) for _, volume in trashed)}
         self._seen = {key: seen for key, seen in self._seen.items() if key in known}
         for lineage in (each for each in lineages.values() if each.tasks):
             with suppress(LucError):  # others must not wait for it
@@ -66,12 +66,12 @@ class Expiry:
         for key, undo in undos.items():
             if self._is_due(key, undo.kept_s):
                 await self._age_undo(key, undo)
-        if not aside:
+        if not trashed:
             return
         needed = await checkpoints.needed_volumes(calls)
-        store_full = any(v.undoable for _, v in aside) and (await look_up(calls, ())).full
+        store_full = any(v.undoable for _, v in trashed) and (await look_up(calls, ())).full
         to_delete: dict[str, list[str]] = {}
-        for name, volume in aside:
+        for name, volume in trashed:
             if volume.id in needed or self._settings.limit_s(volume) == inf:
                 continue
             if _is_needed(lineages[name], volume):
@@ -84,7 +84,7 @@ class Expiry:
                 why = f"after {lasted(volume.kept_s + STEP_S)}"
             else:
                 continue
-            text = f"{volume.id}, once {said(name)}, is deleted {why}"
+            text = f"{volume.id}, once {display_name(name)}, is deleted {why}"
             self._ctx.world.emit(EventKind.VOLUME_DELETED, name, text, id=volume.id)
             to_delete.setdefault(name, []).append(volume.id)
         await delete_volumes(self._ctx, to_delete)
@@ -119,7 +119,7 @@ class Expiry:
             left = lasted(max(limit_s - kept_s, STEP_S))
             back = f"if {listed(volume.removed)} joins again, " if volume.removed else ""
             keep = f"{back}luc trash restore disk {volume.id} keeps it"
-            text = f"{volume.id}, once {said(name)}, expires in {left}; {keep}"
+            text = f"{volume.id}, once {display_name(name)}, expires in {left}; {keep}"
             self._ctx.world.emit(EventKind.VOLUME_EXPIRING, name, text, id=volume.id)
         return False
 

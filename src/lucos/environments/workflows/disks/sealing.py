@@ -22,7 +22,7 @@ from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment, 
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import sealed
 from lucos.resources.host.orders import SILENCE_S
-from lucos.volumes.lineage import Lineage, Seal, Volume, said
+from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.records import AT_ONCE, read_named
 from lucos.volumes.reverts import fitting, revert_need
 from lucos.volumes.seals import (
@@ -135,7 +135,7 @@ class Sealing:
 
         await together([partial(one, *each) for each in volumes.items()], AT_ONCE)
         if failed := volumes.keys() - found.keys():
-            raise NeedsUpload(f"{said(min(failed))} cannot be sealed")
+            raise NeedsUpload(f"{display_name(min(failed))} cannot be sealed")
         return found
 
     async def _add(self, name: str, host: str) -> str:
@@ -153,7 +153,7 @@ class Sealing:
         seals = seals_of(checkpoint.disks)
         for name, lineage in (await read_named(self._ctx.calls, seals)).items():
             if seals[name] not in lineage.seals:
-                why = f"another checkpoint of {said(name)} came first"
+                why = f"another checkpoint of {display_name(name)} came first"
                 raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
         self._unused = {name: seal for name, seal in self._unused.items() if name not in seals}
 

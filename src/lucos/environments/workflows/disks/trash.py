@@ -10,7 +10,7 @@ from math import inf
 from msgspec.structs import replace
 
 from lucos.actors.conversation import together
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import AlreadyExists, LucError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.environments.context import TrackerContext
@@ -32,7 +32,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, seal_image
 from lucos.registry.client import update
-from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.records import (
     AT_ONCE,
     change,
@@ -58,11 +58,11 @@ async def manage_trash(ctx: TrackerContext, request: ManageAside) -> tuple[Outco
         if v.state is not VolumeState.DELETED
     }
     if request.verb == "purge":
-        aside = {name: [v.id for v in each.aside] for name, each in lineages.items()}
-        await delete_volumes(ctx, aside)
+        trashed = {name: [v.id for v in each.aside] for name, each in lineages.items()}
+        await delete_volumes(ctx, trashed)
         for key in await read_undos(ctx.calls):
             await drop_undo(ctx.calls, key)
-        return tuple(Outcome(v.id, True, note=said(name)) for name, v in kept.values() if v.why)
+        return tuple(Outcome(v.id, True, note=display_name(name)) for name, v in kept.values() if v.why)
     if request.id not in kept:
         image = request.id + TRASH_SUFFIX
         if request.verb == "rm" and (await look_up(ctx.calls, [image])).images[image].version:
@@ -77,21 +77,21 @@ async def manage_trash(ctx: TrackerContext, request: ManageAside) -> tuple[Outco
             await retire(ctx, [name], Why.RM)
         else:
             await delete_volumes(ctx, {name: [volume.id]})
-        return (Outcome(volume.id, True, note=said(name)),)
+        return (Outcome(volume.id, True, note=display_name(name)),)
     if not volume.why:
-        raise Refused(f"{volume.id} is {said(name)}, and is not in the trash", hint="luc trash ls")
+        raise Refused(f"{volume.id} is {display_name(name)}, and is not in the trash", hint="luc trash ls")
     return (await _recover(ctx, name, volume, request),)
 
 
 async def _check_unused(ctx: TrackerContext, name: str) -> None:
     if name.endswith(OF_DISK):
         if disk := await read_disks(ctx, name.removesuffix(OF_DISK)):
-            raise Refused(f"that is {said(name)}", hint=f"luc disk rm {min(disk)}")
+            raise Refused(f"that is {display_name(name)}", hint=f"luc disk rm {min(disk)}")
         return
     survey = await ctx.survey(ve_of(name))
     ve = find_ve(survey, ve_of(name))
     if name in (*locations(survey), *(vm.id for vm in (ve.vms if ve else ()))):
-        raise Refused(f"that is {said(name)}", hint=f"luc rm {name} deletes the VM with it")
+        raise Refused(f"that is {display_name(name)}", hint=f"luc rm {name} deletes the VM with it")
 
 
 async def _recover(ctx: TrackerContext, name: str, volume: Volume, request: ManageAside) -> Outcome:
@@ -106,7 +106,7 @@ async def _recover(ctx: TrackerContext, name: str, volume: Volume, request: Mana
     else:
         await _recover_as_disk(ctx, name, volume, DataDisk(disk))
     await delete_volumes(ctx, {name: [volume.id]}, spare=True)
-    now = said(disk + OF_DISK if disk else name)
+    now = display_name(disk + OF_DISK if disk else name)
     ctx.world.emit(EventKind.VOLUME_RECOVERED, name, f"{volume.id} is {now} now")
     older = f"; it lacks what was only on {listed(volume.removed)}" if volume.removed else ""
     return Outcome(volume.id, True, note=f"it is {now} now{older}{started}")
@@ -226,7 +226,7 @@ def _stored(lineage: Lineage, volume_id: str) -> Volume:
     why = (
         f"was only on {listed(volume.removed)}, which was removed" if volume and volume.removed else "is gone"
     )
-    raise Refused(f"{volume_id}, once {said(lineage.name)}, {why}", hint="luc trash ls")
+    raise Refused(f"{volume_id}, once {display_name(lineage.name)}, {why}", hint="luc trash ls")
 
 
 async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, replaces: bool) -> None:
@@ -235,7 +235,7 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
     def step(lineage: Lineage) -> Lineage:
         if lineage.current and not replaces:
             raise Refused(
-                f"there is {said(name)} again", hint=f"luc trash restore disk {volume_id} replaces it"
+                f"there is {display_name(name)} again", hint=f"luc trash restore disk {volume_id} replaces it"
             )
         return lineage.recover(_stored(lineage, volume_id), Why.REPLACED)
 

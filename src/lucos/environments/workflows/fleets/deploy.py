@@ -10,7 +10,7 @@ from math import inf
 from msgspec.structs import replace
 
 from lucos.actors import perform
-from lucos.actors.keeping import Forget
+from lucos.actors.disks import Forget
 from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed
 from lucos.common.plain import counted
@@ -71,7 +71,9 @@ async def _deploy(ctx: TrackerContext, fleet: Fleet) -> tuple[Outcome, ...]:
     if not overbooking(ve.constraints):
         snapshots = as_awake(survey).snapshots.values()
         free = (s.node.capacity - s.reserved - holding(s.instances) for s in snapshots)
-        check_memory(ve.vms, [room.memory_mib for room in free], "lower count or memory_mib, or add hosts")
+        check_memory(
+            ve.vms, [available.memory_mib for available in free], "lower count or memory_mib, or add hosts"
+        )
     where = await _place(ctx, survey, ve)
     ve = await give_addresses(ctx, survey, ve)
     await create(ctx.calls, ve)

@@ -33,7 +33,7 @@ class Rejected(OperationFailed):
 
     def __init__(self, vm: str, text: str) -> None:
         super().__init__(f"{vm}: its guest's agent: {text}")
-        self.said = text
+        self.text = text
 
 
 class Guests(ABC):

@@ -206,7 +206,7 @@ class Commands:
             try:
                 return await self._ask_once(vm, command, arguments)
             except (Refused, Rejected) as error:
-                paused = not isinstance(error, Rejected) or "disabled" in error.said
+                paused = not isinstance(error, Rejected) or "disabled" in error.text
                 if not (paused and (work := work or self._work_on(vm))):
                     raise
                 if "handle" not in arguments:
@@ -220,9 +220,9 @@ class Commands:
             if command in _NEEDED:
                 await self._check_enabled(vm, command)
             # The agent says "disabled" during a freeze, which may have ended by now.
-            if command == _STATUS and "disabled" not in error.said:
+            if command == _STATUS and "disabled" not in error.text:
                 raise ResultLost("the result is lost: its guest may have rebooted") from None
-            error.hint = _SELINUX if "Permission denied" in error.said else ""
+            error.hint = _SELINUX if "Permission denied" in error.text else ""
             raise
         except (NoAgent, NoAnswer):
             if self._lacks_agent(vm):

@@ -64,7 +64,7 @@ class Freezes:
         except NoAgent:
             return "its guest's agent ended during the freeze"
         except Rejected as error:
-            return f"its guest's agent says: {error.said}"
+            return f"its guest's agent says: {error.text}"
         return f"its guest did not finish the freeze within {FREEZE_S:g} s"
 
     async def thaw(self, vm: str) -> str:
@@ -96,7 +96,7 @@ class Freezes:
             with suppress(Rejected):
                 if await self._agents.ask(vm, _STATUS) == "frozen":
                     raise NoAnswer(error.message) from None
-            return f"its guest's agent says: {error.said}"
+            return f"its guest's agent says: {error.text}"
         return "" if count else "its guest ended the freeze early"
 
     async def _retry(self, vm: str) -> None:

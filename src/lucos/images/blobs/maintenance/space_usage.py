@@ -27,7 +27,7 @@ class Room(NamedTuple):
     shared_bytes: int
 
 
-def room_of(blobs: Blobs, images: Iterable[Named]) -> dict[str, Room]:
+def usage_of(blobs: Blobs, images: Iterable[Named]) -> dict[str, Room]:
     """The space of each image, by name. `images` must be all images. Reads each tree node once."""
     bits: dict[str, int] = {}
     names = {}
@@ -35,16 +35,16 @@ def room_of(blobs: Blobs, images: Iterable[Named]) -> dict[str, Room]:
         names[1 << number] = image.name
         for blob in (image.blob, *image.parts.values()):
             bits[blob] = bits.get(blob, 0) | 1 << number
-    rooms = dict.fromkeys(names.values(), Room(0, 0))
+    capacities = dict.fromkeys(names.values(), Room(0, 0))
     for chunk_bytes, levels in _roots(blobs, bits).items():
         for users, chunks in _chunks(blobs, levels).items():
             size_bytes, alone = chunks * chunk_bytes, users.bit_count() == 1
             for bit, name in names.items():
                 if users & bit:
-                    own, shared = rooms[name]
+                    own, shared = capacities[name]
                     added = (size_bytes, 0) if alone else (0, size_bytes)
-                    rooms[name] = Room(own + added[0], shared + added[1])
-    return rooms
+                    capacities[name] = Room(own + added[0], shared + added[1])
+    return capacities
 
 
 def _roots(blobs: Blobs, bits: dict[str, int]) -> dict[int, dict[int, Users]]:

@@ -36,8 +36,8 @@ def check_memory(config: AgentConfig) -> list[Finding]:
 def check_disk(config: AgentConfig) -> list[Finding]:
     drives = probes.measure_drives(config)
     full = symptoms.judge_drives(drives)
-    room = "; ".join(f"{amount(each.free_bytes)} are free in {each.folder}" for each in drives)
-    return [_finding(full) if full else ok(room)]
+    available = "; ".join(f"{amount(each.free_bytes)} are free in {each.folder}" for each in drives)
+    return [_finding(full) if full else ok(available)]
 
 
 def check_layout(config: AgentConfig) -> list[Finding]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import lucos
-from lucos.actors.keeping import FetchReport
+from lucos.actors.disks import FetchReport
 from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client

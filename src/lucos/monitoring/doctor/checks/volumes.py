@@ -18,7 +18,7 @@ from lucos.monitoring.doctor.checks.replicas import (
     examine_store_sites,
     judge_risks,
 )
-from lucos.volumes.lineage import Lineage, said
+from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.messages import VolumesChecked
 from lucos.volumes.safety import safety
 
@@ -63,15 +63,20 @@ def judge_volumes(
             fix = (
                 "join that host again with its disks, or continue with older data: luc start VM --from-store"
             )
-            yield Finding(node, CHECK, Status.ERROR, f"{said(name)}: {safety(volume, None, absent)}", fix)
+            yield Finding(
+                node, CHECK, Status.ERROR, f"{display_name(name)}: {safety(volume, None, absent)}", fix
+            )
         elif (host := "".join(volume.hosts[-1:])) in absent:
-            text = f"{said(name)} is {safety(volume, None, absent)}"
+            text = f"{display_name(name)} is {safety(volume, None, absent)}"
             yield Finding(node, CHECK, Status.WARNING, text, f"bring {host} back")
         elif host and (why := reports[host].failed.get(name)):
-            text = f"{said(name)} is only on {host}, which cannot store it now: {why}"
+            text = f"{display_name(name)} is only on {host}, which cannot store it now: {why}"
             yield Finding(host, CHECK, Status.WARNING, text, "luc disk ls")
         elif host and volume.came_from and not volume.replicated:
-            text = f"{said(name)} came from {volume.came_from}, and is only on {host} until its first upload"
+            text = (
+                f"{display_name(name)} came from {volume.came_from}, "
+                f"and is only on {host} until its first upload"
+            )
             yield Finding(host, CHECK, Status.WARNING, text, "luc events shows the upload")
     if losers:
         text = f"{counted(len(losers), 'disk')} with data that no VM has: {listed(losers, 3)}"

@@ -215,16 +215,16 @@ def _counted(
             continue
         need = arrays.need[vms[0]]
         fits = (arrays.capacity[nodes] - load[nodes])[:, need > 0] // need[need > 0]
-        room = np.minimum(fits.min(axis=1, initial=len(vms)), len(vms))
+        available = np.minimum(fits.min(axis=1, initial=len(vms)), len(vms))
         hosts, one = np.unique(np.where(arrays.runs_now[vms], arrays.host[vms], NOWHERE), return_index=True)
         there = np.bincount(arrays.host[vms][arrays.runs_now[vms]], minlength=len(arrays.nodes))[nodes]
         at = np.searchsorted(hosts, nodes).clip(max=len(hosts) - 1)
         here = np.flatnonzero(there)
-        parts.append((number, nodes[here], vms[one[at[here]]], np.minimum(room, there)[here]))
+        parts.append((number, nodes[here], vms[one[at[here]]], np.minimum(available, there)[here]))
         # Pick a representative from elsewhere: from the first host, or for that host, from the last.
         other = np.where(nodes == hosts[0], len(hosts) - 1, 0)
         came = np.flatnonzero(hosts[other] != nodes)
-        parts.append((number, nodes[came], vms[one[other[came]]], room[came]))
+        parts.append((number, nodes[came], vms[one[other[came]]], available[came]))
     sizes = [len(nodes) for _, nodes, _, _ in parts]
     rows = np.repeat(ints([number for number, *_ in parts]), sizes)
     node, vm, most = (ints(np.concatenate([part[i] for part in parts])) for i in (1, 2, 3))

@@ -300,8 +300,8 @@ def _shortage_text(arrays: Arrays, found: Shortage) -> str:
         needs = needs[needs > 0]
         least = "at least " if (needs != needs[0]).any() else ""
         each = on_progress(int(needs.min()))
-        room = int((offers // needs.min()).sum())
-        return f"{len(needs)} VMs of {least}{each} must run, and {where} {have} room for {room}"
+        available = int((offers // needs.min()).sum())
+        return f"{len(needs)} VMs of {least}{each} must run, and {where} {have} room for {available}"
     total = on_progress(int(needs.sum()))
     offered = on_progress(int(offers.sum()))
     return f"{len(needs)} VMs that need {total} together must run, and {where} {have} {offered}"

@@ -161,10 +161,10 @@ class Goals:
             some = self.encoder.any_of(there.tolist())
             total.add([some], [1])
             # Redundant, but gives the linear relaxation the host's capacity.
-            for resource, room in enumerate(self.arrays.capacity[node].tolist()):
+            for resource, available in enumerate(self.arrays.capacity[node].tolist()):
                 mine, amounts, _, most = self._load(node, there, resource)
-                if most > room:
-                    self.model.linear([*mine, some], [*amounts, -room], high=0)
+                if most > available:
+                    self.model.linear([*mine, some], [*amounts, -available], high=0)
         return total
 
     def _load(self, node: int, pairs: Indexes, resource: int) -> tuple[list[int], list[int], int, int]:
@@ -205,16 +205,19 @@ class Goals:
             else:
                 total.constant += int(table[0])
             pairs, amounts, least, _ = self._load(node, there.get(node, self.choices.row[:0]), cpu)
-            room = max(int(arrays.capacity[node, cpu]), 1)
+            available = max(int(arrays.capacity[node, cpu]), 1)
             if not pairs:
-                percent = min(PERCENT * least // room, PERCENT)
+                percent = min(PERCENT * least // available, PERCENT)
                 total.constant += int(table[percent] - table[0])
                 continue
             percent = self.model.integer(0, PERCENT)
             row = [PERCENT * amount for amount in amounts]
             # percent x room <= 100 x load <= percent x room + room - 1: the load never exceeds the room.
             self.model.linear(
-                [*pairs, percent], [*row, -room], low=-PERCENT * least, high=room - 1 - PERCENT * least
+                [*pairs, percent],
+                [*row, -available],
+                low=-PERCENT * least,
+                high=available - 1 - PERCENT * least,
             )
             self._power(total, percent, table)
         return total

@@ -90,12 +90,12 @@ class _Block:
 
     def _update_costs(self, columns: range | tuple[int, ...]) -> None:
         """Recompute the move costs for these hosts after their loads changed."""
-        load, room = self.state.load[self.nodes], self.room
+        load, available = self.state.load[self.nodes], self.room
         for column in columns:
             now = self._off(load[column], column)
             after = load[column] + self.need
             self.entering[:, column] = np.where(
-                (after <= room[column]).all(axis=1), self._off(after, column) - now, NEVER
+                (after <= available[column]).all(axis=1), self._off(after, column) - now, NEVER
             )
             here = self.at == column
             self.leaving[here] = self._off(load[column] - self.need[here], column) - now
@@ -154,7 +154,7 @@ class _Block:
         """Make each host's best VM swap with another host. Returns whether any swap was made."""
         changed, moved = False, self._moved()
         for column in np.unique(self.at).tolist():
-            load, room = self.state.load[self.nodes], self.room
+            load, available = self.state.load[self.nodes], self.room
             off = self._off(load, np.arange(len(self.nodes)))
             apart = (load - self.wanted) * self.aim.weight.astype(np.float64)
             partners = np.argsort(apart @ apart[column], kind="stable")[:PARTNERS]
@@ -168,7 +168,9 @@ class _Block:
             gain = self._off(here_after, column) - off[column] + self._off(there_after, there) - off[there]
             gain += (moved[others, column] - moved[others, there])[None]
             gain += moved[mine][:, there] - moved[mine, column][:, None]
-            gain[(here_after > room[column]).any(axis=2) | (there_after > room[there]).any(axis=2)] = NEVER
+            gain[
+                (here_after > available[column]).any(axis=2) | (there_after > available[there]).any(axis=2)
+            ] = NEVER
             gain[self.refused[mine][:, there] | self.refused[others, column][None]] = NEVER
             i, j = np.unravel_index(int(gain.argmin()), gain.shape)
             if gain[i, j] < 0:

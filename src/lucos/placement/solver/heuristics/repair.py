@@ -137,7 +137,7 @@ def _place(state: Assignment, vm: int, style: Style, origin: int, few: Ints) -> 
         if len(at_once) or (len(options) and turn):
             state.put(vm, _best(state, vm, at_once if len(at_once) else options, style))
             return True
-    return _make_room(state, vm, allowed, style)
+    return _make_space(state, vm, allowed, style)
 
 
 def _best(state: Assignment, vm: int, nodes: Ints, style: Style) -> int:
@@ -145,7 +145,7 @@ def _best(state: Assignment, vm: int, nodes: Ints, style: Style) -> int:
     return int(nodes[full.argmin() if style is Style.EMPTIEST else full.argmax()])
 
 
-def _make_room(state: Assignment, vm: int, allowed: Mask, style: Style) -> bool:
+def _make_space(state: Assignment, vm: int, allowed: Mask, style: Style) -> bool:
     """Push one guest of an allowed host elsewhere, so that `vm` fits."""
     arrays = state.arrays
     nodes = np.flatnonzero(allowed)

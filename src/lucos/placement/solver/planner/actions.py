@@ -79,9 +79,9 @@ class Work(msgspec.Struct, eq=False):
     hopeless: dict[int, str] = {}
     ordered: bool = False
 
-    def pool(self, room: int, *, loose: bool = False) -> int:
+    def pool(self, available: int, *, loose: bool = False) -> int:
         """Add a pool with this free capacity, and return its index."""
-        self.free.append(room)
+        self.free.append(available)
         if loose:
             self.loose.add(len(self.free) - 1)
         return len(self.free) - 1
@@ -101,7 +101,7 @@ def start_together(work: Work, steps: list[int]) -> None:
     work.together = kept
 
 
-def room_now(arrays: Arrays) -> Amounts:
+def free_now(arrays: Arrays) -> Amounts:
     """[N, R] each host's free capacity; 0 on an overloaded host, which may stay so until VMs leave."""
     return np.asarray(np.maximum(arrays.capacity - usage_now(arrays)[:, :-1], 0))
 
@@ -113,7 +113,7 @@ def work_between(arrays: Arrays, target: Target) -> Work:
 
 def work_of(arrays: Arrays, target: Target, steps: list[Step], *, ordered: bool = False) -> Work:
     """A scheduling problem of these VM steps, plus ongoing actions and host boots and shutdowns."""
-    work = Work(arrays, steps, room_now(arrays).ravel().tolist(), ordered=ordered)
+    work = Work(arrays, steps, free_now(arrays).ravel().tolist(), ordered=ordered)
     _add_ongoing(work)
     _add_node_steps(work, target)
     return work
@@ -157,13 +157,13 @@ def step_of(
         return _stop(arrays, vm, before, will, had)
     if was == RUNNING and here == there:
         step = Step(Allocate(name, nodes[here], amounts), int(arrays.allocate_ticks[vm]), vm)
-        step.takes = room_of(arrays, here, [g - h for g, h in zip(gets, had, strict=True)])
-        step.gives = room_of(arrays, here, [h - g for g, h in zip(gets, had, strict=True)])
+        step.takes = pool_amounts(arrays, here, [g - h for g, h in zip(gets, had, strict=True)])
+        step.gives = pool_amounts(arrays, here, [h - g for g, h in zip(gets, had, strict=True)])
         return step
     if was == RUNNING:
         migrate = Migrate(name, nodes[here], nodes[there], amounts)
         step = Step(migrate, int(arrays.migrate_ticks[vm]), vm, here, there)
-        step.gives = room_of(arrays, here, had)
+        step.gives = pool_amounts(arrays, here, had)
     elif was == READY:
         step = Step(Boot(name, nodes[there], amounts), int(arrays.change_ticks[vm]), vm, NOWHERE, there)
     else:
@@ -171,7 +171,7 @@ def step_of(
         ticks = arrays.resume_local_ticks if local else arrays.resume_remote_ticks
         resume = Resume(name, nodes[there], "" if local else nodes[here], amounts)
         step = Step(resume, int(ticks[vm]), vm, NOWHERE, there, here)
-    step.takes = room_of(arrays, there, gets)
+    step.takes = pool_amounts(arrays, there, gets)
     return step
 
 
@@ -181,7 +181,7 @@ def _stop(arrays: Arrays, vm: int, before: tuple[int, int], will: int, had: list
     action = _STOPS[will](arrays.vms[vm], arrays.nodes[here] if here != NOWHERE else "")
     ticks = vm_ticks(arrays, "suspend", vm) if will == SLEEPING else int(arrays.change_ticks[vm])
     if was == RUNNING:
-        return Step(action, ticks, vm, here, gives=room_of(arrays, here, had))
+        return Step(action, ticks, vm, here, gives=pool_amounts(arrays, here, had))
     return Step(action, ticks, vm, image=here)
 
 
@@ -199,7 +199,7 @@ def amounts_of(arrays: Arrays, vm: int) -> NamedAmounts:
     return tuple((arrays.resources[r], arrays.shown(int(arrays.need[vm, r]), r)) for r in changed)
 
 
-def room_of(arrays: Arrays, node: int, amounts: list[int]) -> Room:
+def pool_amounts(arrays: Arrays, node: int, amounts: list[int]) -> Room:
     """Convert a host's amounts, one per resource, to (pool, amount) pairs. Only positive amounts are kept."""
     first = node * len(arrays.resources)
     return [(first + r, amount) for r, amount in enumerate(amounts) if amount > 0]
@@ -214,7 +214,7 @@ def _add_ongoing(work: Work) -> None:
         step = Step(planned.action, arrays.ticks(planned.end_s), vm, ongoing=True, number=planned.number)
         if vm in left:
             step.source = left[vm]
-            step.gives = room_of(arrays, left[vm], arrays.use[vm].tolist())
+            step.gives = pool_amounts(arrays, left[vm], arrays.use[vm].tolist())
         for other in work.steps:
             if other.vm == vm != NOWHERE:
                 other.after = [*other.after, len(work.steps)]

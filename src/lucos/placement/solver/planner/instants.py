@@ -30,7 +30,7 @@ def bind_instants(timeline: Timeline) -> None:
     """Add all continuous rules, capacities and timing constraints to the model."""
     arrays = timeline.arrays
     always = standing(arrays)
-    timeline.bind_room([rule for rule in always if isinstance(rule, Total)])
+    timeline.bind_capacity([rule for rule in always if isinstance(rule, Total)])
     for rule in always:
         match rule:
             case Online():
@@ -186,11 +186,11 @@ def _limits(timeline: Timeline) -> None:
         everywhere.append(span)
         out.setdefault(node, []).append(span)
         into.setdefault(int(timeline.arrays.host[vm]), []).append(span)
-    for room, groups in (
+    for available, groups in (
         (limits.migrations, [everywhere]),
         (limits.out_per_node, list(out.values())),
         (limits.in_per_node, list(into.values())),
     ):
         for spans in groups:
-            if room is not None and len(spans) > room:
-                model.cumulative(spans, room)
+            if available is not None and len(spans) > available:
+                model.cumulative(spans, available)

@@ -83,10 +83,10 @@ def least_sum_of_ends(work: Work) -> int:
     for pools in entering.values():
         waits = [0]
         for pool, takers in pools.items():
-            room, late = work.free[pool], 0
+            available, late = work.free[pool], 0
             for amount, _ in sorted(takers):
-                room -= amount
-                late += room < 0
+                available -= amount
+                late += available < 0
             waits.append(late * first.get(pool, 0))
         total += max(waits)
     return total

@@ -43,7 +43,7 @@ class Wires:
                 self._trunks.setdefault(link.switch, []).append((link.end, (link.name, False)))
         self._trees: dict[str, dict[str, tuple[str, Port] | None]] = {}
         self._pools: dict[Port | str, int] = {}
-        self._room: dict[int, int] = {}
+        self._available: dict[int, int] = {}
         self._known_ticks: dict[tuple[int, int], int | None] = {}
 
     def connect(self, work: Work) -> None:
@@ -52,7 +52,7 @@ class Wires:
         Migrations without a path or enough bandwidth go into `hopeless`.
         """
         # Pools belong to one schedule.
-        self._pools, self._room = {}, {}
+        self._pools, self._available = {}, {}
         for step in work.steps:
             if not isinstance(step.action, Migrate):
                 continue
@@ -79,7 +79,7 @@ class Wires:
 
     def top(self, step: Step) -> int:
         """The bandwidth of the step's path when it is idle; 0 without a path."""
-        return min((self._room[pool] for pool in step.path), default=0)
+        return min((self._available[pool] for pool in step.path), default=0)
 
     def fastest(self, vm: int, a: str, b: str) -> int | None:
         """The ticks to migrate the VM from host `a` to host `b` on an idle network.
@@ -121,9 +121,9 @@ class Wires:
 
     def _pool(self, work: Work, hop: Port | str) -> int:
         if hop not in self._pools:
-            room = self._capacity(hop)
-            self._pools[hop] = work.pool(room, loose=True)
-            self._room[self._pools[hop]] = room
+            available = self._capacity(hop)
+            self._pools[hop] = work.pool(available, loose=True)
+            self._available[self._pools[hop]] = available
         return self._pools[hop]
 
     def route(self, a: str, b: str) -> list[Port | str] | None:

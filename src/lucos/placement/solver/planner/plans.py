@@ -81,11 +81,11 @@ def dependencies(work: Work, times: Times, order: list[int]) -> dict[int, list[i
                 leaves[pool].append((i, amount))
     for pool, entering in enters.items():
         leaving = sorted(leaves[pool], key=lambda entry: (times.end[entry[0]], entry[0]))
-        room, passed = work.free[pool], 0
+        available, passed = work.free[pool], 0
         for i, amount in entering:
-            room -= amount
-            while room < 0 and passed < len(leaving):
-                room += leaving[passed][1]
+            available -= amount
+            while available < 0 and passed < len(leaving):
+                available += leaving[passed][1]
                 passed += 1
             waits[i] += [b for b, _ in leaving[:passed] if b != i]
     return _shared(work, times, waits)

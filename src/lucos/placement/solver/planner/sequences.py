@@ -256,8 +256,8 @@ class Moves:
         if any(state[self.switch_of[node]][0] == OFF for node in extra if node in self.switch_of):
             return False
         for node, more in extra.items():
-            rooms = zip(more, held.load[node], self.room[node], strict=True)
-            if any(m and h + m > room for m, h, room in rooms):
+            capacities = zip(more, held.load[node], self.room[node], strict=True)
+            if any(m and h + m > available for m, h, available in capacities):
                 return False
         return all(self._within(total, held, extra, hops) for total in self.totals) and all(
             self._apart(state, held, vm, after[1], moving)

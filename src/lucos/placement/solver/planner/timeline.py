@@ -180,7 +180,7 @@ class Timeline:
             grow(hold(node, span, use[vm].tolist()), use[vm].tolist())
         return found
 
-    def bind_room(self, totals: list[Total]) -> None:
+    def bind_capacity(self, totals: list[Total]) -> None:
         """Enforce capacities and continuous totals at every instant.
 
         An overloaded host may not get fuller.
@@ -196,16 +196,16 @@ class Timeline:
             still[node, -1] -= 1
         holdings = self._holdings()
         for node, holding in holdings.items():
-            room = np.maximum(arrays.capacity[node], now[node, :-1]) - still[node, :-1]
+            available = np.maximum(arrays.capacity[node], now[node, :-1]) - still[node, :-1]
             for resource in range(len(arrays.resources)):
-                self._bound([holding], resource, int(room[resource]))
+                self._bound([holding], resource, int(available[resource]))
         for total in totals:
             inside = [holding for node, holding in holdings.items() if total.nodes[node]]
-            room = total.limit - int(still[total.nodes, total.resource].sum())
-            self._bound(inside, total.resource, room)
+            available = total.limit - int(still[total.nodes, total.resource].sum())
+            self._bound(inside, total.resource, available)
 
-    def _bound(self, holdings: list[Holding], resource: int, room: int) -> None:
-        if sum(holding.most[resource] for holding in holdings) <= room:
+    def _bound(self, holdings: list[Holding], resource: int, available: int) -> None:
+        if sum(holding.most[resource] for holding in holdings) <= available:
             return
         spans: list[Span] = [
             (span, amounts[resource])
@@ -213,7 +213,7 @@ class Timeline:
             for span, amounts in holding.spans
             if amounts[resource]
         ]
-        self.model.cumulative(spans, room)
+        self.model.cumulative(spans, available)
 
     def bind_online(self, rule: Online) -> None:
         """A host counts from the start of its boot, and until the end of its shutdown."""

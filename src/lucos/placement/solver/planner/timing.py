@@ -79,10 +79,10 @@ class TimedModel(Model):
                 expression.coeffs.append(factor)
         return len(self.proto.constraints) - 1
 
-    def cumulative(self, spans: Iterable[Span], room: int) -> None:
-        """At no instant do the spans hold more than `room`."""
+    def cumulative(self, spans: Iterable[Span], available: int) -> None:
+        """At no instant do the spans hold more than `available`."""
         cumulative = self._row(()).cumulative
-        cumulative.capacity.offset = room
+        cumulative.capacity.offset = available
         for interval, amount in spans:
             cumulative.intervals.append(interval)
             cumulative.demands.add().offset = amount
@@ -164,12 +164,12 @@ def _bind_pools(
 ) -> None:
     """Add one cumulative constraint per pool. Limits and links are occupied only while an action runs."""
     spans: dict[int, list[Span]] = {}
-    room = dict[int, int]()
+    available = dict[int, int]()
 
     def hold(entries: Room, interval: int) -> None:
         for pool, amount in entries:
             spans.setdefault(pool, []).append((interval, amount))
-            room.setdefault(pool, work.free[pool])
+            available.setdefault(pool, work.free[pool])
 
     for i in chosen:
         step = work.steps[i]
@@ -186,6 +186,6 @@ def _bind_pools(
         if leaves := [entry for entry in step.gives if entry not in both]:
             hold(leaves, model.until(end[i]))
             for pool, amount in leaves:
-                room[pool] += amount
+                available[pool] += amount
     for pool, held_by in spans.items():
-        model.cumulative(held_by, room[pool])
+        model.cumulative(held_by, available[pool])

@@ -12,7 +12,14 @@ from lucos.model.vm.features import lacked_feature
 from lucos.placement.constraints import meaning_of
 from lucos.resources.host.snapshots import Room
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair_problem import RepairPolicy, breaks_rule, deferred, overloaded, room_of, unwanted
+from lucos.resources.repair_problem import (
+    RepairPolicy,
+    breaks_rule,
+    deferred,
+    overloaded,
+    unwanted,
+    usable_capacity,
+)
 
 _RUNNING = VmState.RUNNING
 # Tolerance for rounding errors in sums of loads.
@@ -37,12 +44,12 @@ class _Host:
 
     def __init__(self, snapshot: Snapshot, policy: RepairPolicy) -> None:
         self.node: Node = snapshot.node
-        room = room_of(snapshot, policy)
-        self.room_pct = room.cpu_pct
-        self.most_pct = min(room.cpu_pct, self.node.capacity.cpu_pct) * (1.0 - policy.headroom)
-        self.load_pct, self.free_mib = 0.0, room.memory_mib
+        available = usable_capacity(snapshot, policy)
+        self.available_pct = available.cpu_pct
+        self.most_pct = min(available.cpu_pct, self.node.capacity.cpu_pct) * (1.0 - policy.headroom)
+        self.load_pct, self.free_mib = 0.0, available.memory_mib
         self.space = DriveSpace.of(self.node)
-        self.plain = self.node.online and not self.node.draining and room.cpu_pct > 0.0
+        self.plain = self.node.online and not self.node.draining and available.cpu_pct > 0.0
         self.vms: list[Instance] = []
         self.guests: set[str] = set()
         self.bound = False  # some of its VMs move only by the solver
@@ -61,7 +68,7 @@ class _Host:
                 self.vms.append(vm)
             if vm.state in HOLDING:
                 self.take(vm)
-        self.overloaded = self.load_pct > self.room_pct + _ROUNDING_PCT
+        self.overloaded = self.load_pct > self.available_pct + _ROUNDING_PCT
         # A violation other than an overload may be a broken rule.
         broken = ruled and snapshot.violation and not overloaded(snapshot)
         broken = broken or (ruled and deferred(snapshot) and breaks_rule(snapshot))
@@ -95,11 +102,11 @@ class _Host:
         )
 
 
-def free_pct(room: Room, policy: RepairPolicy) -> float:
+def free_pct(available: Room, policy: RepairPolicy) -> float:
     """The CPU that a host has free for incoming VMs; if negative, the load that must leave the host."""
-    if room.load_pct > room.capacity_pct:
-        return room.capacity_pct * policy.relief - room.load_pct
-    return max(room.capacity_pct * (1.0 - policy.headroom) - room.load_pct + _ROUNDING_PCT, 0.0)
+    if available.load_pct > available.capacity_pct:
+        return available.capacity_pct * policy.relief - available.load_pct
+    return max(available.capacity_pct * (1.0 - policy.headroom) - available.load_pct + _ROUNDING_PCT, 0.0)
 
 
 def direct_moves(
@@ -121,12 +128,12 @@ def direct_moves(
     needed_pct = 0.0
     for source in sources:
         name = source.node.name
-        lacked = f"{name} lacked {round(source.load_pct - source.room_pct, 1):g} % CPU"
+        lacked = f"{name} lacked {round(source.load_pct - source.available_pct, 1):g} % CPU"
         moves = _relieve(source, goals, partly=partly)
         if not moves and name == initiator:
             if source.bound:
                 return None
-            needed_pct = min((vm.demand.cpu_pct for vm in source.vms), default=source.room_pct)
+            needed_pct = min((vm.demand.cpu_pct for vm in source.vms), default=source.available_pct)
         for vm, goal in moves:
             move = Migrate(vm.spec.id, name, goal.node.name)
             actions.append(PlannedAction(len(actions), move, (), f"{lacked}; {goal.node.name} had capacity"))
@@ -137,21 +144,23 @@ def _relieve(source: _Host, goals: list[_Host], *, partly: bool) -> list[tuple[I
     """Migrations that end the overload, or none unless `partly`. Unplaced VMs stay in `source.vms`."""
     source.vms = [vm for vm in source.vms if vm.demand.cpu_pct > 0.0]
     moves: list[tuple[Instance, _Host]] = []
-    lacked_pct = source.load_pct - source.room_pct
+    lacked_pct = source.load_pct - source.available_pct
 
     def cost(move: tuple[Instance, _Host]) -> tuple[bool, float, float, float]:
         """Sort key: whether a `near` VM leaves its site, overload left, MiB copied, load imbalance."""
         vm, goal = move
         demand = vm.demand
         left_pct = source.load_pct - demand.cpu_pct
-        uneven = (left_pct / source.room_pct) ** 2 + ((goal.load_pct + demand.cpu_pct) / goal.room_pct) ** 2
+        uneven = (left_pct / source.available_pct) ** 2 + (
+            (goal.load_pct + demand.cpu_pct) / goal.available_pct
+        ) ** 2
         copied_mib = move_cost(vm, goal.node.name).copied_mib if vm.disk_mib else demand.memory_mib
         strays = bool(vm.spec.near_to) and goal.node.site != source.node.site
-        return strays, max(left_pct - source.room_pct, _ROUNDING_PCT), copied_mib, uneven
+        return strays, max(left_pct - source.available_pct, _ROUNDING_PCT), copied_mib, uneven
 
-    while source.load_pct > source.room_pct + _ROUNDING_PCT:
-        rooms = [(goal, free) for goal in goals if (free := goal.free_pct) > 0.0]
-        fitting = [(vm, goal) for goal, free in rooms for vm in source.vms if vm.demand.cpu_pct <= free]
+    while source.load_pct > source.available_pct + _ROUNDING_PCT:
+        capacities = [(goal, free) for goal in goals if (free := goal.free_pct) > 0.0]
+        fitting = [(vm, goal) for goal, free in capacities for vm in source.vms if vm.demand.cpu_pct <= free]
         best = next(((vm, goal) for vm, goal in sorted(fitting, key=cost) if goal.suits(vm, source)), None)
         if best is None:
             while moves and not (partly and moves[-1][0].demand.cpu_pct >= _WORTH * lacked_pct):

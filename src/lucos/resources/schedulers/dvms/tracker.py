@@ -270,7 +270,7 @@ class Dvms(Actor):
         grant = self.grant
         return grant is not None and grant.isp == isp and grant.leader == leader and version >= grant.version
 
-    def _visit(self, message: Visit, leader: str, room: Room | None = None) -> None:
+    def _visit(self, message: Visit, leader: str, available: Room | None = None) -> None:
         if self._stale(message.isp, message.version + 1):
             return
         # A host in violation does not help to empty another.
@@ -282,11 +282,11 @@ class Dvms(Actor):
                 self._waiters[leader] = None
             self.world.send(address(leader, SCHEDULER), Busy(message.isp, message.version, holder))
             return
-        if message.needed_pct and room is None:
+        if message.needed_pct and available is None:
             timeout_s = self.settings.state_timeout_s
             self.calls.ask(HOST, AskRoom, timeout_s, lambda r: self._visit(message, leader, r) if r else None)
             return
-        here, spare_pct = self.world.node, free_pct(room, self.settings.repair) if room else 0.0
+        here, spare_pct = self.world.node, free_pct(available, self.settings.repair) if available else 0.0
         full, crowded = spare_pct < message.needed_pct, len(message.members) >= FEW
         if full and not message.everyone and (crowded or not self._violated):
             if crowded:

@@ -32,20 +32,20 @@ class Need(msgspec.Struct, frozen=True):
     pinned: bool = False
 
 
-class _CountedRoom(Resources, frozen=True):
+class _CountedCapacity(Resources, frozen=True):
     counted: Counts = {}
 
 
-def _counted(room: Resources) -> Counts:
-    return room.counted if isinstance(room, _CountedRoom) else NO_COUNTS
+def _counted(available: Resources) -> Counts:
+    return available.counted if isinstance(available, _CountedCapacity) else NO_COUNTS
 
 
-def with_counted(room: Resources, counted: Counts) -> Resources:
+def with_counted(available: Resources, counted: Counts) -> Resources:
     """A host's free capacity for `Packing`, with its free counted resources."""
-    return _CountedRoom(room.cpu_pct, room.memory_mib, counted) if counted else room
+    return _CountedCapacity(available.cpu_pct, available.memory_mib, counted) if counted else available
 
 
-def within(needs: Iterable[Need], room: Mapping[str, Resources]) -> tuple[Need, ...]:
+def within(needs: Iterable[Need], available: Mapping[str, Resources]) -> tuple[Need, ...]:
     """The needs of one vjob, with the demand of bound VMs scaled down to fit their host.
 
     Bound VMs can resume nowhere else, but can migrate afterwards. Amounts are rounded down to tenths, since
@@ -57,9 +57,9 @@ def within(needs: Iterable[Need], room: Mapping[str, Resources]) -> tuple[Need, 
         if need.bound:
             bound_pct[need.node] = bound_pct.get(need.node, 0.0) + need.cpu_pct
     shares = {
-        node: room[node].cpu_pct / wanted_pct
+        node: available[node].cpu_pct / wanted_pct
         for node, wanted_pct in bound_pct.items()
-        if node in room and wanted_pct > room[node].cpu_pct > 0.0
+        if node in available and wanted_pct > available[node].cpu_pct > 0.0
     }
     return tuple(
         msgspec.structs.replace(need, cpu_pct=floor(10.0 * need.cpu_pct * shares[need.node]) / 10.0)
@@ -76,20 +76,20 @@ class Packing:
     elsewhere if not. Only rules of `direct` kinds are kept here; the solver keeps the others.
     """
 
-    def __init__(self, room: Mapping[str, Resources]) -> None:
-        self._names = sorted(room)
-        if _CountedRoom in map(type, room.values()):  # hosts with devices fill last
-            self._names.sort(key=lambda name: any(it.startswith(DEVICE) for it in _counted(room[name])))
+    def __init__(self, available: Mapping[str, Resources]) -> None:
+        self._names = sorted(available)
+        if _CountedCapacity in map(type, available.values()):  # hosts with devices fill last
+            self._names.sort(key=lambda name: any(it.startswith(DEVICE) for it in _counted(available[name])))
         self._index = {name: i for i, name in enumerate(self._names)}
-        self._cpu = np.array([room[name].cpu_pct for name in self._names])
-        self._memory = np.array([room[name].memory_mib for name in self._names])
+        self._cpu = np.array([available[name].cpu_pct for name in self._names])
+        self._memory = np.array([available[name].memory_mib for name in self._names])
         self._scale = (max(self._cpu, default=1.0) or 1.0, max(self._memory, default=1.0) or 1.0)
-        self._room = room
+        self._available = available
         self._counted: dict[str, np.ndarray] = {}  # only the resources that were needed
         self.places: dict[str, str] = {}
 
     def _offered(self, resource: str) -> np.ndarray:
-        return np.array([_counted(self._room[name]).get(resource, 0) for name in self._names])
+        return np.array([_counted(self._available[name]).get(resource, 0) for name in self._names])
 
     def trial(self) -> Packing:
         """A copy to try things on."""

@@ -137,8 +137,10 @@ def _turns(vjobs: Sequence[Candidate], settings: PolicySettings) -> dict[str, tu
 # --- static reservations ---------------------------------------------------------------------------------
 
 
-def _reserve(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, *, backfill: bool) -> Decision:
-    packing = Packing(room)
+def _reserve(
+    vjobs: Sequence[Candidate], available: Room, settings: PolicySettings, *, backfill: bool
+) -> Decision:
+    packing = Packing(available)
     running = [v for v in vjobs if v.state is not VeState.WAITING]
     for vjob in running:
         # A running vjob keeps its reservation even if it does not fit.
@@ -152,7 +154,7 @@ def _reserve(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, *
         if reservation is None:
             found = packing.put(vjob.declared, vjob.rules)
             if found is None:
-                reservation = _Reservation(vjob, running, room)
+                reservation = _Reservation(vjob, running, available)
         else:
             found = reservation.backfilled(vjob, packing) if backfill else None
         if found is None:
@@ -168,12 +170,12 @@ def _reserve(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, *
 class _Reservation:
     """The latest start time of the first waiting vjob (the head), and the capacity left beside it then."""
 
-    def __init__(self, head: Candidate, running: Sequence[Candidate], room: Room) -> None:
+    def __init__(self, head: Candidate, running: Sequence[Candidate], available: Room) -> None:
         self.head = head.name
         self.begins_s = inf
         self._beside: Packing | None = None
         for end_s in sorted({v.left_s for v in running}):
-            beside = Packing(room)
+            beside = Packing(available)
             for vjob in running:
                 if vjob.left_s > end_s:
                     beside.put(vjob.declared, vjob.rules, crowded=True)
@@ -215,7 +217,7 @@ def _levels(vjobs: Sequence[Candidate], settings: PolicySettings) -> dict[str, t
 
 def _consolidation(
     vjobs: Sequence[Candidate],
-    room: Room,
+    available: Room,
     settings: PolicySettings,
     crowded_s: float,
     chosen: Sequence[str] | None,
@@ -230,16 +232,16 @@ def _consolidation(
     queue = sorted(vjobs, key=lambda v: (levels[v.name][0], turns[v.name]))
     order = {v.name: i for i, v in enumerate(queue)}
     running = [v for v in queue if v.state is VeState.RUNNING or v.pinned]
-    crowded = _packed(running, room) is None
+    crowded = _packed(running, available) is None
     if crowded and crowded_s < settings.patience_s:
         waits = {v.name: "running jobs use all capacity" for v in queue if v not in running}
         return Decision(tuple(v.name for v in running), waits, crowded=True)
     pinned = [v for v in running if v.pinned]
     taken = pinned + [v for v in running if v.since_s < settings.run_s_min and not v.pinned]
-    packing = Packing(room)
+    packing = Packing(available)
     for vjob in taken:
         packing.put(vjob.needs, vjob.rules, crowded=True)
-    spare_pct = settings.spare * Packing(room).free_cpu_pct
+    spare_pct = settings.spare * Packing(available).free_cpu_pct
     why_not: dict[str, str] = {}
     # The first vjob that only waits for `run_s_min` or `sleep_s_min`. Lower ones must not take its capacity.
     due: Candidate | None = None
@@ -270,11 +272,11 @@ def _consolidation(
             continue
         after: Packing | None = packing.trial()
         if after and after.put(vjob.needs, vjob.rules) is None:
-            after = _packed([*taken, vjob], room)
+            after = _packed([*taken, vjob], available)
         later = [v for v in taken if order[v.name] > order[vjob.name]]
         before = [v for v in taken if order[v.name] < order[vjob.name]]
         if holders := [v for v in pinned if order[v.name] > order[vjob.name]]:
-            if not after and _packed([*before, vjob], room):
+            if not after and _packed([*before, vjob], available):
                 classes = vjob.devices or {name for v in holders for name in v.devices}
                 awaited = dict.fromkeys(classes, vjob.name) | awaited
             later, before = [v for v in later if not v.pinned], holders + before
@@ -283,27 +285,27 @@ def _consolidation(
         elif after and not (begins and after.free_cpu_pct < spare_pct):
             taken.append(vjob)
             packing = after
-        elif not after and later and _packed([*before, vjob], room):
+        elif not after and later and _packed([*before, vjob], available):
             why = f"{later[-1].name} gives way when it has run for {settings.run_s_min:g} s"
             why_not[vjob.name], due = why, due or vjob
         else:
-            why_not[vjob.name] = too_large[shape] = _no_room(before)
+            why_not[vjob.name] = too_large[shape] = _lack_of_capacity(before)
     run = tuple(sorted((v.name for v in taken), key=order.__getitem__))
     return Decision(run, why_not, packing.places, crowded)
 
 
-def _no_room(before: Sequence[Candidate]) -> str:
+def _lack_of_capacity(before: Sequence[Candidate]) -> str:
     if not before:
         return "its VMs do not fit in the capacity that hosts have now"
     return f"its VMs do not fit beside {listed((vjob.name for vjob in before), 1)}"
 
 
-def _packed(vjobs: Sequence[Candidate], room: Room) -> Packing | None:
+def _packed(vjobs: Sequence[Candidate], available: Room) -> Packing | None:
     """Pack these vjobs one by one, or else all their VMs first fit decreasing. None if both fail."""
-    packing = Packing(room)
+    packing = Packing(available)
     if all(packing.put(vjob.needs, vjob.rules) is not None for vjob in vjobs):
         return packing
-    packing = Packing(room)
+    packing = Packing(available)
     movable = [
         need if need.bound else msgspec.structs.replace(need, node="") for v in vjobs for need in v.needs
     ]

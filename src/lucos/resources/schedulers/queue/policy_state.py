@@ -33,7 +33,7 @@ def instances_of(survey: Survey, vjobs: Mapping[str, Candidate]) -> dict[str, In
 
 
 def state_of(survey: Survey, vjobs: Mapping[str, Candidate]) -> State:
-    room, instances = survey.room(), instances_of(survey, vjobs)
+    available, instances = survey.available(), instances_of(survey, vjobs)
     jobs = tuple(
         Job(
             vjob.name,
@@ -51,7 +51,7 @@ def state_of(survey: Survey, vjobs: Mapping[str, Candidate]) -> State:
     )
     return State(
         tuple(
-            host_of(node, room.get(name, Resources()), survey.snapshots[name].power)
+            host_of(node, available.get(name, Resources()), survey.snapshots[name].power)
             for name, node in survey.nodes.items()
             if node.online
         ),

@@ -215,7 +215,7 @@ class Round:
     # --- deciding ---------------------------------------------------------------------------------------
 
     def _gather(self) -> None:
-        survey, kept, room = self._survey, self._kept, self._survey.room()
+        survey, kept, available = self._survey, self._kept, self._survey.available()
         self._candidates, self._why = {}, {}
         for job in survey.jobs:
             vjob = job.record.vjob
@@ -224,7 +224,7 @@ class Round:
             elif job.record.state is VeState.WAITING and never_fits(vjob, survey.nodes.values()):
                 self._why[vjob.name] = "it does not fit on these hosts even when they are empty"
             else:
-                found = candidate(job, kept.now_s, room, self._settings.assumptions)
+                found = candidate(job, kept.now_s, available, self._settings.assumptions)
                 self._candidates[vjob.name] = replace(found, served_s=kept.served_s.get(vjob.user, 0.0))
 
     def _leaving(self) -> dict[str, VjobView]:
@@ -258,14 +258,14 @@ class Round:
         running = [v for v in self._candidates.values() if v.state is VeState.RUNNING]
         running = [v for v in running if v.name not in leaving]
         if self._settings.policy.consolidates:
-            empty = Packing(survey.room())
+            empty = Packing(survey.available())
             return [v.name for v in running if empty.trial().put(v.needs, v.rules) is None]
         full = overfull(survey, (need for v in running for need in v.declared))
         return [v.name for v in running if any(need.node in full for need in v.declared)]
 
     def _immovable(self) -> list[str]:
         """The vjobs on draining hosts that do not fit in the free capacity of the others."""
-        leaving, packing = self._leaving(), Packing(self._survey.room())
+        leaving, packing = self._leaving(), Packing(self._survey.available())
         reserving = not self._settings.policy.consolidates
         stuck = [name for name, job in leaving.items() if job.asleep]
         running = [v for v in self._candidates.values() if v.state is VeState.RUNNING and v.name not in stuck]
@@ -280,7 +280,9 @@ class Round:
         since_s = kept.now_s if kept.crowded_since_s is None else kept.crowded_since_s
         vjobs = list(self._candidates.values())
         chosen = self._verdict.run if self._verdict else None
-        decision = decide(vjobs, self._survey.room(), self._settings.policy, kept.now_s - since_s, chosen)
+        decision = decide(
+            vjobs, self._survey.available(), self._settings.policy, kept.now_s - since_s, chosen
+        )
         if stay := [name for name in self._leaving() if name not in decision.run]:
             self._let_stay(stay)
             return self._decide()
@@ -357,13 +359,13 @@ class Round:
             return None
         stay = {*target.stay, *(vm for job in survey.jobs for vm in job.present)}
         wanted = {resource for name in waiting for need in vjobs[name].needs for resource, _ in need.counted}
-        hosts = {name for name in survey.room() if wanted.intersection(survey.nodes[name].counted or ())}
+        hosts = {name for name in survey.available() if wanted.intersection(survey.nodes[name].counted or ())}
         others = (vm.spec for vm in survey.others() if vm.node in hosts and vm.state is VmState.RUNNING)
         if not (movable := tuple(spec.id for spec in others if spec.id not in stay and not spec.devices)):
             return None
         chosen = self._verdict.run if self._verdict else None
         rivals = [v for v in vjobs.values() if target.reserved or v.devices or v.name in target.run]
-        fitting = decide(rivals, survey.room({*movable}), self._settings.policy, 0.0, chosen).run
+        fitting = decide(rivals, survey.available({*movable}), self._settings.policy, 0.0, chosen).run
         if not (first := next((name for name in fitting if name in waiting), "")):
             return None
         target = replace(target, run=target.run | {first}, places={}, movable=movable)

@@ -99,7 +99,7 @@ class Survey:
         ours = {vm for job in self.jobs if not job.held for vm in job.present}
         return [i for vm, i in self._where.items() if vm not in ours]
 
-    def room(self, without: Container[str] = ()) -> dict[str, Resources]:
+    def available(self, without: Container[str] = ()) -> dict[str, Resources]:
         """What vjobs may use of each host that takes VMs, if the VMs `without` were gone."""
         taken: dict[str, list[Instance]] = {}
         for other in self.others():
@@ -164,7 +164,7 @@ class Assumptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def candidate(
-    job: VjobView, now_s: float, room: Mapping[str, Resources], assumptions: Assumptions
+    job: VjobView, now_s: float, available: Mapping[str, Resources], assumptions: Assumptions
 ) -> Candidate:
     """Build the policy's view of the vjob, at `now_s` of the queue's clock."""
     record, vjob = job.record, job.record.vjob
@@ -181,8 +181,8 @@ def candidate(
         vjob.name,
         record.rank,
         # A vjob with devices cannot give way when its demand rises, so it keeps what it declares.
-        within(_declared(job) if devices else _needs(job, working_s, assumptions), room),
-        within(_declared(job), room),
+        within(_declared(job) if devices else _needs(job, working_s, assumptions), available),
+        within(_declared(job), available),
         (*rules_of(vjob), *job.bans),
         record.state,
         vjob.priority,
@@ -212,12 +212,12 @@ def never_fits(vjob: Vjob, nodes: Iterable[Node]) -> bool:
         Need(spec.id, spec.held_pct(vjob.cpu_pct), spec.plain_mib, counted=(*spec.counted.items(),))
         for spec in vjob.vms
     ]
-    room = {
+    available = {
         node.name: with_counted(node.capacity, node.counted or {})
         for node in nodes
         if not node.kept_terms.bar(vjob.name)
     }
-    return Packing(room).put(needs, rules_of(vjob)) is None
+    return Packing(available).put(needs, rules_of(vjob)) is None
 
 
 def _needs(job: VjobView, since_s: float, assumptions: Assumptions) -> Iterable[Need]:

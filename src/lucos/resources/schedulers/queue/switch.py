@@ -59,13 +59,13 @@ class Target(msgspec.Struct, frozen=True):
 
 def switch_problem(survey: Survey, target: Target) -> Problem:
     """The problem of bringing all vjobs that are not held to the target's state."""
-    room = survey.room()
+    available = survey.available()
     instances = {i.spec.id: i for i in survey.others()}
     movable = {*target.movable}
     fixed = [vm for vm in instances if vm not in movable]
-    pinned = [need for need in target.needs.values() if need.pinned and need.node in room]
+    pinned = [need for need in target.needs.values() if need.pinned and need.node in available]
     for need in pinned:
-        room[need.node] -= Resources(need.cpu_pct)
+        available[need.node] -= Resources(need.cpu_pct)
     nodes = dict(survey.nodes)
     for name, node in nodes.items():
         reserved = survey.snapshots[name].reserved
@@ -73,8 +73,8 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
     for name in (*(other.node or "" for other in instances.values()), *(need.node for need in pinned)):
         # If VMs that must stay overload a host, raise its capacity so that the problem stays solvable.
         node = nodes[name]
-        if room.get(node.name, Resources()).cpu_pct < 0.0 and not node.draining:
-            enough_pct = node.capacity.cpu_pct - room[node.name].cpu_pct
+        if available.get(node.name, Resources()).cpu_pct < 0.0 and not node.draining:
+            enough_pct = node.capacity.cpu_pct - available[node.name].cpu_pct
             capacity = Resources(enough_pct, node.capacity.memory_mib)
             nodes[node.name] = replace(node, capacity=capacity)
     rules = [rule for other in instances.values() for rule in other.spec.constraints] if movable else []
@@ -251,9 +251,9 @@ def counts_of(plan: Plan) -> dict[str, int]:
 
 def overfull(survey: Survey, needs: Iterable[Need]) -> set[str]:
     """The hosts on which the vjobs' VMs need more than the available capacity."""
-    room = survey.room()
+    available = survey.available()
     load: dict[str, Resources] = {}
     for need in needs:
         if need.node and (need.pinned or not need.bound):
             load[need.node] = load.get(need.node, Resources()) + Resources(need.cpu_pct, need.memory_mib)
-    return {node for node in load if not load[node].fits(room.get(node, Resources()))}
+    return {node for node in load if not load[node].fits(available.get(node, Resources()))}

@@ -56,8 +56,8 @@ class _Loads:
                 continue
             capacity = self._snapshots[node].node.capacity
             after = self.of[node] + vm.demand
-            room = Resources(self._mid_share * capacity.cpu_pct, self._mid_share * capacity.memory_mib)
-            if after.fits(room) and self._space[node].fits(vm):
+            available = Resources(self._mid_share * capacity.cpu_pct, self._mid_share * capacity.memory_mib)
+            if after.fits(available) and self._space[node].fits(vm):
                 self._space[node] = self._space[node].after(vm)
                 self._coming.setdefault(node, []).append(vm)
                 self.of[node] = after
