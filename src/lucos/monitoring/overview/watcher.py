@@ -110,7 +110,9 @@ class Moves:
         query = partial(QueryEvents, limit=EVENTS_ASKED)
         asked = {h: (address(h, EVENTS), partial(query, since_s=self._read_s.get(h, 0.0))) for h in hosts}
         earlier = list(self._moving.values())
-        async for host, answer in as_answered(self._agent, asked, ANSWER_S):
+        # A listing between two replies would see `ended` with duplicates.
+        replies = {host: reply async for host, reply in as_answered(self._agent, asked, ANSWER_S)}
+        for host, answer in replies.items():
             if answer and (own := [event for event in answer.events if event.node == host]):
                 self._read_s[host] = own[-1].time_s
                 self._take(own)
