@@ -61,8 +61,7 @@ AGENT_WITHOUT_POLLS = """
 import runpy
 from lucos.environments import reconciler
 from lucos.environments.cluster_rules import sync
-from lucos.resources import cpu_models
-reconciler.POLL_S = sync.POLL_S = cpu_models.CHECK_S = 3600.0
+reconciler.POLL_S = sync.POLL_S = 3600.0
 runpy.run_module("lucos.cli", run_name="__main__")
 """
 VE = """

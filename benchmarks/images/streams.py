@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from lucos.cluster.pki import create_authority, issue_certificate
-from lucos.disks.service.streams import relay
+from lucos.disks.service.streams import SILENT_S, relay
 from lucos.images.stores.wire import Certificates
 
 MEMORY_MIB = 2048
@@ -53,7 +53,7 @@ def send(certificates: Certificates | None) -> tuple[float, float, float]:
             name = None if server_side else ADDRESS
             far = certificates.context(purpose).wrap_socket(far, server_side, server_hostname=name)
         before = resource.getrusage(resource.RUSAGE_SELF)
-        relay(near, far)
+        relay(near, far, lambda: SILENT_S)
         after = resource.getrusage(resource.RUSAGE_SELF)
         cpu.put((server_side, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime))
 

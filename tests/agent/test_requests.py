@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
-from typing import get_type_hints
+from typing import get_args, get_origin, get_type_hints
 
 import pytest
 
 from lucos.agent.catalog import TABLE
 from lucos.api import requests
 from lucos.api.protocol import read_request
-from lucos.api.requests import REQUESTS
+from lucos.api.requests import REQUESTS, Request
 from lucos.common.errors import InputError
 
 
 @pytest.mark.parametrize("op", sorted(REQUESTS))
 def test_an_operation_takes_its_request_and_returns_its_result(op: str) -> None:
     hints = get_type_hints(TABLE[REQUESTS[op]].handler)
-    assert list(hints.values())[1] is REQUESTS[op]
-    assert hints["return"] == REQUESTS[op].result_type()
+    takes, returns = list(hints.values())[1], hints["return"]
+    if get_origin(takes) is Request:  # a handler for any request
+        assert get_args(takes) == (returns,)
+    else:
+        assert REQUESTS[op] in (takes, *get_args(takes))
+        assert returns == REQUESTS[op].result_type()
 
 
 def test_the_agent_reads_what_luc_sends_also_an_older_one() -> None:

@@ -13,6 +13,7 @@ from lucos.environments.messages import (
     ENVIRONMENTS,
     ApplyVe,
     CheckpointVe,
+    ForUser,
     ManageVms,
     MoveVm,
     PlanVe,
@@ -34,7 +35,7 @@ def shop(memory_mib=256, more=""):
 
 
 def tell(story, kind, *fields, at="h1", **named):
-    return story.client.tell(at, ENVIRONMENTS, lambda call: kind(call, *fields, **named))
+    return story.client.tell(at, ENVIRONMENTS, lambda call: ForUser("root", kind(call, *fields, **named)))
 
 
 def ask(story, *order, **named):
