@@ -10,7 +10,7 @@ from lucos.agent.catalog import TABLE
 from lucos.api import requests
 from lucos.api.protocol import read_request
 from lucos.api.requests import REQUESTS, Request
-from lucos.common.errors import InputError
+from lucos.common.errors import ErrorKind, InputError
 
 
 @pytest.mark.parametrize("op", sorted(REQUESTS))
@@ -48,3 +48,17 @@ def test_an_older_agent_gets_no_argument_that_it_may_not_know() -> None:
 def test_nonsense_is_refused(line: bytes, said: str) -> None:
     with pytest.raises(InputError, match=said):
         read_request(line)
+
+
+@pytest.mark.parametrize(
+    ("args", "cause"),
+    [
+        (b'{"colour": 1}', ErrorKind.UNKNOWN_ARGUMENT),
+        (b'{"file": {"colour": 1}}', ErrorKind.NONE),
+        (b'{"file": 1}', ErrorKind.NONE),
+    ],
+)
+def test_an_unknown_argument_has_its_own_cause(args: bytes, cause: ErrorKind) -> None:
+    with pytest.raises(InputError) as raised:
+        read_request(b'{"op": "run", "args": %b}' % args)
+    assert (raised.value.kind, raised.value.cause) == (ErrorKind.INPUT_ERROR, cause)

@@ -24,6 +24,7 @@ CAUSES = (
     ErrorKind.KERNEL_PANIC,
     ErrorKind.UNKNOWN_OPERATION,
     ErrorKind.UNKNOWN_ARGUMENT,
+    ErrorKind.FILE_NOT_SENT,
 )
 
 

@@ -29,6 +29,7 @@ from lucos.common.errors import (
 )
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.common.retries import Attempts
+from lucos.compat.message_texts import cause_of
 from lucos.model import Event
 from lucos.model.ready import ready
 
@@ -228,11 +229,11 @@ class _Connection:
             if on_event and answer.item is not msgspec.UNSET:
                 on_event(self._decoded(op, answer.item, Event))
         if not answer.ok:
-            cause = answer.error.cause
+            cause = cause_of(answer.error, op)
             if cause is ErrorKind.UNKNOWN_OPERATION:
                 raise UnknownOperation(addressed, hint=_OLDER_AGENT)
             # This client sends only arguments that the agent of its own release knows.
-            if answer.error.message.startswith(f"{op}: Object contains unknown field"):  # it has no cause
+            if cause is ErrorKind.UNKNOWN_ARGUMENT:
                 raise UnknownArgument(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)
             error = answer.error.error()
             error.cause = cause or error.cause

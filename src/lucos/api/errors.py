@@ -26,6 +26,8 @@ class UnknownOperation(InputError):
 class UnknownArgument(InputError):
     """The agent has the operation, but not one of its arguments."""
 
+    cause = ErrorKind.UNKNOWN_ARGUMENT
+
 
 class ConnectionLost(Unreachable):
     """The connection to the agent ended before the answer."""

@@ -17,9 +17,9 @@ from typing import Annotated, Any
 
 import msgspec
 
-from lucos.api.errors import UnknownOperation
+from lucos.api.errors import UnknownArgument, UnknownOperation
 from lucos.api.requests import REQUESTS, Request
-from lucos.common.bad_values import explained
+from lucos.common.bad_values import explained, is_unknown_field
 from lucos.common.errors import InputError
 from lucos.model.ready import ready
 
@@ -79,5 +79,6 @@ def open_envelope(line: bytes) -> tuple[Envelope, Request[Any]]:
     try:
         request: Request[Any] = msgspec.json.decode(envelope.args, type=REQUESTS[op])
     except msgspec.MsgspecError as error:
-        raise InputError(f"{op}: {explained(error, REQUESTS[op], bytes(envelope.args))}") from None
+        kind = UnknownArgument if is_unknown_field(error) else InputError
+        raise kind(f"{op}: {explained(error, REQUESTS[op], bytes(envelope.args))}") from None
     return envelope, request

@@ -25,6 +25,11 @@ def converted(data: object, kind: type[T], *, strict: bool = True) -> T:
         raise InputError(explained(error, kind, data)) from None
 
 
+def is_unknown_field(error: Exception) -> bool:
+    """Whether the outermost object has an unknown field. The errors of msgspec have no codes."""
+    return bool(re.fullmatch(r"Object contains unknown field `[^`]*`", str(error)))
+
+
 def explained(error: Exception, kind: Any, data: object) -> str:
     """The message for an error in decoding `data`, which is plain values or JSON bytes."""
     if not isinstance(error, msgspec.ValidationError):
@@ -37,7 +42,7 @@ def explained(error: Exception, kind: Any, data: object) -> str:
         return f"{name}.{found[1]} is missing: it must be {rule}".lstrip(".")
     if found := re.fullmatch(r"Object contains unknown field `(.*)`", what, re.DOTALL):
         known = ", ".join(field.encode_name for it in _forms(info) for field in getattr(it, "fields", ()))
-        # Clients recognise an older agent by msgspec's words.
+        # Clients of 0.4.0 recognise an unknown argument by msgspec's words.
         words = f"{name} has no field {_shown(found[1])}" if name else what[:200]
         return f"{words}; there are: {known or 'none'}"
     if where.startswith("key"):

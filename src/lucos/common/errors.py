@@ -41,6 +41,7 @@ class ErrorKind(StrEnum):
     KERNEL_PANIC = "KernelPanic"
     UNKNOWN_OPERATION = "UnknownOperation"
     UNKNOWN_ARGUMENT = "UnknownArgument"
+    FILE_NOT_SENT = "FileNotSent"
     UNAUTHENTICATED = "Unauthenticated"
     FORBIDDEN = "Forbidden"
     STALE = "Stale"

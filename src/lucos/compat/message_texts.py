@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from msgspec import UNSET, UnsetType
 
+from lucos.common.errors import ErrorKind
+from lucos.common.jsonlines import Failure
 from lucos.model.caveats import Caveat
 
 _CAVEATS = {
@@ -17,6 +19,12 @@ _CAVEATS = {
 
 def caveat_of(sent: Caveat | UnsetType, text: str) -> Caveat | UnsetType:
     return sent or next((caveat for words, caveat in _CAVEATS.items() if words in text), UNSET)
+
+
+def cause_of(failure: Failure, op: str) -> ErrorKind | UnsetType:
+    if not failure.cause and failure.message.startswith(f"{op}: Object contains unknown field"):
+        return ErrorKind.UNKNOWN_ARGUMENT
+    return failure.cause
 
 
 def failed_check_of(sent: str | UnsetType, failure: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.model.caveats import Caveat
-from lucos.model.events import EventKind
+from lucos.model.events import WAIT_PREFIX, EventKind
 from lucos.model.ready import ready
 from lucos.model.safe_strings import VmId
 
@@ -177,4 +177,4 @@ class Event(msgspec.Struct, frozen=True):
     @property
     def is_wait(self) -> bool:
         """Whether the event says what an operation waits for."""
-        return self.kind == EventKind.VM_PROGRESS and self.text.startswith("waiting")
+        return self.kind == EventKind.VM_PROGRESS and self.text.startswith(WAIT_PREFIX)

@@ -16,6 +16,7 @@ from lucos.storage.library import Library
 
 
 def _note(source: str, checksum: str = "") -> str:
+    """The stored note that marks a version as a download of `source`."""
     return f"{source}, checksum {checksum[:16]}"
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from lucos.agent import catalog
 from lucos.api import requests
-from lucos.common.errors import InputError, Refused
+from lucos.common.errors import ErrorKind, InputError, Refused
 from lucos.control.arguments import selection, ve_files
 from lucos.control.context import Caller, Context, Permission
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, TagVe
@@ -158,6 +158,10 @@ def test_the_agent_reads_only_the_files_that_it_is_sent(story: Story, tmp_path: 
     file = VeFile(f'{TEXT}[cloud-init]\nuser_data = "{script}"\n', "shop.luc")
     with pytest.raises(InputError, match=r"shop\.luc:8:1: .* is not among the files"):
         story.do(requests.Run(file=file))
+    for key in (f'user_data = "{script}"', 'ssh_keys = ["id.pub"]'):
+        with pytest.raises(InputError) as raised:
+            story.do(requests.Plan(file=VeFile(f"{TEXT}[cloud-init]\n{key}\n")))
+        assert raised.value.cause is ErrorKind.FILE_NOT_SENT
     with pytest.raises(InputError, match="is not a public key"):
         story.do(requests.Launch("mini", "web", ssh_keys=(str(script),)))
     story.do(requests.Run(file=replace(file, files={str(script): "#!/bin/sh\n"})))

@@ -13,6 +13,7 @@ from lucos.common.jsonlines import Failure
 from lucos.common.plain import plain
 from lucos.common.streams import ByteStream
 from lucos.control.federation.directory import Cell
+from lucos.environments.vefile.options import FileNotSent
 
 LINK_OFFSET = 6
 """The port of the site link is the agent's transport port plus this offset."""
@@ -20,13 +21,14 @@ FRAME_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 4 * 2**20
 ERROR_CHARS_MAX = 2000
 UNKNOWN_THERE = "it does not know this site, or has removed it"
+"""Stored at the end of `Outage.error`, where `luc doctor` looks for it."""
 
 T = TypeVar("T")
 Handler = Callable[[str, ByteStream], Awaitable[None]]
 """Gets the name of the verified peer cell."""
 
 _FRAMES = Framing(FLAGGED, FRAME_BYTES_MAX)  # the flag marks a `Failure`
-_BY_CAUSE = {kind.cause: kind for kind in (Busy, Forbidden, Stale, Unauthenticated)}
+_BY_CAUSE = {kind.cause: kind for kind in (Busy, FileNotSent, Forbidden, Stale, Unauthenticated)}
 
 
 class Link(Protocol):

@@ -25,9 +25,9 @@ from lucos.volumes.seals import delete_seals
 CHECKPOINTS = Table("checkpoint/", VeCheckpoint, owner=Owner.VE, secrets=(Secret.GUESTS,))
 FORGET_TIMEOUT_S = 60.0
 FOR_BACKUP = "for the backup to "
-"""Prefix of the note of a checkpoint made by a backup. The backup target's name follows."""
+"""Stored prefix of the note of a checkpoint made by a backup. The backup target's name follows."""
 FOR_CLONE = "for the copy "
-"""Prefix of the note of a void checkpoint whose disks are being cloned."""
+"""Stored prefix of the note of a void checkpoint whose disks are being cloned."""
 _CLONES_MAX = 8
 """So many later checkpoints delete the checkpoint of an interrupted clone."""
 

@@ -56,8 +56,12 @@ def read_cloud_init(
             if name not in reading.texts:
                 reading.texts[name] = reading.read(place(name))
             return reading.texts[name]
-        except (InputError, RuntimeError, ValueError) as error:  # unknown home, invalid path
-            raise wrong(key, str(error), getattr(error, "hint", "")) from None
+        except InputError as error:
+            located = wrong(key, str(error), error.hint)
+            located.cause = error.cause
+            raise located from None
+        except (RuntimeError, ValueError) as error:  # unknown home, invalid path
+            raise wrong(key, str(error), "") from None
 
     if table.user and not _USER.fullmatch(table.user):
         hint = "it has up to 32 letters, digits, dots, _ and -, and does not begin with -"

@@ -8,9 +8,13 @@ from typing import Any
 
 import msgspec
 
-from lucos.common.errors import InputError
+from lucos.common.errors import ErrorKind, InputError
 from lucos.common.texts import read_text
 from lucos.model.vefile import VeFile
+
+
+class FileNotSent(InputError):
+    cause = ErrorKind.FILE_NOT_SENT
 
 
 def read_file(path: Path) -> str:
@@ -45,4 +49,4 @@ def reading_of(file: VeFile, names: dict[str, Any] | None = None) -> ReadOptions
 
 def _not_sent(path: Path) -> str:
     hint = "send its text in `files`, by the name that the VE file has for it"
-    raise InputError(f"{path} is not among the files that came with the request", hint=hint)
+    raise FileNotSent(f"{path} is not among the files that came with the request", hint=hint)

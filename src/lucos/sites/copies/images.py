@@ -59,7 +59,13 @@ async def offer_image(context: Context, request: requests.OfferImage) -> ImageOf
             await OFFERS.delete(agent, ticket)
     ticket, reference = secrets.token_hex(16), f"{image.name}@{image.version}"
     await OFFERS.put(agent, ticket, Offer(site, user, reference, image.blob, unix_s() + OFFER_S))
-    return ImageOffer(ticket, image.size_bytes, f"from {agent.sites.name}/{reference} ({image.blob})")
+    note = f"{origin_prefix(agent.sites.name, image.name)}{image.version} ({image.blob})"
+    return ImageOffer(ticket, image.size_bytes, note)
+
+
+def origin_prefix(site: str, image: str) -> str:
+    """The stored prefix of the note that marks a copy of another site's image."""
+    return f"from {site}/{image}@"
 
 
 async def send_offered(agent: AgentComponents, peer: str, request: Fetch, stream: ByteStream) -> None:

@@ -145,7 +145,7 @@ function Workbench({ ve, base, onDiscard }) {
         />
         <div id="file-error"><${ErrorNote} error=${error} /></div>
         ${!kept && html`<${Note} tone="warn">The browser has no space for this draft. Download it before you leave.<//>`}
-        <details open=${error?.message.includes("not among the files") || undefined}>
+        <details open=${error?.cause === "FileNotSent" || undefined}>
           <summary>Named files (${Object.keys(draft.files).length}) and options</summary>
           <div class="stack">
             <${NamedFiles} files=${draft.files} onFiles=${(files) => change({ files })} />

@@ -276,7 +276,7 @@ async function planNew(name, text) {
   const taken = await get("info", { name }).catch(() => null);
   if (taken?.kind === "ve") throw new Error(`${taken.name} exists already: choose another name`);
   const planned = await planFile({ text }).catch((error) => {
-    if (error.message.includes("not among the files"))
+    if (error.cause === "FileNotSent")
       throw new Error(
         "a line of the ssh keys is not a public key: paste the text of a file such as id_ed25519.pub",
       );
