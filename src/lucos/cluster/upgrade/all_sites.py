@@ -116,8 +116,6 @@ def _rollout_of(local: Rollout, site: str, *, remote: bool) -> Rollout:
         "client": Client(local.client.path, site if remote else ""),
         "say": lambda line: local.say(f"[{site}] {line}"),
     }
-    if remote:  # another site's answer must not choose where root's ssh connects
-        own["by_ssh"] = lambda _host, _package: "the host is in another site"
     return (RemoteRollout if remote else Rollout)(**vars(local) | own)
 
 
