@@ -49,6 +49,7 @@ STARTED_BY_NAME = (
     "agent/disks",
     "agent/image_worker",
     "agent/leaving",
+    "cluster/hosts/readdress",
     "hypervisors/devices/at_boot",
     "hypervisors/watchdog",
     "images/serving/backup",

@@ -20,6 +20,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "lucos.agent.registry": ("lucos.cluster.etcd",),
     "lucos.agent.requests": ("lucos.api.requests", "lucos.api.protocol"),
     "lucos.backups.repository": ("lucos.storage.repository",),
+    "lucos.cluster.hosts.readdress": ("lucos.agent.readdress",),
     "lucos.errors": ("lucos.common.errors",),
     "lucos.hypervisors.flows": ("lucos.hypervisors.simulated.bandwidth",),
     "lucos.hypervisors.precopy_rounds": ("lucos.hypervisors.simulated.precopy",),

@@ -25,8 +25,9 @@ async def hold_collections(agent: AgentContext) -> None:
 
 async def refuse_beside_outdated(agent: AgentContext) -> None:
     """Raise `Refused` while an outdated host runs. Reads the registry only to confirm a refusal."""
-    suspects = [host for host in agent.roster.outdated if host in agent.present()]
-    if suspects and (running := [host for host in await agent.roster.read_outdated() if host in suspects]):
+    roster = agent.roster
+    suspects = [host for host in roster.outdated if host in agent.present() or host in roster.unrecorded]
+    if suspects and (running := [host for host in await roster.read_outdated() if host in suspects]):
         why = (
             f"LUC OS on {listed(running, 3)} is older than {PREVIOUS_RELEASE}, so the cluster refuses changes"
         )
@@ -60,4 +61,4 @@ class ReleaseWatcher(Controller):
     async def step(self) -> None:
         if not self._all_upgraded:
             await hold_collections(self._agent)
-            self._all_upgraded = not self._agent.roster.outdated
+            self._all_upgraded = not (self._agent.roster.outdated or self._agent.roster.unrecorded)

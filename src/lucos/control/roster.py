@@ -125,6 +125,8 @@ class Roster:
         self._caller, self._tables = caller, tables
         self.outdated: list[str] = []
         """The last result of `read_outdated`."""
+        self.unrecorded: list[str] = []
+        """Hosts of 0.1.0 that have had a lease. They have no record here, and gossip does not show them."""
 
     async def invite(self, public: bytes, invitation: Invitation, now_s: float) -> None:
         """Record an invitation, and delete those that expired over `KEPT_S` ago."""
@@ -224,7 +226,11 @@ class Roster:
 
     async def read_outdated(self) -> list[str]:
         """The hosts whose release is too old to run beside this one."""
-        self.outdated = await self.older_than(PREVIOUS_RELEASE)
+        holders = {HOSTS.name(record.key): record.holder for record in await HOSTS.records(self._ask)}
+        known = {*await self.hosts(), *await self.removals()}
+        self.unrecorded = sorted(holders.keys() - known) if known else []
+        running = [host for host in self.unrecorded if holders[host]]
+        self.outdated = await self.older_than(PREVIOUS_RELEASE) + running
         return self.outdated
 
     async def witnesses(self) -> set[str]:

@@ -17,6 +17,7 @@ from lucos.common.errors import Refused
 from lucos.common.releases import PREVIOUS_RELEASE
 from lucos.control.outdated_hosts import ReleaseWatcher
 from lucos.control.roster import Named
+from lucos.resources.ownership import HOSTS
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.storage.library import Library
@@ -26,6 +27,11 @@ def agent_of(luc: SimulatedCluster, node: str, state: Path) -> Any:
     agent: Any = SimulatedAgent(luc, node)
     agent.config = replace(agent.config, agent=replace(agent.config.agent, state_dir=str(state)))
     return agent
+
+
+async def record_as_upgraded(agent, *nodes):
+    for node in nodes:
+        await agent.roster.hold(node, Named(node, node, witness=False, release=PREVIOUS_RELEASE))
 
 
 @pytest.fixture
@@ -42,6 +48,7 @@ def test_an_outdated_host_stops_collections_and_while_it_runs_also_changes(
     watcher = ReleaseWatcher(agent)
 
     async def story() -> None:
+        await record_as_upgraded(agent, "h1", "h3")
         for node in ("h2", "offline"):
             await agent.roster.hold(node, Named(node, node))
         await watcher.step()
@@ -62,6 +69,24 @@ def test_an_outdated_host_stops_collections_and_while_it_runs_also_changes(
 
     with closing(images):
         agent.run(story())
+
+
+def test_a_host_of_the_first_release_is_known_by_its_lease(luc, tmp_path):
+    agent = agent_of(luc, "h1", tmp_path)
+    watcher, lease = ReleaseWatcher(agent), HOSTS.lease("old", 60.0, "old")
+
+    async def story():
+        await record_as_upgraded(agent, *luc.names)
+        await HOSTS.put(agent, "old", b"")
+        await watcher.step()
+        await agent.call(requests.Undrain("h3"))
+
+        await lease.acquire(agent)
+        await watcher.step()
+        with pytest.raises(Refused, match="on old is older than"):
+            await agent.call(requests.Undrain("h3"))
+
+    agent.run(story())
 
 
 def test_an_agent_that_is_no_service_of_the_package_installs_and_reboots_nothing(
