@@ -226,7 +226,7 @@ class Roster:
 
     async def read_outdated(self) -> list[str]:
         """The hosts whose release is too old to run beside this one."""
-        holders = {HOSTS.name(record.key): record.holder for record in await HOSTS.records(self._ask)}
+        holders = {HOSTS.name(record.key): record.holder for record in await HOSTS.records(self._caller)}
         known = {*await self.hosts(), *await self.removals()}
         self.unrecorded = sorted(holders.keys() - known) if known else []
         running = [host for host in self.unrecorded if holders[host]]
