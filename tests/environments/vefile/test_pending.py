@@ -35,7 +35,7 @@ def shop(memory_mib=256, more=""):
 
 
 def tell(story, kind, *fields, at="h1", **named):
-    return story.client.tell(at, ENVIRONMENTS, lambda call: ForUser("root", kind(call, *fields, **named)))
+    return story.client.tell(at, ENVIRONMENTS, lambda call: kind(call, *fields, **named))
 
 
 def ask(story, *order, **named):
@@ -225,6 +225,6 @@ def test_an_apply_without_moves_survives_a_migration(story: Story, vm, lead_s):
     proposal = ask(story, PlanVe, wanted).proposal
     tell(story, MoveVm, vm, other_host(story, vm))
     story.pass_time(lead_s)
-    does(story, ApplyVe, wanted, proposal.plan, proposal.revision)
+    does(story, lambda call: ForUser("root", ApplyVe(call, wanted, proposal.plan, proposal.revision)))
     story.pass_time(10.0)
     assert (spec(story).limits.disk_iops, story.where("shop.b")) == (50, "")
