@@ -181,7 +181,7 @@ FAULTS = {
         (
             (
                 remove.gather_disks,
-                "await wait_stored(ctx.calls, vms, tell, ctx.gone, patience_s=patience_s)",
+                "await wait_stored(ctx.calls, vms, ctx.progress, ctx.gone, patience_s=patience_s)",
                 "{}",
             ),
             (Store._publish, "self._check_closed(source)", "pass"),

@@ -183,9 +183,9 @@ def test_vms_start_again_without_the_store_and_it_hears_of_them_later(servers: S
     # Both move on, and one ends.
     for disk in ("a2", "b1"):
         servers.send(disk, "h2", "h3")
-        h3.take(disk)
+        h3.ask(protocol.Take(disk))
         servers.wait(lambda disk=disk: disk not in servers.names("h2"), "the disk leaving h2")
-    h3.end("b1", "shop.db")
+    h3.ask(protocol.End(disk="b1", vm="shop.db"))
     assert servers.read("h3", "a2") == b"\7" * CHUNK + DATA[CHUNK:]
 
     servers.start_store()
@@ -249,8 +249,8 @@ def test_a_stale_disk_that_began_without_the_store_never_takes_over_from_a_later
     servers.cut()
     h2.attach(protocol.Attach(stale, "debian", "shop.db"))
     h2.attach(protocol.Attach("fresh", "debian", "shop.web", fresh=True))
-    h2.end("fresh")
-    assert [(each.disk, each.untold) for each in h2.local({})[0]] == [(stale, True)]
+    h2.ask(protocol.End(disk="fresh"))
+    assert [(each.disk, each.untold) for each in h2.ask(protocol.ListDisks({}))[0]] == [(stale, True)]
     servers.write("h2", stale, b"\7" * CHUNK)
     servers.start_store()
     servers.back("h2", "h3")
@@ -258,14 +258,14 @@ def test_a_stale_disk_that_began_without_the_store_never_takes_over_from_a_later
     servers.write("h3", live, b"\10" * CHUNK)
     with pytest.raises(Refused, match="began again elsewhere"):
         servers.checkpoint("h2", stale, "shop.db")
-    h2.end(stale)
-    assert h2.store(stale, "shop.db") == 0
-    assert h2.store(stale, "1+aside")
-    h3.end(live)
-    version = h3.store(live, "shop.db")
-    found = h2.look_up(["shop.db"])[0]["shop.db"]
+    h2.ask(protocol.End(disk=stale))
+    assert h2.ask(protocol.Store(disk=stale, image="shop.db")) == 0
+    assert h2.ask(protocol.Store(disk=stale, image="1+aside"))
+    h3.ask(protocol.End(disk=live))
+    version = h3.ask(protocol.Store(disk=live, image="shop.db"))
+    found = h2.ask(protocol.LookUp(["shop.db"]))[0]["shop.db"]
     assert (found.version, found.writer, found.open) == (version, live, False)
-    assert h2.change(ImageTask(Verb.PUBLISH, source="shop.db")) == (0, ("shop-db",))
+    assert h2.ask(protocol.Change(ImageTask(Verb.PUBLISH, source="shop.db"))) == (0, ("shop-db",))
     for image, byte in (("shop-db", b"\10"), ("1+aside", b"\7")):
         h2.attach(protocol.Attach(image[0], image, "shop.other"))
         assert servers.read("h2", image[0])[:1] == byte
@@ -277,17 +277,20 @@ def test_no_vm_begins_with_older_data_because_the_store_is_unreachable(servers: 
     for disk, vm in (("a", "shop.db"), ("b", "shop.web")):
         h2.attach(protocol.Attach(disk, "debian", vm))
         servers.write("h2", disk, b"\7" * CHUNK if disk == "a" else b"\6" * CHUNK)
-        h2.end(disk)
-    version, _ = h2.store("a", "shop.db"), h2.store("b", "shop.web")
+        h2.ask(protocol.End(disk=disk))
+    version, _ = (
+        h2.ask(protocol.Store(disk="a", image="shop.db")),
+        h2.ask(protocol.Store(disk="b", image="shop.web")),
+    )
     servers.hold("debian", "shop.db")
     servers.wait(lambda: servers.copies("h2") == 3, "a copy of the base of shop.web")
     servers.cut()
     with pytest.raises(OperationFailed):
-        h3.look_up(["shop.db"])
+        h3.ask(protocol.LookUp(["shop.db"]))
     for vm, least in (("shop.web", 0), ("shop.web", 2), ("shop.db", 0), ("shop.db", version + 1)):
         with pytest.raises(OperationFailed):
             h3.attach(protocol.Attach("c", "debian", vm, again=True, least=least))
-    assert h3.local({})[0] == ()
+    assert h3.ask(protocol.ListDisks({}))[0] == ()
     h3.attach(protocol.Attach("c", "debian", "shop.db", again=True, least=version))
     assert servers.read("h3", "c")[:1] == b"\7"
     h3.attach(protocol.Attach("d", "debian", "shop.web", again=True, force=True))
