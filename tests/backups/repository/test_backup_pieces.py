@@ -177,7 +177,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.stores import FileStore
 
 blobs = Blobs([FileStore(Path("store"))])
-with Repository.open(Target(*sys.argv[1:]), Path("h1")) as repository, blobs.protecting():
+with Repository.open(Target(*sys.argv[1:]), Path("h1")) as repository, blobs.keeping():
     if backups := repository.backups():
         assert [[*each.disks] for each in backups] == [["db"], []]
         repository.remove([backups[0].id])
