@@ -14,7 +14,7 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from lucos.actors.real.etcd.cluster import EtcdCluster
-from lucos.agent import readdress
+from lucos.agent import direct_calls, readdress
 from lucos.cluster import pki
 from lucos.cluster.etcd import member
 from lucos.cluster.join.revocation import Exclusion
@@ -112,7 +112,7 @@ def test_a_voter_keeps_its_member_through_interruptions_at_every_step(tmp_path, 
 def test_a_voter_certifies_only_a_members_own_key_at_a_free_address(tmp_path):
     async def story(cluster, h1):
         def certify(caller, at):
-            return calls._certify(h1, caller, calls.Certify(files.secrets().certificate, (at,)))
+            return direct_calls._certify(h1, caller, calls.Certify(files.secrets().certificate, (at,)))
 
         h1.services.add(SimpleNamespace(objection=lambda _: ""), Exclusion)
         files = KeyFiles(cluster.add("h2").config.security)
