@@ -56,7 +56,7 @@ class Story:
         self.run(copies.settle())
         return next((each.arrived for each in self.run(STANDBYS.values(self.net["lyon"]))), None)
 
-    async def send(self, _agent, stream, sources, _throttle):
+    async def send(self, _agent, stream, sources, _throttle, _progress):
         await stream.write(" ".join(source.reference for source in sources).encode())
         await stream.read()
 
