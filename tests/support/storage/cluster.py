@@ -32,7 +32,7 @@ from lucos.disks.replication import copy_counter
 from lucos.disks.service import control
 from lucos.images.blobs import Blobs, BlobSettings, providers
 from lucos.images.peers import Peer
-from lucos.images.stores import FileStore, packindex, remote
+from lucos.images.stores import FileStore, outages, packindex, remote
 from lucos.images.stores.addresses import SHARED
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage import daemon, protocol
@@ -62,6 +62,7 @@ SCALED = (
     (mover.PoolMover, "start", lambda _: None),  # see `Tick`
     # No waiting for a lost host.
     (remote, "PAUSE_S", 0.0),
+    (outages, "OUTAGE_S", 0.0),
     (lazy_disk, "AWAY_S", 0.0),
     (primary, "PATIENCE_S", 0.0),
     (primary, "SEARCH_S", 0.0),
