@@ -7,7 +7,7 @@ import logging
 import os
 import resource
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -50,7 +50,7 @@ from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError, UnknownObject, Unreachable
-from lucos.control.calls import call
+from lucos.control.calls import call, sending_as
 from lucos.control.config import AgentConfig
 from lucos.control.controller import Controller
 from lucos.control.event_log import COPIED, EVENTS, EventLog
@@ -168,8 +168,8 @@ class Daemon(Agent):
             config,
             runtime=runtime,
             transport=transport,
-            events=EventLog(node, state_dir / "events.jsonl", self._sender(EVENTS), runtime.loop.time),
-            hypervisor=open_hypervisor(hypervisor_settings(config), self._sender(HYPERVISOR)),
+            events=EventLog(node, state_dir / "events.jsonl", sending_as(self, EVENTS), runtime.loop.time),
+            hypervisor=open_hypervisor(hypervisor_settings(config), sending_as(self, HYPERVISOR)),
             switches=BmcSwitches(self),
             machine=LinuxMachine(self),
         )
@@ -177,9 +177,6 @@ class Daemon(Agent):
         self._add_host_services()
         self._add_monitoring()
         self._api = Api(self, Path(config.agent.socket))
-
-    def _sender(self, port: str) -> Callable[[str, Message], None]:
-        return lambda to, message: self.runtime.deliver(to, message, port)
 
     def _add_cluster_services(self, certificate: bytes) -> None:
         config, roster, add = self.config, self.roster, self.services.add
@@ -211,7 +208,7 @@ class Daemon(Agent):
             config, self.transport.exchange, self._peers.partners, self.exclusion.voided, complain
         )
         self._links = LinuxLinks(
-            self._sender(LINKS),
+            sending_as(self, LINKS),
             lambda: {*_host_ports(config), *self.sites.ports},
             Queues(config.network.link_mbps, complain),
             self._encryption.cover,
@@ -219,12 +216,12 @@ class Daemon(Agent):
         self._devices = DeviceMonitor(self, self.hypervisor)
         self._lans = LanSync(self, complain, self._links.close_to_routing)
         self._site_networks = SiteNetworks(self, self.sites, self._encryption)
-        self._solver = SolverProcess(self._sender(SOLVER))
-        self._policy = PolicyPort(scheduler.own_policy, scheduler.policy, self._sender(POLICY))
+        self._solver = SolverProcess(sending_as(self, SOLVER))
+        self._policy = PolicyPort(scheduler.own_policy, scheduler.policy, sending_as(self, POLICY))
         self.jobs = Jobs(
             lambda vm, line, data: run_in_guest(self, vm, self.node, line, STEP_S, data),
             self.services.add(JobFiles(partial(open_images, config), Path(config.security.ca))),
-            self._sender(JOBS),
+            sending_as(self, JOBS),
         )
 
     def _add_monitoring(self) -> None:
@@ -259,7 +256,7 @@ class Daemon(Agent):
         runtime.register_port(SOLVER, self._solver.receive)
         runtime.register_port(LINKS, self._links.receive, private=True)
         runtime.register_port(POLICY, self._policy.receive, private=True)
-        runtime.register_port(COURIER, Courier(self.node, self._sender(COURIER)).receive, private=True)
+        runtime.register_port(COURIER, Courier(self.node, sending_as(self, COURIER)).receive, private=True)
         runtime.register_port(EVENTS, self.events.receive)
         runtime.register_port(JOBS, self.jobs.receive)
         runtime.register_port(AGENT, self._status.receive)
