@@ -221,16 +221,16 @@ class Roster:
 
     async def older_than(self, release: str) -> list[str]:
         """The hosts, running or not, that have not reached `release`."""
-        hosts = sorted((await self.hosts()).items())
-        return [node for node, host in hosts if is_before(release_of(host.release, host.witness), release)]
+        return _older_than(await self.hosts(), release)
 
     async def read_outdated(self) -> list[str]:
         """The hosts whose release is too old to run beside this one."""
         holders = {HOSTS.name(record.key): record.holder for record in await HOSTS.records(self._caller)}
-        known = {*await self.hosts(), *await self.removals()}
+        hosts = await self.hosts()
+        known = {*hosts, *await self.removals()}
         self.unrecorded = sorted(holders.keys() - known) if known else []
         running = [host for host in self.unrecorded if holders[host]]
-        self.outdated = await self.older_than(PREVIOUS_RELEASE) + running
+        self.outdated = _older_than(hosts, PREVIOUS_RELEASE) + running
         return self.outdated
 
     async def witnesses(self) -> set[str]:
@@ -280,6 +280,12 @@ def taken(node: str, address: str) -> AlreadyExists:
     return AlreadyExists(
         f"another host is called {node} already: the one at {address}",
         hint=f"choose a name with --host NAME; if that host is permanently lost: luc host rm {node}",
+    )
+
+
+def _older_than(hosts: dict[str, Named], release: str) -> list[str]:
+    return sorted(
+        node for node, host in hosts.items() if is_before(release_of(host.release, host.witness), release)
     )
 
 
