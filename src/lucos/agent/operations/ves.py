@@ -69,10 +69,10 @@ async def ves(context: Context, request: requests.Ves) -> list[VeRow]:
     if request.tags:
         survey = replace(survey, ves=tuple(select(survey.ves, request.tags)))
     off = [vm for ve in survey.ves for vm in ve.off]
-    available = Counter(await context.agent.image_usage(off) if off else {})
+    used_bytes = Counter(await context.agent.image_usage(off) if off else {})
     for name, lineage in (await lineages_of(context.agent)).items() if off else ():
-        available[name] += lineage.current.unsaved_bytes if lineage.current else 0
-    return ve_rows(survey, available)
+        used_bytes[name] += lineage.current.unsaved_bytes if lineage.current else 0
+    return ve_rows(survey, used_bytes)
 
 
 # Owners must send a file: a raw record could set fields that a file cannot.

@@ -187,8 +187,8 @@ def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail
     return facts
 
 
-def ve_rows(survey: Surveyed, available: Mapping[str, int] | None = None) -> list[VeRow]:
-    """`available` has the bytes that the disk of each stopped VM takes in the store."""
+def ve_rows(survey: Surveyed, used_bytes: Mapping[str, int] | None = None) -> list[VeRow]:
+    """`used_bytes` has the bytes that the disk of each stopped VM takes in the store."""
     where = locations(survey)
     views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
     states = {view.instance.spec.id: view.instance.state for view in views if not view.trouble}
@@ -199,7 +199,7 @@ def ve_rows(survey: Surveyed, available: Mapping[str, int] | None = None) -> lis
             len(ve.vms),
             sum(states.get(vm.id) is VmState.RUNNING for vm in ve.vms),
             tuple(sorted({where[vm.id] for vm in ve.vms if vm.id in where})),
-            sum((available or {}).get(vm, 0) for vm in ve.off) / 2**20,
+            sum((used_bytes or {}).get(vm, 0) for vm in ve.off) / 2**20,
             ve.owner,
             ve.tags or (),
         )
