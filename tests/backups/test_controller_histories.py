@@ -34,7 +34,7 @@ class History:
         self.random, self.folder = random.Random(seed), folder
         self.luc = SimulatedCluster.small(seed, 3, disks_stay=True)
         self.luc.settle()
-        self.laws = Invariants(self.luc)
+        self.invariants = Invariants(self.luc)
         self.agents = {name: SimulatedAgent(self.luc, name) for name in self.luc.names}
         self.first = self.agents["h1"]
         self.tasks, self.keyrings, self.events, self.security = {}, {}, [], {}

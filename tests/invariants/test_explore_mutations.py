@@ -126,7 +126,7 @@ def test_fault_is_found(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert report.finding is not None, report
     told = tell(explorer, report.finding)
     print(told)
-    assert law in report.finding.law
+    assert law in report.finding.invariant
     again = Explorer(make())
     path = decode(again, told.rpartition("--explore-path ")[2].partition(" ")[0])
     assert story(again, path, len(path)) in told

@@ -196,9 +196,9 @@ FAULTS = {
                 reports.reported,
                 "        if known is None:",
                 "        if known and known.why is Why.LOST and known.state is VolumeState.STRANDED:\n"
-                "            others = tuple(each for each in lineage.aside if each is not known)\n"
-                "            lineage = _adopted(replace(lineage, aside=others), node, disk)\n"
-                "            for live in lineage.aside[len(others) :]:\n"
+                "            others = tuple(each for each in lineage.trash if each is not known)\n"
+                "            lineage = _adopted(replace(lineage, trash=others), node, disk)\n"
+                "            for live in lineage.trash[len(others) :]:\n"
                 "                lineage = lineage.delete(live)\n"
                 "        elif known is None:",
             ),

@@ -25,4 +25,4 @@ def test_invariants_hold_through_a_random_life(run_seed: int) -> None:
     life.rest()
     unexpected = list(life.luc.simulation.failures)
     assert not unexpected, unexpected
-    assert life.laws.instants_checked > 1000
+    assert life.invariants.instants_checked > 1000

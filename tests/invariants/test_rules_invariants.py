@@ -128,7 +128,7 @@ def test_invariants_hold_under_rules_that_change(rules_seed: int) -> None:
     life = Life(rules_seed)
     life.live()
     life.rest()
-    law = life.run.laws.rules
+    law = life.run.invariants.rules
     assert law
     law.check_kept()
     summary = life.run.summary()
@@ -142,4 +142,4 @@ def test_the_invariant_notices_hosts_that_ignore_their_terms(monkeypatch: pytest
     monkeypatch.setattr(Bar, "concerns", lambda _bar, _ve: False)
     life = Life(0)
     life.run.to(130.0)
-    assert any(said.startswith("invariant 11") for said in life.run.laws.broken)
+    assert any(said.startswith("invariant 11") for said in life.run.invariants.broken)

@@ -74,18 +74,18 @@ def test_a_checkpoint_is_whole_while_the_store_has_yet_to_rename_its_image() -> 
     story.store.away.update(story.members)
     story.type("rm", requests.Delete(VM), [VM])
     story.store.away.clear()
-    assert story.laws.lineages[VM].tasks
+    assert story.invariants.lineages[VM].tasks
     story.do(requests.Restore("a"), VM, "a.y")
     story.end()
 
 
 def test_a_removal_can_be_undone_at_once_while_its_upload_goes_on() -> None:
     story = Story()
-    written = story.laws.latest[VM].writes
+    written = story.invariants.latest[VM].writes
     story.do(requests.Delete("a"), VM)
     story.pass_time(1.0)
     story.do(requests.Undo("a"), VM)
-    assert written <= story.laws.began[VM]
+    assert written <= story.invariants.began[VM]
     assert not any("volume.unsaved" in line for line in story.lines)
 
 
@@ -96,7 +96,7 @@ def test_an_undo_waits_for_a_removed_host_that_has_the_newest_data() -> None:
     home = story.fleet.where(VM)
     there = next(host for host in story.members if host != home)
     story.write()
-    written = story.laws.latest[VM].writes
+    written = story.invariants.latest[VM].writes
     story.luc.crash_host(home)
     story.out.add(home)
     story.pass_time(60.0)
@@ -107,7 +107,7 @@ def test_an_undo_waits_for_a_removed_host_that_has_the_newest_data() -> None:
     story.join()
     story.pass_time(60.0)
     story.do(requests.Undo("a"), VM)
-    assert written <= story.laws.began[VM]
+    assert written <= story.invariants.began[VM]
 
 
 def test_a_drain_says_why_a_disk_stays_whose_upload_fails_again_and_again() -> None:
@@ -127,7 +127,7 @@ def test_a_disk_is_trashed_when_its_file_makes_it_fresh(stored: bool) -> None:
     fresh = described("a", "x", KINDS.index(('disk = "fresh"', RESTART)), "")
     story.do(requests.Apply(fresh, story.do(requests.Plan(fresh)).plan), VM)
     story.do(requests.Kill(VM))
-    assert [name for name, _ in story.aside()] == [VM]
+    assert [name for name, _ in story.trash()] == [VM]
     story.end()
 
 
@@ -138,13 +138,13 @@ def test_a_revert_whose_source_is_gone_blocks_nothing_and_starts_no_vm() -> None
     story.do(requests.Delete("a"), VM)
     story.do(requests.Run(story.ve), VM)
     story.do(requests.Kill(VM))
-    (_, volume), *_ = story.aside()
+    (_, volume), *_ = story.trash()
 
     def lose_source(key: str) -> None:
-        if key.startswith("volume/") and story.laws.lineages[VM].tasks:
+        if key.startswith("volume/") and story.invariants.lineages[VM].tasks:
             story.store.images.pop(volume.image, None)
 
-    story.laws.delete([volume.id])
+    story.invariants.delete([volume.id])
     story.luc.registry.on_write.append(lose_source)
     assert "no image" in story.type("recover", requests.Recover(volume.id), [VM]).error
     story.luc.registry.on_write.remove(lose_source)
@@ -155,7 +155,7 @@ def test_a_revert_whose_source_is_gone_blocks_nothing_and_starts_no_vm() -> None
 
 def upload_for_long(story: Story, size_mib: int) -> None:
     """`VM` has written so much, and a checkpoint of it goes on."""
-    next(disk for _, disk in story.laws.in_use() if disk.volume == VM).data.written += size_mib
+    next(disk for _, disk in story.invariants.in_use() if disk.volume == VM).data.written += size_mib
     assert story.type("checkpoint", requests.Checkpoint("a"), host=story.home).error == "Ctrl-C"
 
 
@@ -164,7 +164,7 @@ def test_a_vm_restarts_although_its_disk_was_to_grow_in_vain() -> None:
     upload_for_long(story, 200)
     assert not story.type("disk resize", requests.Disk("resize", "d", size_gib=2)).ok
     story.luc.crash_host(story.home)
-    story.laws.allow([VM, "d+disk"])
+    story.invariants.allow([VM, "d+disk"])
     story.pass_time(120.0)
     assert VM in story.fleet.running()
 
@@ -172,7 +172,7 @@ def test_a_vm_restarts_although_its_disk_was_to_grow_in_vain() -> None:
 def test_a_long_checkpoint_gives_way_to_a_restart() -> None:
     story = Story('durability = "host"', RESTART, vms="xy")
     upload_for_long(story, 1000)
-    story.laws.allow(["a.y"])
+    story.invariants.allow(["a.y"])
     story.luc.crash_host(story.fleet.where("a.y"))
     assert list(story.fleet.running()) == [VM]
     story.pass_time(60.0)
@@ -184,7 +184,7 @@ def test_a_disk_does_not_expire_while_an_undo_fetches_it(monkeypatch: pytest.Mon
     monkeypatch.setattr(expiry, "STEP_S", 1.0)
     monkeypatch.setattr(trash, "RENEW_S", 0.2)
     story = Story()
-    next(disk for _, disk in story.laws.in_use()).data.written += 100
+    next(disk for _, disk in story.invariants.in_use()).data.written += 100
     story.do(requests.Delete("a"), VM)
 
     def tend() -> None:
@@ -222,7 +222,7 @@ def test_the_copies_of_two_moves_stay_when_the_vm_starts_again_before_its_disk_i
     story.store.away.clear()
     story.do(requests.Start(VM))
     story.pass_time(200.0)
-    assert not story.aside()
+    assert not story.trash()
     story.end()
 
 
@@ -235,7 +235,7 @@ class Replicated(Story):
     def __init__(self) -> None:
         super().__init__("", RESTART)
         self.fleet.disks.late_share = 0.0
-        self.laws.latest[VM].written += TIB
+        self.invariants.latest[VM].written += TIB
         self.pass_time(QUIET_S)
         self.replica = self.store.replicas[VM].host.name
         self.third, self.fourth = (host for host in self.others if host != self.replica)
@@ -253,9 +253,9 @@ def test_a_vm_restarts_on_its_replica_and_nothing_is_copied() -> None:
     story = Replicated()
     story.lose(story.home)
     assert story.fleet.where(VM) == story.replica
-    assert story.laws.latest[VM].written > TIB
+    assert story.invariants.latest[VM].written > TIB
     assert VM not in story.store.images
-    assert [volume.hosts for _, volume in story.aside()] == [(story.home,)]
+    assert [volume.hosts for _, volume in story.trash()] == [(story.home,)]
 
 
 def test_a_vm_that_restarts_elsewhere_takes_its_disk_over_from_the_replica() -> None:
@@ -263,8 +263,8 @@ def test_a_vm_that_restarts_elsewhere_takes_its_disk_over_from_the_replica() -> 
     story.do(requests.Drain(story.replica, wait=False))
     story.lose(story.home)
     assert story.fleet.where(VM) in (story.third, story.fourth)
-    assert story.laws.latest[VM].written > TIB
-    assert story.laws.lineages[VM].current.hosts == (story.replica, story.fleet.where(VM))
+    assert story.invariants.latest[VM].written > TIB
+    assert story.invariants.lineages[VM].current.hosts == (story.replica, story.fleet.where(VM))
 
 
 @pytest.mark.parametrize("step", ["promoted", "taken over"])
@@ -279,7 +279,7 @@ def test_a_restart_goes_on_when_the_host_that_began_it_dies(step: str) -> None:
             story.simulation.schedule(0.0, partial(story.luc.crash_host, died[0]))
 
     def written(_key: str) -> None:
-        if step == "taken over" and story.laws.lineages[VM].current.former:
+        if step == "taken over" and story.invariants.lineages[VM].current.former:
             end_opener()
 
     if step == "promoted":
@@ -288,7 +288,7 @@ def test_a_restart_goes_on_when_the_host_that_began_it_dies(step: str) -> None:
     story.lose(story.home)
     story.pass_time(60.0)
     assert {story.fleet.where(VM), *died} == {story.third, story.fourth}
-    assert story.laws.latest[VM].written > TIB
+    assert story.invariants.latest[VM].written > TIB
 
 
 @pytest.mark.parametrize("command", [requests.Delete("a"), requests.Restore("a")])
@@ -298,11 +298,11 @@ def test_a_replicated_disk_is_trashed_without_a_copy(command: requests.Request[A
     story.pass_time(120.0)
     for _ in range(5):
         story.write()
-    written = story.laws.latest[VM].writes
+    written = story.invariants.latest[VM].writes
     story.do(command, VM)
     assert not any(written <= image.latest.data.writes for image in story.store.images.values())
     story.do(requests.Undo("a"), VM)
-    assert written <= story.laws.began[VM]
+    assert written <= story.invariants.began[VM]
 
 
 def test_a_vm_that_was_at_risk_waits_for_its_host() -> None:
@@ -320,14 +320,14 @@ def test_a_vm_that_was_at_risk_waits_for_its_host() -> None:
 
 def test_from_store_prefers_a_replica_that_is_behind() -> None:
     story = Replicated()
-    older = story.laws.latest[VM].writes
+    older = story.invariants.latest[VM].writes
     story.lose(story.replica)
     story.lose(story.home)
     story.luc.repair_host(story.replica)
     story.pass_time(60.0)
     assert not story.fleet.running()
     story.do(requests.Start(VM, from_store=True), VM)
-    assert story.laws.began[VM] == older
+    assert story.invariants.began[VM] == older
     assert story.said(f"since its replica on {story.replica} fell behind")
 
 
@@ -360,7 +360,7 @@ def stopped(of_ve: str = "", vms: str = "x") -> Story:
 
 def is_stored(story: Story) -> bool:
     image = story.store.find(VM)
-    return image is not None and image.data.writes == story.laws.latest[VM].writes
+    return image is not None and image.data.writes == story.invariants.latest[VM].writes
 
 
 def test_stop_and_start_copy_nothing() -> None:
@@ -392,7 +392,7 @@ def test_apply_starts_a_vm_where_its_disk_lies() -> None:
 
 def test_a_start_elsewhere_takes_the_disk_over() -> None:
     story = stopped()
-    story.laws.latest[VM].written += TIB
+    story.invariants.latest[VM].written += TIB
     story.do(requests.Drain(story.home, wait=False))
     story.do(requests.Start(VM))
     assert story.fleet.where(VM) != story.home
@@ -421,20 +421,20 @@ def test_a_stopped_replicated_disk_is_uploaded_only_after_the_loss_of_its_replic
 def test_a_host_keeps_a_stored_disk_for_the_next_start() -> None:
     story = Story()
     story.do(requests.Migrate(VM, story.others[-1]))
-    data = story.laws.latest[VM]
+    data = story.invariants.latest[VM]
     story.do(requests.Stop(VM, store=True))
     story.pass_time(3 * REST_S)
     story.do(requests.Start(VM))
-    assert story.laws.latest[VM] is data
+    assert story.invariants.latest[VM] is data
     story.end()
 
 
 def test_a_stored_disk_is_not_used_again_after_its_image_has_changed() -> None:
     story = stopped()
     story.do(requests.Store(VM))
-    story.store.add(VM, Disk("mini", 1234, story.laws.latest[VM].writes))
+    story.store.add(VM, Disk("mini", 1234, story.invariants.latest[VM].writes))
     story.do(requests.Start(VM))
-    assert story.laws.latest[VM].written >= 1234
+    assert story.invariants.latest[VM].written >= 1234
     story.pass_time(10.0)
     assert len(story.fleet.disks.on[story.fleet.host(story.home)]) == 1
 
@@ -485,7 +485,7 @@ def test_a_vm_whose_image_is_a_stopped_vm_begins_with_its_newest_data() -> None:
         f'[ve]\nname = "b"\nimage = "{VM}"\ndisk = "fresh"\n[[vm]]\nname = "x"\nmemory_mib = 96\n'
     )
     story.do(requests.Run(copy))
-    assert story.laws.began["b.x"] == story.laws.latest[VM].writes
+    assert story.invariants.began["b.x"] == story.invariants.latest[VM].writes
     story.do(requests.Start(VM))
     story.write()
     story.do(requests.Stop(VM))
@@ -493,4 +493,4 @@ def test_a_vm_whose_image_is_a_stopped_vm_begins_with_its_newest_data() -> None:
     for host in story.others:
         story.do(requests.Drain(host))
     story.do(requests.Start("b"))
-    assert story.laws.began["b.x"] == story.laws.latest[VM].writes
+    assert story.invariants.began["b.x"] == story.invariants.latest[VM].writes

@@ -84,7 +84,7 @@ class Story:
         network = Network(local=Link(1.0, 0.0), between=Link(20.0, 0.0))
         self.luc = SimulatedCluster.small(1, nodes, network=network, scheduler=scheduler)
         self.simulation = self.luc.simulation
-        self.laws = Invariants(self.luc)
+        self.invariants = Invariants(self.luc)
         self.obedience = Obedience(self.luc)
         self.luc.settle()
         self.simulation.run(20.0)
@@ -96,7 +96,7 @@ class Story:
                 self.luc.boot(f"ve.{node}{letter}", node, cpu_pct, memory_mib)
         self.pass_time(40.0)
         for vm in self.luc.fleet.running():
-            self.laws.expect(vm)
+            self.invariants.expect(vm)
 
     def load(self, node: str, *cpu_pct: int) -> None:
         """What the VMs that `boot` started on `node` want from now on, wherever they are."""
@@ -133,8 +133,8 @@ class Story:
 
     def check(self) -> None:
         """All violations are over, no VM is lost or doubled, no actor failed."""
-        self.laws.check_relieved()
-        self.laws.check_vms()
+        self.invariants.check_relieved()
+        self.invariants.check_vms()
         assert self.simulation.failures == []
 
 

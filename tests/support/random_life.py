@@ -31,7 +31,7 @@ class RandomLife:
         self.luc = SimulatedCluster.small(
             seed, count, sites=sites, capacity=Resources(200.0, 4096.0), scheduler=scheduler
         )
-        self.laws = Invariants(self.luc)
+        self.invariants = Invariants(self.luc)
         self.vms = [f"ve.vm{i + 1}" for i in range(count * 4)]
         self._down: set[str] = set()
         self._draining: set[str] = set()
@@ -48,7 +48,7 @@ class RandomLife:
         if not luc.simulation.run(deadline_s, stop=lambda: len(luc.fleet.running()) == everyone):
             raise RuntimeError(f"seed {luc.simulation.seed}: not all VMs booted")
         for vm in self.vms:
-            self.laws.expect(vm)
+            self.invariants.expect(vm)
 
     def live(self, duration_s: float) -> None:
         """Change loads and inject faults for `duration_s`."""
@@ -76,11 +76,11 @@ class RandomLife:
     def rest(self, timeout_s: float = 240.0) -> None:
         """Recover, wait until violations are over, then check what must hold."""
         self.recover()
-        self._until(timeout_s, lambda: not self.laws.violations())
-        self.laws.check_relieved()
-        self._until(timeout_s, lambda: not self.laws.granted())
-        self.laws.check_vms()
-        self.laws.check_ended()
+        self._until(timeout_s, lambda: not self.invariants.violations())
+        self.invariants.check_relieved()
+        self._until(timeout_s, lambda: not self.invariants.granted())
+        self.invariants.check_vms()
+        self.invariants.check_ended()
 
     def _until(self, timeout_s: float, done: Callable[[], bool]) -> None:
         simulation = self.luc.simulation
@@ -110,7 +110,7 @@ class RandomLife:
             simulation.nodes[node].crash()
             self._down.add(node)
         elif fault == "crash host" and node not in self._down and len(self._down) < 2:
-            self.laws.host_crashes(node)
+            self.invariants.host_crashes(node)
             self.luc.crash_host(node)
             self._down.add(node)
         elif fault == "stall":

@@ -33,11 +33,11 @@ class Sealed(Story):
         self.first = self.checkpoints()[0].disks[VM]
         self.replica = self.store.replicas[VM].host.name
         self.third = next(host for host in self.others if host != self.replica)
-        self.writes = self.laws.copies_of(self.first)[self.home].writes
+        self.writes = self.invariants.copies_of(self.first)[self.home].writes
 
     @property
     def holders(self) -> set[str]:
-        return {*self.laws.copies_of(self.first)}
+        return {*self.invariants.copies_of(self.first)}
 
     def wait(self, request: requests.Request[object], *back: str) -> None:
         """Uploads are slow, and continue after Ctrl-C."""
@@ -55,7 +55,7 @@ class Sealed(Story):
 
     def roll_back(self) -> None:
         self.wait(requests.Restore("a", 1), VM, "a.y", "d+disk")
-        assert self.laws.began[VM] == self.writes
+        assert self.invariants.began[VM] == self.writes
 
 
 def test_a_checkpoint_stays_on_the_host_and_its_replica() -> None:
@@ -95,16 +95,16 @@ def test_a_failover_after_the_end_of_replication_has_the_last_checkpoint_or_stop
         story.type("apply", requests.Apply(plain, story.do(requests.Plan(plain)).plan))
         story.pass_time(120.0)
     assert story.ves()["a"].vms[0].durability == "host"
-    story.laws.allow([VM, "d+disk"])
+    story.invariants.allow([VM, "d+disk"])
     story.luc.crash_host(story.home)
     story.pass_time(60.0)
     assert story.fleet.where(VM) != story.home
-    assert {*story.writes} <= {*story.laws.began[VM]}
+    assert {*story.writes} <= {*story.invariants.began[VM]}
 
 
 def test_the_image_of_a_running_vm_is_its_last_checkpoint() -> None:
     story = Sealed()
-    last = story.laws.copies_of(story.checkpoints()[-1].disks[VM])[story.home].writes
+    last = story.invariants.copies_of(story.checkpoints()[-1].disks[VM])[story.home].writes
     for image in (VM, story.first):
         story.wait(requests.Store(image))
         assert story.store.get(VM).data.writes == last
@@ -133,11 +133,11 @@ def test_restores_and_their_undo_upload_nothing(stopped: bool) -> None:
     if stopped:
         story.do(requests.Stop(VM))
         story.do(requests.Checkpoint("a"))
-    before = story.laws.latest[VM]
+    before = story.invariants.latest[VM]
     story.roll_back()
     story.do(requests.Undo("a"), VM, "a.y", "d+disk")
     story.do(requests.Start("a"))
-    assert story.laws.began[VM] == before.writes
+    assert story.invariants.began[VM] == before.writes
     story.do(requests.Restore("a"), VM, "a.y", "d+disk")
     story.roll_back()
     story.pass_time(70.0)
@@ -150,7 +150,7 @@ def test_restores_and_their_undo_upload_nothing(stopped: bool) -> None:
 @pytest.mark.slow
 def test_a_restore_continues_on_the_replica_and_keeps_the_replaced_data() -> None:
     story = Sealed()
-    before = story.laws.latest[VM]
+    before = story.invariants.latest[VM]
 
     def cut_power() -> None:
         if TORN in story.store.replicas[VM].data.writes:
@@ -160,9 +160,9 @@ def test_a_restore_continues_on_the_replica_and_keeps_the_replaced_data() -> Non
     story.simulation.after_each.append(cut_power)
     assert not story.type("restore", requests.Restore("a", 1), [VM, "d+disk"], story.third).ok
     story.pass_time(1500.0)
-    assert story.laws.began[VM] == story.writes
+    assert story.invariants.began[VM] == story.writes
     story.wait(requests.Undo("a"), VM, "d+disk")
-    assert story.laws.began[VM] == before.writes
+    assert story.invariants.began[VM] == before.writes
     story.end()
 
 
@@ -179,11 +179,11 @@ def test_a_host_that_returns_after_a_failover_uploads_no_checkpoint() -> None:
 def test_a_renamed_ve_resumes_from_a_sealed_checkpoint_with_memory() -> None:
     story = Sealed()
     story.do(requests.Checkpoint("a", memory=True))
-    writes = story.laws.copies_of(story.checkpoints()[-1].disks[VM])[story.home].writes
+    writes = story.invariants.copies_of(story.checkpoints()[-1].disks[VM])[story.home].writes
     story.write()
     story.do(requests.Rename("a", "b", restart=True))
     story.do(requests.Restore("b"), "b.x", "d+disk")
-    assert story.laws.began["b.x"] == writes
+    assert story.invariants.began["b.x"] == writes
     assert any("vm.resume" in line for line in story.lines)
     assert not any(image.latest.data.writes for image in story.store.images.values())
     story.do(requests.Forget("b", 3))
@@ -194,11 +194,11 @@ def test_a_renamed_ve_resumes_from_a_sealed_checkpoint_with_memory() -> None:
 def test_a_full_drive_purges_the_data_from_before_a_restore() -> None:
     story = Sealed()
     story.roll_back()
-    assert story.aside()
-    story.laws.crowded = True
+    assert story.trash()
+    story.invariants.crowded = True
     story.fleet.disks.full.add(story.home)
     story.pass_time(70.0)
-    assert not story.aside()
+    assert not story.trash()
 
 
 def test_a_degraded_vm_uploads_its_checkpoint() -> None:
@@ -233,7 +233,7 @@ def test_host_rm_lists_a_checkpoint_that_has_no_other_copy() -> None:
 @pytest.mark.parametrize("verb", ["migrate", "rm", "restore", "store", "export", "start", "leave", "apply"])
 def test_no_command_leaves_a_checkpoint_with_one_copy(verb: str) -> None:
     story, single = Sealed(vms="xy"), set[str]()
-    laws = story.laws
+    laws = story.invariants
     story.simulation.after_each.append(
         lambda: single.update(it for it in laws.sealed_disks() if not laws.survives_a_loss(it))
     )

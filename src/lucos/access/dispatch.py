@@ -14,7 +14,7 @@ from lucos.api.requests import CancelOperation, Request
 from lucos.common.errors import Forbidden
 from lucos.control.context import Context, Permission
 from lucos.control.outdated_hosts import refuse_beside_outdated
-from lucos.control.table import TABLE, Owners
+from lucos.control.table import TABLE, OwnerAccess
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ def check_permission(context: Context, request: Request[Any]) -> None:
     context.require(entry.needs, request.op)
     if entry.local and context.caller.token and not (entry.forwarded and context.caller.from_site):
         raise Forbidden(f"{request.op} works only on a host itself", hint="type the command there, as root")
-    if context.caller.confined_to and entry.owners is Owners.DENIED:
+    if context.caller.confined_to and entry.owners is OwnerAccess.DENIED:
         why = f"{context.caller.owner} operates only its own VEs, and {request.op} concerns more"
         raise Forbidden(why, hint="ask an admin")
 
@@ -55,7 +55,7 @@ async def answer(context: Context, request: Request[T]) -> T:
     async with (
         audited(context, request) if entry.always_audited and not context.caller.token else nullcontext()
     ):
-        if not context.caller.confined_to or entry.owners is Owners.PUBLIC:
+        if not context.caller.confined_to or entry.owners is OwnerAccess.PUBLIC:
             result = await entry.handler(context, request)
         elif isinstance(entry.owners, Rule):
             result = await confined(context, request, entry.handler, entry.owners, reads=entry.reads)

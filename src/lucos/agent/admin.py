@@ -199,11 +199,11 @@ def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retir
     from lucos.cluster.join.host_detection import check_root
     from lucos.control.config import load_config
     from lucos.sites.split.participant import Participant
-    from lucos.sites.split.services import Services
+    from lucos.sites.split.services import SplitServices
 
     check_root("luc cluster recover")
     settings = load_config(config)
-    if (splitting := Participant(Services(settings, TABLES))).held:
+    if (splitting := Participant(SplitServices(settings, TABLES))).held:
         splitting.switch.check_recovery()
     confirm()
     managed = systemd.systemd_runs()

@@ -54,9 +54,9 @@ async def _serve(config: AgentConfig) -> None:
     from lucos.agent.daemon import Daemon
     from lucos.agent.tables import TABLES
     from lucos.sites.split.participant import Participant
-    from lucos.sites.split.services import Services
+    from lucos.sites.split.services import SplitServices
 
-    if (participant := Participant(Services(config, TABLES))).held:
+    if (participant := Participant(SplitServices(config, TABLES))).held:
         participant.await_outcome()
     agent = Daemon(config)
     loop = asyncio.get_running_loop()

@@ -59,7 +59,7 @@ from lucos.hosts.calls import Certify, ExpectVoter, address_taken, call
 from lucos.hosts.peer_proxy import listening, peer_proxy
 from lucos.model.host_port import at_port, is_address
 from lucos.sites.split.participant import Participant
-from lucos.sites.split.services import Services
+from lucos.sites.split.services import SplitServices
 
 ANSWER_S = 3.0
 LISTEN_S, QUORUM_S = 10.0, 30.0
@@ -212,7 +212,7 @@ class _Move:
 
     def _check(self) -> None:
         check_change(self._old, self._change, self._recorded)
-        if Participant(Services(self._old, TABLES)).held and not missing_addresses(self._old):
+        if Participant(SplitServices(self._old, TABLES)).held and not missing_addresses(self._old):
             raise Refused("a site is being split off", hint="repeat the command after the split")
         if not self._has_units:
             refuse_running(self._old)

@@ -14,7 +14,7 @@ T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Context, Any], Awaitable[Any]])
 
 
-class Owners(Enum):
+class OwnerAccess(Enum):
     """How an operation without an `OwnerRule` treats owners."""
 
     DENIED = auto()
@@ -48,7 +48,7 @@ class Entry:
     interruptible: bool
     reads: bool = False
     local: bool = False
-    owners: OwnerRule | Owners = Owners.DENIED
+    owners: OwnerRule | OwnerAccess = OwnerAccess.DENIED
     always_audited: bool = False
     forwarded: bool = False
 
@@ -64,7 +64,7 @@ def operation(
     interruptible: bool = False,
     reads: bool = False,
     local: bool = False,
-    owners: OwnerRule | Owners = Owners.DENIED,
+    owners: OwnerRule | OwnerAccess = OwnerAccess.DENIED,
     always_audited: bool = False,
     forwarded: bool = False,
 ) -> Callable[[Handler], Handler]:

@@ -108,6 +108,6 @@ def _departing(lineage: Lineage) -> Lineage:
     if lineage.current is None:
         return lineage
     trashed = tuple(
-        replace(v, why=Why.RM) if v.departed and v.why is Why.REPLACED else v for v in lineage.aside
+        replace(v, why=Why.RM) if v.departed and v.why is Why.REPLACED else v for v in lineage.trash
     )
-    return replace(lineage, current=replace(lineage.current, departed=True), aside=trashed)
+    return replace(lineage, current=replace(lineage.current, departed=True), trash=trashed)

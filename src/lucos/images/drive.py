@@ -16,7 +16,7 @@ UNEVICTABLE = "unevictable"
 
 
 class Drive(NamedTuple):
-    room_bytes: int
+    available_bytes: int
     nearly_full: bool
 
 

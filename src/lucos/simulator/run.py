@@ -104,14 +104,16 @@ class ClusterRun:
 
             self._federation = Federation(cluster)
         self.begin_s = cluster.simulation.now_s
-        self.laws = Invariants(cluster, laws)
+        self.invariants = Invariants(cluster, laws)
         self.owners = add_owners(cluster, scenario, seed) if scenario.owners.ves else None
         self.users = add_users(cluster, scenario.users, seed) if scenario.users.ves else None
-        self.ve_invariants = VeInvariants(cluster, self.owners, self.laws.fail) if self.owners else None
+        self.ve_invariants = VeInvariants(cluster, self.owners, self.invariants.fail) if self.owners else None
         if self.owners:
-            SiteInvariants(cluster, (s.name for s in cluster.platform.sites if s.autonomous), self.laws.fail)
+            SiteInvariants(
+                cluster, (s.name for s in cluster.platform.sites if s.autonomous), self.invariants.fail
+            )
         for vm in cluster.platform.vms:
-            self.laws.expect(vm.id)
+            self.invariants.expect(vm.id)
         self.guests = guests_of(scenario, seed)
         names = [guest.name for guest in self.guests]
         self.metrics = Metrics(cluster, scenario.host_sites)
@@ -120,7 +122,7 @@ class ClusterRun:
             self.owners.wishing.append(self.metrics.service.poll)
         self.clients = Clients(cluster, scenario, seed)
         self.clients.begins.append(self._runs)
-        self.clients.ends += [self.laws.forget, self.metrics.service.over]
+        self.clients.ends += [self.invariants.forget, self.metrics.service.over]
         self.load_notes: list[str] = []
         self.driver = Driver(
             cluster.simulation,
@@ -137,11 +139,11 @@ class ClusterRun:
         if scenario.load.kind == "trace":
             self.clients.expect(self.guests)
         self.faults = FaultPlan(cluster, scenario, seed, self.clients)
-        self.faults.crashes += [self.laws.host_crashes, self.metrics.crashes]
+        self.faults.crashes += [self.invariants.host_crashes, self.metrics.crashes]
 
     def _runs(self, vm: str) -> None:
-        self.laws.lost.discard(vm)
-        self.laws.expect(vm)
+        self.invariants.lost.discard(vm)
+        self.invariants.expect(vm)
 
     def to(self, at_s: float) -> None:
         """Run on until `at_s` seconds after the beginning. Raises `OperationFailed` if a policy fails."""
@@ -158,7 +160,7 @@ class ClusterRun:
 
     def summary(self) -> dict[str, Any]:
         """The run's measurements so far, after one more check of the invariants."""
-        self.laws.check_vms()
+        self.invariants.check_vms()
         failures = self.luc.simulation.failures
         measured = self.metrics.summary()
         measured["overlay"] = {"fidelity": self.scenario.overlay.fidelity, **measured["overlay"]}
@@ -172,7 +174,7 @@ class ClusterRun:
                 "calls": sum(solver.calls for solver in working),
                 "charged_s": sum(solver.charged_s for solver in working),
             },
-            "laws_broken": self.laws.broken,
+            "laws_broken": self.invariants.broken,
             "load_changes": self.driver.changes,
             "load_notes": self.load_notes,
             "clients": dict(sorted(self.clients.counts.items())),

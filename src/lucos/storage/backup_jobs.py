@@ -26,7 +26,7 @@ from lucos.images.blobs.maintenance import scrub
 from lucos.model.ready import ready
 from lucos.storage import protocol
 from lucos.storage.backups.known_targets import KnownTargets
-from lucos.storage.backups.restores import Following, restores_in, room_bytes, save
+from lucos.storage.backups.restores import Following, available_bytes, restores_in, save
 from lucos.storage.repository import Pruned, Target
 
 FOLLOWERS = 4
@@ -140,7 +140,7 @@ class BackupJobs:
 
     def _available(self) -> int | None:
         left_bytes = sum(each.total_bytes - each.done_bytes for each in self._restores())
-        return None if (available := room_bytes(self._blobs)) is None else max(available - left_bytes, 0)
+        return None if (available := available_bytes(self._blobs)) is None else max(available - left_bytes, 0)
 
     def _use(self, targets: list[Target]) -> None:
         self._targets.keep_only(targets, lambda: [each.place for each in restores_in(self._blobs)])

@@ -235,7 +235,7 @@ def serve(
             operation(protocol.Describe)(disks.describe),
             operation(protocol.Make)(disks.images.make),
             operation(protocol.Revert)(disks.images.revert),
-            operation(protocol.Room)(disks.images.room),
+            operation(protocol.Room)(disks.images.used_bytes),
             operation(protocol.Sizes)(disks.images.sizes),
             operation(protocol.LookUp)(tasks.look_up),
             operation(protocol.Change)(tasks.change),

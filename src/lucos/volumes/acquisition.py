@@ -368,7 +368,7 @@ class Acquisition:
         self._report_rollback(lineage, before, lacks)
 
     def _report_rollback(self, lineage: Lineage, before: Volume, lacks: str) -> None:
-        kept = next((volume.id for volume in lineage.aside if volume.disk == before.disk), "")
+        kept = next((volume.id for volume in lineage.trash if volume.disk == before.disk), "")
         rest = (
             f"; the newer disk on {listed(before.hosts or before.removed)} is in the trash as {kept}"
             if kept

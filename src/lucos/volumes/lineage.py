@@ -166,7 +166,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
 class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     """All volumes of one `name`, which is a VM's id or `NAME+disk`.
 
-    Volume ids and disk names derive from the random `seed` and `epoch`. `aside` is the trash. It also lists
+    Volume ids and disk names derive from the random `seed` and `epoch`. `trash` also lists
     deleted volumes until their hosts have dropped them. `tasks` is the queue of pending changes to the store.
     Any host may run them. `handover` is set if the VM migrates, or has migrated, to another site.
     """
@@ -175,13 +175,13 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     seed: str
     epoch: int = 0
     current: Volume | None = None
-    aside: tuple[Volume, ...] = ()
+    trash: tuple[Volume, ...] = msgspec.field(default=(), name="aside")
     tasks: tuple[ImageTask, ...] = ()
     handover: Handover | None = None
 
     @property
     def volumes(self) -> tuple[Volume, ...]:
-        return (self.current, *self.aside) if self.current else self.aside
+        return (self.current, *self.trash) if self.current else self.trash
 
     @property
     def seals(self) -> dict[str, Seal]:
@@ -200,12 +200,12 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """The deleted volume that stands for the `spare` disk of the current one."""
         if self.current is None or not self.current.spare:
             return None
-        deleted = (volume for volume in self.aside if volume.state is VolumeState.DELETED)
+        deleted = (volume for volume in self.trash if volume.state is VolumeState.DELETED)
         return next((volume for volume in deleted if volume.disk == self.current.spare), None)
 
     def leftovers(self, span: str) -> dict[str, str]:
         """By host: the best disk that an earlier stay or an aborted arrival has left in the trash."""
-        kept = (v for v in self.aside if v.span == span and v.hosts and v.state is not VolumeState.DELETED)
+        kept = (v for v in self.trash if v.span == span and v.hosts and v.state is not VolumeState.DELETED)
         best_last = sorted(kept, key=lambda v: (v.departed, v.departed or v.unsaved_bytes.bit_length()))
         return {volume.hosts[-1]: volume.disk for volume in best_last}
 
@@ -236,7 +236,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Replace the volume that has the same id."""
         if self.current and self.current.id == volume.id:
             return replace(self, current=volume)
-        return replace(self, aside=tuple(volume if each.id == volume.id else each for each in self.aside))
+        return replace(self, trash=tuple(volume if each.id == volume.id else each for each in self.trash))
 
     def add(self, state: VolumeState, **fields: Any) -> Lineage:
         """Add a new volume: to the trash if it has a `why`, else as the current volume."""
@@ -244,7 +244,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         volume_id = blake2b(f"{self.seed} {epoch}".encode(), digest_size=6).hexdigest()
         volume = Volume(volume_id, state, **fields)
         if volume.why:
-            return replace(self, epoch=epoch, aside=(*self.aside, volume))
+            return replace(self, epoch=epoch, trash=(*self.trash, volume))
         return replace(self, epoch=epoch, current=volume)
 
     def queue(
@@ -274,9 +274,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Drop the trash entries that have no data left."""
         awaited = {task.image for task in self.tasks}
         trashed = tuple(
-            v for v in self.aside if v.hosts or v.stored or v.removed or v.snapshot or v.image in awaited
+            v for v in self.trash if v.hosts or v.stored or v.removed or v.snapshot or v.image in awaited
         )
-        return self if len(trashed) == len(self.aside) else replace(self, aside=trashed)
+        return self if len(trashed) == len(self.trash) else replace(self, trash=trashed)
 
     # --- Events of the volume that has the name ---------------------------------------------------------
 
@@ -302,7 +302,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         lineage = self.add(after_volume_event(volume.state, "set aside"), why=why, undo=undo, **fields)
         if not source:
             return lineage
-        return lineage.queue(Verb.COPY, lineage.aside[-1].image, source, unless, volume.is_among(held))
+        return lineage.queue(Verb.COPY, lineage.trash[-1].image, source, unless, volume.is_among(held))
 
     def revert(self, source: str, why: Why, undo: str = "", held: Container[str] = ()) -> Lineage:
         """Revert the volume to `source`, and move its old data to the trash. No VM may be using it."""
@@ -364,7 +364,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         if volume.fresh:
             volume = volume.off_hosts("revert")
         volume = volume.after("set aside", why=why, undo=undo, kept_s=0.0, warned=False, wanted=False)
-        lineage = replace(self, current=None, aside=(*self.aside, volume))
+        lineage = replace(self, current=None, trash=(*self.trash, volume))
         return lineage.queue(Verb.RENAME, volume.image, self.name, held=volume.is_among(held))
 
     # --- Events of any volume ---------------------------------------------------------------------------
@@ -375,8 +375,8 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             return self.revert(volume.image, why)
         back = volume.off_hosts("recover", why=None, undo="", stored=False, begun=True, departed=False)
         back = replace(back, span="")
-        others = tuple(each for each in self.aside if each.id != volume.id)
-        return replace(self, current=back, aside=others).queue(Verb.RENAME, self.name, volume.image)
+        others = tuple(each for each in self.trash if each.id != volume.id)
+        return replace(self, current=back, trash=others).queue(Verb.RENAME, self.name, volume.image)
 
     def stored(self, volume: Volume, disk: str, version: int) -> Lineage:
         """Record that a volume's disk is fully uploaded. Its hosts may then drop the disk."""

@@ -410,7 +410,7 @@ class VolumeManager(Actor):
             await self._relabel([disk for disk in disks if disk in unknown])
             image = (await look_up(self._calls, [name])).images[name]
             lineage = await change(self._calls, name, step)
-        mine = [volume for volume in lineage.aside if node in volume.hosts]
+        mine = [volume for volume in lineage.trash if node in volume.hosts]
         for volume in mine:
             was = before.find(volume.id)
             known = was and was.state is volume.state and node in was.hosts
@@ -423,7 +423,7 @@ class VolumeManager(Actor):
                 )
                 self.world.emit(EventKind.VOLUME_SET_ASIDE, name, text, id=volume.id)
         self._undoable.discard(name)
-        self._undoable.update(name for it in lineage.aside if it.undoable and lineage.disk_on(it, node))
+        self._undoable.update(name for it in lineage.trash if it.undoable and lineage.disk_on(it, node))
         return lineage
 
     async def _relabel(self, unknown: list[LocalDisk]) -> None:

@@ -60,7 +60,7 @@ async def change(
         if after == before:
             return NO_WRITE
         ended = not (after.volumes or after.tasks or (after.handover and after.handover.given))
-        fenced = before.aside or before.tasks
+        fenced = before.trash or before.tasks
         if ended and fenced and not any(task.verb is Verb.FORGET for task in before.tasks):
             after, ended = after.queue(Verb.FORGET, name), False
         return None if ended else after

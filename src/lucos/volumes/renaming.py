@@ -27,9 +27,9 @@ def moved(
     old, new = (
         replace(
             own,
-            aside=(
-                *(each for each in own.aside if each.id not in crossing),
-                *(each for each in other.aside if each.id in crossing),
+            trash=(
+                *(each for each in own.trash if each.id not in crossing),
+                *(each for each in other.trash if each.id in crossing),
             ),
         )
         for own, other in ((source, target), (target, source))
@@ -40,12 +40,12 @@ def moved(
     new = new.queue(Verb.MOVE, new.name, old.name, unless=writer)
     # The task blocks both names. The old name's fence stays until these hosts have seen the rename.
     old = replace(old, seed=seed, epoch=0, current=None, tasks=new.tasks)
-    hosts = dict.fromkeys(host for each in (volume, *source.aside) for host in each.hosts)
+    hosts = dict.fromkeys(host for each in (volume, *source.trash) for host in each.hosts)
     return old.add(VolumeState.DELETED, disk=old.disk_name(), hosts=(*hosts,), why=Why.REPLACED).tidy(), new
 
 
 def _ended_if_empty(lineage: Lineage) -> Lineage:
-    return lineage if lineage.aside else lineage.queue(Verb.FORGET, lineage.name)
+    return lineage if lineage.trash else lineage.queue(Verb.FORGET, lineage.name)
 
 
 def name_of(disk: LocalDisk, node: str, lineages: Iterable[Lineage]) -> str:

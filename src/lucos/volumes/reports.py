@@ -75,8 +75,8 @@ def reported(
         elif known.hosts == (node,) and disk.disk in lasting:
             # The host that took it over is gone. This copy is as the disk was then.
             lineage = lineage.fork(Why.LOST).put(known.off_hosts("lose", disk=known.disk))
-    held = {volume.disk for volume in lineage.aside if node in volume.hosts}
-    for volume in lineage.aside:  # two may have waited for one disk of a removed host
+    held = {volume.disk for volume in lineage.trash if node in volume.hosts}
+    for volume in lineage.trash:  # two may have waited for one disk of a removed host
         if node in volume.removed and not volume.hosts and volume.disk in held:
             lineage = lineage.put(replace(volume, removed=tuple(n for n in volume.removed if n != node)))
     return lineage.with_seals(partial(_located, node, disks, held))
@@ -192,7 +192,7 @@ def _unknown(
         return lineage  # nothing proves that its VM must stop; the disk goes to the trash afterwards
     why = Why.LOST if epoch else Why.ORPHAN
     lineage = lineage.add(VolumeState.STRANDED, disk=disk.disk, hosts=(node,), why=why)
-    return lineage.put(_held(lineage.aside[-1], node, replace(disk, ended=disk.ended or disk.left)))
+    return lineage.put(_held(lineage.trash[-1], node, replace(disk, ended=disk.ended or disk.left)))
 
 
 def _adopted(lineage: Lineage, node: str, disk: LocalDisk) -> Lineage:

@@ -43,7 +43,7 @@ async def revert_need(calls: Calls, lineage: Lineage, seal: str, gone: Container
     volume = lineage.current
     if not (volume and seal in lineage.seals and len(volume.hosts) == 1) or volume.hosts[0] in gone:
         return None
-    report = (await check(calls, [replace(lineage, aside=())]))[volume.hosts[0]]
+    report = (await check(calls, [replace(lineage, trash=())]))[volume.hosts[0]]
     disks = [it for it in report.disks if it.disk == volume.disk and seal in it.seals] if report else []
     if not disks:
         return None  # a disk in a failed pool may still be open
@@ -75,7 +75,7 @@ async def revert_in_place(world: World, calls: Calls, name: str, seal: str, why:
         return False
     origin, snapshot = sealed(name, seal), ""
     unused = volume.origin == origin and not volume.begun
-    repeated = undo and unused and any(each.undo == undo for each in before.aside)
+    repeated = undo and unused and any(each.undo == undo for each in before.trash)
     if not (repeated or volume.reverting or (snapshot := await _seal(world, calls, before))):
         return False
 
@@ -85,7 +85,7 @@ async def revert_in_place(world: World, calls: Calls, name: str, seal: str, why:
         if not same or {seal, snapshot or seal} - lineage.seals.keys():
             raise Refused(f"{display_name(name)} has changed meanwhile", hint="try again")
         if snapshot:
-            first = not any(each.undo == undo for each in lineage.aside)
+            first = not any(each.undo == undo for each in lineage.trash)
             lineage = lineage.with_snapshot(snapshot, why, undo if first else "")
         return lineage.with_current(reverting=seal, origin=origin, begun=False, asleep=False)
 
@@ -108,7 +108,7 @@ async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lin
     while (volume := lineage.current) and volume.reverting:
         await calls.pause(pause_s)
         pause_s = _POLLS.after(pause_s)
-        answer = next(iter((await check(calls, [replace(lineage, aside=())])).values()), None)
+        answer = next(iter((await check(calls, [replace(lineage, trash=())])).values()), None)
         disks = [disk for disk in answer.disks if disk.disk == volume.disk] if answer else []
         if answer is None or answer.error or any(disk.unavailable for disk in disks):
             raise Unreachable(
@@ -131,7 +131,7 @@ async def _closed(calls: Calls, name: str) -> Lineage:
             break
         await calls.pause(pause_s)
         pause_s = _POLLS.after(pause_s)
-        if None in (await check(calls, [replace(lineage, aside=())])).values():
+        if None in (await check(calls, [replace(lineage, trash=())])).values():
             break
         lineage = await change(calls, name, lambda unchanged: unchanged)
     return await finish_tasks(calls, lineage)

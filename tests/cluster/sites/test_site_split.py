@@ -50,7 +50,7 @@ from lucos.sites.split.participant import Participant
 from lucos.sites.split.plan import Plan
 from lucos.sites.split.record import REPORTS, SPLIT, Phase, Place, Split
 from lucos.sites.split.records import Blocking, image_records, result, values_in
-from lucos.sites.split.services import Services, seeds_of
+from lucos.sites.split.services import SplitServices, seeds_of
 from lucos.storage.registry_bar import BarredConnection
 from lucos.volumes.lineage import Lineage, Seal, Volume, VolumeState, Why
 from lucos.volumes.records import VOLUMES
@@ -87,7 +87,7 @@ class Registry:
         return values_in(self.caller.snapshot(), table)
 
 
-class Host(Services):
+class Host(SplitServices):
     def __init__(self, cluster, name):
         folder, address = cluster.folder / name, PLACES[name].address
         folder.mkdir()
@@ -158,12 +158,12 @@ class Host(Services):
 class EtcdHost(Host):
     """The site's registry is a real etcd."""
 
-    found_registry, copy_registry = Services.found_registry, Services.copy_registry
+    found_registry, copy_registry = SplitServices.found_registry, SplitServices.copy_registry
 
     def connect(self, endpoints, security):
         if self.cluster.old.url in endpoints or self.cluster.split.phase.undecided:
             return super().connect(endpoints, security)
-        return Services.connect(self, endpoints, security)
+        return SplitServices.connect(self, endpoints, security)
 
     def records(self):
         with closing(Blocking(member.records(self.config))) as registry:

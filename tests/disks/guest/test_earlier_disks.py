@@ -143,4 +143,4 @@ def test_a_disk_without_a_name_is_trashed() -> None:
     disk = LocalDisk("a", NAMELESS, ended=True)
     lineage = reported(Lineage(NAMELESS, "0" * 12), "h1", [disk], (), StoredImage())
     assert lineage.current is None
-    assert [(volume.disk, volume.why) for volume in lineage.aside] == [("a", Why.ORPHAN)]
+    assert [(volume.disk, volume.why) for volume in lineage.trash] == [("a", Why.ORPHAN)]

@@ -188,7 +188,7 @@ def test_what_only_forgotten_checkpoints_need_is_collected(
     h2.disks.images.forget([f"vm@{number}" for number in (*kept[:2], 99)] + ["gone@1"])
     image = Catalogue(blobs).get("vm").blob
     assert [version.number for version in blobs.log(image)] == [kept[3], kept[2], 1]
-    assert h2.disks.images.room(["vm"]) == {"vm": CHUNK}
+    assert h2.disks.images.used_bytes(["vm"]) == {"vm": CHUNK}
     assert h2.disks.images.sizes(["base@1", "none"]) == {"base@1": SIZE}
     chunks = h1.keys("chunks/")
     collect(blobs)

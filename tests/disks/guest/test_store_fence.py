@@ -56,7 +56,7 @@ def test_a_recovered_record_orders_such_a_start(monkeypatch, ignored):
     story.write()
     story.luc.crash_host(story.home)
     story.out.add(story.home)
-    story.laws.records_lost = True
+    story.invariants.records_lost = True
     story.luc.registry.recover(records)
     story.pass_time(60.0)
     with pytest.raises(InvariantViolated, match="lacks the writes") if ignored else nullcontext():

@@ -86,7 +86,7 @@ class Story(Script):
         return proposal
 
     def writes(self, vm):
-        return next(disk.data.writes for _, disk in self.laws.in_use() if disk.volume == vm)
+        return next(disk.data.writes for _, disk in self.invariants.in_use() if disk.volume == vm)
 
     def matches_its_file(self, name):
         proposal = self.do(requests.Plan(file=recorded_file(self.ves()[name])))
@@ -134,7 +134,7 @@ def test_one_vm_of_a_group_is_renamed_while_the_others_run():
 
 def test_a_terabyte_is_neither_uploaded_nor_replicated_again():
     story = Story(simple("wiki", "wiki", 'durability = "replicated"'))
-    ((_, disk),) = story.laws.in_use()
+    ((_, disk),) = story.invariants.in_use()
     disk.data.written += 1 << 20
     replica = disk.replica
     assert story.renames("wiki", "staging").vms == {"wiki.wiki": "staging.staging"}

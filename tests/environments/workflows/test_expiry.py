@@ -56,9 +56,9 @@ def test_a_removed_disk_goes_after_a_day_and_an_event(quick):
 def test_no_time_runs_for_a_disk_whose_host_is_unreachable(quick):
     home = lose_a_disk(quick)
     quick.pass_time(5 * HOUR_S)
-    assert [volume.kept_s for volume in quick.lineage(DB).aside] == [0.0]
+    assert [volume.kept_s for volume in quick.lineage(DB).trash] == [0.0]
     quick.luc.repair_host(home)
-    quick.until(lambda: quick.lineage(DB).aside[0].kept_s > 0)
+    quick.until(lambda: quick.lineage(DB).trash[0].kept_s > 0)
 
 
 @pytest.mark.parametrize("purged", [False, True])
@@ -82,7 +82,7 @@ def test_the_store_keeps_the_bases_of_a_removed_host_while_a_volume_names_it(qui
         quick.until(lambda: not store.pinned, 300.0)
         assert times_s(quick, "volume.expiring") < times_s(quick, "volume.deleted")
     assert not store.pinned
-    assert not quick.lineage(DB).aside
+    assert not quick.lineage(DB).trash
 
 
 def test_a_full_drive_costs_what_undo_needs_and_no_disk_that_lost(story):
@@ -91,9 +91,9 @@ def test_a_full_drive_costs_what_undo_needs_and_no_disk_that_lost(story):
     story.started("test", "a", "b", "c")
     story.manage("remove", "test")
     story.pass_time(10.0)
-    on_hosts = [vm for vm in ("test.a", "test.b", "test.c") if story.lineage(vm).aside]
+    on_hosts = [vm for vm in ("test.a", "test.b", "test.c") if story.lineage(vm).trash]
     assert on_hosts
     story.luc.fleet.disks.full.update(story.luc.names)
     story.luc.fleet.store.full = True
-    story.until(lambda: not any(story.lineage(vm).aside for vm in on_hosts), 700.0)
-    assert [volume.hosts for volume in story.lineage(DB).aside] == [(home,)]
+    story.until(lambda: not any(story.lineage(vm).trash for vm in on_hosts), 700.0)
+    assert [volume.hosts for volume in story.lineage(DB).trash] == [(home,)]

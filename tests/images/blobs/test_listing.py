@@ -105,11 +105,11 @@ def test_the_room_of_a_disk_is_found_without_its_other_versions() -> None:
         blob, images, counts = image(blobs), VmImages(blobs, Generations(blobs)), []
         for _ in range(2):
             save(blobs, blob, 10)
-            counts.append(calls(store, lambda: images.room(["web"])))
+            counts.append(calls(store, lambda: images.used_bytes(["web"])))
         assert counts[0] == counts[1]
         blobs.drop(blob, 1)
         assert blobs.versions.first(blob).number == 11
-        assert images.room(["web"]) == {"web": SMALL}
+        assert images.used_bytes(["web"]) == {"web": SMALL}
 
 
 def test_a_process_that_knew_an_old_version_finds_the_latest_at_once() -> None:

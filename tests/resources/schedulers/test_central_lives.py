@@ -89,7 +89,7 @@ def test_snooze_without_promise_of_relief(seed: int, settings: SchedulerSettings
     life.start()
     life.live(40.0)
     life.recover()
-    life.laws.check_vms()
+    life.invariants.check_vms()
     check_groups(life.luc)
     assert obedience.moves
     assert life.luc.simulation.failures == []

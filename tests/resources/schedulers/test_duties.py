@@ -80,7 +80,7 @@ def drained(story: Story, node: str, moves: int) -> None:
     drain(story, node)
     story.pass_time(PATIENCE_S / 2)
     assert [e.data["source"] for e in story.events("migration.start")[before:]] == [node] * moves
-    story.laws.check_vms()
+    story.invariants.check_vms()
     assert story.simulation.failures == []
 
 
@@ -205,7 +205,7 @@ def test_an_overload_that_must_wait_holds_up_no_other(story: Story) -> None:
     story.load("h2", 90, 90, 90, 1)
     story.luc.boot("ve.h3c", "h3", 10.0)
     story.pass_time(25.0)
-    story.laws.expect("ve.h3c")
+    story.invariants.expect("ve.h3c")
     story.load("h3", 90, 90, 90)
     story.pass_time(60.0)
     assert {vm[:5] for vm in moved(story)} == {"ve.h3"}

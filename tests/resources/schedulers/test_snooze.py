@@ -81,7 +81,7 @@ def test_no_node_of_another_group_is_asked_to_help() -> None:
     story.load(group[0], 90, 90, 90)
     story.pass_time(60.0)
     assert story.obedience.moves == 0
-    assert story.laws.violations()[0].startswith(group[0])
+    assert story.invariants.violations()[0].startswith(group[0])
     assert "no plan" in story.events("round.ended")[-1].text
     assert {event.node for event in story.events("round.ended")} == {manager}
 
@@ -101,7 +101,7 @@ def test_nodes_of_a_dead_manager_rejoin_after_the_timeout_and_their_vms_run_on()
     left = [event for event in story.events("group.left") if event.time_s > died_s]
     assert sorted(event.node for event in left) == [node for node in before[dead] if node != dead]
     assert all(TIMEOUT_S - 3.0 < event.time_s - died_s <= TIMEOUT_S for event in left)
-    story.laws.check_vms()
+    story.invariants.check_vms()
     story.simulation.nodes[dead].start()
     story.pass_time(10.0)
     groups(story)

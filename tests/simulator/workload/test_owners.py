@@ -51,7 +51,7 @@ def test_vms_that_stay_frozen_break_the_invariant_of_owners(owned: Scenario) -> 
     run.to(70)
     run.luc.registry.unavailable = True
     run.to(300)
-    assert not run.laws.broken
+    assert not run.invariants.broken
     run.to(500)  # a new request restarts the deadline
     assert "does not run" in run.summary()["laws_broken"][0]
 

@@ -41,7 +41,7 @@ class DataChecks:
 
     def __init__(self, cluster: Script, backups: BackupService) -> None:
         self._cluster, self._backups = cluster, backups
-        self._invariants, self._store, self._fail = cluster.laws, cluster.store, cluster.fail
+        self._invariants, self._store, self._fail = cluster.invariants, cluster.store, cluster.fail
         self._kept: dict[str, Kept] = {}  # by note
         self._snapshots: dict[str, Writes] = {}
         self._undone: dict[str, dict[str, Writes]] = {}  # by undo record, what it must bring back
@@ -51,9 +51,11 @@ class DataChecks:
         cluster.on_rename.append(self._follow)
 
     def begin(self, command: Command) -> Check | None:
-        laws = self._invariants
+        invariants = self._invariants
         self._began_s, self._back = self._cluster.simulation.now_s, command.back
-        self._before = {name: (it, it.writes) for name, it in laws.latest.items() if laws.is_settled(name)}
+        self._before = {
+            name: (it, it.writes) for name, it in invariants.latest.items() if invariants.is_settled(name)
+        }
         if method := getattr(self, f"_on_{type(command.request).__name__.lower()}", None):
             next(check := method(command.request), None)
             return check
@@ -140,11 +142,11 @@ class DataChecks:
         self._check_stored(self._vms(request.image) if request.image in off else ())
 
     def _check_stored(self, vms: Iterable[VmSpec]) -> None:
-        laws, off = self._invariants, {vm for ve in self._cluster.ves().values() for vm in ve.off}
-        for vm in (it.id for it in vms if it.id in off and laws.is_settled(it.id) and not it.fresh):
-            volume = laws.lineages.get(vm, Lineage(vm, "")).current
-            if volume and volume.state is VolumeState.STORED and not laws.records_lost:
-                if missing := laws.owed(laws.latest[vm].writes) - self._stored(vm):
+        invariants, off = self._invariants, {vm for ve in self._cluster.ves().values() for vm in ve.off}
+        for vm in (it.id for it in vms if it.id in off and invariants.is_settled(it.id) and not it.fresh):
+            volume = invariants.lineages.get(vm, Lineage(vm, "")).current
+            if volume and volume.state is VolumeState.STORED and not invariants.records_lost:
+                if missing := invariants.owed(invariants.latest[vm].writes) - self._stored(vm):
                     self._fail(9, f"the image {vm} lacks the writes {sorted(missing)}")
             elif volume and volume.state is VolumeState.CLOSED:
                 self._fail(9, f"the image {vm} lacks what is on {', '.join(volume.hosts)}")
@@ -157,24 +159,24 @@ class DataChecks:
 
     def _on_undo(self, request: requests.Undo) -> Check:
         mine = {key: undo for key, undo in self._undos().items() if undo.ve.name == request.ve}
-        lost = self._cluster.out or any(volume.removed for _, volume in self._cluster.aside())
+        lost = self._cluster.out or any(volume.removed for _, volume in self._cluster.trash())
         yield
         if mine and not lost and mine.keys() - self._undos().keys() == {max(mine)}:
             had = self._undone.get(max(mine), {})
             self._expect({name: had[name] for name in mine[max(mine)].volumes if name in had}, "undo")
 
     def _on_checkpoint(self, request: requests.Checkpoint) -> Check:
-        cluster, laws, ve = self._cluster, self._invariants, self._cluster.ves().get(request.target)
+        cluster, invariants, ve = self._cluster, self._invariants, self._cluster.ves().get(request.target)
         # After an attach that got no answer, the record may list a disk that the VM lacks.
         specs = (
             [vm, *(it.spec for it in cluster.fleet.lives(vm.id))][-1] for vm in self._vms(request.target)
         )
         stored = {it for it in volumes_of(specs) if it in self._store.images and not self._store.is_open(it)}
-        stored -= {name for name, each in laws.lineages.items() if each.current and each.current.hosts}
+        stored -= {name for name, each in invariants.lineages.items() if each.current and each.current.hosts}
         yield
         made = next((it for it in cluster.checkpoints() if it.note == request.note), None)
         if made and ve and cluster.ves().get(ve.name) == ve and not ve.ending:
-            writes = {name: laws.copies_of(it).popitem()[1].writes for name, it in made.disks.items()}
+            writes = {name: invariants.copies_of(it).popitem()[1].writes for name, it in made.disks.items()}
             for name in sorted({*writes, *stored} - {vm.id for vm in ve.vms if vm.fresh}):
                 self._check_copy("the checkpoint", name, writes.get(name, frozenset()))
             self._kept[made.note] = Kept(frozenset(vm.id for vm in ve.vms), writes)
@@ -228,7 +230,7 @@ class DataChecks:
         whole = not any(disk.source for disk in disks)
         on_host = [
             disk.data.writes
-            for _, it in self._cluster.aside()
+            for _, it in self._cluster.trash()
             if it.id == request.id and it.state is VolumeState.ASIDE and it.hosts and not it.removed
             for disk in disks
             if disk.name == it.disk

@@ -47,7 +47,7 @@ class Hosts:
         )
         self.simulation, self.fleet, self.store = self.luc.simulation, self.luc.fleet, self.luc.fleet.store
         self.fleet.disks.drive_mib = dict.fromkeys(self.luc.names, 1 << 30)  # so all keepers go on looking
-        self.laws = VolumeInvariants(self.luc, self.fail)
+        self.invariants = VolumeInvariants(self.luc, self.fail)
         self.lines: list[str] = []
         self.counts: Counter[str] = Counter()
         self.out: set[str] = set()
@@ -92,8 +92,8 @@ class Hosts:
         return {key.removeprefix(prefix): value_of(r, kind) for key, r in found if key.startswith(prefix)}
 
     def write(self, share: float = 1.0) -> None:
-        for _, disk in list(self.laws.in_use()):
-            if self.random.random() < share and (number := self.laws.write(disk)):
+        for _, disk in list(self.invariants.in_use()):
+            if self.random.random() < share and (number := self.invariants.write(disk)):
                 self.note(f"        {disk.host.name}: write {number} to {disk.volume}")
                 self.counts["writes"] += 1
 
@@ -118,7 +118,7 @@ class Hosts:
         if name in self.troubles:
             return
         self.note(f"! {name}")
-        self.troubles[name], self.laws.troubled_s = end, inf
+        self.troubles[name], self.invariants.troubled_s = end, inf
         begin()
         self.simulation.schedule(lasts_s, lambda: self.troubles.get(name) is end and self.mend(name))
 
@@ -126,7 +126,7 @@ class Hosts:
         self.note(f"! no longer: {name}")
         self.troubles.pop(name)()
         if not self.troubles:
-            self.laws.troubled_s = self.simulation.now_s
+            self.invariants.troubled_s = self.simulation.now_s
 
     def fault(self, host: str = "", kind: str = "", lasts_s: float = 0.0) -> None:
         luc, host = self.luc, host or self.some_host()
@@ -155,7 +155,7 @@ class Hosts:
 
     def lose_replica_then_host(self) -> None:
         """The host of a replicated disk goes off soon after its replica's, which may be back by then."""
-        disk = self.random.choice([disk for _, disk in self.laws.in_use() if disk.replica])
+        disk = self.random.choice([disk for _, disk in self.invariants.in_use() if disk.replica])
         assert disk.replica
         first, second = disk.replica.host.name, disk.host.name
         self.fault(first, self.random.choice(("off", "cut")), self.random.choice((1.0, 3.0)))
@@ -200,4 +200,4 @@ class Hosts:
         if self.fleet.host(host).up:
             self.luc.crash_host(host)
         self.luc.oracle.left(host)
-        self.laws.troubled_s = max(self.laws.troubled_s, self.simulation.now_s)
+        self.invariants.troubled_s = max(self.invariants.troubled_s, self.simulation.now_s)

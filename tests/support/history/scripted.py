@@ -55,7 +55,7 @@ class Script(Hosts):
         volumes: VolumeSettings | None = None,
     ) -> None:
         super().__init__(seed, count, capacity, fleet, volumes)
-        self.on_rename: list[Callable[[NameChange], None]] = [lambda names: self.laws.rename(names.vm)]
+        self.on_rename: list[Callable[[NameChange], None]] = [lambda names: self.invariants.rename(names.vm)]
         self._purging = False
         self._values: dict[str, bytes] = {}
         self._journal: list[tuple[str, bytes | None]] = []  # each write of the registry, with what was before
@@ -78,7 +78,7 @@ class Script(Hosts):
                 for hook in self.on_rename:
                     hook(intent.names)
         if self._purging and key.startswith(VOLUMES.prefix):
-            self.laws.delete(volume.id for _, volume in self.aside())
+            self.invariants.delete(volume.id for _, volume in self.trash())
 
     # --- What is on record ----------------------------------------------------------------------------
 
@@ -95,9 +95,9 @@ class Script(Hosts):
             if not each.void
         ]
 
-    def aside(self) -> list[tuple[str, Volume]]:
-        lineages = sorted(self.laws.lineages.items())
-        return [(n, v) for n, each in lineages for v in each.aside if v.state is not VolumeState.DELETED]
+    def trash(self) -> list[tuple[str, Volume]]:
+        lineages = sorted(self.invariants.lineages.items())
+        return [(n, v) for n, each in lineages for v in each.trash if v.state is not VolumeState.DELETED]
 
     # --- Commands -------------------------------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class Script(Hosts):
         """Type a command on some host. It lets the volumes in `back` go back in time."""
         if not (host := self._client_host(host)):
             return Answer(error="no agent runs")
-        self.laws.allow(back)
+        self.invariants.allow(back)
         agent = SimulatedAgent(self.luc, host)
         work = agent.call(request) if isinstance(request, requests.Request) else request(agent)
         answer = agent.run(self._answer(f"{host}$ {line}", work, PATIENCE_S))
@@ -137,7 +137,7 @@ class Script(Hosts):
         self.check()
         self._allowances.append((len(self._journal), back))
         if answer.ok:
-            self.laws.done(back)
+            self.invariants.done(back)
 
     def at_write(self, number: int, then: Callable[[], None]) -> None:
         """Call `then` after that many writes to the registry in a rename."""
@@ -153,7 +153,7 @@ class Script(Hosts):
 
     def purge(self) -> None:
         self._purging = True
-        self.laws.delete(volume.id for _, volume in self.aside())
+        self.invariants.delete(volume.id for _, volume in self.trash())
         self.type("disk purge", requests.Discard(""))
         self._purging = False
 
@@ -184,9 +184,9 @@ class Script(Hosts):
             f"$ luc cluster recover, without writes to {', '.join(key for key, _ in self._journal[mark:])}"
         )
         self.counts["fault registry"] += 1
-        self.laws.records_lost = True
+        self.invariants.records_lost = True
         for end, names in self._allowances:
-            self.laws.allow(names if end > mark else ())
+            self.invariants.allow(names if end > mark else ())
         registry = self.luc.registry
         self.trouble(
             "the registry is away", lambda: setattr(registry, "unavailable", True), lambda: None, 15.0
@@ -227,7 +227,9 @@ class Script(Hosts):
             for each in self.checkpoints():
                 self.type(f"forget {each.ve.name} {each.number}", requests.Forget(each.ve.name, each.number))
             # An interrupted command may have left a volume without a VM.
-            for volume in [each.current for _, each in sorted(self.laws.lineages.items()) if each.current]:
+            for volume in [
+                each.current for _, each in sorted(self.invariants.lineages.items()) if each.current
+            ]:
                 self.type(f"disk rm {volume.id}", requests.Discard(volume.id))
             self._clear_aside()
             self.pass_time(pause_s)
@@ -241,8 +243,8 @@ class Script(Hosts):
     def _await_second_copies(self) -> None:
         """Without faults, each checkpoint that the cluster still has must come to survive a host's loss."""
         for _ in range(100):
-            single = (it for it in self.laws.sealed_disks() if not self.laws.survives_a_loss(it))
-            if not (left := [it for it in single if self.laws.copies_of(it).keys() - self.out]):
+            single = (it for it in self.invariants.sealed_disks() if not self.invariants.survives_a_loss(it))
+            if not (left := [it for it in single if self.invariants.copies_of(it).keys() - self.out]):
                 return
             self.pass_time(30.0)
         self.fail(9, f"{', '.join(left)} got no second copy")
@@ -260,7 +262,7 @@ class Script(Hosts):
             for k, r in records
             if k.startswith((VOLUMES.prefix, "undo", RENAMES.prefix, VES.prefix, DISKS.prefix))
         ]
-        if not self.laws.records_lost:  # else nothing names some images
+        if not self.invariants.records_lost:  # else nothing names some images
             left += [f"the image {name}" for name in store.images if name not in store.published]
             left += [f"the memory {name}" for name in store.memories]
             left += [f"the writer of {name}" for name in store.writers]

@@ -66,14 +66,14 @@ class SimulatedBackend(Script):
         self._events: list[Event] = []
         self._pending_nics: set[str] = set()  # VMs whose NICs were edited while they were suspended
         self._target: Path | None = folder / TARGET
-        self.backups = BackupService(self.laws, mibps)
+        self.backups = BackupService(self.invariants, mibps)
         self._checks = DataChecks(self, self.backups)
         self._agents = Agents(self.luc, folder, self._hear)
         self.close = self._agents.close
 
     @property
     def healthy(self) -> bool:
-        return self.laws.troubled_s == -inf and not (self._interrupted or self.laws.crowded)
+        return self.invariants.troubled_s == -inf and not (self._interrupted or self.invariants.crowded)
 
     def _hear(self, event: Event) -> None:
         super()._hear(event)
@@ -90,11 +90,11 @@ class SimulatedBackend(Script):
     def between_steps(self) -> bool:
         self.pass_time(self.random.choice((0.0, 0.0, 0.0, 0.5, 6.0, 12.0)))
         self.write(0.8)
-        for _, disk in list(self.laws.in_use()):
+        for _, disk in list(self.invariants.in_use()):
             if (
                 disk.data.written < self.scale.data_mib
                 and self.random.random() < 0.5
-                and self.laws.write(disk)
+                and self.invariants.write(disk)
             ):
                 self.note(f"        {disk.host.name}: {disk.volume} is filled")
                 disk.data.written = self.scale.data_mib
@@ -111,7 +111,7 @@ class SimulatedBackend(Script):
         if chance() < FAULT_SHARES["cut"]:  # long enough for several commands
             self.fault(kind="cut", lasts_s=120.0)
             self.pass_time(15.0)
-        if chance() < FAULT_SHARES["replica"] and any(disk.replica for _, disk in self.laws.in_use()):
+        if chance() < FAULT_SHARES["replica"] and any(disk.replica for _, disk in self.invariants.in_use()):
             self.lose_replica_then_host()
         if chance() < 0.08 and self.out:
             self.join()
@@ -124,7 +124,7 @@ class SimulatedBackend(Script):
         host = self.some_host()
         self.note(f"! the drive of {host} and the store are nearly full")
         self.fleet.disks.full.add(host)
-        self.store.full = self.laws.crowded = True
+        self.store.full = self.invariants.crowded = True
 
     def _disturb(self, host: str, request: requests.Request[Any]) -> float:
         """Perhaps schedule a fault during a command. Returns the time after which its user presses Ctrl-C."""
@@ -158,7 +158,7 @@ class SimulatedBackend(Script):
             self._prepare(command)
         checks = [*map(self._checks.begin, commands)]
         for command in commands:
-            self.laws.allow(command.back)
+            self.invariants.allow(command.back)
         answers = self._agents.run(self._overlap(commands, delay_s))
         for command, answer in zip(commands, answers, strict=True):
             self._ended(answer, command.back)
@@ -194,9 +194,9 @@ class SimulatedBackend(Script):
         match command.request:
             case requests.Discard(id=volume_id):
                 self._discarded, self._purging = True, self._purging or not volume_id
-                self.laws.delete([volume_id] if volume_id else [it.id for _, it in self.aside()])
-            case requests.RevertDisk(disk=name) if lineage := self.laws.lineages.get(name + OF_DISK):
-                self.laws.give_up(self.laws.writes_of(lineage, filter(None, [lineage.current])))
+                self.invariants.delete([volume_id] if volume_id else [it.id for _, it in self.trash()])
+            case requests.RevertDisk(disk=name) if lineage := self.invariants.lineages.get(name + OF_DISK):
+                self.invariants.give_up(self.invariants.writes_of(lineage, filter(None, [lineage.current])))
             case requests.Remove(node=host) if host not in self.out:
                 self.out.add(host)
                 self.pass_time(self.random.choice((0.0, 12.0)))
@@ -208,7 +208,7 @@ class SimulatedBackend(Script):
             case requests.Discard():
                 self._purging = False
             case requests.Restore() if "not whole" in answer.error:
-                if not (self._discarded or self.laws.records_lost):
+                if not (self._discarded or self.invariants.records_lost):
                     self.fail(9, answer.error)
             case requests.Remove(node=host):
                 self.take_out(host)
@@ -216,7 +216,7 @@ class SimulatedBackend(Script):
                 self.take_out(command.host)
                 if not force:
                     self.fleet.disks.wipe(self.fleet.host(command.host))
-                    self.laws.check()
+                    self.invariants.check()
 
     def end(self) -> None:
         self._fault_share = 0.0
@@ -236,7 +236,7 @@ class SimulatedBackend(Script):
             state.checkpoints[it.note] = Checkpoint(it.ve.name, it.number, (*volumes_of(it.ve.vms),))
         for name in self.members:
             state.drained[name] = bool((host := self.luc.host(name)) and host._inventory.node.draining)
-        state.trash = {volume.id: name for name, volume in self.aside()}
+        state.trash = {volume.id: name for name, volume in self.trash()}
         for undo in self.records(UNDO.prefix, Undo).values():
             state.undoable.setdefault(undo.ve.name, set()).update(undo.volumes)
         events, self._events = self._events, []
@@ -286,7 +286,7 @@ class AgingBackend(SimulatedBackend):
             self.simulation.transmit(host, ENVIRONMENTS, ENVIRONMENTS, TendVolumes())
 
     def _expiring(self) -> list[str]:
-        ids = [v.id for _, v in self.aside() if v.state is VolumeState.ASIDE and v.why is not Why.ORPHAN]
+        ids = [v.id for _, v in self.trash() if v.state is VolumeState.ASIDE and v.why is not Why.ORPHAN]
         return [*ids, *(key for key in self.luc.registry.records if key.startswith(UNDO.prefix))]
 
     def between_steps(self) -> bool:

@@ -78,7 +78,7 @@ class StoreHistory:
         self.images: list[str] = []  # those of users
         self.origins: dict[str, str] = {}  # by volume
         self.running: dict[str, Disk] = {}
-        self.aside: dict[str, str] = {}  # image -> its volume
+        self.trash: dict[str, str] = {}  # image -> its volume
         self.out: Host | None = None  # it was removed, or has left
         self.stranded: list[Disk] = []  # the disks that it has
         self._freed = False  # whether a disk service would collect by itself
@@ -140,8 +140,8 @@ class StoreHistory:
             self.forget: 3 * bool(self._versions()),
             self.restore: 4 * bool(self._versions()),
             self.remove: 1.5 * bool(self.origins),
-            self.undo: 2 * bool({*self.aside.values()} - self.origins.keys()),
-            self.expire: 2 * bool(self.aside),
+            self.undo: 2 * bool({*self.trash.values()} - self.origins.keys()),
+            self.expire: 2 * bool(self.trash),
             self.clone: 1 * bool(self.promised),
             self.remove_image: 6 * bool(self.promised or runs),
             self.collect: 6,
@@ -180,7 +180,7 @@ class StoreHistory:
 
     def _new_aside(self, volume: str) -> str:
         image = f"{next(self._numbers):012x}{TRASH_SUFFIX}"
-        self.aside[image] = volume
+        self.trash[image] = volume
         return image
 
     def _chunk(self) -> bytes:
@@ -311,20 +311,20 @@ class StoreHistory:
 
     def undo(self) -> None:
         image = self.random.choice(
-            [each for each, volume in self.aside.items() if volume not in self.origins]
+            [each for each, volume in self.trash.items() if volume not in self.origins]
         )
-        volume = self.aside.pop(image)
+        volume = self.trash.pop(image)
         self.note("undo", volume, "from", image)
         self._rename(image, volume)
         self.origins[volume] = DATA if volume == DATA else self.random.choice([*self.images, "removed"])
 
     def expire(self) -> None:
-        image = self.random.choice([*self.aside])
+        image = self.random.choice([*self.trash])
         self.note("expire", image)
         self._change(Verb.REMOVE, image)
         self._take_promises(image)
-        volume = self.aside.pop(image)
-        if volume not in (*self.origins, *self.aside.values(), *(disk.volume for disk in self.stranded)):
+        volume = self.trash.pop(image)
+        if volume not in (*self.origins, *self.trash.values(), *(disk.volume for disk in self.stranded)):
             self._change(Verb.FORGET, volume)
 
     # --- Commands on images ---------------------------------------------------------------------------
@@ -476,7 +476,7 @@ class StoreHistory:
         host = self.out
         self.note("give up", host.name)
         self._change(Verb.UNPIN, source=host.name)
-        for volume in {disk.volume for disk in self.stranded} - {*self.origins, *self.aside.values()}:
+        for volume in {disk.volume for disk in self.stranded} - {*self.origins, *self.trash.values()}:
             self._change(Verb.FORGET, volume)
         self.out, self.stranded = None, []
         shutil.rmtree(host.folder)
@@ -490,7 +490,7 @@ class StoreHistory:
             self._do(self.random.choice((self.join, self.give_up_host)))
         while self.origins:
             self._do(self.remove)
-        while self.aside:
+        while self.trash:
             self._do(self.expire)
         while self.images:
             self._do(partial(self.remove_image, self.images[0]))

@@ -51,7 +51,7 @@ else echo new; fi
 _WRAPPER = """
 cd $home; : >$files/log; : >$files/results; : >$state/error; code=-
 [ ! -d $root/run/cloud-init ] || cloud-init status --wait
-if [ ! -e $input ] || tar -xzof $input 2>$state/said; then
+if [ ! -e $input ] || tar -xzof $input 2>$state/stderr; then
     rm -f $files/input*
     HOME=${{HOME:-$home}} {variables} setsid sh -e $state/run >>$files/log 2>&1 &
     echo $! >$state/pid; wait $!; code=$?
@@ -60,9 +60,9 @@ if [ ! -e $input ] || tar -xzof $input 2>$state/said; then
     for path in {results}; do
         if [ -e "$path" ]; then set -- "$@" "$path"; else echo "it left no ${{path#./}}" >$state/error; fi
     done
-    [ $# = 0 ] || tar -chf $files/results "$@" 2>$state/said ||
-        echo "its results are incomplete: $(grep -vi 'removing leading' $state/said)" >$state/error
-else echo "its input cannot be unpacked: $(cat $state/said)" >$state/error; fi
+    [ $# = 0 ] || tar -chf $files/results "$@" 2>$state/stderr ||
+        echo "its results are incomplete: $(grep -vi 'removing leading' $state/stderr)" >$state/error
+else echo "its input cannot be unpacked: $(cat $state/stderr)" >$state/error; fi
 [ ! -e $state/stop ] || echo "it was stopped" >$state/error
 echo $code $(wc -c <$files/log) $(wc -c <$files/results) >$state/end
 """

@@ -15,7 +15,7 @@ from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObjec
 from lucos.control.context import Context, Permission
 from lucos.control.image_worker import run_fetch, worker_slot
 from lucos.control.orders import with_progress
-from lucos.control.table import Owners, operation
+from lucos.control.table import OwnerAccess, operation
 from lucos.images.formats.checksums import is_checksum
 from lucos.images.formats.download import is_address, name_in
 from lucos.model.image_source import BUILT_IN, SOURCE_NAME, ImageSource, ImageSources, image_of
@@ -26,7 +26,7 @@ from lucos.storage.source_records import IMAGE_SOURCES
 SOURCES_MAX = 100
 
 
-@operation(requests.Sources, needs=Permission.LOOK, owners=Owners.PUBLIC)
+@operation(requests.Sources, needs=Permission.LOOK, owners=OwnerAccess.PUBLIC)
 async def sources(context: Context, _request: requests.Sources) -> list[SourceRow]:
     return [*map(_row, (await _catalogue(context)).by_name.values())]
 

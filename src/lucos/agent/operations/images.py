@@ -14,7 +14,7 @@ from lucos.control.context import Context, Permission
 from lucos.control.image_worker import in_worker
 from lucos.control.outdated_hosts import hold_collections
 from lucos.control.queries.trackers import documents_of
-from lucos.control.table import OwnerRule, Owners, operation
+from lucos.control.table import OwnerAccess, OwnerRule, operation
 from lucos.environments.durability import volumes_of
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records.ves import VES
@@ -22,7 +22,7 @@ from lucos.model.vm.volume import may_be_volume
 
 
 def _by_worker(
-    kind: type[requests.Request[Any]], needs: Permission, owners: OwnerRule | Owners = Owners.DENIED
+    kind: type[requests.Request[Any]], needs: Permission, owners: OwnerRule | OwnerAccess = OwnerAccess.DENIED
 ) -> None:
     operation(kind, needs=needs, owners=owners)(in_worker)
 
@@ -52,7 +52,7 @@ async def _check_unprotected(context: Context, reference: str) -> None:
         check_unprotected(ve, users, "have a disk changed in the image store")
 
 
-# Owners cannot add a version: a larger version would grow the disks of VMs.
+# OwnerAccess cannot add a version: a larger version would grow the disks of VMs.
 @operation(
     requests.ImportImage,
     needs=Permission.OPERATE,

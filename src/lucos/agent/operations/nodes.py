@@ -44,7 +44,7 @@ from lucos.control.queries.trackers import (
     warn_of_overloads,
     without_witness,
 )
-from lucos.control.table import Owners, operation
+from lucos.control.table import OwnerAccess, operation
 from lucos.environments.messages import ENVIRONMENTS, EmptyHost, Evacuate, ForgetHost
 from lucos.environments.name_lookup import locations, unknown
 from lucos.hosts.address_book import read_addresses
@@ -72,7 +72,7 @@ DRAIN_POLL_S = 1.0
 FINAL_CHECK_S = 2.0
 
 
-@operation(requests.Ping, needs=Permission.LOOK, owners=Owners.PUBLIC)
+@operation(requests.Ping, needs=Permission.LOOK, owners=OwnerAccess.PUBLIC)
 async def ping(context: Context, _: requests.Ping) -> dict[str, Any]:
     cpus = context.agent.config.host.cpus or os.cpu_count()
     return {"node": context.agent.node, "version": lucos.__version__, "pid": os.getpid(), "cpus": cpus}

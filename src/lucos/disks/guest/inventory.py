@@ -88,7 +88,7 @@ class Inventory:
         drive = measure_drive(
             self._root, paused_bytes + (fetched.reclaimable_bytes(self._root) if fetched else 0)
         )
-        return self._with_store_risks(found), drive.nearly_full, drive.room_bytes
+        return self._with_store_risks(found), drive.nearly_full, drive.available_bytes
 
     def rows(self, machines: Mapping[str, object]) -> Sequence[Row]:
         """The disks that this process owns."""
@@ -195,9 +195,18 @@ class Inventory:
         if disk.unavailable:
             return replace(disk, awaited=is_awaited(self._disks, self._disks.folder(disk.disk)))
         drive = measure_drive(link_of(self._root, key))
-        if mirror and disk.shared and disk.replica and not disk.ended and disk.local_bytes > drive.room_bytes:
+        if (
+            mirror
+            and disk.shared
+            and disk.replica
+            and not disk.ended
+            and disk.local_bytes > drive.available_bytes
+        ):
             listed = sum(layer.blocks.count() for layer in mirror.local.layers.stack)
-            if listed * mirror.local.block_bytes > drive.room_bytes and not self._disks.pools.row(key).clones:
+            if (
+                listed * mirror.local.block_bytes > drive.available_bytes
+                and not self._disks.pools.row(key).clones
+            ):
                 disk = replace(
                     disk,
                     at_risk=f"the pool {name_of(key)} {NO_FAILOVER_SPACE}",

@@ -74,7 +74,7 @@ class VmImages:
             latest = self._blobs.succeed(latest.blob, found.version, f"as version {number}")
         return latest.number
 
-    def room(self, vms: list[str]) -> dict[str, int]:
+    def used_bytes(self, vms: list[str]) -> dict[str, int]:
         """How many bytes the disks of VMs take in the store, besides what they share with their images."""
         found = {}
         for vm in vms:

@@ -288,7 +288,7 @@ def _write(mirror: Mirror, offset: int, data: bytes) -> None:
 
 def _check_space(mirror: Mirror) -> None:
     """A full drive would pause the guests of this host."""
-    if not measure_drive(mirror.local.folder).room_bytes:
+    if not measure_drive(mirror.local.folder).available_bytes:
         raise Refused(
             "the drive of the target host is nearly full", hint="choose another host, or free space"
         )

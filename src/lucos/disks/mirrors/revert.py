@@ -47,7 +47,7 @@ class Revert:
         `new_top`: the disk will be sealed first, so no block is overwritten in place.
         """
         local, top = self._local, self._local.layers.top.blocks
-        free_bytes = measure_drive(local.folder).room_bytes
+        free_bytes = measure_drive(local.folder).available_bytes
         share = self._blocks.count() * local.block_bytes / max(free_bytes, 1)
         if share <= (SMALL_SHARE if new_top else 1):
             return share

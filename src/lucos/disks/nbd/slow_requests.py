@@ -26,7 +26,7 @@ class SlowRequests:
             jobs = self._idle.pop()
         elif len(self._threads) < THREADS_MAX:
             jobs = SimpleQueue()
-            thread = Thread(target=self._work, args=(jobs,), name="nbd-aside", daemon=True)
+            thread = Thread(target=self._work, args=(jobs,), name="nbd-slow", daemon=True)
             thread.start()
             self._threads[jobs] = thread
         else:

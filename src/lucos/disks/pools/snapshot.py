@@ -171,11 +171,11 @@ class _Copy:
 
 def check_fits(source: Path, target: Path) -> None:
     """Raise `OSError` unless a copy fits in place of the data in `target`."""
-    if allocated_bytes(source) > measure_drive(target).room_bytes:  # which reads no masks
+    if allocated_bytes(source) > measure_drive(target).available_bytes:  # which reads no masks
         _check_space(target, data_bytes(source) - data_bytes(target))
 
 
 def _check_space(target: Path, size_bytes: int) -> None:
-    if size_bytes > (free_bytes := measure_drive(target).room_bytes):
+    if size_bytes > (free_bytes := measure_drive(target).available_bytes):
         why = f"the shared pool has space for {amount(free_bytes)}, not for a copy of {amount(size_bytes)}"
         raise OSError(errno.ENOSPC, why)

@@ -113,7 +113,9 @@ class Session:
             self._check()
             try:
                 # Other copies may have taken the space that was free when this one began.
-                if self._first_copy and measure_drive(self.mirror.local.folder).room_bytes < len(changes):
+                if self._first_copy and measure_drive(self.mirror.local.folder).available_bytes < len(
+                    changes
+                ):
                     raise OSError(errno.ENOSPC, "the rest is reserved for guests")
                 self._apply(changes)
             except (OSError, LucError, ValueError, msgspec.MsgspecError) as error:
@@ -458,7 +460,7 @@ class Secondaries:
         if not key and lie_apart(self.root, self._disks):
             raise Refused(f"its {self.root} and {self._disks} are on two file systems")
         fetched = self._blobs.fetched
-        free_bytes = measure_drive(root, fetched.reclaimable_bytes(root) if fetched else 0).room_bytes
+        free_bytes = measure_drive(root, fetched.reclaimable_bytes(root) if fetched else 0).available_bytes
         paused = self.paused_precopies(key) if size_bytes >= free_bytes else {}
         while free_bytes <= size_bytes < free_bytes + sum(paused.values()):
             other, freed_bytes = paused.popitem()
@@ -660,7 +662,7 @@ class Secondaries:
 def _resumable_s(folder: Path) -> float:
     """How long a replica without session or record waits for its primary, if space allows."""
     for marker, kept_s in ((PRECOPY, RESUME_MAX_S), (PARTIAL, RESUME_MIN_S)):
-        if (folder / marker).exists() and measure_drive(folder).room_bytes > BUFFER_BYTES:
+        if (folder / marker).exists() and measure_drive(folder).available_bytes > BUFFER_BYTES:
             return kept_s
     return 0.0
 

@@ -110,7 +110,7 @@ async def _move_volumes(calls: Calls, ve: VirtualEnvironment, old: str, intent: 
     if not source.current and (image.version or image.open) and any(vm.id == new for vm in ve.vms):
         source = source.add(VolumeState.UNTRACKED)
     earlier = (await read_undos(calls, names.old_ve)).keys() - intent.undos.keys()
-    trash = (*source.aside, *(() if names.of_ve else target.aside))
+    trash = (*source.trash, *(() if names.of_ve else target.trash))
     crossing = {volume.id for volume in trash if volume.undo not in earlier}
     if not (source.current or crossing):
         return []
@@ -124,7 +124,7 @@ def _with_names(lineage: Lineage, names: NameChange, undos: Mapping[str, str]) -
         return replace(volume, origin=names.vm(volume.origin), undo=undos.get(volume.undo, volume.undo))
 
     current = lineage.current and changed(lineage.current)
-    return replace(lineage, current=current, aside=tuple(map(changed, lineage.aside)))
+    return replace(lineage, current=current, trash=tuple(map(changed, lineage.trash)))
 
 
 async def update_references(ctx: TrackerContext, intent: Intent) -> None:

@@ -240,7 +240,7 @@ async def _revert(ctx: TrackerContext, name: str, version: str, undo: str, held:
         if volume and volume.origin == version and not (volume.begun or volume.hosts or volume.removed):
             return lineage  # an interrupted restore has done it
         # Only what the volume held before the first try is what luc trash restore ve brings back.
-        first = not any(each.undo == undo for each in lineage.aside)
+        first = not any(each.undo == undo for each in lineage.trash)
         return lineage.revert(version, Why.RESTORE, undo if first else "", held)
 
     lineage = await change(ctx.calls, name, step)

@@ -95,7 +95,7 @@ async def _last(
     undos = await read_undos(ctx.calls, name)
     for key, undo in reversed(undos.items()):
         lineages = await read_named(ctx.calls, undo.volumes)
-        volumes = {n: volume for n, each in lineages.items() for volume in each.aside if volume.undo == key}
+        volumes = {n: volume for n, each in lineages.items() for volume in each.trash if volume.undo == key}
         untouched = now and {vm.id for vm in now.vms} >= {vm.id for vm in undo.ve.vms}
         if volumes or not untouched:
             return key, undo, volumes

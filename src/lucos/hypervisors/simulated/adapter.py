@@ -209,7 +209,7 @@ class SimulatedHypervisor(Actor):
         host, disks, store = self._host, self._disks, self._store
         match message:
             case ListDisks(call_id=call_id):
-                full, available_bytes = host.name in disks.full, disks.room_bytes(host)
+                full, available_bytes = host.name in disks.full, disks.available_bytes(host)
                 self.world.send(
                     sender, DisksListed(call_id, disks.report(host), full, room_bytes=available_bytes)
                 )

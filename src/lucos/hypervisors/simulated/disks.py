@@ -363,7 +363,7 @@ class Disks:
     def report(self, host: Host) -> tuple[LocalDisk, ...]:
         return tuple(map(self._described, self.on.get(host, {}).values()))
 
-    def room_bytes(self, host: Host) -> int | None:
+    def available_bytes(self, host: Host) -> int | None:
         if host.name not in self.drive_mib:
             return None
         used_mib = sum(disk.local_mib for disk in self.on.get(host, {}).values())

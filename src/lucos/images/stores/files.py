@@ -335,7 +335,7 @@ class FileStore:
     def _check_space(self, key: str, data: Data) -> None:
         if self._reserve and unreserved_bytes(self.root) < len(data):
             # A repair frees the damaged copy, so it may borrow from the reserve.
-            if self._marked([key]) and measure_drive(Path(self.root)).room_bytes >= len(data):
+            if self._marked([key]) and measure_drive(Path(self.root)).available_bytes >= len(data):
                 return
             text = f"store {self.name} is full: the rest of its drive is reserved for guests"
             raise StoreFull(text, hint=FREE_SPACE)

@@ -91,7 +91,7 @@ class Restarts:
 
     def _has_capacity(self, vm: int) -> np.ndarray:
         """Whether the VM fits, by host and resource."""
-        return np.asarray(self._state.load + self._arrays.need[vm] <= self._state.room)
+        return np.asarray(self._state.load + self._arrays.need[vm] <= self._state.allocatable)
 
     def _greedy(self, vms: list[int], *, fullest: bool) -> Places:
         """Place the VMs greedily, and leave them in the assignment."""
@@ -120,7 +120,7 @@ class Restarts:
     def _most(self, vms: list[int]) -> int:
         """An upper bound on the number of VMs that fit, from the total free capacity."""
         state, arrays = self._state, self._arrays
-        free = (state.room - state.load)[state.online & ~arrays.closed].clip(min=0).sum(axis=0)
+        free = (state.allocatable - state.load)[state.online & ~arrays.closed].clip(min=0).sum(axis=0)
         return int((np.sort(arrays.need[vms], axis=0).cumsum(axis=0) <= free).all(axis=1).sum())
 
     def _search(self, vms: list[int], best: Places, most: int) -> tuple[Places, bool]:
@@ -138,7 +138,7 @@ class Restarts:
                 return
             vm, nodes = vms[at], self._options(vms[at]).tolist()
             if unruled:
-                nodes = list({(state.room[n] - state.load[n]).tobytes(): n for n in nodes}.values())
+                nodes = list({(state.allocatable[n] - state.load[n]).tobytes(): n for n in nodes}.values())
             for node in (*nodes, NOWHERE):
                 if (steps := steps - 1) < 0:
                     return
@@ -166,7 +166,7 @@ class Restarts:
             names = [name_of(arrays.problem.constraints[rule]) for rule in rules]
             return f"no host{' with room' if allowed.any() else ''} is allowed by {listed(names, 3)}"
         for r in np.flatnonzero(~available[allowed].any(axis=0)).tolist():
-            free = np.where(allowed, (state.room - state.load)[:, r].clip(min=0), -1)
+            free = np.where(allowed, (state.allocatable - state.load)[:, r].clip(min=0), -1)
             needed = amount_text(arrays.shown(int(arrays.need[vm, r]), r), arrays.resources[r])
             emptiest, most = arrays.nodes[int(free.argmax())], arrays.shown(int(free.max()), r)
             return f"it needs {needed}, and {emptiest} has the most left, {most:.10g}"

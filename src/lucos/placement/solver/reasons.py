@@ -107,7 +107,7 @@ class _Reasons:
     def _lack(self, vm: int, node: int) -> str:
         """Explain a lack of capacity on the VM's host, from overload or an arriving VM; otherwise ""."""
         arrays, name = self.arrays, self.arrays.nodes[node]
-        available = (self.start.room if node in self.newcomers else self.start.capacity)[node]
+        available = (self.start.allocatable if node in self.newcomers else self.start.capacity)[node]
         short = (self.after[node] + arrays.need[vm] > np.minimum(available, arrays.capacity[node])) & (
             arrays.need[vm] > 0
         )

@@ -97,11 +97,11 @@ class Trial:
         """The host of the VM's replica, else the emptiest host of its site, else of any site."""
         state, vm, index = self._state, self.vms[name], self._arrays.vm_index[name]
         after = state.load + self._arrays.need[index]
-        fits, column = after <= state.room, self._cpu
+        fits, column = after <= state.allocatable, self._cpu
         if not cpu:
             fits[:, column] = True
         elif vm.node:  # a VM that is too busy for any host gets an idle one
-            limit = CPU_SHARE * state.room[:, column]
+            limit = CPU_SHARE * state.allocatable[:, column]
             fits[:, column] = (after[:, column] <= limit) | (state.load[:, column] == 0)
         options = hosts & fits.all(axis=1) & state.allowed(index)
         if (replica := self._arrays.node_index.get(vm.replica)) is not None and options[replica]:

@@ -51,7 +51,7 @@ class Finding(NamedTuple):
     The first `explored` transitions come from the search. The rest are the fault-free continuation.
     """
 
-    law: str
+    invariant: str
     path: tuple[Move, ...]
     explored: int
 

@@ -20,13 +20,13 @@ class Mailed(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A step's result. `said` describes a fired timer, for transcripts. `error` is an actor's exception."""
+    """A step's result. `timer` describes a fired timer, for transcripts. `error` is an actor's exception."""
 
     node: int
     mailed: tuple[Mailed, ...]
     sent: tuple[Sent, ...]
     emitted: tuple[Emitted, ...]
-    said: str
+    timer: str
     error: str
 
 

@@ -74,7 +74,7 @@ def _say(explorer: Explorer, move: Move, name: str) -> str:
 
 def tell(explorer: Explorer, finding: Finding) -> str:
     """Format a counterexample: the invariant, the shortest path, and the command to replay it."""
-    invariant, path = finding.law, encode(explorer, finding)
+    invariant, path = finding.invariant, encode(explorer, finding)
     effects: Sequence[str] = (
         f"{explorer.case.name}: {invariant}",
         story(explorer, finding.path, finding.explored),

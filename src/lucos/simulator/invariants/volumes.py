@@ -259,7 +259,7 @@ class VolumeInvariants:
         if self.records_lost or not image.endswith(TRASH_SUFFIX):
             return True
         for lineage in self.lineages.values():
-            if any(v.image == image and v.state is not VolumeState.DELETED for v in lineage.aside):
+            if any(v.image == image and v.state is not VolumeState.DELETED for v in lineage.trash):
                 return True
             if any(
                 task.verb in (Verb.RENAME, Verb.REVERT) and task.source == image for task in lineage.tasks
@@ -270,7 +270,7 @@ class VolumeInvariants:
     def _note_given_up(self) -> None:
         """Record the writes that exist only in volumes that may now be deleted."""
         for lineage in self.lineages.values():
-            if deletable := [volume for volume in lineage.aside if self._may_delete(volume)]:
+            if deletable := [volume for volume in lineage.trash if self._may_delete(volume)]:
                 others = [
                     v for v in lineage.volumes if v not in deletable and v.state is not VolumeState.DELETED
                 ]

@@ -179,9 +179,9 @@ def _nics(summary: dict[str, Any]) -> str:
         if value is not None:
             kind = "card bad" if bad and value > 0 else "card"
             cards.append(f'<div class="{kind}"><b>{form.format(value)}</b><small>{title}</small></div>')
-    laws = len(summary.get("laws_broken") or [])
-    kind = "card bad" if laws else "card"
-    cards.append(f'<div class="{kind}"><b>{laws}</b><small>violated invariants</small></div>')
+    violated = len(summary.get("laws_broken") or [])
+    kind = "card bad" if violated else "card"
+    cards.append(f'<div class="{kind}"><b>{violated}</b><small>violated invariants</small></div>')
     return f'<div class="cards">{"".join(cards)}</div>'
 
 

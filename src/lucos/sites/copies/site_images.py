@@ -18,7 +18,7 @@ from lucos.access.trail import audited
 from lucos.api import requests
 from lucos.common.errors import AlreadyExists, Forbidden, InputError, LucError, UnknownObject, Unreachable
 from lucos.control.context import Context, Permission
-from lucos.control.table import TABLE, Owners, operation
+from lucos.control.table import TABLE, OwnerAccess, operation
 from lucos.sites.copies.images import origin_prefix
 from lucos.sites.health import outages_of
 from lucos.sites.shared.replication import failing_cells
@@ -28,7 +28,7 @@ LIST_S = 20.0
 T = TypeVar("T")
 
 
-@operation(requests.SiteImages, needs=Permission.LOOK, owners=Owners.FILTERED)
+@operation(requests.SiteImages, needs=Permission.LOOK, owners=OwnerAccess.FILTERED)
 async def site_images(context: Context, request: requests.SiteImages) -> requests.SiteImageList:
     found, sites = requests.SiteImageList([], {}), context.agent.sites
     try:

@@ -31,7 +31,7 @@ from lucos.sites.split.fates import name_of
 from lucos.sites.split.participant import POLL_S, Participant
 from lucos.sites.split.plan import Placements
 from lucos.sites.split.record import REPORTS, SPLIT, Phase, Report, Split
-from lucos.sites.split.services import Services
+from lucos.sites.split.services import SplitServices
 from lucos.volumes.messages import CheckVolumes
 
 SPLITTER, UNSWITCHED = "splitter", "split.unswitched"
@@ -60,7 +60,7 @@ class Splitter(Controller):
     def __init__(self, agent: AgentComponents) -> None:
         super().__init__()
         self._agent = agent
-        self.participant = Participant(Services(agent.config, agent.tables), self._placements)
+        self.participant = Participant(SplitServices(agent.config, agent.tables), self._placements)
         self.holds = False
         self._writes: dict[tuple[str, int], list[str]] = {}
 

@@ -37,7 +37,7 @@ from lucos.sites.split.keys import StagedKeys
 from lucos.sites.split.plan import Placements, Plan
 from lucos.sites.split.record import REPORTS, SPLIT, Phase, Report, Split, reports_of, waiting_for
 from lucos.sites.split.records import Blocking, Records, image_records, result
-from lucos.sites.split.services import SEEDS, Services
+from lucos.sites.split.services import SEEDS, SplitServices
 from lucos.sites.split.switch import RECORDS, Switch
 from lucos.storage.registry_bar import BAR
 
@@ -58,7 +58,7 @@ class Participant:
     The caller also requests the `uploads`: see `Plan.uploads`.
     """
 
-    def __init__(self, services: Services, placements: Callable[[], Placements] = tuple) -> None:
+    def __init__(self, services: SplitServices, placements: Callable[[], Placements] = tuple) -> None:
         self._services, self._placements, self._config = services, placements, services.config
         self._node, state_dir = self._config.agent.node, Path(self._config.agent.state_dir)
         self._folder, self._bar = state_dir / "split", state_dir / BAR

@@ -79,7 +79,7 @@ class Plan:
             if (hosts := {*self._places(group)} or next(clues) or next(clues)) and hosts <= {*split.moving}:
                 moving |= group
         own = (lineage for lineage in self._lineages if stem_of(lineage.name) in moving)
-        trash = (each.image for lineage in own for each in lineage.aside if each.stored)
+        trash = (each.image for lineage in own for each in lineage.trash if each.stored)
         self._addresses = values_in(records, PUBLISHED).get("", Published()).addresses
         floating = (address for address, ve in self._addresses.items() if ve in moving)
         self.names = frozenset((*moving, *trash, *floating))

@@ -40,7 +40,7 @@ def seeds_of(config: AgentConfig) -> tuple[str, ...]:
     return tuple(dict.fromkeys(kept))
 
 
-class Services:
+class SplitServices:
     def __init__(self, config: AgentConfig, tables: Tables) -> None:
         self.config, self.tables = config, tables
 

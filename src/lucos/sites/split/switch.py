@@ -23,7 +23,7 @@ from lucos.resources.ownership import HOSTS
 from lucos.sites.split.keys import StagedKeys
 from lucos.sites.split.record import REPORTS, SPLIT, Phase, Report, Split
 from lucos.sites.split.records import Blocking, result
-from lucos.sites.split.services import Services
+from lucos.sites.split.services import SplitServices
 from lucos.storage.registry_bar import BAR
 
 PROBE_S = 2.0
@@ -36,7 +36,7 @@ _COMMITTED, _FOUNDED, _ALONE, _JOINED = "committed", "founded", "alone", "joined
 class Switch:
     """`resumed`: the process has started during the hold, so the host may have been given up as lost."""
 
-    def __init__(self, services: Services, folder: Path, split: Split, *, resumed: bool) -> None:
+    def __init__(self, services: SplitServices, folder: Path, split: Split, *, resumed: bool) -> None:
         self._services, self._config, self._node = services, services.config, services.config.agent.node
         self._folder, self._keys, self._split, self._resumed = folder, StagedKeys(folder), split, resumed
         self._waits_since_s: float | None = None

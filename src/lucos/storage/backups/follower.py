@@ -27,7 +27,7 @@ from lucos.images.stores.base import ChunkStore, StoreFailed
 from lucos.images.stores.outages import Started
 from lucos.storage.backups.grafts import Graft, ref_of
 from lucos.storage.backups.known_targets import KnownTargets
-from lucos.storage.backups.restores import Restore, room_bytes, save
+from lucos.storage.backups.restores import Restore, available_bytes, save
 from lucos.storage.repository.pages import Entry
 from lucos.storage.repository.repository import Repository, quiet
 from lucos.storage.repository.target import Damaged, Target
@@ -135,7 +135,7 @@ class Follower:
     def _take_space(self, size_bytes: int) -> None:
         self._available_bytes -= size_bytes
         if self._available_bytes < 0:
-            if (available := room_bytes(self._blobs)) is not None and available < size_bytes:
+            if (available := available_bytes(self._blobs)) is not None and available < size_bytes:
                 hint = "free some space or add a host; the restore continues automatically"
                 raise StoreFailed("the image store is nearly full", hint=hint)
             self._available_bytes = min(available or SPACE_CHECK_BYTES, SPACE_CHECK_BYTES) - size_bytes

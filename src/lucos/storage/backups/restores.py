@@ -87,7 +87,7 @@ def save(blobs: Blobs, restore: Restore) -> None:
     )
 
 
-def room_bytes(blobs: Blobs) -> int | None:
+def available_bytes(blobs: Blobs) -> int | None:
     """How much data the stores that answer can take, with all copies. None if they have no limit."""
     return blobs.providers.free_bytes(blobs.providers.settings.replicas)
 

@@ -83,7 +83,7 @@ class Shop:
     def home(self):
         return self.fleet.running()[DB][0]
 
-    def aside(self):
+    def trash(self):
         rows = json.loads(self.does("disk", "ls", "--set-aside", "-o", "json").out)
         return {row["name"]: row for row in rows}
 
@@ -132,7 +132,7 @@ def test_without_hosts_for_a_replica_a_vm_waits_for_its_own(shop, monkeypatch):
     shop.hosts.heal()
     shop.agent.pass_time(30.0)
     assert shop.has(writes)
-    assert not shop.aside()
+    assert not shop.trash()
 
 
 def test_a_disk_that_lost_is_trashed_and_comes_back(shop):
@@ -146,7 +146,7 @@ def test_a_disk_that_lost_is_trashed_and_comes_back(shop):
     assert "until its host is back" in shop.does("disk", "ls", "--set-aside").out
     shop.hosts.heal()
     shop.agent.pass_time(30.0)
-    aside, later = shop.aside(), shop.write()
+    aside, later = shop.trash(), shop.write()
     assert aside[DB]["expires_s"] == 14 * 86_400
     assert any("with data that no VM has" in finding.text for finding in shop.doctor())
 
@@ -157,9 +157,9 @@ def test_a_disk_that_lost_is_trashed_and_comes_back(shop):
     assert f"{DB} runs with it" in shop.does("disk", "recover", aside[DB]["id"], "--yes").out
     assert shop.has({DB: writes[DB]})
     assert shop.has({"orders+disk": later["orders+disk"]})
-    assert shop.aside()[DB]["why"] == "replaced by other data"
+    assert shop.trash()[DB]["why"] == "replaced by other data"
     shop.does("stop", DB)
-    shop.does("disk", "recover", shop.aside()[DB]["id"])
+    shop.does("disk", "recover", shop.trash()[DB]["id"])
     shop.does("start", DB)
     assert shop.has(later)
 
@@ -179,7 +179,7 @@ def test_replicas_without_a_record_wait_until_somebody_recovers_or_deletes_them(
     shop.does("disk", "attach", "old", DB)
     assert shop.has({"old+disk": 1000})
     shop.does("disk", "rm", other["id"], "--yes")
-    assert not shop.aside()
+    assert not shop.trash()
     assert not [disk for disk in here.values() if disk.volume == NAMELESS]
 
 
@@ -191,7 +191,7 @@ def test_a_data_disk_comes_back_while_its_vm_has_it(shop):
     shop.hosts.heal()
     shop.agent.pass_time(30.0)
     later = shop.write()
-    shop.does("disk", "recover", shop.aside()["orders"]["id"], "--yes")
+    shop.does("disk", "recover", shop.trash()["orders"]["id"], "--yes")
     assert shop.has({DB: later[DB], "orders+disk": writes["orders+disk"]})
 
 
@@ -231,10 +231,10 @@ def test_rm_is_taken_back_with_the_checkpoints(shop):
     shop.does("checkpoint", "shop")
     after = shop.write()
     shop.does("rm", "shop", "--yes")
-    assert shop.aside()[DB]["expires_s"] == 86_400
+    assert shop.trash()[DB]["expires_s"] == 86_400
     shop.does("undo", "shop", "--yes")
     assert shop.has(after)
-    assert not shop.aside()
+    assert not shop.trash()
     shop.does("restore", "shop", "--yes")
     assert shop.has(before)
     assert not shop.has(after)
@@ -262,7 +262,7 @@ def test_checkpoints_of_two_vms_of_one_name_do_not_share_a_version(shop):
     first = shop.write("shop.web")
     shop.does("checkpoint", "shop")
     shop.does("rm", "shop.web", "--yes")
-    assert shop.aside()["shop.web"]["kept_for"] == "checkpoint 1 of shop"
+    assert shop.trash()["shop.web"]["kept_for"] == "checkpoint 1 of shop"
     shop.does("apply", shop.file, "--yes")
     shop.does("checkpoint", "shop")
     shop.does("checkpoints", "shop", "--rm", "2", "--yes")
@@ -275,7 +275,7 @@ def test_purge_leaves_nothing_of_a_deleted_ve(shop):
     shop.write()
     shop.does("rm", "shop", "--yes")
     shop.does("disk", "purge", "--yes")
-    assert not shop.aside()
+    assert not shop.trash()
     assert not [key for key in shop.hosts.registry.records if key.startswith(("volume/shop", "undo"))]
     assert {*shop.fleet.store.images} <= {"orders+disk"}
 

@@ -71,9 +71,9 @@ def test_underloaded_nodes_are_emptied_and_sleep_and_are_woken_when_needed() -> 
     monitor = MonitorSettings(samples_on=1, underload=0.3, underload_s=20.0, cooldown_s=20.0)
     dvms = DvmsSettings(consolidate=True, power_save=True, standby_after_s=30.0, empty_backoff_s=20.0)
     luc = spread_luc({f"h{i}": [20.0, 20.0] for i in range(6)}, dvms, monitor)
-    laws = Invariants(luc)
+    invariants = Invariants(luc)
     for vm in luc.fleet.running():
-        laws.expect(vm)
+        invariants.expect(vm)
     luc.simulation.run(900.0)
     slept = {event.subject for event in events(luc, "node.standby")}
     assert len(slept) >= 3
@@ -87,8 +87,8 @@ def test_underloaded_nodes_are_emptied_and_sleep_and_are_woken_when_needed() -> 
         luc.fleet.set_demand(vm, 85.0)
     luc.simulation.run(2000.0)
     assert events(luc, "node.awake")
-    laws.check_relieved()
-    laws.check_vms()
+    invariants.check_relieved()
+    invariants.check_vms()
     assert luc.simulation.failures == []
 
 

@@ -34,10 +34,10 @@ def quiet_luc(wants: Wants) -> tuple[SimulatedCluster, Invariants]:
             luc.boot(f"ve.{node}{letter}", node, 5.0, memory_mib)
     # Past the warm-up of the last VM, so that what they want is what is measured.
     luc.simulation.run(luc.simulation.now_s + 40.0)
-    laws = Invariants(luc)
+    invariants = Invariants(luc)
     for vm in luc.fleet.running():
-        laws.expect(vm)
-    return luc, laws
+        invariants.expect(vm)
+    return luc, invariants
 
 
 def get_busy(luc: SimulatedCluster, wants: Wants) -> None:
@@ -48,18 +48,18 @@ def get_busy(luc: SimulatedCluster, wants: Wants) -> None:
 
 
 def tell(name: str, *acts: tuple[str, Wants, float]) -> str:
-    """Play the acts (opening, new wants, seconds), check all laws, and compare with story `name`."""
+    """Play the acts (opening, new wants, seconds), check all invariants, and compare with story `name`."""
     everything = {node: vms for _, wants, _ in acts for node, vms in wants.items()}
-    luc, laws = quiet_luc(dict(sorted(everything.items())))
+    luc, invariants = quiet_luc(dict(sorted(everything.items())))
     transcript = Transcript(luc.simulation, conversation)
     for opening, wants, duration_s in acts:
         transcript.note(opening)
         get_busy(luc, wants)
         luc.simulation.run(luc.simulation.now_s + duration_s)
     assert luc.simulation.failures == []
-    laws.check_relieved()
-    laws.check_ended()
-    laws.check_vms()
+    invariants.check_relieved()
+    invariants.check_ended()
+    invariants.check_vms()
     check_transcript(transcript.text(), STORIES / f"{name}.txt")
     return transcript.text()
 

@@ -23,12 +23,12 @@ from lucos.api.web import TOKEN_PREFIX, Identity, NewToken, Role, TokenRow, User
 from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.control.context import Context, Permission
-from lucos.control.table import Owners, operation
+from lucos.control.table import OwnerAccess, operation
 from lucos.environments.name_lookup import unknown
 from lucos.sites.shared.changes import change_access, is_shared
 
 
-@operation(requests.WhoAmI, needs=Permission.LOOK, owners=Owners.PUBLIC)
+@operation(requests.WhoAmI, needs=Permission.LOOK, owners=OwnerAccess.PUBLIC)
 async def who_am_i(context: Context, _: requests.WhoAmI) -> Identity:
     caller, sites = context.caller, context.agent.sites
     identity = Identity(caller.name, tuple(each for each in Permission if context.may(each)), caller.token)

@@ -16,7 +16,7 @@ from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import lasted, listed
 from lucos.control.context import Context, Permission
 from lucos.control.federation.summary import State, Summary, last_known, unpack
-from lucos.control.table import Owners, operation
+from lucos.control.table import OwnerAccess, operation
 from lucos.model.tags import has_tags
 from lucos.sites.exchange import CALLS_MAX, EXCHANGE, Query, Report
 from lucos.sites.spans.coordinator import span_of
@@ -26,7 +26,7 @@ REGISTRY_S = 3.0
 _SUBJECT = "sites"
 
 
-@operation(requests.SiteVms, needs=Permission.LOOK, owners=Owners.FILTERED)
+@operation(requests.SiteVms, needs=Permission.LOOK, owners=OwnerAccess.FILTERED)
 async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRow]:
     span = None
     if request.ve:
@@ -46,7 +46,7 @@ async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRo
     ]
 
 
-@operation(requests.SiteVes, needs=Permission.LOOK, owners=Owners.FILTERED)
+@operation(requests.SiteVes, needs=Permission.LOOK, owners=OwnerAccess.FILTERED)
 async def site_ves(context: Context, request: requests.SiteVes) -> list[SiteVeRow]:
     may_see = await _visibility(context)
     return [

@@ -31,7 +31,7 @@ from lucos.control.context import Context, Permission
 from lucos.control.federation.service import Sites
 from lucos.control.federation.summary import OUTAGES
 from lucos.control.queries.trackers import survey_of
-from lucos.control.table import Owners, operation
+from lucos.control.table import OwnerAccess, operation
 from lucos.environments.accounts import ACCOUNTS_MAX, Account, Division, Quota, ports_in, stem_of
 from lucos.environments.messages import ChangeOwner
 from lucos.environments.name_lookup import unknown
@@ -45,7 +45,7 @@ from lucos.sites.shared.quotas import AskUsage, Divider, usage_of
 from lucos.sites.spans.coordinator import repeat_in_other_parts
 
 
-@operation(requests.Quotas, needs=Permission.LOOK, owners=Owners.FILTERED)
+@operation(requests.Quotas, needs=Permission.LOOK, owners=OwnerAccess.FILTERED)
 async def quotas(context: Context, _: requests.Quotas) -> list[QuotaRow]:
     agent, own = context.agent, (*context.own_names,)
     if context.caller.confined_to:

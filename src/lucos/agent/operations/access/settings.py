@@ -26,7 +26,7 @@ from lucos.control.calls import Question, as_answered
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import sleeping_hosts
 from lucos.control.queries.trackers import all_hosts, warn_of_silent
-from lucos.control.table import Owners, operation
+from lucos.control.table import OwnerAccess, operation
 from lucos.control.web_settings import SETTINGS
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
 
@@ -82,7 +82,7 @@ async def web_ca(context: Context, _: requests.WebCa) -> str:
     ).decode()
 
 
-@operation(requests.WebHosts, needs=Permission.LOOK, owners=Owners.PUBLIC)
+@operation(requests.WebHosts, needs=Permission.LOOK, owners=OwnerAccess.PUBLIC)
 async def web_hosts(context: Context, _: requests.WebHosts) -> list[WebHost]:
     settings = (await read_records(context.agent, SETTINGS.prefix)).settings
     return urls.hosts_of(settings, await urls.read_addresses(context.agent)) if settings else []

@@ -18,7 +18,7 @@ from lucos.common.errors import LucError
 from lucos.common.plain import listed, one_line
 from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import documents_of
-from lucos.control.table import Owners, operation
+from lucos.control.table import OwnerAccess, operation
 from lucos.model.ve.owners import UsageRow
 from lucos.sites.exchange import CALLS_MAX
 
@@ -26,7 +26,7 @@ ANSWER_S = 20.0
 _MONTH = re.compile(r"\d{4}-\d\d")
 
 
-@operation(requests.Usage, needs=Permission.LOOK, owners=Owners.FILTERED)
+@operation(requests.Usage, needs=Permission.LOOK, owners=OwnerAccess.FILTERED)
 async def usage(context: Context, request: requests.Usage) -> list[UsageRow]:
     rows, errors = await _of_all_sites(context, request)
     for why in sorted({error.in_full for error in errors.values()}):
@@ -80,7 +80,7 @@ def _hours(time_s: float) -> float:
     return round(time_s / 3600, 4)
 
 
-@operation(requests.UsageCsv, needs=Permission.LOOK, owners=Owners.FILTERED)
+@operation(requests.UsageCsv, needs=Permission.LOOK, owners=OwnerAccess.FILTERED)
 async def usage_csv(context: Context, request: requests.UsageCsv) -> str:
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC)

@@ -62,7 +62,7 @@ def run(
         typer.Option(min=1, help="Runs at a time. Default: the number of cores.", show_default=False),
     ] = None,
     dask: Annotated[str, "Run on the Dask cluster with this scheduler."] = "",
-    laws: Annotated[
+    invariants: Annotated[
         bool,
         typer.Option(
             "--invariants", help="Check the invariants after every event; stop at the first violation."
@@ -88,14 +88,14 @@ def run(
     for note in dict.fromkeys(notes):
         say(one_line(note))
     if web:
-        if directory or dask or jobs or laws or output is not Format.TABLE:
+        if directory or dask or jobs or invariants or output is not Format.TABLE:
             hint = "leave out -o, --format, --jobs, --dask and --invariants, or --web"
             raise InputError("a run with --web measures nothing, as you may steer it", hint=hint)
         _serve(runs, speed, port)
         return
     if port or speed != 1.0:
         raise InputError("--speed and --port are for a run in the browser", hint="add --web")
-    mode: InvariantsMode = "every-event" if laws else "light"
+    mode: InvariantsMode = "every-event" if invariants else "light"
     if len(runs) == 1 and not dask:
         summaries = [_one(runs[0], directory, mode)]
     elif directory is None:
@@ -132,11 +132,11 @@ def report_link(link: str) -> None:
     print(link, flush=True)
 
 
-def _one(run: Run, directory: Path | None, laws: InvariantsMode) -> dict[str, Any]:
+def _one(run: Run, directory: Path | None, invariants: InvariantsMode) -> dict[str, Any]:
     from lucos.simulator.run import run_one
 
     with _bar(run) as tell:
-        return run_one(run.scenario, run.seed, directory, progress=tell, laws=laws)
+        return run_one(run.scenario, run.seed, directory, progress=tell, laws=invariants)
 
 
 @contextmanager
@@ -186,12 +186,12 @@ def _bar(run: Run) -> Iterator[OnProgress]:
 
 
 def _sweep(
-    runs: list[Run], directory: Path, laws: InvariantsMode, jobs: int, dask: str
+    runs: list[Run], directory: Path, invariants: InvariantsMode, jobs: int, dask: str
 ) -> list[dict[str, Any]]:
     from lucos.simulator.sweep import Sweep
 
     with _states() as tell:
-        sweep = Sweep(runs, directory, laws=laws, changed=tell)
+        sweep = Sweep(runs, directory, laws=invariants, changed=tell)
         try:
             if dask:
                 sweep.run_on_dask(dask)

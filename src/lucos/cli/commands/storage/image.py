@@ -230,7 +230,7 @@ def image_ls(
     everything: Annotated[
         bool, typer.Option("--all", "-a", help="Also list the disks and memory of VMs.")
     ] = False,
-    room: Annotated[
+    usage: Annotated[
         bool, typer.Option("--usage", help="Measure exclusive and shared space. This takes a while.")
     ] = False,
     tags: Annotated[
@@ -241,7 +241,7 @@ def image_ls(
 ) -> None:
     """List the images of this host's cluster. Outside a cluster, list the local images."""
     with ImageClient() as images:
-        found = images.call(requests.Images(everything, room, tags_of(tags)))
+        found = images.call(requests.Images(everything, usage, tags_of(tags)))
         if not local:
             others = images.of_other_sites(requests.SiteImages(everything, tags_of(tags)))
             found.images.extend(others.images)

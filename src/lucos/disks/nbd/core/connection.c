@@ -302,7 +302,7 @@ static int receive(struct connection *c)
     if (received < 0)
         return errno == EAGAIN || errno == EINTR ? 0 : -errno;
     cursor->end += received;
-    cursor->header_only = cursor->aside = false;
+    cursor->header_only = cursor->offloaded = false;
     c->ended = !received;
     c->received_s = now_s();
     return 1;
@@ -352,7 +352,7 @@ static bool has_spare_cpu(struct connection *c, double time_s)
 /* Waits for more from the client, or for a completion. */
 static int await_work(struct connection *c)
 {
-    bool *polling = &c->polling[c->reading ? 1 : c->cursor->aside ? 2 : 0];
+    bool *polling = &c->polling[c->reading ? 1 : c->cursor->offloaded ? 2 : 0];
     double until_s = now_s() + POLL_S;
     int result = receive(c);
     if (result)

@@ -65,7 +65,7 @@ struct cursor {
     uint32_t writes;     /* counts those that the core has served */
     bool mixed;          /* gets set by reads */
     bool retry, draining;
-    bool aside;       /* another thread serves the last request */
+    bool offloaded;   /* another thread serves the last request */
     bool header_only; /* the next receive takes one header: a long write may follow */
 };
 

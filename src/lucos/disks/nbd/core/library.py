@@ -47,7 +47,7 @@ class Cursor(ctypes.Structure):
         ("mixed", c_bool),
         ("retry", c_bool),
         ("draining", c_bool),
-        ("aside", c_bool),
+        ("offloaded", c_bool),
         ("header_only", c_bool),
     )
 

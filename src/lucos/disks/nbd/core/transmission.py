@@ -116,7 +116,7 @@ class CoreTransmission(Transmission):
             return False
         else:
             cursor.begin += _REQUEST_BYTES
-            cursor.aside = True
+            cursor.offloaded = True
             self._handle(command, cookie, offset, length)
         return True
 
@@ -124,9 +124,9 @@ class CoreTransmission(Transmission):
         """A guest that only commits to a log waits for each flush, so waking a thread would only delay it."""
         cursor = self._cursor
         alone = not cursor.mixed and cursor.begin == cursor.end and not self._slow.is_busy
-        cursor.aside = not (alone and 0 < cursor.writes <= LOG_WRITES_MAX and self._flush_s < LOG_FLUSH_S)
+        cursor.offloaded = not (alone and 0 < cursor.writes <= LOG_WRITES_MAX and self._flush_s < LOG_FLUSH_S)
         cursor.writes, cursor.mixed = 0, False
-        if cursor.aside:
+        if cursor.offloaded:
             self._do_in_worker(self._do, wire.FLUSH, cookie, 0, 0)
         else:
             self._do(wire.FLUSH, cookie, 0, 0)

@@ -56,7 +56,7 @@ class Expiry:
         calls = self._ctx.calls
         lineages, undos = await read_lineages(calls), await read_undos(calls)
         trashed = [
-            (name, v) for name, each in lineages.items() for v in each.aside if v.state is VolumeState.ASIDE
+            (name, v) for name, each in lineages.items() for v in each.trash if v.state is VolumeState.ASIDE
         ]
         known = {*undos, *(_trash_key(volume) for _, volume in trashed)}
         self._seen = {key: seen for key, seen in self._seen.items() if key in known}
@@ -89,7 +89,7 @@ class Expiry:
             to_delete.setdefault(name, []).append(volume.id)
         await delete_volumes(self._ctx, to_delete)
         for lineage in lineages.values():
-            if any(volume.state is not VolumeState.ASIDE for volume in lineage.aside):
+            if any(volume.state is not VolumeState.ASIDE for volume in lineage.trash):
                 notify(self._ctx.world, lineage)
 
     def _is_due(self, key: str, kept_s: float) -> bool:

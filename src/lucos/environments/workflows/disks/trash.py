@@ -58,7 +58,7 @@ async def manage_trash(ctx: TrackerContext, request: ManageAside) -> tuple[Outco
         if v.state is not VolumeState.DELETED
     }
     if request.verb == "purge":
-        trashed = {name: [v.id for v in each.aside] for name, each in lineages.items()}
+        trashed = {name: [v.id for v in each.trash] for name, each in lineages.items()}
         await delete_volumes(ctx, trashed)
         for key in await read_undos(ctx.calls):
             await drop_undo(ctx.calls, key)
@@ -263,13 +263,13 @@ async def delete_volumes(
     def goes(name: str, volume: Volume) -> bool:
         return volume.id in to_delete[name] and not (spare and (volume.id in needed or volume.removed))
 
-    going = {name: {v.id: v for v in it.aside if goes(name, v)} for name, it in lineages.items()}
+    going = {name: {v.id: v for v in it.trash if goes(name, v)} for name, it in lineages.items()}
     volumes = [volume for by_id in going.values() for volume in by_id.values()]
     for key in sorted({volume.undo for volume in volumes if volume.undo}):
         await drop_undo(ctx.calls, key)
 
     def deleted(lineage: Lineage) -> Lineage:
-        for volume in lineage.aside:
+        for volume in lineage.trash:
             if volume.id in going[lineage.name] and volume.state is not VolumeState.DELETED:
                 lineage = lineage.delete(volume)
         return lineage

@@ -55,7 +55,7 @@ def judge_volumes(
     for lineage in lineages:
         name, volume = lineage.name, lineage.current
         losers += [
-            each.id for each in lineage.aside if each.state is VolumeState.ASIDE and each.is_unexpected
+            each.id for each in lineage.trash if each.state is VolumeState.ASIDE and each.is_unexpected
         ]
         if volume is None or volume.fresh:
             continue

@@ -56,10 +56,10 @@ class Assignment:
                 node = int(rule.nodes.argmax())
                 self.capacity[node, rule.resource] = min(self.capacity[node, rule.resource], rule.limit)
         self.totals = [r for r in self.hard if isinstance(r, Total) and not _limits_one_node(r)]
-        self.room = self.capacity.copy()
+        self.allocatable = self.capacity.copy()
         for rule in self.hard:
             if isinstance(rule, Margin):
-                column = self.room[:, rule.resource]
+                column = self.allocatable[:, rule.resource]
                 column[rule.nodes] = np.minimum(column, rule.limit)[rule.nodes]
         self.rules_of = rules_by_vm(self.hard, len(arrays.vms))
         self.aparts = [rule for rule in self.hard if isinstance(rule, Apart)]
@@ -153,10 +153,10 @@ class Assignment:
     def fits(self, vm: int, nodes: Ints) -> Mask:
         """Which hosts have capacity for `vm` in the result. Its current host does not count it twice."""
         need = self.arrays.need[vm]
-        mask = (self.load[nodes] + need <= self.room[nodes]).all(axis=1)
+        mask = (self.load[nodes] + need <= self.allocatable[nodes]).all(axis=1)
         home, here = self._home(vm), int(self.place[vm])
         if here >= 0 and here != home:
-            mask[nodes == here] = (self.load[here] <= self.room[here]).all()
+            mask[nodes == here] = (self.load[here] <= self.allocatable[here]).all()
         if home >= 0:
             # Headroom does not apply to a VM that stays: only the capacity counts.
             load = self.load[home] if here == home else self.load[home] + need

@@ -67,7 +67,7 @@ class _Block:
     def __init__(self, state: Assignment, nodes: Ints, aim: Aim, worth: int, held: Mask) -> None:
         self.state, self.nodes = state, nodes
         self.aim, self.wanted = aim, aim.loads[nodes]
-        self.room = np.full_like(self.wanted, NEVER) if aim.relief else state.room[nodes]
+        self.allocatable = np.full_like(self.wanted, NEVER) if aim.relief else state.allocatable[nodes]
         guests = ints(sorted(vm for node in nodes for vm in state.guests[node]))
         self.vms = guests[~held[guests]]
         self.need = state.arrays.need[self.vms]
@@ -90,7 +90,7 @@ class _Block:
 
     def _update_costs(self, columns: range | tuple[int, ...]) -> None:
         """Recompute the move costs for these hosts after their loads changed."""
-        load, available = self.state.load[self.nodes], self.room
+        load, available = self.state.load[self.nodes], self.allocatable
         for column in columns:
             now = self._off(load[column], column)
             after = load[column] + self.need
@@ -154,7 +154,7 @@ class _Block:
         """Make each host's best VM swap with another host. Returns whether any swap was made."""
         changed, moved = False, self._moved()
         for column in np.unique(self.at).tolist():
-            load, available = self.state.load[self.nodes], self.room
+            load, available = self.state.load[self.nodes], self.allocatable
             off = self._off(load, np.arange(len(self.nodes)))
             apart = (load - self.wanted) * self.aim.weight.astype(np.float64)
             partners = np.argsort(apart @ apart[column], kind="stable")[:PARTNERS]

@@ -115,7 +115,7 @@ def _place_together(state: Assignment, unit: list[int], style: Style) -> bool:
     """Put VMs that must share a host on one that takes them all; False when there is none."""
     allowed = np.logical_and.reduce([state.allowed(vm) for vm in unit])
     need = state.arrays.need[unit].sum(axis=0)
-    nodes = np.flatnonzero(allowed & np.all(state.load + need <= state.room, axis=1)).astype(np.int32)
+    nodes = np.flatnonzero(allowed & np.all(state.load + need <= state.allocatable, axis=1)).astype(np.int32)
     if not len(nodes):
         return False
     node = _best(state, unit[0], nodes, style)
@@ -149,7 +149,7 @@ def _make_space(state: Assignment, vm: int, allowed: Mask, style: Style) -> bool
     """Push one guest of an allowed host elsewhere, so that `vm` fits."""
     arrays = state.arrays
     nodes = np.flatnonzero(allowed)
-    lack = (state.load + arrays.need[vm] - state.room)[nodes].clip(min=0)
+    lack = (state.load + arrays.need[vm] - state.allocatable)[nodes].clip(min=0)
     order = np.argsort((lack / np.maximum(arrays.capacity[nodes], 1)).sum(axis=1), kind="stable")
     swaps = 0
     for i in order[:NODES_TRIED]:

@@ -28,7 +28,7 @@ def crowd(state: Assignment, vms: Ints, nodes: Ints) -> int | None:
 def relieve(state: Assignment, nodes: Ints) -> bool:
     """Move and exchange VMs among these hosts until none holds too much; whether that was possible."""
     weight = np.maximum(PARTS * len(nodes) // np.maximum(state.capacity[nodes].sum(axis=0), 1), 1)
-    relief = Aim(state.room, weight, relief=True)
+    relief = Aim(state.allocatable, weight, relief=True)
     approach(state, nodes, relief)
     if len(state.overloaded()) and len(nodes) <= BLOCK:
         approach(state, nodes, Aim(_even(state, nodes), weight, relief=False))

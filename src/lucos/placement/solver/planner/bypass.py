@@ -103,7 +103,7 @@ class Detours:
 
         def fullness(place: Place) -> float:
             node = place[1]
-            pairs = zip(self.held.load[node], self.moves.room[node], strict=True)
+            pairs = zip(self.held.load[node], self.moves.allocatable[node], strict=True)
             return max((held / max(available, 1) for held, available in pairs), default=0.0)
 
         yield from sorted(pivots, key=fullness)[:PIVOTS_MAX]

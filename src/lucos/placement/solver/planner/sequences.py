@@ -108,7 +108,7 @@ class Moves:
         self.light = np.all(arrays.need <= arrays.use, axis=1)
         comparable = same | self.light | np.all(arrays.use <= arrays.need, axis=1)
         now = usage_now(arrays)[:, :-1]
-        self.room = np.maximum(arrays.capacity, now).tolist()
+        self.allocatable = np.maximum(arrays.capacity, now).tolist()
         self.switched = np.flatnonzero(arrays.online != target.online).tolist()
         self.switch_of = {node: len(arrays.vms) + k for k, node in enumerate(self.switched)}
         self.nodes = np.flatnonzero((arrays.online | target.online) & ~arrays.barred).tolist()
@@ -256,7 +256,7 @@ class Moves:
         if any(state[self.switch_of[node]][0] == OFF for node in extra if node in self.switch_of):
             return False
         for node, more in extra.items():
-            capacities = zip(more, held.load[node], self.room[node], strict=True)
+            capacities = zip(more, held.load[node], self.allocatable[node], strict=True)
             if any(m and h + m > available for m, h, available in capacities):
                 return False
         return all(self._within(total, held, extra, hops) for total in self.totals) and all(
