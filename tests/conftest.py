@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 os.environ["LUC_LOGIN"] = os.path.join(os.devnull, "login.json")
 
 # These belong to other suites of suites.toml.
-collect_ignore = ["examples", "guests", "integrations", "kvm", "nfs", "page", "power", "servers"]
+collect_ignore = ["bmcs", "examples", "guests", "integrations", "kvm", "nfs", "page", "servers"]
 
 # A shell that starts the tests with & makes them ignore Ctrl-C, and their processes would inherit that.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

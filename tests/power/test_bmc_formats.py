@@ -1,4 +1,4 @@
-"""Addresses, UUIDs, and the BMC replies that no emulator gives. `tests/power` has the rest."""
+"""Addresses, UUIDs, and the BMC replies that no emulator gives. `tests/bmcs` has the rest."""
 
 import json
 
