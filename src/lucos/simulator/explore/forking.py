@@ -13,6 +13,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum
+from functools import partial
 from hashlib import blake2b
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodType
 from typing import Any, cast
@@ -140,7 +141,8 @@ class Digester:
                 self._walk(key, found, seen)
                 self._walk(value, found, seen)
         elif isinstance(thing, FunctionType):
-            found.append(thing.__code__.co_qualname)
+            found.append((thing.__code__.co_qualname, thing.__code__.co_firstlineno))
+            self._walk((thing.__defaults__, thing.__kwdefaults__), found, seen)
             for cell in thing.__closure__ or ():
                 self._walk(cell.cell_contents, found, seen)
         elif isinstance(thing, MethodType):
@@ -156,5 +158,7 @@ class Digester:
 def _attributes(thing: Any) -> list[str]:
     if isinstance(thing, msgspec.Struct):
         return list(thing.__struct_fields__)
+    if isinstance(thing, partial):
+        return ["func", "args", "keywords"]
     slots = [name for base in type(thing).__mro__ for name in getattr(base, "__slots__", ())]
     return slots + sorted(getattr(thing, "__dict__", ()))
