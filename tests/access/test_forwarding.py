@@ -29,7 +29,7 @@ from lucos.cli.options import Format
 from lucos.cli.output.render import show
 from lucos.cli.site_choice import with_site
 from lucos.common.errors import OperationFailed, Refused, Unreachable
-from lucos.control.streams import OPENED
+from lucos.common.jsonlines import OPENED
 from lucos.lab.processes import PATIENCE_S
 from support.cells.served import served_cells
 from support.web.owners import add_image

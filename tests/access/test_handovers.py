@@ -11,8 +11,8 @@ import pytest
 from lucos.agent.catalog import answer
 from lucos.api import requests as r
 from lucos.common.errors import AlreadyExists, Refused
+from lucos.common.jsonlines import OPENED
 from lucos.control.context import Caller, Context, Permission
-from lucos.control.streams import OPENED
 from support.web.owners import OwnedLuc, ve_file
 
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hosts import HostUnderTest
 
+from hosts import HostUnderTest
 from lucos.cluster.pki import create_authority
 
 CLONE_NEWNET = 0x40000000

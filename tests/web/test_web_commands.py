@@ -35,8 +35,8 @@ from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.renewal.status import key_state
 from lucos.common.errors import Unreachable
+from lucos.common.jsonlines import OPENED
 from lucos.control.context import Context
-from lucos.control.streams import OPENED
 from lucos.lab.processes import PATIENCE_S, wait_until
 from support.web_luc import LOOPBACK, WebLuc
 

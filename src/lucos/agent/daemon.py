@@ -50,6 +50,7 @@ from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError, UnknownObject, Unreachable
+from lucos.common.streams import pump
 from lucos.control.calls import call, sending_as
 from lucos.control.config import AgentConfig
 from lucos.control.controller import Controller
@@ -59,7 +60,6 @@ from lucos.control.journal import JOURNAL
 from lucos.control.outdated_hosts import ReleaseWatcher
 from lucos.control.queries.description import AGENT
 from lucos.control.queries.examination import DOCTOR
-from lucos.control.streams import pump
 from lucos.environments.cluster_rules.sync import RulesWatcher
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker

@@ -1,6 +1,6 @@
 """Carries raw bytes between the user and a VM's console or port.
 
-`control/streams.py` has the agent's half.
+`common/streams.py` has the agent's half.
 """
 
 from __future__ import annotations

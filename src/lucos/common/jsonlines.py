@@ -45,6 +45,10 @@ def encode_line(value: object) -> bytes:
     return msgspec.json.encode(value) + b"\n"
 
 
+OPENED = encode_line({"ok": True, "result": None})
+"""The success reply to a client that opens a stream. Raw bytes follow it."""
+
+
 class LineTooLong(ValueError):
     pass
 

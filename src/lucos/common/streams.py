@@ -1,4 +1,4 @@
-"""Streams of bytes in asyncio, and the relay between two of them."""
+"""Streams of bytes in asyncio, and relays between two of them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Protocol, cast
 
 from lucos.common.errors import Unreachable
-from lucos.common.tasks import running
+from lucos.common.tasks import cancel_and_wait, running
 
 READ_BYTES = 65536
 
@@ -103,3 +103,30 @@ async def relay(client: ByteStream, server: ByteStream) -> None:
         if not receiving.done():
             await sending
         await receiving
+
+
+async def pump(client: ByteStream, server: ByteStream, linger_s: float = 0.0) -> None:
+    """Relay bytes both ways until either side closes, then close `server`.
+
+    With `linger_s`, the client's EOF only half-closes `server`, which is read until idle for that long.
+    Unlike `relay`, it suits a server that may never end its answer, such as a guest's console.
+    """
+
+    async def send() -> None:
+        await copy_stream(client.read, server.write)
+        if linger_s:
+            await server.finish()
+
+    sending, hearing = asyncio.ensure_future(send()), asyncio.ensure_future(server.read())
+    try:
+        while linger_s or not sending.done():
+            await asyncio.wait({sending, hearing}, return_when=asyncio.FIRST_COMPLETED)
+            if not hearing.done():
+                await asyncio.wait({hearing}, timeout=linger_s)
+            if not hearing.done() or not (data := hearing.result()):
+                return
+            await client.write(data)
+            hearing = asyncio.ensure_future(server.read())
+    finally:
+        await cancel_and_wait(sending, hearing)
+        await server.close()

@@ -15,9 +15,8 @@ from urllib.parse import urlsplit
 
 from lucos.cluster import pki
 from lucos.cluster.etcd import member
-from lucos.common.streams import SocketStream
+from lucos.common.streams import SocketStream, pump
 from lucos.control.config import REGISTRY_PEER_PORT, AgentConfig
-from lucos.control.streams import pump
 
 CONNECT_S = 5.0
 

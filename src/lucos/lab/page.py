@@ -17,8 +17,7 @@ from lucos.api import Client, requests
 from lucos.api.overview import login_link
 from lucos.api.web import Role, require_web_ui
 from lucos.common.errors import LucError, Refused, Unreachable
-from lucos.common.streams import SocketStream
-from lucos.control.streams import pump
+from lucos.common.streams import SocketStream, pump
 from lucos.lab.network import holder_pid
 from lucos.lab.record import Host, read_record
 from lucos.lab.requirements import require_root

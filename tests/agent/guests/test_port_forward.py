@@ -8,8 +8,7 @@ import socket
 import pytest
 
 from lucos.agent.guests.port_forward import SILENCE_S
-from lucos.common.streams import SocketStream
-from lucos.control.streams import pump
+from lucos.common.streams import SocketStream, pump
 
 
 async def _pair() -> tuple[SocketStream, socket.socket]:

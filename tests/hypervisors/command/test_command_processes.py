@@ -15,9 +15,9 @@ from threading import Event
 from unittest.mock import MagicMock
 
 import pytest
-from hosts import wait_for
 from msgspec.structs import replace
 
+from hosts import wait_for
 from lucos.actors.ports import Checkpoint, Perform, Performed, Reboot, SetSpec
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.common.jsonlines import encode_line

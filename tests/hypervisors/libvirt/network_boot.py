@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from hosts import DISKS_SOCKET, HostUnderTest, wait_for
 
+from hosts import DISKS_SOCKET, HostUnderTest, wait_for
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hostnet.taps import lan_bridge
 from lucos.hypervisors.libvirt.xml.domain import domain_xml

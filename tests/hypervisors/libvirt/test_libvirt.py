@@ -14,8 +14,8 @@ from pwd import getpwnam
 
 import msgspec
 import pytest
-from hosts import DISKS_PORT, DISKS_SOCKET, HostUnderTest
 
+from hosts import DISKS_PORT, DISKS_SOCKET, HostUnderTest
 from lucos.actors import Message, UnderWay
 from lucos.actors.disks import CloseDisk, DropDisk, StoreDisk
 from lucos.actors.ports import AbortMigration, DomainChanged, Subscribe

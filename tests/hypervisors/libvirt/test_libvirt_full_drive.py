@@ -9,9 +9,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from hosts import HostUnderTest
 from test_libvirt import LibvirtDriver
 
+from hosts import HostUnderTest
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED
 from lucos.cluster.pki import create_authority
 from lucos.hypervisors.common import pauses

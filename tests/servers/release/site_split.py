@@ -11,11 +11,11 @@ from contextlib import closing
 
 import pytest
 from keys import file_of
-from sites import VE, Site, Sites, join_line, wait
 from upgrade import previous_package
 
 from lucos.api import requests
 from servers import figures
+from sites import VE, Site, Sites, join_line, wait
 from support.machines.releases import LAST_RELEASE
 from support.stock_debian import newest_package, with_package
 

@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 from site_split import SPLIT, run_in, start_split, wait_phase
-from sites import Site, Sites, join_line, wait
 
+from sites import Site, Sites, join_line, wait
 from support.stock_debian import newest_package, with_package
 
 NANTES = Site("nantes", ["h1", "h2"])

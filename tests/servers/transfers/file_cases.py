@@ -1,10 +1,10 @@
 """Long operations that carry a remote user's files to guests and jobs, and back."""
 
-from sites import wait
 from store_cases import HTTPS_PORT, log_in
 from waves import Command, wave
 
 from lucos.api import requests
+from sites import wait
 
 USER = "h3"
 SHRINK = 6

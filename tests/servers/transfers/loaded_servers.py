@@ -8,11 +8,11 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from machines import TRANSFER_PORT
-from sites import join_line, wait
 
 from lucos.api import requests
 from lucos.lab.processes import PATIENCE_S
 from servers import Servers, write_guest_disk
+from sites import join_line, wait
 from support.stock_debian import newest_package, with_package
 
 BOOT_DISK, DATA_DISK, MEMORY = "/dev/vda", "/dev/vdb", "/run/data"

@@ -4,9 +4,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from loaded_servers import booted
-from sites import wait as wait_for
 
 from servers import figures
+from sites import wait as wait_for
 
 LINK_MBIT, SLOW_S = 2, 70.0
 DATA_MIB = 32  # about twice of what the slow link carries

@@ -5,11 +5,11 @@ import re
 from loaded_servers import MEMORY
 from machines import TRANSFER_PORT
 from release.upgrade_command import later_package, versions
-from sites import wait
 from store_cases import imported
 from waves import Command, wave
 
 from lucos.api import requests
+from sites import wait
 
 AGENT_PORT, SITE_PORT = 7410, 7416
 

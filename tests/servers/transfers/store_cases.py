@@ -7,10 +7,10 @@ from threading import Lock
 
 from loaded_servers import DATA_DISK, MEMORY
 from machines import TRANSFER_PORT
-from sites import wait
 from waves import Command, wave
 
 from lucos.api import requests
+from sites import wait
 from support.images.minio import OWNER, running_minio
 
 OFFICE = "h4"

@@ -1,9 +1,9 @@
 """Two autonomous sites of one stock server each: a VM migrates across, and their link is cut and healed."""
 
 from loaded_servers import booted
-from sites import wait
 
 from lucos.api import requests
+from sites import wait
 
 
 def wait_reaches(luc, host, *sites):

@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import ClassVar
 
 from lucos.common.errors import LucError
-from lucos.common.streams import READ_BYTES, ByteStream, SocketStream
+from lucos.common.jsonlines import OPENED
+from lucos.common.streams import READ_BYTES, ByteStream, SocketStream, pump
 from lucos.control.components import AgentComponents
-from lucos.control.streams import OPENED, pump
 
 BACKLOG_BYTES_MAX = 256 * 1024
 """A client that lags by more than this loses the oldest output."""

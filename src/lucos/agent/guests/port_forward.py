@@ -15,10 +15,9 @@ from functools import partial
 import msgspec
 
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
-from lucos.common.streams import ByteStream, SocketStream
+from lucos.common.streams import ByteStream, SocketStream, pump
 from lucos.control.calls import call
 from lucos.control.components import AgentComponents
-from lucos.control.streams import pump
 from lucos.environments.records.spans import SPANS
 from lucos.hostnet.links import host_device
 from lucos.hostnet.vm_connections import connect

@@ -17,13 +17,14 @@ from lucos.agent.guests.port_forward import SILENCE_S, Called, call_from
 from lucos.api import requests
 from lucos.api.answers import GuestRan, Login, Outcome
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.common.jsonlines import OPENED
+from lucos.common.streams import pump
 from lucos.control.arguments.selection import selected
 from lucos.control.context import Context, Permission
 from lucos.control.guest_commands import run_in_guests
 from lucos.control.orders import locate, order_vm, with_progress
 from lucos.control.queries.listings import address_of
 from lucos.control.queries.trackers import survey_of
-from lucos.control.streams import OPENED, pump
 from lucos.control.table import operation
 from lucos.environments.name_lookup import (
     find_ve,

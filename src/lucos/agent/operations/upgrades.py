@@ -29,6 +29,7 @@ from lucos.cluster.upgrade.messages import (
 from lucos.cluster.upgrade.rollout import PIECE_BYTES
 from lucos.common.backoff import Backoff
 from lucos.common.errors import InputError, Unreachable
+from lucos.common.jsonlines import OPENED
 from lucos.common.plain import amount
 from lucos.common.releases import PREVIOUS_RELEASE, is_before
 from lucos.common.retries import Attempts
@@ -39,7 +40,6 @@ from lucos.control.maintenance import LOCK, Work, take_lock
 from lucos.control.queries.description import AGENT, Describe
 from lucos.control.queries.examination import DOCTOR, EXAMINE_S, Examine
 from lucos.control.queries.trackers import member_of
-from lucos.control.streams import OPENED
 from lucos.control.table import operation
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records.moves import MOVES
