@@ -15,8 +15,8 @@ T = TypeVar("T")
 class Tasks(set[asyncio.Task[Any]]):
     """The unfinished tasks of one owner. The loop itself keeps only weak references."""
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.create_task(work)
+    def spawn(self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+        task = asyncio.create_task(work, name=name)
         self.add(task)
         task.add_done_callback(self.discard)
         return task

@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
+from lucos.common.tasks import Tasks
 from lucos.control.agent import AgentContext
 from lucos.control.calls import Handlers, sending_as, serve
 
@@ -27,7 +28,7 @@ class Controller(ABC):
 
     def __init__(self) -> None:
         self._woken = asyncio.Event()
-        self._spawned: set[asyncio.Task[None]] = set()
+        self._spawned = Tasks()
         self.running = False
         self.report: Callable[[BaseException], None] = lambda _: None
         """Records a failure as an event. The supervisor sets this function."""
@@ -53,12 +54,11 @@ class Controller(ABC):
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` beside the steps. A failure is reported, and does not delay the steps."""
-        self._spawned.add(task := asyncio.create_task(work, name=self.name))
-        task.add_done_callback(self._reap)
+        task = self._spawned.spawn(work, self.name)
+        task.add_done_callback(self._report_failure)
         return task
 
-    def _reap(self, task: asyncio.Task[None]) -> None:
-        self._spawned.discard(task)
+    def _report_failure(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()):
             log.warning("a task of controller %s failed", self.name, exc_info=error)
             self.report(error)

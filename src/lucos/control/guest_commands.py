@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from base64 import b64encode
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
@@ -17,6 +16,7 @@ from lucos.actors.ports import RunCommand
 from lucos.api.answers import GuestRan
 from lucos.common.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
 from lucos.control.calls import call
+from lucos.control.orders import Progress, wait_to_repeat
 from lucos.control.queries.trackers import reachable_survey, reachable_vms, unseen_vms
 from lucos.environments.name_lookup import host_of, known_vms, locations, resolve_target
 from lucos.model.names import matches
@@ -38,8 +38,6 @@ PER_HOST, PER_HOST_WITH_DATA = 24, 4
 # Limit on the total output of all guests, since the API reply is a single line.
 PRINTED_BYTES_MAX = 48 * 1024 * 1024
 CUT = "more was printed than can be shown"
-
-Progress = Callable[[str, str], Awaitable[None]]
 
 
 async def run_in_guests(agent: AgentContext, request: Exec, progress: Progress) -> list[GuestRan]:
@@ -131,9 +129,7 @@ async def run_in_guest(
             )
         assert isinstance(answer, Executed)
         if delivery.repeats(answer):
-            if progress and answer.busy and (text := delivery.report(now_s(), answer.error)):
-                await progress(vm, text)
-            await asyncio.sleep(delivery.pause_s(now_s()))
+            await wait_to_repeat(delivery, vm, answer, progress)
             until_s += now_s() - sent_s  # the guest did not run
         elif answer.ran is None:
             error = from_wire(answer.kind, answer.error)

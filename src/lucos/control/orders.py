@@ -30,6 +30,7 @@ SET_DRAINING_S = 5.0
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Fallible)
+Progress = Callable[[str, str], Awaitable[None]]
 
 
 async def with_progress(context: Context, work: Awaitable[T], about: set[str]) -> T:
@@ -127,8 +128,7 @@ async def order_vm(
     context: Context, vm: str, node: str, question: Callable[..., Any], timeout_s: float
 ) -> tuple[str, Executed]:
     """Give an order that waits for a busy VM, and follows a migrated one. Returns host and answer."""
-    now_s = asyncio.get_running_loop().time
-    delivery = Delivery(now_s(), node)
+    delivery = Delivery(asyncio.get_running_loop().time(), node)
     while True:
         to = address(delivery.node, HOST)
         answer: Executed = await call(context.agent, to, partial(question, vm=vm), timeout_s, check=False)
@@ -136,11 +136,16 @@ async def order_vm(
             return delivery.node, answer
         if not delivery.repeats(answer):
             raise from_wire(answer.kind, answer.error)
-        if answer.busy and (text := delivery.report(now_s(), answer.error)):
-            await context.progress(vm, text)
-        await asyncio.sleep(delivery.pause_s(now_s()))
+        await wait_to_repeat(delivery, vm, answer, context.progress)
         if context.cancellation.why:
             raise Refused(f"cancelled while {answer.error}")
+
+
+async def wait_to_repeat(delivery: Delivery, vm: str, answer: Executed, progress: Progress | None) -> None:
+    now_s = asyncio.get_running_loop().time
+    if progress and answer.busy and (text := delivery.report(now_s(), answer.error)):
+        await progress(vm, text)
+    await asyncio.sleep(delivery.pause_s(now_s()))
 
 
 async def set_draining(agent: AgentContext, host: str, draining: bool, by: str) -> None:

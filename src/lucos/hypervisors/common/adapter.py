@@ -546,6 +546,7 @@ class Adapter(ABC, Generic[M]):
 
     async def _ping(self, request: Ping, sender: str) -> None:
         def excused() -> bool:
+            # Narrower than `_work_on`: a guest must answer while its checkpoint is uploaded.
             vm = request.vm
             return vm in self._busy or bool(self._checkpoints.holder(vm)) or self._is_crossing(vm)
 
