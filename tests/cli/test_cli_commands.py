@@ -22,7 +22,7 @@ from lucos.api.backups import TargetRow
 from lucos.api.web import UserRow, WebSettings, WebState
 from lucos.cli.main import app
 from lucos.cli.output.columns import VM_COLUMNS
-from lucos.cli.output.render import event_printer, table
+from lucos.cli.output.render import delay_printer, event_printer, table
 from lucos.common.errors import Refused, UnknownObject
 from lucos.model import Event, VmSpec
 
@@ -103,6 +103,18 @@ def test_watch_thins_out_progress_that_only_counts(capsys: pytest.CaptureFixture
     tell(Event(60, "h1", "vm.progress", "shop.db", "being switched off"))
     told = [line.split()[-2] for line in capsys.readouterr().err.splitlines()]
     assert told == ["60", "30", "switched"]
+
+
+def test_keepalives_are_not_printed(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lucos.cli.output.render.PROGRESS_S", 0.0)
+    tell, keepalive = delay_printer(), Event.keepalive(0.0, "h1", "shop")
+    tell(msgspec.structs.replace(keepalive, text="other words"))
+    tell(msgspec.structs.replace(keepalive, data={}))  # as 0.4.0 sends it
+    tell(Event(0.0, "h1", "vm.progress", "shop", "booting"))
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "booting" in line
 
 
 def test_ps_shows_the_addresses_that_vms_have(agent: FakeAgent, luc: Luc) -> None:

@@ -6,6 +6,7 @@ from msgspec import UNSET, UnsetType
 
 from lucos.common.errors import ErrorKind
 from lucos.common.jsonlines import Failure
+from lucos.model.actions import KEEPALIVE, Event
 from lucos.model.caveats import Caveat
 
 _CAVEATS = {
@@ -25,6 +26,10 @@ def cause_of(failure: Failure, op: str) -> ErrorKind | UnsetType:
     if not failure.cause and failure.message.startswith(f"{op}: Object contains unknown field"):
         return ErrorKind.UNKNOWN_ARGUMENT
     return failure.cause
+
+
+def is_keepalive(event: Event) -> bool:
+    return KEEPALIVE in event.data or event.text == "under way"
 
 
 def failed_check_of(sent: str | UnsetType, failure: str) -> str:

@@ -36,10 +36,10 @@ from lucos.common.errors import (
 )
 from lucos.common.jsonlines import Failure, defect
 from lucos.common.tasks import cancel_and_wait
+from lucos.compat.message_texts import is_keepalive
 from lucos.control.agent import AgentContext
 from lucos.control.calls import explained, sending_as, serve, try_call
 from lucos.model import Event, Outcome
-from lucos.model.events import UNDER_WAY
 from lucos.registry.client import ask, overwrite, put
 from lucos.registry.encoding import write
 from lucos.registry.table import Table
@@ -118,7 +118,7 @@ class Run:
     raised: LucError | None = None
 
     def tell(self, progress: Event) -> None:
-        if not (self.row.ended_s or (self.row.progress and progress.text == UNDER_WAY)):
+        if not (self.row.ended_s or (self.row.progress and is_keepalive(progress))):
             self.row = replace(self.row, progress=progress)
 
     def cancel(self, why: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,8 +19,7 @@ from lucos.control.queries.trackers import reachable_survey, reachable_vms
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, ForUser, Withdraw
 from lucos.environments.name_lookup import host_of, instances_of, resolve_vm
-from lucos.model import Migrate, VmSpec, VmState
-from lucos.model.events import UNDER_WAY
+from lucos.model import Event, Migrate, VmSpec, VmState
 from lucos.resources.messages import HOST, Execute, Executed, SetDraining
 from lucos.resources.vm_orders import Delivery
 
@@ -59,7 +59,7 @@ async def with_progress(context: Context, work: Awaitable[T], about: set[str]) -
                     await context.emit(event)
             if now_s >= reported_s + QUIET_S:
                 reported_s, subject = now_s, min(about, default="")
-                await context.progress(subject, UNDER_WAY)
+                await context.emit(Event.keepalive(time.time(), context.agent.node, subject))
         return await task
     finally:
         task.cancel()

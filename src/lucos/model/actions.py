@@ -151,6 +151,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 BY = "by"
 """The key in an event's `data` for the user who caused the event. Earlier releases forward `data` as is."""
+KEEPALIVE = "keepalive"
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -168,6 +169,11 @@ class Event(msgspec.Struct, frozen=True):
     subject: str
     text: str
     data: dict[str, Detail] = {}
+
+    @classmethod
+    def keepalive(cls, time_s: float, node: str, subject: str) -> Event:
+        """A progress event that only keeps a client from timing out. 0.4.0 recognises it by its text."""
+        return cls(time_s, node, EventKind.VM_PROGRESS, subject, "under way", {KEEPALIVE: True})
 
     @property
     def by(self) -> str:

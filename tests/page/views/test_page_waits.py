@@ -11,7 +11,7 @@ from visitor import button, check, more
 from lucos.agent.catalog import TABLE
 from lucos.api import requests
 from lucos.lab.processes import PATIENCE_S
-from lucos.model.events import UNDER_WAY
+from lucos.model import Event
 
 WAIT = "waiting for the backup of shop to nas"
 
@@ -24,7 +24,7 @@ def turns(simulated, monkeypatch):
     async def queued(context, request):
         await context.progress("shop", WAIT)
         if not request.carries_bytes:
-            await context.progress("shop", UNDER_WAY)
+            await context.emit(Event.keepalive(0.0, "h1", "shop"))
         await asyncio.to_thread(made.acquire, timeout=PATIENCE_S)
         return await entries[type(request)].handler(context, request)
 

@@ -21,11 +21,12 @@ from lucos.access.owners.view import View
 from lucos.access.quotas.fields import defaults_of
 from lucos.api.requests import Request
 from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject, Unreachable
+from lucos.compat.message_texts import is_keepalive
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context
 from lucos.environments.accounts import Account
 from lucos.model import Event
-from lucos.model.events import UNDER_WAY, EventKind
+from lucos.model.events import EventKind
 
 REGISTRY_WAIT_S = 0.3
 _last_read: WeakKeyDictionary[object, dict[str, Account]] = WeakKeyDictionary()
@@ -46,11 +47,7 @@ async def confined(
     view = View(agent, accounts or [Account(owner, math.inf)], await read_live(agent))
 
     async def emit(event: Event) -> None:
-        if (
-            event.kind == EventKind.WARNING
-            or event.text == UNDER_WAY
-            or (event.is_wait and not event.subject)
-        ):
+        if event.kind == EventKind.WARNING or is_keepalive(event) or (event.is_wait and not event.subject):
             await context.emit(view.masked(event))
             return
         with suppress(Unreachable):  # the operation continues without progress events

@@ -21,7 +21,6 @@ from lucos.control.context import Context, Permission
 from lucos.control.orders import QUIET_S
 from lucos.control.table import operation
 from lucos.model import Event
-from lucos.model.events import UNDER_WAY, EventKind
 
 POLL_S = 0.5
 ABORT_S = 5.0
@@ -100,7 +99,7 @@ async def _ended(context: Context, name: str) -> OperationRow:
             await context.emit(reported)
         elif clock() > reported_s + QUIET_S:
             reported_s = clock()
-            await context.emit(Event(time.time(), row.node, EventKind.VM_PROGRESS, row.subject, UNDER_WAY))
+            await context.emit(Event.keepalive(time.time(), row.node, row.subject))
         await asyncio.sleep(POLL_S)
     return row
 

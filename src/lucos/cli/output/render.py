@@ -16,8 +16,9 @@ import msgspec
 from lucos.cli.options import Format
 from lucos.cli.site_choice import site_note, with_site
 from lucos.common.plain import amount, one_line
+from lucos.compat.message_texts import is_keepalive
 from lucos.model import Event
-from lucos.model.events import PROGRESS_KINDS, UNDER_WAY, EventKind
+from lucos.model.events import PROGRESS_KINDS, EventKind
 
 WIDTH_MAX = 100
 PROGRESS_S = 30.0
@@ -203,7 +204,7 @@ def delay_printer() -> Callable[[Event], None]:
     due_s, printer = time.monotonic() + PROGRESS_S, event_printer(lambda event, _: _brief(event))
 
     def tell(event: Event) -> None:
-        is_progress = event.kind in PROGRESS_KINDS and event.text != UNDER_WAY
+        is_progress = event.kind in PROGRESS_KINDS and not is_keepalive(event)
         if (
             event.is_wait
             or event.kind == EventKind.MIGRATION_FAILED
@@ -237,7 +238,7 @@ def _shown(what: str, watch: bool) -> Iterator[Callable[[Event], None]]:
             say(_brief(event))
         elif event.kind == EventKind.MIGRATION_FAILED:
             say(_brief(event))
-        elif event.text != UNDER_WAY:
+        elif not is_keepalive(event):
             status.update(escape(one_line(f"{what}: {event.subject} {event.text}")))
 
     with Console(stderr=True).status(escape(what)) as status:

@@ -29,7 +29,6 @@ from lucos.hypervisors.simulated.host import Domain, FleetSettings, Host, Listen
 from lucos.hypervisors.simulated.migration import Finish, Migrations
 from lucos.hypervisors.simulated.progress import LongActions, OnProgress
 from lucos.hypervisors.simulated.store import Store
-from lucos.hypervisors.timeouts import power_cut
 from lucos.model import (
     AnyAction,
     Boot,
@@ -465,8 +464,8 @@ class SimulatedFleet:
                 host.notify(domain, change)
             finish(None, 0.0, note)
 
-        def end(note: str) -> None:
-            if isinstance(action, Shutdown) and action.keeps_power and note == power_cut(request.timeout_s):
+        def end(note: str, timed_out: bool = False) -> None:
+            if isinstance(action, Shutdown) and action.keeps_power and timed_out:
                 transferred(OperationFailed(f"{action.vm} has not shut down within {request.timeout_s:g} s"))
                 return
             self.simulation.schedule(attach_s + lasts_s, lambda: complete(note))

@@ -71,20 +71,20 @@ class LongActions:
         self._simulation.schedule(pause_s, lambda: self.flush(vm, tell, then, elapsed_s + pause_s))
 
     def shut_down(
-        self, domain: Domain, timeout_s: float, tell: OnProgress, then: Callable[[str], None]
+        self, domain: Domain, timeout_s: float, tell: OnProgress, then: Callable[[str, bool], None]
     ) -> None:
-        """Wait for a guest to shut down. `then` gets the note of `Performed`."""
+        """Wait for a guest to shut down. `then` gets the note of `Performed`, and whether time ran out."""
         simulation, began_s = self._simulation, self._simulation.now_s
 
         def go_on() -> None:
             elapsed_s = simulation.now_s - began_s
             if domain in self.cut:
                 self.cut.remove(domain)
-                then(power_cut(None))
+                then(power_cut(None), False)
             elif elapsed_s >= self.shutdowns_s.get(domain.spec.id, 0.0) or _has_ended(domain):
-                then("")
+                then("", False)
             elif elapsed_s >= timeout_s:
-                then(power_cut(timeout_s))
+                then(power_cut(timeout_s), True)
             else:
                 tell(shutting_down(timeout_s - elapsed_s, "its power is cut").name)
                 simulation.schedule(report_pause_s(elapsed_s), go_on)

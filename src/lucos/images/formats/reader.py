@@ -36,7 +36,7 @@ _VMDK_TEXT = re.compile(rb"(\s*#[^\n]*\n)*\s*version=")
 _VMDK_PART = re.compile(rb"^[ \t]*(RW|RDONLY|NOACCESS)[ \t]", re.MULTILINE)
 
 
-class UnknownFormat(InputError):
+class UnknownFormat(signatures.MaybeRaw):
     """Nothing shows that the file is a raw disk."""
 
 
@@ -190,7 +190,7 @@ def open_disks(
     signatures.refuse_text(beginning, file_bytes, expect_raw, str(path), hint)
     if claimed in (*FORMATS[1:], "ova", "vhd"):
         hint = "--format raw takes it byte by byte, as a disk"
-        raise InputError(f"no {claimed} file, whatever its name says", file=str(path), hint=hint)
+        raise signatures.MaybeRaw(f"no {claimed} file, whatever its name says", file=str(path), hint=hint)
     disk = _raw(path, whole, file_bytes)
     if not expect_raw:
         hint = "if it is a raw disk, pass --format raw to luc image import, or end its name in .raw"
@@ -254,8 +254,8 @@ def _unpacked(
         )
     except InputError as error:
         message = error.message.replace(str(unpacked.path), f"{unpacked.name}, unpacked")
-        # That option would take the tar archive itself as the disk.
-        misleads = (member or packer == "tar") and "--format raw" in (error.hint or "")
+        # The hint's `--format raw` would take the tar archive itself as the disk.
+        misleads = (member or packer == "tar") and isinstance(error, signatures.MaybeRaw)
         raise type(error)(message, hint=_RAW_IN_TAR if misleads else error.hint) from None
     for disk in disks:
         disk.kept_in += (unpacked,)

@@ -17,6 +17,10 @@ TEXT_BYTES_MAX = 1024 * 1024
 _BLOCK_BYTES = 1024 * 1024
 
 
+class MaybeRaw(InputError):
+    """The file looks like no disk, but the user may know it to be a raw one."""
+
+
 class Foreign(NamedTuple):
     """A kind of file that is no disk. Any of `magics` is at `offset`."""
 
@@ -163,7 +167,7 @@ def refuse_text(head: bytes, size_bytes: int, named_raw: bool, file: str, hint: 
     if _CHECKSUMS.search(text):
         hint = "import the disk that it lists, and pass the list with --checksums"
         raise InputError("it is a list of checksums, not a disk", file=file, hint=hint)
-    raise InputError("it is text, not a disk", file=file, hint=hint)
+    raise MaybeRaw("it is text, not a disk", file=file, hint=hint)
 
 
 def has_evidence(fd: int, start: int, size_bytes: int) -> bool:

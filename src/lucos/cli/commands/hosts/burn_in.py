@@ -62,6 +62,10 @@ _STALLED_BYTES = 16 << 10
 _DAMAGE_FIX = "test the memory and the drives of the hosts; luc doctor --all --bundle"
 
 
+class _Damaged(OperationFailed):
+    """A guest has lost data. No migration excuses that."""
+
+
 class BurnIn:
     """One guest visits each host. A second guest follows one host behind, and sends data to the first."""
 
@@ -70,6 +74,7 @@ class BurnIn:
         self._ve = f"burn-in-{secrets.token_hex(3)}"
         self._guest, self._peer = f"{self._ve}.guest", f"{self._ve}.peer"
         self._findings: list[Finding] = []
+        self._damage: list[Finding] = []
         self._hash = ""
         self._hosts: dict[str, str] = {}
 
@@ -115,7 +120,7 @@ class BurnIn:
         """Repeat a step during which the scheduler migrated a guest: it has failed, or tested other hosts."""
         before = len(self._findings)
         for _ in range(TRIES):
-            self._findings[before:] = (it for it in self._findings[before:] if it.fix == _DAMAGE_FIX)
+            self._findings[before:] = (it for it in self._findings[before:] if it in self._damage)
             self._hosts = self._settled()
             step()
             if self._settled() == self._hosts:
@@ -182,7 +187,7 @@ class BurnIn:
 
     def _verify(self, what: str, line: str) -> None:
         if self._exec(self._guest, line) != self._hash:
-            raise OperationFailed(f"the guest's {what} lacks the data that was written", hint=_DAMAGE_FIX)
+            raise _Damaged(f"the guest's {what} lacks the data that was written", hint=_DAMAGE_FIX)
 
     def _rate(self, line: str) -> float:
         began_s, first, ended_s, last = map(float, self._exec(self._guest, line).split())
@@ -229,6 +234,8 @@ class BurnIn:
         except LucError as error:
             fix = fix or error.hint or "luc events shows what happened"
             self._findings.append(Finding(host, check, Status.ERROR, error.message, fix))
+            if isinstance(error, _Damaged):
+                self._damage.append(self._findings[-1])
 
 
 def _checked(outcome: Outcome) -> Outcome:
