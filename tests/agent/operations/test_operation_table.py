@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import shlex
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ import lucos
 from lucos.agent.catalog import TABLE, answer
 from lucos.api import requests
 from lucos.api.requests import REQUESTS
+from lucos.cli.declared_commands import make_command
 from lucos.cli.main import app
 from lucos.common.errors import Refused
 from lucos.compat.command_line import current_words
@@ -72,6 +74,13 @@ def exists(words: str) -> bool:
     for word in current_words(words.split()):
         command = command and command.get_command(None, word)
     return command is not None
+
+
+@pytest.mark.parametrize("op", sorted(op for op, request in REQUESTS.items() if request.command))
+def test_a_declared_command_accepts_its_own_example(op: str) -> None:
+    request = REQUESTS[op]
+    assert request.command
+    make_command(op, request).make_context(op, shlex.split(request.command.example))
 
 
 @pytest.mark.parametrize("op", sorted(REQUESTS))
