@@ -10,12 +10,11 @@ from lucos.compat.message_texts import caveat_of
 from lucos.environments.durability import copies_of, fails_over_from_store
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
-from lucos.model import Configuration, Constraint, Resources, VmState
+from lucos.model import Configuration, Resources, VmState
 from lucos.model.caveats import Caveat
 from lucos.model.vm.exposure import Exposure
 from lucos.placement.interchange.native import write_problem
-from lucos.placement.live import LACKS, problem_of
-from lucos.placement.problem import Problem
+from lucos.placement.live import problem_of, shortage_bans
 from lucos.volumes.lineage import Lineage
 
 
@@ -35,16 +34,17 @@ def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], voters: tuple
             instances[spec.id] = replace(now, demand=now.demand + more)
             nodes[now.node] = replace(nodes[now.node], capacity=nodes[now.node].capacity + more)
     rules = [rule for vm in instances.values() for rule in vm.spec.constraints]
-    diskless = {name: replace(vm, disk_mib=0) for name, vm in instances.items()}
-    problem = problem_of(Configuration(nodes, diskless), rules, overload=True)
+    diskless = Configuration(nodes, {name: replace(vm, disk_mib=0) for name, vm in instances.items()})
+    problem = problem_of(diskless, rules, overload=True)
     # A VM that boots may have another processor than one that moves.
     booting = {
         name: replace(vm, spec=cold(vm.spec), node=None, state=VmState.READY, disk_mib=0)
         for name, vm in instances.items()
     }
     # Only a migrating VM needs free space for its whole disks.
-    moving, at_boot = (_unfit(problem_of(Configuration(nodes, vms), ())) for vms in (instances, booting))
-    others = (rule for rule in problem.constraints if not _is_unfit(rule))
+    moving, at_boot = (shortage_bans(Configuration(nodes, vms)) for vms in (instances, booting))
+    superseded = set(shortage_bans(diskless))
+    others = (rule for rule in problem.constraints if rule not in superseded)
     at_boot = tuple(
         replace(rule, vms=vms)
         for rule in at_boot
@@ -70,11 +70,3 @@ def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], voters: tuple
             sorted({*survey.silent, *survey.lost, *voters, *(n for n, _ in survey.away.values())} - {*nodes})
         ),
     )
-
-
-def _is_unfit(rule: Constraint) -> bool:
-    return rule.kind == "ban" and LACKS in rule.label
-
-
-def _unfit(problem: Problem) -> tuple[Constraint, ...]:
-    return tuple(filter(_is_unfit, problem.constraints))

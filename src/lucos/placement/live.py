@@ -220,14 +220,11 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
     resource only if several VMs together could fill one, as that makes the problem harder.
     """
     nodes, vms, total_mib = dict(problem.cluster.nodes), dict(problem.cluster.vms), sum(needs_mib.values())
-    bans, scarce = [], False
+    scarce = False
     for name, node in configuration.nodes.items():
         if (available_mib := node.drive_room_mib) < total_mib and not node.draining:
-            others = {vm: move_cost(configuration.instances[vm], name).drive_mib for vm in needs_mib}
-            if banned := tuple(vm for vm, mib in others.items() if mib > available_mib):
-                label = f"{name}{NO_DRIVE}, which takes {amount(available_mib * 2**20)} more"
-                bans.append(Constraint("ban", banned, (name,), label=label))
-            scarce |= sum(mib for mib in others.values() if mib <= available_mib) > available_mib
+            sizes_mib = (move_cost(configuration.instances[vm], name).drive_mib for vm in needs_mib)
+            scarce |= sum(mib for mib in sizes_mib if mib <= available_mib) > available_mib
     if scarce:
         offered = {name: min(node.drive_room_mib, total_mib) for name, node in configuration.nodes.items()}
         for vm, mib in needs_mib.items():
@@ -237,7 +234,25 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
                 offered[instance.replica] += mib - move_cost(instance, instance.replica).drive_mib
         nodes = {name: replace(n, capacity={**n.capacity, DRIVE: offered[name]}) for name, n in nodes.items()}
     cluster = replace(problem.cluster, nodes=nodes, vms=vms)
+    bans = _drive_bans(configuration, needs_mib)
     return replace(problem, cluster=cluster, constraints=(*problem.constraints, *bans))
+
+
+def _drive_bans(configuration: Configuration, needs_mib: Mapping[str, int]) -> Iterator[Constraint]:
+    instances, largest_mib = configuration.instances, max(needs_mib.values(), default=0)
+    for name, node in configuration.nodes.items():
+        if (available_mib := node.drive_room_mib) >= largest_mib or node.draining:
+            continue
+        if vms := tuple(vm for vm in needs_mib if move_cost(instances[vm], name).drive_mib > available_mib):
+            label = f"{name}{NO_DRIVE}, which takes {amount(available_mib * 2**20)} more"
+            yield Constraint("ban", vms, (name,), label=label)
+
+
+def shortage_bans(configuration: Configuration) -> tuple[Constraint, ...]:
+    """The bans that `problem_of` adds for hosts that lack what a VM needs."""
+    with_disks = (vm for vm in configuration.instances.values() if vm.disk_mib and vm.state in HOLDING)
+    needs_mib = {vm.spec.id: move_cost(vm).drive_mib for vm in with_disks}
+    return (*_unfit(configuration), *_drive_bans(configuration, needs_mib))
 
 
 def _with_pool(problem: Problem, configuration: Configuration, pool: str, names: Sequence[str]) -> Problem:
