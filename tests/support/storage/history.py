@@ -238,7 +238,8 @@ class StorageHistory:
         def content() -> bytes:
             with Repository.open(self.target) as repository:
                 chunks = repository.pages.chunks(disk := repository.backup(backup.id).disks["disk"])
-                return b"".join(sound(data) for *_, data in repository.pages.fetch(chunks, disk))
+                stored = {index: sound(data) for index, _, data in repository.pages.fetch(chunks, disk)}
+                return b"".join(stored.get(index, bytes(CHUNK)) for index in range(disk.size_bytes // CHUNK))
 
         self.counts["backups read back"] += 1
         try:
