@@ -55,13 +55,14 @@ def test_an_earlier_domain_keeps_its_machine(
         machine = f"{spec.uuid} 0 1 0\n".encode()
         assert await machine_of(client) == machine
 
-        plugged = await client.describe(msgspec.structs.replace(spec, uuid="", disks=(DataDisk("late", 1),)))
+        disk = DataDisk("later" if absent else "late", 1)  # the cases share one image store
+        plugged = await client.describe(msgspec.structs.replace(spec, uuid="", disks=(disk,)))
         assert plugged.ok, plugged
         await client.done(Migrate(VM, "h1", "h2"))
         await client.done(Suspend(VM, "h2"), "h2")
         await client.done(Resume(VM, "h2"), "h2")
         await client.done(Migrate(VM, "h2", "h1"), "h2")
-        assert (await client.ran("cat /sys/block/vdb/serial")).out == b"late"
+        assert (await client.ran("cat /sys/block/vdb/serial")).out == disk.name.encode()
         assert (await client.describe(spec)).ok
         driver.assert_one_unbroken_life()
 
