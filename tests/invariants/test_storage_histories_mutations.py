@@ -37,7 +37,7 @@ FAULTS = {
     ),
     "backups build on damage that a scrub has found": (
         "does not restore",
-        14,
+        9,
         (notes.damaged_slots, "return slots", "return {}"),
     ),
     "a restore trusts a damaged chunk of the store": (
