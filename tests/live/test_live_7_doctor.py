@@ -12,8 +12,11 @@ from live_luc import LiveLuc
 from lucos.api.answers import Finding, Status, VmRow
 from lucos.api.client import Client
 from lucos.cli.commands.hosts.burn_in import BurnIn
-from lucos.lab import kill_etcd, lab_shell_argv
+from lucos.control.config import dump_config, load_config
+from lucos.lab import kill_etcd, lab_shell_argv, start_agent, stop_agent
 from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.lab.record import read_record
+from lucos.resources.schedulers.strategies import SchedulerSettings
 
 pytestmark = pytest.mark.lab
 
@@ -90,6 +93,25 @@ def test_all_hosts_confirm_a_denied_network(luc: LiveLuc) -> None:
         wait_until(lambda: not pending(), PATIENCE_S, "all hosts to load the rules", poll_s=2.0)
 
 
+@pytest.fixture(scope="module")
+def _no_scheduler(luc_of_three: LiveLuc) -> Iterator[None]:
+    """A lab host has one core, which the test guests overload. A scheduler would keep migrating them."""
+    luc = luc_of_three
+    paths = {host: read_record(luc.name).host(host).root_dir / "etc/luc/agent.toml" for host in luc.nodes()}
+    usual = load_config(paths["h1"]).scheduler
+
+    def use(scheduler: SchedulerSettings) -> None:
+        for host, path in paths.items():
+            path.write_text(dump_config(msgspec.structs.replace(load_config(path), scheduler=scheduler)))
+            stop_agent(luc.name, host)
+            start_agent(luc.name, host)
+        luc.wait_calm()
+
+    use(SchedulerSettings("none"))
+    yield
+    use(usual)
+
+
 def burn_in(luc: LiveLuc) -> set[tuple[str, str, Status]]:
     findings = BurnIn(Client(luc.host("h1").socket), print).run()
     print(*findings, sep="\n")
@@ -98,6 +120,7 @@ def burn_in(luc: LiveLuc) -> set[tuple[str, str, Status]]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("_no_scheduler")
 def test_burn_in_measures_each_host_and_leaves_nothing(luc: LiveLuc) -> None:
     found = burn_in(luc)
     assert {status for *_, status in found} == {Status.OK}
@@ -107,6 +130,7 @@ def test_burn_in_measures_each_host_and_leaves_nothing(luc: LiveLuc) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("_no_scheduler")
 def test_burn_in_finds_a_link_that_drops_long_packets(luc: LiveLuc, firewall: str) -> None:
     type_on(luc, "h2", f"{firewall} udp dport 4789 meta length gt 1000 drop")
     assert {it for it in burn_in(luc) if it[2] is not Status.OK} == {("h2", "network speed", Status.ERROR)}
