@@ -218,7 +218,7 @@ def test_a_removed_host_that_kept_the_registry_has_no_key_that_works(servers: Se
         wait_until(lambda: statuses(servers)["h3"] == "dead", PATIENCE_S, "the death of h3")
         said = servers.luc("h1", "node", "remove", "h3", "--yes")
     assert "all keys have changed" in said
-    assert "backup target nas: close /srv/backups to it" in said
+    assert "backup target nas: close /srv/backups to the host" in said
     for host in ("h1", "h2"):
         assert all(secret.strip() not in file_of(servers, host, name) for name, secret in known.items())
         assert file_of(servers, host, "ca.pem").count(b"BEGIN") == 1
