@@ -98,6 +98,15 @@ def test_each_pair_behaves_as_the_manual_says(run, running, work):
     run(story)
 
 
+def test_a_second_reboot_names_the_first_before_it_checks_hosts(run):
+    async def story(h1, h2):
+        await start(h1, Work.REBOOT)
+        with pytest.raises(Refused, match=REFUSALS[Work.REBOOT]):
+            await h2.call(requests.RestartHost("h3", dry_run=True))
+
+    run(story)
+
+
 def test_a_split_holds_the_lock_until_it_has_ended(run):
     async def story(h1, _):
         for phase in Phase:

@@ -21,6 +21,7 @@ from lucos.control.journal import Cancellation
 from lucos.control.maintenance import (
     AsyncRenewal,
     Work,
+    check_may_start,
     maintenance,
     reboot_holder,
 )
@@ -113,6 +114,7 @@ class _Reboot(Maintenance):
 
 async def drain_and_reboot(context: Context, request: requests.RestartHost) -> str:
     agent, node = context.agent, request.node
+    await check_may_start(agent, Work.REBOOT)  # other maintenance explains hosts that do not answer
     await check_awake(agent, node)
     asleep = await sleeping_hosts(agent)
     check_reboot(request, [it for it in await _ask(context, requests.Releases()) if it.node not in asleep])

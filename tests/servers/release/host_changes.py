@@ -117,7 +117,7 @@ def test_the_guests_host_reboots(servers):
             wait(lambda: host.init is None or process.poll() is not None, "the shutdown")
             assert process.poll() is None
             host.cut()  # these machines stay off when they reboot
-            assert "no answer from" in servers.refused("h3", "host reboot h3 --yes")
+            assert "luc host reboot runs on h3" in servers.refused("h3", "host reboot h3 --yes")
             host.start()
             wait(lambda: process.poll() is not None, "the host's return")
         finally:
