@@ -28,7 +28,8 @@ BUT = (requests.Give, requests.RemoveToken, requests.Store, requests.Download)
 SETTINGS = """
 [checks.positive_data_acceptance]
 # 422: no schema can say which texts are VE files, cursors or filters.
-expected-statuses = ["2xx", "404", "409", "412", "422"]
+# 403: a made-up name in Luc-Owner has no quota.
+expected-statuses = ["2xx", "403", "404", "409", "412", "422"]
 [checks.negative_data_rejection]
 expected-statuses = ["400", "404", "405", "412", "422"]
 [[operations]]
