@@ -52,7 +52,7 @@ async def _check_unprotected(context: Context, reference: str) -> None:
         check_unprotected(ve, users, "have a disk changed in the image store")
 
 
-# OwnerAccess cannot add a version: a larger version would grow the disks of VMs.
+# Owners cannot add a version: a larger version would grow the disks of VMs.
 @operation(
     requests.ImportImage,
     needs=Permission.OPERATE,
