@@ -8,6 +8,7 @@ from lucos.common.errors import ErrorKind
 from lucos.common.jsonlines import Failure
 from lucos.model.actions import KEEPALIVE, Event
 from lucos.model.caveats import Caveat
+from lucos.model.events import UNDER_WAY
 
 _CAVEATS = {
     "the image store keeps only one copy": Caveat.UNREPLICATED,
@@ -29,7 +30,7 @@ def cause_of(failure: Failure, op: str) -> ErrorKind | UnsetType:
 
 
 def is_keepalive(event: Event) -> bool:
-    return KEEPALIVE in event.data or event.text == "under way"
+    return KEEPALIVE in event.data or event.text == UNDER_WAY
 
 
 def failed_check_of(sent: str | UnsetType, failure: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.model.caveats import Caveat
-from lucos.model.events import WAIT_PREFIX, EventKind
+from lucos.model.events import UNDER_WAY, WAIT_PREFIX, EventKind
 from lucos.model.ready import ready
 from lucos.model.safe_strings import VmId
 
@@ -172,8 +172,8 @@ class Event(msgspec.Struct, frozen=True):
 
     @classmethod
     def keepalive(cls, time_s: float, node: str, subject: str) -> Event:
-        """A progress event that only keeps a client from timing out. 0.4.0 recognises it by its text."""
-        return cls(time_s, node, EventKind.VM_PROGRESS, subject, "under way", {KEEPALIVE: True})
+        """A progress event that only keeps a client from timing out."""
+        return cls(time_s, node, EventKind.VM_PROGRESS, subject, UNDER_WAY, {KEEPALIVE: True})
 
     @property
     def by(self) -> str:

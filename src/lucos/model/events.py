@@ -201,5 +201,7 @@ class EventKind(StrEnum):
 
 PROGRESS_KINDS = (EventKind.VM_PROGRESS, EventKind.MIGRATION_PROGRESS)
 """Progress events. Only clients that wait for the action receive them, and they are not logged."""
+UNDER_WAY = "under way"
+"""The text by which 0.4.0 recognises a keepalive. A wire value."""
 WAIT_PREFIX = "waiting"
 """Starts the text of a progress event that says what an operation waits for. A wire value."""

@@ -14,6 +14,7 @@ from lucos.hypervisors.common.migration import Migrations
 from lucos.hypervisors.common.power import PowerControl
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.hypervisors.timeouts import StallDetector, Step, report_pause_s
+from lucos.model.events import UNDER_WAY
 
 _THREADS = 4
 _READING_S = 4.0
@@ -81,7 +82,7 @@ class ProgressMonitor:
         now_s = asyncio.get_running_loop().time
         began_s, names = now_s(), [vm]
         await asyncio.sleep(report_pause_s(0.0))
-        plain = step = Step(_NAMES.get(what, "under way"))
+        plain = step = Step(_NAMES.get(what, UNDER_WAY))
         detector, known = StallDetector(began_s, memory_mib), False
         while True:
             with suppress(LucError, TimeoutError):  # keep the previous reading
