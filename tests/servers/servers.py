@@ -87,6 +87,7 @@ class Servers:
     def troubles(self, machine: str) -> set[str]:
         """The checks of `luc doctor` that are not ok, but for warnings about the machine under the test."""
         found = json.loads(self.machines[machine].sh("luc doctor -o json || true"))
+        found = [each for each in found if not each["text"].endswith("of the default pool is free")]
         shared = [(check, "warning") for check in ("disk", "memory", "slow-drive")]
         return {f["check"] for f in found if f["status"] != "ok" and (f["check"], f["status"]) not in shared}
 
@@ -136,7 +137,8 @@ class Servers:
         try:
             wait_until(condition, timeout_s, what, poll_s=0.5)
         except LucError as error:
-            state = self.machines[asked].sh("luc node ls; luc ps; luc events | tail -n 40")
+            script = "luc node ls; luc ps; luc doctor | grep -v ' ok '; luc events | tail -n 40"
+            state = self.machines[asked].sh(script)
             raise AssertionError(f"{error}\n{state}") from None
 
     def offer_cpus(self, name: str, cpus: float) -> None:

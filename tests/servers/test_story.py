@@ -61,9 +61,7 @@ def test_five_commands_lead_from_three_servers_to_a_running_ve(servers: Servers)
     assert set(servers.where("h3").values()) == {"h1", "h2", "h3"}
     servers.wait_calm()
     # Containers share this machine's clock, and some machines have no KVM.
-    wait_until(
-        lambda: servers.troubles("h2") <= {"kvm", "clock"}, PATIENCE_S, "a doctor that finds nothing", 1.0
-    )
+    servers.wait(lambda: servers.troubles("h2") <= {"kvm", "clock"}, "a doctor that finds nothing", "h2")
     for check in ("nftables", "devices", "start"):
         assert re.search(rf"^h2 +{check} +ok", servers.luc("h2", "doctor"), re.MULTILINE)
 

@@ -17,7 +17,7 @@ from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.secondaries import COUNTED, Secondaries
 from lucos.disks.service import control
 from lucos.disks.store import background_fetch
-from lucos.disks.store.background_fetch import BackgroundFetch
+from lucos.disks.store.background_fetch import BackgroundFetch, free_share
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.fetched import Fetched, plain
@@ -307,6 +307,12 @@ def test_a_sweep_spares_disks_that_are_absent_for_a_moment(clones, monkeypatch):
         clones.fetched.store.put([(unused, b"x")])
         wait_until(lambda: not clones.fetched.store.has([unused]), 60.0, "a sweep")
     assert (clones.cached(), len(clones.fetched.maps)) == (len(CHUNKS) + LEAVES, 2)
+
+
+def test_reserved_blocks_do_not_make_a_drive_look_full(tmp_path, monkeypatch):
+    usage = shutil.disk_usage(tmp_path)._replace(total=250, used=40, free=40)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    assert free_share(tmp_path) == 0.5
 
 
 def fill_drive(folder, monkeypatch):

@@ -65,8 +65,9 @@ class _Disk:
 
 
 def free_share(folder: str) -> float:
+    """As `df` counts it, without the file system's reserved blocks."""
     usage = shutil.disk_usage(folder)
-    return usage.free / usage.total
+    return usage.free / (usage.used + usage.free)
 
 
 def report_without_cache(root: Path) -> FetchReport:
