@@ -43,6 +43,7 @@ from lucos.control.federation.summary import (
     unpack,
 )
 from lucos.control.power_states import power_records
+from lucos.control.queries.data_at_risk import stopped_redundancy
 from lucos.control.queries.listings import node_rows, ve_rows, vm_rows
 from lucos.control.queries.trackers import lineages_of, survey_of
 from lucos.environments.accounts import ACCOUNTS
@@ -103,7 +104,7 @@ async def summarise(
         # Gossip remembers the hosts of a site that was split off.
         others = copy.numbers.keys() - {copy.me}
         hosts = [host for host in hosts if host.status == "alive" or host.site.lower() not in others]
-    ves, vms = ve_rows(survey), vm_rows(survey, stopped=True)
+    ves, vms = ve_rows(survey), vm_rows(survey, stopped=await stopped_redundancy(agent, survey))
     summary = Summary((), (*hosts,), (*ves,), (*vms,), voters, (*sorted(voting),), silent=len(survey.silent))
     if any(vm.owner for vm in vms):
         held = {name: account.since_s for account in await ACCOUNTS.values(agent) for name in account.names}

@@ -30,6 +30,29 @@ def trash_reason(volume: Volume) -> str:
     return _REASONS[volume.why] if volume.why else ""
 
 
+def missing_copy(volume: Volume, reachable: Container[str]) -> tuple[str, str] | None:
+    """Which copy a current volume lacks according to its record, and what users can do about it."""
+    if volume.fresh or volume.asleep:
+        return None
+    replica = volume.replica
+    rest = f"; it has a replica on {replica}" if replica else ""
+    if replica and replica not in reachable:
+        rest += ", which does not answer"
+    if volume.state is VolumeState.LOST:
+        fix = "join that host again with its disks, or continue with older data: luc start VM --from-store"
+        why = f"its newest data was on {listed(volume.removed) or 'a host that is gone'}"
+        return why + rest, "luc start VM continues with the replica" if replica else fix
+    if volume.hosts and (host := volume.hosts[-1]) not in reachable:
+        return f"it is on {host}, which does not answer{rest}", _return_or_remove(host)
+    if volume.state is VolumeState.CLOSED and replica and replica not in reachable:
+        return f"its replica is on {replica}, which does not answer", _return_or_remove(replica)
+    return None
+
+
+def _return_or_remove(host: str) -> str:
+    return f"bring {host} back; if it is permanently lost: luc host rm {host}"
+
+
 def current_risk(disk: LocalDisk | None, last_known: str) -> str:
     return disk.at_risk if disk and (disk.replicated or disk.at_risk) and not disk.ended else last_known
 

@@ -13,7 +13,8 @@ from lucos.actors.ports import Record
 from lucos.api import requests
 from lucos.api.alerts import AlertKind
 from lucos.api.backups import OF_CLUSTER, TargetAccess
-from lucos.control.queries.trackers import survey_of
+from lucos.control.queries.data_at_risk import Risk, risk_facts
+from lucos.control.queries.trackers import lineages_of, survey_of
 from lucos.control.roster import NAMES
 from lucos.environments.backups.records import State, TargetRecord
 from lucos.environments.messages import Surveyed
@@ -26,6 +27,7 @@ from lucos.monitoring.alerts.messages import ALERTER, COURIER, AlertsSent
 from lucos.monitoring.alerts.receivers import Receiver
 from lucos.monitoring.alerts.rules import Alert, Sight
 from lucos.monitoring.doctor.checks.replicas import examine_redundancy
+from lucos.monitoring.doctor.checks.volumes import examine_volumes
 from lucos.monitoring.overview.census import Census, census_of
 from lucos.monitoring.overview.summary import Summary
 from lucos.overlay import MembershipSettings
@@ -392,3 +394,34 @@ def test_all_views_agree_about_a_stopped_vm_and_unknown_is_not_safe():
     assert views() == ["only on h1"] * 5
     report(luc, "h1", Redundancy(store=StoreCopies()))
     assert views() == [""] * 5
+
+
+@pytest.mark.parametrize("durability", ["host", "replicated"])
+def test_a_dead_host_cannot_hide_the_disk_of_a_stopped_vm(durability):
+    luc = Luc.of(3)
+    luc.run_shop(f'durability = "{durability}"')
+    home = luc.do(requests.Ps())[0].node
+    luc.do(requests.Stop("shop"))
+    assert not luc.do(requests.Ps(stopped=True))[0].at_risk
+    luc.crash_host(home)
+    assert "firing degraded the disk of shop.db" in luc.news(400)
+
+    agent, run = next(iter(luc.agents.values())), luc.runner.run
+    census = census_of(run(survey_of(agent)), Census(), {}, lineages=run(lineages_of(agent)).values())
+    why = luc.do(requests.Ps(stopped=True))[0].at_risk
+    assert why.startswith(f"it is on {home}, which does not answer")
+    assert ("replica" in why) is (durability == "replicated")
+    assert luc.do(requests.Disks(volumes=True))[0].at_risk == census.vms["shop.db"].at_risk == why
+    for found in (luc.do(requests.Alerts()), run(examine_volumes(agent)), census.degraded):
+        assert [it.text for it in found].count(f"the disk of shop.db is degraded: {why}") == 1
+
+
+@pytest.mark.parametrize(("hosts", "lost"), [(1, "all data"), (2, "nothing")])
+def test_the_store_of_a_single_host_is_lost_with_it(hosts, lost, monkeypatch):
+    async def all_is_stored(*_):
+        return Risk(0, known=True)
+
+    monkeypatch.setattr("lucos.control.queries.data_at_risk.try_call", all_is_stored)
+    luc = Luc.of(hosts, receiver=False)
+    facts = luc.runner.run(risk_facts(luc.agents["h1"], "shop.db", "h1"))
+    assert facts["lost with its host"].startswith(lost)

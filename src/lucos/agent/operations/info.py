@@ -17,7 +17,7 @@ from lucos.control.arguments.ve_files import file_of
 from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import power_records
-from lucos.control.queries.data_at_risk import risk_facts
+from lucos.control.queries.data_at_risk import ClusterRedundancy, risk_facts, stopped_redundancy
 from lucos.control.queries.description import AGENT, Describe
 from lucos.control.queries.filter_drops import filter_drops
 from lucos.control.queries.listings import node_rows, ve_rows, vm_rows, ways_to
@@ -59,6 +59,7 @@ async def info(context: Context, request: requests.Info) -> Info:
             facts |= {"pool": row.pool} if row.pool else {}
             facts |= {"node": row.node, "in store": f"{row.room_mib:.1f} MiB"}
             facts |= {"owner": row.owner, "tags": list(row.tags)}
+            facts |= {"degraded": row.at_risk} if row.at_risk else {}
             if row.node:
                 facts |= await risk_facts(context.agent, row.vm, row.node, name, at_risk=bool(row.at_risk))
     return Info("disk", name, facts=facts)
@@ -76,7 +77,7 @@ def _without_secrets(found: Info) -> Info:
 async def _describe(context: Context, name: str) -> Info:
     """Describe the VE, host, job or VM with this name."""
     survey = await survey_of(context.agent)
-    rows = vm_rows(survey, stopped=True)
+    rows = vm_rows(survey, stopped=await stopped_redundancy(context.agent, survey))
     members = [*survey.members, *context.agent.members()]
     met = {member.node for member in members}
     if name.startswith("@") and name[1:] not in met and met.issuperset(survey.silent) and not survey.error:
@@ -147,6 +148,7 @@ async def _describe_vm(context: Context, survey: Surveyed, vm: str, vm_row: VmRo
     if vm_row is None:
         facts["node"] = f"none that answers; luc info {spec.ve} shows the state of its VE"
     elif vm_row.node and not spec.adopted:
-        facts |= await risk_facts(context.agent, vm, vm_row.node, at_risk=bool(vm_row.at_risk))
+        risk = vm_row.at_risk or ClusterRedundancy(survey.snapshots).vm_risk(spec)
+        facts |= await risk_facts(context.agent, vm, vm_row.node, at_risk=bool(risk))
     drops = await filter_drops(context.whole_agent, [running] if running else [])
     return Info("vm", vm, vm_row, spec, spec.constraints, facts=facts, drops=drops or UNSET)

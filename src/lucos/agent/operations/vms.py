@@ -21,6 +21,7 @@ from lucos.control.arguments.selection import for_each
 from lucos.control.context import Context, Permission
 from lucos.control.image_checks import check_cd
 from lucos.control.orders import ABORT_RETRY_S, abort_moves, ask_hosts, until_abort
+from lucos.control.queries.data_at_risk import stopped_redundancy
 from lucos.control.queries.listings import vm_rows
 from lucos.control.queries.trackers import best_effort_survey, documents_of, survey_of
 from lucos.control.queries.vjobs import check_name, vjobs_of
@@ -61,7 +62,8 @@ from lucos.sites.spans.routing import on_all_parts
 async def ps(context: Context, request: requests.Ps) -> list[VmRow]:
     ve = request.ve
     survey = await best_effort_survey(context.agent, context.emit, quick=request.quick)
-    rows = vm_rows(survey, ve, stopped=request.stopped)
+    stopped = await stopped_redundancy(context.agent, survey, ve) if request.stopped else None
+    rows = vm_rows(survey, ve, stopped=stopped)
     if ve and not rows and not survey.error and find_ve(survey, ve) is None:
         vjobs = await vjobs_of(context)
         if ve not in vjobs:

@@ -147,7 +147,7 @@ async def _volume_rows(
         for volume in lineage.volumes
         if bool(volume.why) is in_trash and volume.state is not VolumeState.DELETED
     ]
-    rows = VolumeRows(context.agent, lineages, ClusterRedundancy(survey.snapshots))
+    rows = VolumeRows(context.agent, lineages, ClusterRedundancy(survey.snapshots, lineages.values()))
     await rows.read(survey.snapshots, [lineages[name].image_of(v) for name, v in volumes if not v.hosts])
     return survey, [(name, volume, rows.row(name, volume)) for name, volume in volumes]
 

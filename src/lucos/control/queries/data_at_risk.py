@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 
 from lucos.actors import Answer, Ask, address
+from lucos.actors.ports import KEYS_AT_ONCE, RegistryGet
 from lucos.common.errors import LucError
 from lucos.control.agent import AgentContext
 from lucos.control.calls import try_call
 from lucos.control.queries.description import AGENT
+from lucos.control.queries.trackers import without_witness
 from lucos.environments.durability import volumes_of
+from lucos.environments.messages import Surveyed
 from lucos.hypervisors.adapters import Guests
-from lucos.model import VmSpec
+from lucos.images.stores.addresses import SHARED
+from lucos.model import VeState, VirtualEnvironment, VmSpec
 from lucos.model.vm.redundancy import UNCOUNTED, Degradation, StoreCopies
+from lucos.registry import client
 from lucos.resources.messages import Snapshot
-from lucos.volumes.lineage import display_name
+from lucos.volumes.lineage import Lineage, display_name
+from lucos.volumes.records import VOLUMES, key_of
+from lucos.volumes.safety import missing_copy
 
 _ANSWER_S = 5.0
 _NO_COUNT = StoreCopies(
@@ -29,23 +36,45 @@ _NO_COUNT = StoreCopies(
 
 
 class ClusterRedundancy:
-    """Merges the hosts' redundancy reports. A missing copy count means degraded, unless `partial`."""
+    """The health of the cluster's data, from the volume records and the hosts' reports.
 
-    def __init__(self, snapshots: Mapping[str, Snapshot], *, partial: bool = False) -> None:
+    The records show the copies that a dead host cannot report. `lineages` is None if they could not be read.
+    `reachable` defaults to the hosts of `snapshots`. A missing copy count means degraded, unless `partial`.
+    """
+
+    def __init__(
+        self,
+        snapshots: Mapping[str, Snapshot],
+        lineages: Iterable[Lineage] | None = (),
+        *,
+        reachable: Container[str] | None = None,
+        partial: bool = False,
+    ) -> None:
         self._reports = [it.redundancy for _, it in sorted(snapshots.items()) if it.redundancy]
-        self._reachable = snapshots.keys()
+        self._reachable = snapshots.keys() if reachable is None else reachable
         missing = not partial and any(report.expect_count for report in self._reports)
         counts = (report.store for report in self._reports if report.store)
         self._store = max(counts, key=lambda it: it.problem, default=_NO_COUNT if missing else StoreCopies())
-        self._stopped = {name: why for report in self._reports for name, why in report.stopped.items()}
+        self._unknown = "its volume record cannot be read" if lineages is None else ""
+        self._volumes = {
+            name: (why, "luc disk ls") for report in self._reports for name, why in report.stopped.items()
+        }
+        for lineage in lineages or ():
+            if lineage.current and (lack := missing_copy(lineage.current, self._reachable)):
+                self._volumes.setdefault(lineage.name, lack)
 
-    def degradations(self) -> list[Degradation]:
-        """Everything that is degraded, except the replicas of running VMs: see `VmView.at_risk`."""
+    def degraded_volume(self, name: str) -> Degradation | None:
+        if name not in self._volumes:
+            return None
+        why, fix = self._volumes[name]
+        return Degradation("disk", display_name(name), f"{display_name(name)} is degraded: {why}", fix)
+
+    def degradations(self, ves: Iterable[VirtualEnvironment] = ()) -> list[Degradation]:
+        """Everything that is degraded, except the started VMs of `ves`: their rows say so, or are `lost`."""
         found = {each.subject: each for report in self._reports[::-1] for each in report.degraded}
-        more = [
-            Degradation("disk", display_name(name), f"{display_name(name)} is degraded: {why}", "luc disk ls")
-            for name, why in sorted(self._stopped.items())
-        ]
+        started = (ve for ve in ves if self._volumes and ve.state is VeState.RUNNING)
+        names = self._volumes.keys() - volumes_of(vm for ve in started for vm in ve.on)
+        more = [*filter(None, map(self.degraded_volume, sorted(names)))]
         if (store := self._store).problem:
             more.insert(0, Degradation("store", "image store", store.problem, store.fix))
         return [*found.values(), *more]
@@ -63,11 +92,28 @@ class ClusterRedundancy:
 
     def volume_risk(self, image: str) -> str:
         """Why a volume's data at rest (not a running VM's writes) is degraded; "" if it is not."""
-        return self._stopped.get(image) or self._store.risk(image)
+        if image in self._volumes:
+            return self._volumes[image][0]
+        return self._store.risk(image) or self._unknown
 
-    def stopped_risk(self, vm: VmSpec) -> str:
+    def vm_risk(self, vm: VmSpec) -> str:
         kept = (name for name in volumes_of([vm]) if not (vm.fresh and name == vm.id))
         return next(filter(None, map(self.volume_risk, kept)), "")
+
+
+async def stopped_redundancy(agent: AgentContext, survey: Surveyed, ve: str = "") -> ClusterRedundancy:
+    """The health of the stopped VMs, of all VEs or one. Takes one registry request, or none without them."""
+    ves = (each for each in survey.ves if each.off and ve in ("", each.name))
+    keys = [*map(key_of, volumes_of(vm for each in ves for vm in each.vms if vm.id in each.off))]
+    lineages: list[Lineage] | None = []
+    if keys:
+        first, *also = keys if len(keys) <= KEYS_AT_ONCE else [VOLUMES.prefix]
+        try:
+            reply = await client.ask(agent, partial(RegistryGet, prefix=first, also=tuple(also)))
+            lineages = [*map(VOLUMES.value, reply.records)]
+        except LucError:
+            lineages = None
+    return ClusterRedundancy(survey.snapshots, lineages, partial=survey.partial)
 
 
 class AskRisk(Ask["Risk"], frozen=True):
@@ -110,4 +156,6 @@ async def risk_facts(
     if not (risk and risk.known):
         return {}
     lost = "unknown while it is degraded" if at_risk and not risk.size_bytes else str(risk)
+    if {*agent.config.images.stores} <= {SHARED} and without_witness(agent, agent.present()) == [node]:
+        lost = "all data that is not backed up, as no other reachable host has the image store"
     return {"lost with its host": lost} | ({"replicated to": risk.replicas} if risk.replicas else {})

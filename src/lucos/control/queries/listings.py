@@ -24,10 +24,10 @@ from lucos.resources.repair_problem import holding
 SSH_PORT = 22
 
 
-def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[VmRow]:
+def vm_rows(survey: Surveyed, ve: str = "", *, stopped: ClusterRedundancy | None = None) -> list[VmRow]:
     """Rows for all VMs, or for one VE. A registered VM that no host runs or expects is `lost`.
 
-    `stopped` includes stopped VMs.
+    Stopped VMs are included only with their health, from `stopped_redundancy`.
     """
     rows: dict[str, VmRow] = {}
     for record in survey.ves:
@@ -46,9 +46,9 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
     for node, snapshot in survey.snapshots.items():
         rows.update({view.instance.spec.id: present_row(view, node) for view in snapshot.vms})
     rows |= {vm: replace(rows[vm], pending=changes) for vm, changes in pending_in(survey, ve).items()}
-    redundancy = ClusterRedundancy(survey.snapshots, partial=survey.partial)
-    for row in [row for row in rows.values() if row.state == "stopped" and row.id in specs]:
-        rows[row.id] = replace(row, at_risk=redundancy.stopped_risk(specs[row.id]))
+    if stopped:
+        for row in [row for row in rows.values() if row.state == "stopped" and row.id in specs]:
+            rows[row.id] = replace(row, at_risk=stopped.vm_risk(specs[row.id]))
     if waits := waits_in(survey):
         down = (row for row in rows.values() if row.ve in waits and row.state != "stopped")
         rows |= {row.id: replace(row, trouble=waits[row.ve]) for row in down}

@@ -19,7 +19,7 @@ from lucos.actors.ports import REGISTRY, RegistryGet
 from lucos.api.alerts import AlertRow
 from lucos.backups.control.health import overview
 from lucos.common.clock import unix_s
-from lucos.common.errors import Unreachable
+from lucos.common.errors import LucError, Unreachable
 from lucos.control.agent import AgentContext
 from lucos.control.calls import Handlers, call_each, try_call
 from lucos.control.controller import Controller
@@ -49,6 +49,7 @@ from lucos.overlay.ring import Ring
 from lucos.registry.client import TIMEOUT_S
 from lucos.sites.copies.lag import lags_of
 from lucos.sites.health import outages_of
+from lucos.volumes.records import VOLUMES
 
 TAG = "alerts"
 STANDBYS = 8
@@ -217,7 +218,7 @@ class Alerter(Controller):
             power = await POWER.values(self._agent) if roster else []
         except Unreachable:  # sleeping hosts would seem lost
             roster, power = None, []
-        backups = outages = lags = None
+        backups = outages = lags = lineages = None
         if roster is not None and not survey.error:
             self._read()
             with suppress(Unreachable):
@@ -225,7 +226,11 @@ class Alerter(Controller):
             with suppress(Unreachable):
                 outages = await outages_of(self._agent)
                 lags = await lags_of(self._agent, survey.ves)
-        return Sight(self._node, unix_s(), survey, roster, backups, self._failing, outages, lags, power)
+            with suppress(LucError):  # a damaged record must not stop other alerts
+                lineages = await VOLUMES.values(self._agent)
+        return Sight(
+            self._node, unix_s(), survey, roster, backups, self._failing, outages, lags, power, lineages
+        )
 
     async def _round(self, sight: Sight) -> None:
         await self._share()

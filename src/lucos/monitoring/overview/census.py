@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from lucos.environments.name_lookup import instances_of
 from lucos.model.vm.redundancy import Degradation
 from lucos.monitoring.overview.history import subject_of
 from lucos.overlay.members import Status
+from lucos.volumes.lineage import Lineage
 
 SILENT, UNKNOWN, LOST = "silent", "unknown", "lost"
 
@@ -64,6 +65,7 @@ def census_of(
     *,
     gaps: bool = False,
     power: Mapping[str, HostPower] | None = None,
+    lineages: Iterable[Lineage] = (),
 ) -> Census:
     """Build a census from a survey. `gaps`: the survey missed some hosts, and lacks even their names."""
     hosts = {row.name: row for row in node_rows(survey, (), power)}
@@ -78,7 +80,9 @@ def census_of(
             hosts[name] = last
         elif row.status in (Status.ALIVE, Status.SUSPECT, SILENT):
             hosts[name] = NodeRow(name, row.site, SILENT, row.address, vms=last.vms if last else 0)
-    vms = {row.id: row for row in vm_rows(survey, stopped=True)}
+    reachable = late | survey.snapshots.keys()
+    redundancy = ClusterRedundancy(survey.snapshots, lineages, reachable=reachable, partial=bool(late))
+    vms = {row.id: row for row in vm_rows(survey, stopped=redundancy)}
     if missed:
         vms = _with_unseen(vms, hosts, late, before)
     vms |= {row.id: replace(row, backup=backups[row.ve]) for row in vms.values() if row.ve in backups}
@@ -87,7 +91,7 @@ def census_of(
     subjects = {vm.id: subject_of(vm) for ve in survey.ves for vm in ve.vms}
     subjects |= {vm: subject_of(instance.spec) for vm, instance in instances_of(survey).items()}
     ves = frozenset(ve.name for ve in survey.ves)
-    degraded = tuple(ClusterRedundancy(survey.snapshots, partial=bool(late)).degradations())
+    degraded = tuple(redundancy.degradations(survey.ves))
     return Census(vms, hosts, survey.error, missed, ves, tuple(sources), subjects, degraded)
 
 

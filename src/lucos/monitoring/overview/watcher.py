@@ -23,6 +23,7 @@ from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
 from lucos.api.overview import HOSTS_SHOWN, MOVES_SHOWN, MoveRow
 from lucos.backups.control.health import troubles_of
 from lucos.common.clock import now_s
+from lucos.common.errors import LucError
 from lucos.control.agent import AgentContext
 from lucos.control.calls import as_answered
 from lucos.control.event_log import EVENTS, QueryEvents
@@ -44,6 +45,8 @@ from lucos.overlay.members import Status
 from lucos.registry.client import TIMEOUT_S
 from lucos.resources.messages import Snapshot
 from lucos.resources.ownership import HOSTS
+from lucos.volumes.lineage import Lineage
+from lucos.volumes.records import VOLUMES
 
 PERIOD_S, BACKUPS_S, IDLE_S = 1.0, 15.0, 30.0
 WAIT_S = 0.8
@@ -56,6 +59,7 @@ RESULTS_KEPT = 32
 T = TypeVar("T")
 
 log = logging.getLogger("lucos.overview")
+ready(Lineage)
 ready(Snapshot)
 ready(VirtualEnvironment)
 
@@ -80,6 +84,7 @@ class _Records:
     hosts: RegistryReply | None = None
     names: tuple[Record, ...] = ()
     power: tuple[Record, ...] = ()
+    lineages: tuple[Lineage, ...] = ()
     error: str = "the registry has not answered yet"
     backups: dict[str, str] = field(default_factory=dict)
 
@@ -210,7 +215,7 @@ class Watcher:
         try:
             async with asyncio.TaskGroup() as tasks:
                 reading = tasks.create_task(self._read_records())
-                backups = tasks.create_task(self._follow_backups(reading))
+                storage = tasks.create_task(self._follow_storage(reading))
                 while now_s() < self._polled_s + IDLE_S:
                     if reading.done():
                         reading = tasks.create_task(self._read_records())
@@ -220,7 +225,7 @@ class Watcher:
                         async with asyncio.timeout(max(PERIOD_S, REST * cpu_s)):
                             await self._hurry.wait()
                 reading.cancel()
-                backups.cancel()
+                storage.cancel()
         except Exception:
             log.exception("the survey for the web UI failed")
         self._picture, self._records, self.moves = Picture(), _Records(), Moves(self.agent)
@@ -252,7 +257,14 @@ class Watcher:
             )
         )
         power = {POWER.name(record.key): POWER.value(record) for record in records.power}
-        census = census_of(survey, self._picture.census, records.backups, gaps=bool(found.gaps), power=power)
+        census = census_of(
+            survey,
+            self._picture.census,
+            records.backups,
+            gaps=bool(found.gaps),
+            power=power,
+            lineages=records.lineages,
+        )
         picture, load = Picture(census, Summary(census), began_s), load_of([*survey.snapshots.values()])
         while found.snapshots:  # freeing all at once would hold the GIL for long
             survey.snapshots.pop(found.snapshots.popitem()[0])
@@ -274,12 +286,18 @@ class Watcher:
         if (power := replies[POWER.prefix]) and not power.error:
             records.power = power.records
 
-    async def _follow_backups(self, reading: asyncio.Task[None]) -> None:
+    async def _follow_storage(self, reading: asyncio.Task[None]) -> None:
         await asyncio.wait([reading])
         while True:
             if not self._records.error:
                 self._records.backups = await troubles_of(self.agent, self._records.ves)
+                with suppress(LucError):  # the old records stay
+                    await self._read_volumes()
             await asyncio.sleep(BACKUPS_S)
+
+    async def _read_volumes(self) -> None:
+        found = await VOLUMES.records(self.agent)
+        self._records.lineages = await self._in_thread(lambda: tuple(map(VOLUMES.value, found)))
 
 
 async def _survey_hosts(

@@ -55,10 +55,10 @@ def judge_store_sites(node: str, vms: Collection[VmSpec], sites: Collection[str]
 def examine_redundancy(
     agent: AgentContext, members: Collection[Member], snapshots: Mapping[str, Snapshot]
 ) -> list[Finding]:
-    """Report lost redundancy; blocks. The registry is queried directly, here and in `check_registry`."""
+    """Report a degraded registry or store; blocks. Like `check_registry`, it asks the voters directly."""
     found = [("registry", it.text, it.command) for it in missing_members(agent.config, members)]
     degraded = ClusterRedundancy(snapshots).degradations()
-    found += [("redundancy", it.text, it.fix) for it in degraded if it.part != "registry"]
+    found += [("redundancy", it.text, it.fix) for it in degraded if it.part == "store"]
     return [Finding(agent.node, check, Status.WARNING, text, fix) for check, text, fix in found]
 
 

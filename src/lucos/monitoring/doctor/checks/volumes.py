@@ -10,6 +10,7 @@ from lucos.common.errors import LucError
 from lucos.common.plain import counted, listed
 from lucos.compat.durability_check import judge_ves
 from lucos.control.agent import AgentContext
+from lucos.control.queries.data_at_risk import ClusterRedundancy
 from lucos.control.queries.trackers import lineages_of, reports_of, survey_of
 from lucos.model.lifecycle import VolumeState
 from lucos.monitoring.doctor.checks.replicas import (
@@ -20,7 +21,6 @@ from lucos.monitoring.doctor.checks.replicas import (
 )
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.messages import VolumesChecked
-from lucos.volumes.safety import safety
 
 CHECK = "volumes"
 NAMED_MAX = 20
@@ -35,8 +35,10 @@ async def examine_volumes(agent: AgentContext) -> list[Finding]:
     hosts = {host for lineage in lineages.values() for volume in lineage.volumes for host in volume.hosts}
     reports = await reports_of(agent, hosts & survey.snapshots.keys())
     vms = [vm for ve in survey.ves for vm in ve.on]
+    reachable = survey.snapshots.keys() - (hosts - reports.keys())
+    redundancy = ClusterRedundancy(survey.snapshots, lineages.values(), reachable=reachable)
     found = [
-        *judge_volumes(agent.node, lineages.values(), reports, hosts - reports.keys()),
+        *judge_volumes(agent.node, lineages.values(), reports, redundancy),
         *await asyncio.to_thread(examine_redundancy, agent, agent.members(), survey.snapshots),
         *examine_replicas(agent, vms),
         *await asyncio.to_thread(examine_store_sites, agent, vms),
@@ -49,7 +51,10 @@ async def examine_volumes(agent: AgentContext) -> list[Finding]:
 
 
 def judge_volumes(
-    node: str, lineages: Iterable[Lineage], reports: Mapping[str, VolumesChecked], absent: set[str]
+    node: str,
+    lineages: Iterable[Lineage],
+    reports: Mapping[str, VolumesChecked],
+    redundancy: ClusterRedundancy,
 ) -> Iterator[Finding]:
     losers = []
     for lineage in lineages:
@@ -59,20 +64,15 @@ def judge_volumes(
         ]
         if volume is None or volume.fresh:
             continue
-        if volume.state is VolumeState.LOST and not volume.replicated:
-            fix = (
-                "join that host again with its disks, or continue with older data: luc start VM --from-store"
-            )
-            yield Finding(
-                node, CHECK, Status.ERROR, f"{display_name(name)}: {safety(volume, None, absent)}", fix
-            )
-        elif (host := "".join(volume.hosts[-1:])) in absent:
-            text = f"{display_name(name)} is {safety(volume, None, absent)}"
-            yield Finding(node, CHECK, Status.WARNING, text, f"bring {host} back")
-        elif host and (why := reports[host].failed.get(name)):
+        if degraded := redundancy.degraded_volume(name):
+            lost = volume.state is VolumeState.LOST and not volume.replica
+            yield Finding(node, CHECK, Status.ERROR if lost else Status.WARNING, degraded.text, degraded.fix)
+        if (host := "".join(volume.hosts[-1:])) not in reports:
+            continue
+        if why := reports[host].failed.get(name):
             text = f"{display_name(name)} is only on {host}, which cannot store it now: {why}"
             yield Finding(host, CHECK, Status.WARNING, text, "luc disk ls")
-        elif host and volume.came_from and not volume.replicated:
+        elif volume.came_from and not volume.replicated:
             text = (
                 f"{display_name(name)} came from {volume.came_from}, "
                 f"and is only on {host} until its first upload"
