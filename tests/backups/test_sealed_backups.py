@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import secrets
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -12,7 +14,10 @@ import pytest
 
 from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
+from lucos.disks.mirrors import lazy_disk
+from lucos.disks.mirrors.local.chain import allocated_bytes
 from lucos.images.stores import StoreFailed
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model.vm.volume import seal_image
 from lucos.storage.backups import sealed_disks
 from lucos.storage.backups.images import sealed_source
@@ -121,6 +126,49 @@ def test_a_migration_ends_a_backup_and_a_restart_of_the_vm_does_not(story: Story
     assert story.back_up() == ALL
     with pytest.raises(OperationFailed, match="only 3 chunks"):
         story.back_up(0, lambda: story.content.read(3))
+
+
+@pytest.mark.parametrize("filler", ["its guest", "a neighbour"])
+def test_a_backup_gives_its_space_to_guests_and_says_so(story: Story, filler: str) -> None:
+    disk, write_all = story.host.disks.mirror(story.names[ROOT]), lazy_disk.write_all
+    folder = disk.local.folder
+    disk.write(0, memoryview(b"a" * 2 * CHUNK))
+    usage, limit_bytes = shutil.disk_usage(folder), allocated_bytes(folder) + CHUNK
+
+    def measure(path: Path):
+        return usage._replace(free=max(limit_bytes - allocated_bytes(folder), 0)) if path == folder else usage
+
+    def write_if_fits(fd: int, offset: int, data: memoryview) -> None:
+        if fd == disk.fd and not measure(folder).free:
+            raise OSError(errno.ENOSPC, "full")
+        write_all(fd, offset, data)
+
+    def fill() -> None:
+        disk.write(0, memoryview(b"b" * CHUNK))
+        story.patch.setattr(shutil, "disk_usage", measure)
+        story.patch.setattr(lazy_disk, "write_all", write_if_fits)
+        if filler == "a neighbour":
+            wait_until(lambda: measure(folder).free, PATIENCE_S, "free space")
+        disk.write(CHUNK, memoryview(b"b" * CHUNK))
+
+    with pytest.raises(OperationFailed, match=r"shop\.db on h1: .*its drive is nearly full"):
+        story.back_up(0, fill)
+    assert read(disk, 0, 2 * CHUNK) == b"b" * 2 * CHUNK
+
+
+def test_a_backup_that_holds_no_space_succeeds_on_a_full_drive(story: Story) -> None:
+    disk = story.host.disks.mirror(story.names[ROOT])
+    story.put(*ALL)
+    disk.seal("a checkpoint has the same blocks")
+
+    def fill() -> None:
+        story.put(*ALL)
+        usage = shutil.disk_usage(disk.local.folder)._replace(free=0)
+        with story.patch.context() as patch:
+            patch.setattr(shutil, "disk_usage", lambda _: usage)
+            assert not disk.seals.reclaim()
+
+    story.back_up(0, fill)
 
 
 def test_a_stopped_disk_keeps_its_tracked_changes_and_its_replica(story: Story) -> None:

@@ -154,7 +154,7 @@ class Seals:
 
     def open(self, seal: str) -> tuple[Mirror, SealedDisk]:
         for folder in self._disks.all():
-            if not self._disks.pools.problem(folder.record.pool) and seal in folder.seals:
+            if not self._disks.pools.problem(folder.record.pool) and folder.knows_seal(seal):
                 mirror = self._disks.opened(folder.name)
                 return mirror, mirror.seals.open(seal)
         raise UnknownObject(f"no disk on this host has the seal {seal}", hint="try again")

@@ -133,6 +133,10 @@ class LazyDisk(ABC):
     def _noticed(self, chunk: int) -> None:
         """A guest reads this chunk for the first time."""
 
+    @abstractmethod
+    def _reclaim(self) -> bool:
+        """A write has found the drive full. Returns whether space may have been freed."""
+
     def has(self, offset: int, size_bytes: int) -> bool:
         """Whether `ready` would return at once."""
         chunk = offset >> self._shift
@@ -236,7 +240,12 @@ class LazyDisk(ABC):
             lambda at, to: write_all(self.fd, at, data[at - offset : to - offset]),
             lambda tap, at, to: tap.write(at, data[at - offset : to - offset]),
         )
-        self._modify(offset, offset + len(data), change)
+        try:
+            self._modify(offset, offset + len(data), change)
+        except OSError as error:
+            if error.errno != errno.ENOSPC or not self._reclaim():
+                raise
+            self._modify(offset, offset + len(data), change)
 
     def _is_overwrite(self, offset: int, end: int) -> bool:
         """Whether a range is in the top layer, in dirty chunks and in recently written regions."""

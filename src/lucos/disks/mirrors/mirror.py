@@ -667,6 +667,9 @@ class Mirror(LazyDisk):
         if self._peers is not None:
             self._peers.preserve(self, chunk)
 
+    def _reclaim(self) -> bool:
+        return self.seals.reclaim()
+
     def _noticed(self, chunk: int) -> None:
         if self._watch is not None:
             self._watch.note(chunk)

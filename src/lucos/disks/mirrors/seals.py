@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import os
+import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from threading import Event, Lock, Thread
@@ -38,6 +40,10 @@ FULL_S = 10.0
 """That interval on a nearly full drive."""
 BACKLOG_MAX = 6
 """With more layers to merge, a merge does not rest, or frequent checkpoints would reach `LAYERS_MAX`."""
+WATCH_S = 1.0
+"""Interval for measuring the free space while a temporary seal exists."""
+HELD_SHARE = 1 / 4
+"""On a nearly full drive, a temporary seal is evicted once it holds this share of the free space."""
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +59,10 @@ def recording() -> Iterator[None]:
 
 
 class Seals:
-    """Calls raise `LucError`. Between `resume` and `pause`, a thread merges the layers of dropped seals."""
+    """Calls raise `LucError`. Between `resume` and `pause`, a thread merges the layers of dropped seals.
+
+    Another thread evicts temporary seals, whose space any disk or replica on the drive may need.
+    """
 
     def __init__(
         self, local: LocalCopy, unflushed: Unflushed, visitors: Gate, base: Base, blobs: Blobs
@@ -63,7 +72,9 @@ class Seals:
         self._base, self._blobs = base, blobs
         self._merging = Lock()
         self._merger: Thread | None = None
-        self._wake, self._awaited = Event(), Event()
+        self._watcher: Thread | None = None
+        self._wake, self._awaited, self._pausing = Event(), Event(), Event()
+        self._next_pass = Event()  # set when the next pass of the merger has ended
         self._paused = self._may_merge = True
 
     @property
@@ -148,6 +159,42 @@ class Seals:
         finally:
             self._awaited.clear()
 
+    def reclaim(self) -> bool:
+        """Free what can be freed, for a write that found the drive full. Returns whether to repeat it."""
+        self._evict()
+        with self._layers.lock:
+            if not self._has_work():
+                return False
+            ended = self._next_pass
+            self._merge_soon()
+        ended.wait(FULL_S)  # a long pass frees the overwritten blocks first
+        return True
+
+    def _evict(self) -> None:
+        layers = self._layers
+        if not (layers.chain.temporary and is_nearly_full(layers.folder)):
+            return
+        with suppress(LucError), self._changing():  # the watcher tries again
+            limit_bytes = HELD_SHARE * shutil.disk_usage(layers.folder).free
+            for seal in layers.chain.temporary:
+                if self._may_merge and self._holds_more(seal, limit_bytes):
+                    evicted = (*layers.chain.evicted, seal)[-BOOKMARKS_MAX:]
+                    layers.save(replace(layers.chain.without(seal), evicted=evicted))
+                    log.warning("%s: the drive is nearly full, so a backup loses its seal", layers.folder)
+                    self._merge_soon()
+
+    def _holds_more(self, seal: str, limit_bytes: float) -> bool:
+        """Counts the seal's blocks that were overwritten since, and that no checkpoint needs."""
+        (chain, stack), union = self._layers.view, self._layers.union
+        ends = {it.seal.id: end for end, it in enumerate(chain.entries, 1) if it.seal and it.bitmap}
+        at, bounds = ends[seal], [0, len(stack), *(ends[it] for it in chain.lasting)]
+        below = stack[max(it for it in bounds if it < at) : at]
+        above = stack[at : min(it for it in bounds if it > at)]
+        if sum(os.fstat(it.fd).st_blocks for it in above) * 512 <= limit_bytes:  # cheaper than the masks
+            return False
+        blocks = union(below).count() + union(above).count() - union(below + above).count()
+        return blocks * self._local.block_bytes > limit_bytes
+
     def _merge(self) -> None:
         with self._merging, recording():
             self._check_running()
@@ -163,6 +210,7 @@ class Seals:
     def resume(self) -> None:
         with self._layers.lock:
             self._paused = False
+            self._pausing.clear()
             self._merge_soon()
 
     def begin_merging(self) -> None:
@@ -178,10 +226,11 @@ class Seals:
     def pause(self) -> None:
         """Stop merging, and wait for the current step."""
         with self._layers.lock:
-            self._paused, merger = True, self._merger
+            self._paused, threads = True, (self._merger, self._watcher)
             self._wake.set()
-        if merger:
-            merger.join()
+            self._pausing.set()
+        for thread in filter(None, threads):
+            thread.join()
         with self._merging:
             pass
 
@@ -205,6 +254,9 @@ class Seals:
             raise Refused(why, hint="try again later; luc doctor shows whether its drive is full")
 
     def _entry(self, seal: str) -> Entry:
+        if seal in self._layers.chain.evicted:
+            why = "its drive is nearly full, so the backup's snapshot was deleted to keep the VMs running"
+            raise OperationFailed(why, hint="luc pool ls shows the free space; free some, then try again")
         if (at := self._layers.chain.position(seal)) is None:
             raise UnknownObject(f"the disk {self._layers.folder.name} has no seal {seal}")
         return self._layers.chain.entries[at]
@@ -250,6 +302,18 @@ class Seals:
         if self._merger is None and self._has_work():
             self._merger = Thread(target=self._run, name="merge", daemon=True)
             self._merger.start()
+        if self._watcher is None and self._layers.chain.temporary:
+            self._watcher = Thread(target=self._watch, name="seal-space", daemon=True)
+            self._watcher.start()
+
+    def _watch(self) -> None:
+        while True:
+            self._pausing.wait(WATCH_S)
+            with self._layers.lock:
+                if self._paused or not self._layers.chain.temporary:
+                    self._watcher = None
+                    return
+            self._evict()
 
     def _wait(self) -> None:
         due_s = monotonic() + MERGE_S
@@ -262,12 +326,16 @@ class Seals:
         while True:
             with self._layers.lock:
                 if not self._has_work():
-                    self._merger = None
+                    self._next_pass.set()
+                    self._merger, self._next_pass = None, Event()
                     return
             self._wait()
+            with self._layers.lock:
+                ended, self._next_pass = self._next_pass, Event()
             try:
                 self._merge()
             except LucError as error:
                 if not self._paused and error.message != failure:
                     failure = error.message
                     log.warning("%s: deleted checkpoints still take space: %s", self._layers.folder, error)
+            ended.set()

@@ -13,7 +13,7 @@ from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.nvram import Files
 from lucos.disks.migration.incoming_disk import IncomingDisk, mirror_of
 from lucos.disks.mirrors import Mirror
-from lucos.disks.mirrors.local.chain import Seal, read_seals
+from lucos.disks.mirrors.local.chain import Chain, Seal, read_chain
 from lucos.disks.replicas.primary import HandoverResult
 from lucos.images.blobs import Version
 
@@ -49,12 +49,21 @@ class GuestDisk(DiskFolder):
         """The VM whose start waits for this disk, and the bytes that were still on the migration source."""
 
     @property
-    def seals(self) -> dict[str, Seal]:
-        """By id, oldest first. A disk whose list of layers is damaged has none that can be read."""
+    def chain(self) -> Chain:
+        """A disk whose list of layers is damaged has no seal that can be read."""
         try:
-            return {seal.id: seal for seal in read_seals(self.path)} if self.exists else {}
+            return read_chain(self.path) if self.exists else Chain()
         except OperationFailed:
-            return {}
+            return Chain()
+
+    @property
+    def seals(self) -> dict[str, Seal]:
+        """By id, oldest first."""
+        return {seal.id: seal for seal in self.chain.seals}
+
+    def knows_seal(self, seal: str) -> bool:
+        """Whether the disk has the seal, or has evicted it."""
+        return (chain := self.chain).position(seal) is not None or seal in chain.evicted
 
     @property
     def mirror(self) -> Mirror | None:

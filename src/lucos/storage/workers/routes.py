@@ -227,4 +227,4 @@ class PeerRoutes:
     def _find_seal(self, seal: str) -> str:
         """The worker's disk that has the seal; "" stands for the service's disks."""
         found = (it for it in self._owners.elsewhere() if not self._disks.pools.problem(it.record.pool))
-        return next((it.name for it in found if seal in GuestDisk(it.root, it.name).seals), "")
+        return next((it.name for it in found if GuestDisk(it.root, it.name).knows_seal(seal)), "")

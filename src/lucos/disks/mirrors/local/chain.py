@@ -63,11 +63,15 @@ class Entry(msgspec.Struct, frozen=True):
 
 @ready
 class Chain(msgspec.Struct, frozen=True):
-    """The layers, bottom first. `released` has the bases of dropped seals until they are unpinned."""
+    """The layers, bottom first. `released` has the bases of dropped seals until they are unpinned.
+
+    `evicted` has the ids of the last temporary seals that were dropped for lack of space.
+    """
 
     entries: tuple[Entry, ...] = (Entry(0),)
     last_number: int = 0
     released: frozenset[tuple[str, int]] = frozenset()
+    evicted: tuple[str, ...] = ()
 
     @property
     def seals(self) -> list[Seal]:
@@ -77,6 +81,10 @@ class Chain(msgspec.Struct, frozen=True):
     def lasting(self) -> frozenset[str]:
         """The ids of the seals that are not temporary."""
         return frozenset(seal.id for seal in self.seals if not seal.temporary)
+
+    @property
+    def temporary(self) -> list[str]:
+        return [seal.id for seal in self.seals if seal.temporary]
 
     @property
     def bases(self) -> set[tuple[str, int]]:

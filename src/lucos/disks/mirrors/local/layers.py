@@ -174,7 +174,7 @@ class Layers:
     def push(self, layer: Layer, ended: Entry) -> None:
         """Make `layer` the top. `ended` is the new entry of the former top."""
         entries = *self.chain.entries[:-1], ended, Entry(layer.number)
-        self._write(chain := Chain(entries, layer.number, self.chain.released))
+        self._write(chain := msgspec.structs.replace(self.chain, entries=entries, last_number=layer.number))
         if self.is_flat:
             self.top.blocks = self.present.copy()
         os.dup2(layer.fd, self.fd, inheritable=False)
