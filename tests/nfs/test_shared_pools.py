@@ -276,6 +276,7 @@ def test_a_clone_starts_again_if_the_former_host_changes_the_disk(vm: SharedHist
             mirror.seals.drop("0" * 16)
             mirror.seals.merge()
 
+    vm.patch.setattr(snapshot, "COPYING", "ignored")  # as by a host of 0.4.0
     vm.patch.setattr(snapshot._Copy, "file", change_after)
     vm.host = vm.hosts[1]
     vm.promote(ROOT)

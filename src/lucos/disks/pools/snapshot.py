@@ -6,7 +6,9 @@ import errno
 import hashlib
 import os
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from time import monotonic, sleep
 
 from lucos.common.cephfs import sync_size
 from lucos.common.plain import amount
@@ -22,12 +24,16 @@ from lucos.disks.mirrors.local.chain import (
     layer_file,
     read_chain,
 )
+from lucos.disks.mirrors.local.merge_pace import COPYING
 from lucos.disks.pools.shared import clone_file, delete_data, has_moved, is_data, read_state
 from lucos.images.drive import measure_drive
 from lucos.images.mounts import mount_options
 from lucos.images.plain_file import drop_cached, file_extents, write_sparse
 
 TRIES = 5
+RENEW_S = 10.0
+QUIET_S, QUIET_TRIES = 1.0, 10
+"""A copy starts once a merge has changed nothing for this long."""
 PIECE_BYTES, SYNC_BYTES = 4 << 20, 256 << 20
 GAP_BYTES = 64 << 10
 """Runs of blocks that are this close are read in one request."""
@@ -42,21 +48,60 @@ def snapshot(find: Callable[[], Path], target: Path, progress: Progress) -> Mirr
     The source's host completes no more flushes. Its data is durable before the metadata that lists it, and is
     freed only afterwards. So the copies fit together if that metadata has not changed meanwhile.
     """
-    for _ in range(TRIES):
-        delete_data(target)
-        source = find()
-        try:
-            before, state = _metadata(source), read_state(source)
-            copy = _Copy(source, target, state, progress)
-            for name in filter(is_data, before):
-                copy.file(name)
-            if _metadata(source) == before:
-                _check_sizes(target, state)
-                return state
-        except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ESTALE):
-                raise
+    with _merges_paused(find) as renew:
+
+        def report(done_bytes: int, total_bytes: int) -> None:
+            renew()
+            progress(done_bytes, total_bytes)
+
+        for _ in range(TRIES):
+            delete_data(target)
+            source = find()
+            try:
+                renew()
+                before, state = _quiet_metadata(source), read_state(source)
+                copy = _Copy(source, target, state, report)
+                for name in filter(is_data, before):
+                    copy.file(name)
+                    renew()
+                if _metadata(source) == before:
+                    _check_sizes(target, state)
+                    return state
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.ESTALE):
+                    raise
     raise OSError(errno.EBUSY, "its former host keeps changing the disk")
+
+
+@contextmanager
+def _merges_paused(find: Callable[[], Path]) -> Iterator[Callable[[], None]]:
+    """Yields a function that asks the source's host not to merge. No copy relies on that to be correct."""
+    due_s = monotonic()
+
+    def renew() -> None:
+        nonlocal due_s
+        if monotonic() >= due_s:
+            due_s = monotonic() + RENEW_S
+            with suppress(OSError):
+                (find() / COPYING).touch()
+
+    try:
+        yield renew
+    finally:
+        with suppress(OSError):  # then it expires
+            (find() / COPYING).unlink()
+
+
+def _quiet_metadata(folder: Path) -> dict[str, bytes]:
+    """A merge finishes its step before it pauses."""
+    found = _metadata(folder)
+    merges = not all(entry.is_boundary for entry in read_chain(folder).entries[:-1])
+    for _ in range(QUIET_TRIES if merges else 0):
+        sleep(QUIET_S)
+        before, found = found, _metadata(folder)
+        if found == before:
+            break
+    return found
 
 
 def _check_sizes(folder: Path, state: MirrorState) -> None:

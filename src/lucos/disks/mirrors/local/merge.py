@@ -65,7 +65,7 @@ class Merge:
         layers, last_bytes = self._layers, inf
         while pair := self._next_pair():
             lower, upper = pair
-            self._check()
+            self._pace.wait_for_copy()
             layers.sync()
             lower.trimmed.clear()
             drop_cached(lower.fd)  # an earlier merge may have failed to write
@@ -114,7 +114,7 @@ class Merge:
 
     def _merge_sealed(self, lower: Layer, upper: Layer) -> None:
         for step in self._steps(upper):
-            self._check()
+            self._pace.wait_for_copy()
             if self._freed != self._layers.chain and is_nearly_full(self._layers.folder):
                 self._free_hidden()  # the merge may take hours
                 lower.trimmed.clear()

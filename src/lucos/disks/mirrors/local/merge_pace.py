@@ -20,6 +20,9 @@ FREE_SHARE = 1 / 8
 REST_FACTOR, REST_MAX_S = 2.0, 30.0
 """A step is followed by a rest this many times as long."""
 POLL_S = 0.05
+COPYING = "copying"
+"""Marker file in a mirror's folder: another host copies the layers. It keeps touching the file."""
+COPY_SILENCE_S, COPY_POLL_S = 300.0, 0.5
 
 
 def is_nearly_full(folder: Path) -> bool:
@@ -56,6 +59,20 @@ class MergePace:
         self.check()
         if monotonic() - self._began_s >= STEP_S and not is_nearly_full(self._folder):
             self._rest()
+
+    def wait_for_copy(self) -> None:
+        """Call this before each change of the layers, which would make a failover's copy start again."""
+        marker, touched_ns, heard_s = self._folder / COPYING, None, 0.0
+        self.check()
+        while COPYING in os.listdir(self._folder):  # NFS revalidates a folder or file when it is opened
+            with suppress(FileNotFoundError), marker.open("rb") as file:
+                if (now_ns := os.fstat(file.fileno()).st_mtime_ns) != touched_ns:
+                    touched_ns, heard_s = now_ns, monotonic()
+            if touched_ns is not None and monotonic() - heard_s > COPY_SILENCE_S:
+                marker.unlink(missing_ok=True)
+            sleep(COPY_POLL_S)
+            self.check()
+            self._began_s = monotonic()
 
     def close(self) -> None:
         os.close(self._turn)
