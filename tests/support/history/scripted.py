@@ -117,7 +117,7 @@ class Script(Hosts):
         agent = SimulatedAgent(self.luc, host)
         work = agent.call(request) if isinstance(request, requests.Request) else request(agent)
         answer = agent.run(self._answer(f"{host}$ {line}", work, PATIENCE_S))
-        self._ended(answer, back)
+        self._ended(request, answer, back)
         return answer
 
     async def _answer(self, line: str, work: Awaitable[Any], patience_s: float) -> Answer:
@@ -133,9 +133,10 @@ class Script(Hosts):
         self.note(f"    {line.split()[1]}: {answer.error or 'done'}")
         return answer
 
-    def _ended(self, answer: Answer, back: Collection[str]) -> None:
+    def _ended(self, request: object, answer: Answer, back: Collection[str]) -> None:
         self.check()
-        self._allowances.append((len(self._journal), back))
+        if not (answer.ok and isinstance(request, requests.Run)):  # a rollback may repeat any other command
+            self._allowances.append((len(self._journal), back))
         if answer.ok:
             self.invariants.done(back)
 

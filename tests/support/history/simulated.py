@@ -161,7 +161,7 @@ class SimulatedBackend(Script):
             self.invariants.allow(command.back)
         answers = self._agents.run(self._overlap(commands, delay_s))
         for command, answer in zip(commands, answers, strict=True):
-            self._ended(answer, command.back)
+            self._ended(command.request, answer, command.back)
             self._follow_up(command, answer)
         if len(commands) == 1 and checks[0] and answers[0].ok:
             with suppress(StopIteration):

@@ -181,7 +181,7 @@ class DiskCreator:
             if not self._catalogue.has(image):
                 check()
                 # A clone: the base's blob may be another image's by now.
-                first = self._blobs.branch(self._blobs.versions.get(base.blob, base.number), base.note)
+                first = self._blobs.branch(self._stored(base, origins[0]), base.note)
                 about = about_for(image, self.about(*origins))
                 with suppress(AlreadyExists):
                     self._catalogue.add(image, first.blob, about=about, just_made=True)
@@ -203,6 +203,16 @@ class DiskCreator:
         mirror.settle()
         with self._blobs.protecting():
             mirror.rebase(in_image)
+
+    def _stored(self, base: Version, origin: str) -> Version:
+        """`luc cluster recover` may have lost the record of a new disk's base, whose tree is its image's."""
+        try:
+            return self._blobs.versions.get(base.blob, base.number)
+        except UnknownObject:
+            with suppress(InputError):
+                if self._catalogue.resolve(origin).version.root == base.root:
+                    return base
+            raise
 
     def _keep_if_writer(self, image: str, blob: str, check: Callable[[], None]) -> None:
         """Delete a newly created image if its volume has lost the name meanwhile."""

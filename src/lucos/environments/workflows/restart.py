@@ -10,7 +10,13 @@ from msgspec.structs import replace
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Refused
 from lucos.environments.context import TrackerContext, check_answers
-from lucos.environments.durability import fails_over_from_store, holder, out_of_reach, volumes_of
+from lucos.environments.durability import (
+    fails_over_from_store,
+    has_kept_disks,
+    holder,
+    out_of_reach,
+    volumes_of,
+)
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_board, with_machine_of
 from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.name_lookup import without
@@ -44,6 +50,7 @@ from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.resources import ownership
 from lucos.resources.plan_execution import nodes_of
 from lucos.volumes.lineage import Lineage, Volume
+from lucos.volumes.lost_records import rebuild_records
 from lucos.volumes.records import read_named, with_replicas
 
 WAITING = "waiting"
@@ -151,7 +158,7 @@ class Restarter:
     async def _choose_images(self, lost: Sequence[str]) -> None:
         ve = self._ve
         specs = [vm for vm in ve.vms if vm.id in lost]
-        lineages = await read_named(self._ctx.calls, volumes_of(specs))
+        lineages = await self._read_volumes(specs)
         self._lineages = await with_replicas(self._ctx.calls, lineages, self._ctx.absent(self._survey))
         # A VE that has not started yet uses the checkpoint that it was restored to.
         begins = ve.state is VeState.WAITING
@@ -177,6 +184,17 @@ class Restarter:
             Outcome(vm, False, WAITING, error=f"{why}; luc start {vm} --from-store continues with older data")
             for vm, why in waiting.items()
         )
+
+    async def _read_volumes(self, specs: Sequence[VmSpec]) -> dict[str, Lineage]:
+        """A VM without a volume record is not always new: `luc cluster recover` may have lost its start."""
+        lineages = await read_named(self._ctx.calls, volumes_of(specs))
+        recorded = {name for name, lineage in lineages.items() if lineage.current}
+        unknown = volumes_of(vm for vm in specs if has_kept_disks(vm) and vm.id not in recorded)
+        if self._request.event or not unknown:
+            return lineages
+        if self._survey.partial:
+            self._survey = await self._ctx.survey()
+        return lineages | await rebuild_records(self._ctx.calls, unknown, self._survey.snapshots)
 
     def _classify(self, specs: Sequence[VmSpec]) -> dict[str, str]:
         """Fill `behind`. Returns the other VMs whose newest data is out of reach, with the reason."""

@@ -199,7 +199,9 @@ async def _start(
 ) -> tuple[VirtualEnvironment, SwitchVe]:
     """Record that the VMs in `restart`, or all, must run. Returns the new record and request."""
     wanted = set(request.restart) or {vm.id for vm in ve.vms}
-    if ve.state not in (VeState.STOPPED, VeState.RUNNING):
+    # After `luc cluster recover`, even a first start may wait for lost data.
+    gives_up = ve.state is VeState.WAITING and request.lost and not ve.restored
+    if ve.state not in (VeState.STOPPED, VeState.RUNNING) and not gives_up:
         after_ve_event(ve.state, "start")
     if going := wanted & {*ve.deleting, *ve.leaving}:
         raise Refused(f"{min(going)} is being deleted", hint="luc events says what that waits for")
