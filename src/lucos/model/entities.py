@@ -463,6 +463,7 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     always stored; with `memory`, so is the memory of running VMs. `volumes` has the volume id for each entry
     of `disks`. An entry without an id refers to the volume that has the name now.
     `booted` has the running specs of the VMs that had pending changes.
+    `superseded`: a user or a program has since requested a backup of the VE.
     """
 
     number: int
@@ -474,6 +475,7 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     memory: bool = False
     volumes: dict[str, str] = {}
     booted: tuple[VmSpec, ...] | msgspec.UnsetType = msgspec.UNSET
+    superseded: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def as_they_ran(self) -> dict[str, VmSpec]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from msgspec.structs import replace
+
 from lucos.access.orders import managed, placed
 from lucos.access.owners import growth
 from lucos.access.owners.rules import rule
@@ -76,7 +78,14 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
     """Stop the VMs of a VE and start them from a checkpoint."""
     ve = request.ve
     await check_one_site(context, ve)
-    chosen = choose(await _found(context, ve), ve, request.checkpoint)
+    found = await _found(context, ve)
+    chosen, warning = choose(found, ve, request.checkpoint), ""
+    if chosen.superseded and (not request.checkpoint or chosen is found[-1]):
+        warning = f"a backup of {ve} was requested after checkpoint {chosen.number}, and may have newer data"
+        if not request.checkpoint:
+            anyway = f"luc checkpoint restore {ve} {chosen.number} restores that checkpoint anyway"
+            raise Refused(warning, hint=f"{anyway}; luc backup restore {ve} --as NAME restores the backup")
+        await context.warn(ve, warning)
     await check_name(context, ve)
     lineages = await lineages_of(context.agent)
     for name, image in locate(chosen, lineages).items():
@@ -88,7 +97,8 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
             why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"
             raise Refused(why, hint=f"luc checkpoint ls {ve} shows the others") from None
     question = partial(RestoreVe, ve=ve, number=chosen.number)
-    return await placed(context, question, {ve, *chosen.disks})
+    outcomes = await placed(context, question, {ve, *chosen.disks})
+    return [replace(each, note=each.note or warning) for each in outcomes]
 
 
 async def _found(context: Context, ve: str) -> list[VeCheckpoint]:

@@ -36,6 +36,7 @@ from lucos.environments.backups.retention import boards_of, display_name
 from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records import ves
+from lucos.environments.records.checkpoints import supersede
 from lucos.images.peer import Peer
 from lucos.model import Outcome, VeState, VirtualEnvironment, to_json
 from lucos.model.actions import BY
@@ -201,6 +202,8 @@ async def _of_ve(
         labels = labels | {LAST_RENAME: str(last_rename(await FORMER_NAMES.values(context.agent)))}
         if taken.checkpoint.ve.life != ve.life and taken.checkpoint.ve.owner != ve.owner:
             raise Refused(f"{ve.name} was replaced meanwhile", hint="try again")
+        if context.caller != SCHEDULER:  # first, as a backup succeeds even if the registry fails later
+            await supersede(context.whole_agent, taken.checkpoint)
         return await _send(context, target, taken, labels, backup_id, parent)
 
 

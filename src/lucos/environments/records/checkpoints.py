@@ -16,7 +16,7 @@ from lucos.common.errors import LucError, OperationFailed, UnknownObject, Unreac
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import seal_of
-from lucos.registry.client import put, retry_conflicts, update
+from lucos.registry.client import Caller, put, retry_conflicts, update
 from lucos.registry.table import Owner, Secret, Table
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.records import finish_tasks, read_named
@@ -62,6 +62,14 @@ def choose(found: Sequence[VeCheckpoint], ve: str, number: int = 0) -> VeCheckpo
             f"{ve} has no checkpoint {number}", hint=f"there are: {', '.join(map(str, counted))}"
         )
     return counted[number]
+
+
+async def supersede(caller: Caller, newer: VeCheckpoint) -> None:
+    """Mark the checkpoints before the snapshot of a backup."""
+    for each in await CHECKPOINTS.values(caller, f"{newer.ve.name}/"):
+        if each.number < newer.number and not (each.void or each.superseded):
+            key = key_of(each.ve.name, each.number)
+            await update(caller, key, VeCheckpoint, lambda now: now and replace(now, superseded=True))
 
 
 def next_number(found: tuple[VeCheckpoint, ...]) -> int:
