@@ -219,9 +219,10 @@ def numbers(story: Story) -> list[int]:
 def test_one_is_removed_and_its_number_is_not_used_again(shop: Story) -> None:
     assert not remove(shop, 2).error
     assert numbers(shop) == [1]
-    assert list(shop.luc.fleet.checkpoints.versions["shop.db"]) == [1]
+    assert list(shop.luc.fleet.checkpoints.versions["shop.db"]) == [1, 2]  # the disk's base
     assert remove(shop, 2).error == "shop has no checkpoint 2"
     assert not checkpoint(shop).error
+    assert list(shop.luc.fleet.checkpoints.versions["shop.db"]) == [1, 3]
     assert numbers(shop)[0] == 1
     assert numbers(shop)[1] > 2
 

@@ -271,12 +271,13 @@ class StoreHistory:
         del self.promised[version]
 
     def restore(self) -> None:
-        """What the image held until then stays, as a version of it."""
+        """What the image held until then stays as a version of it, unless that was deleted."""
         version = self.random.choice(self._versions())
         volume, images = version.partition("@")[0], self.some_host().disks.images
         disk = self.running.pop(volume, None)
         self.note("disk revert" if volume == DATA and not disk else "restore", version)
-        before = Catalogue(self.some_host().blobs).resolve(volume).version.number
+        latest = Catalogue(self.some_host().blobs).resolve(volume).version
+        before = latest.number
         held = disk.saved if disk else self.promised[volume]
         assert held
         if disk:
@@ -291,7 +292,9 @@ class StoreHistory:
             self._change(Verb.REVERT, volume, version)
             if disk:
                 self._store(disk, copy)
-        self.promised |= {f"{volume}@{before}": held, volume: self.promised[version]}
+        self.promised[volume] = self.promised[version]
+        if f"forgotten/{latest.blob}/{before}" not in self._keys():
+            self.promised[f"{volume}@{before}"] = held
 
     def remove(self) -> None:
         volume, keep = self.random.choice([*self.origins]), self.random.random() < 0.4

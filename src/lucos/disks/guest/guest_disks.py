@@ -28,6 +28,7 @@ from lucos.disks.replication.roles import HostReplicas
 from lucos.disks.state.ownership import Ownership
 from lucos.disks.state.served_disks import Dial, ServedDisks
 from lucos.images.blobs import Blobs, Version
+from lucos.images.blobs.forgotten import drop_forgotten
 from lucos.images.peers import Peers
 
 SAVED = "saved in the background"
@@ -46,6 +47,8 @@ class Committer:
         latest = mirror.commit(SAVED, interim=True)
         if replaced := self._blobs.versions.replaced_by(latest):
             self._images.forget([f"{vm}@{number}" for number in replaced])
+        else:
+            drop_forgotten(self._blobs, latest.blob)
 
 
 class GuestDisks(ServedDisks):
@@ -168,6 +171,7 @@ class GuestDisks(ServedDisks):
                 folder.checkpoint = None
             if not folder.exists:
                 self.forget_if_gone(folder)
+        drop_forgotten(self.blobs, commit.result().blob)
         return commit.result().number
 
     def transfers(self) -> dict[str, tuple[str, int, int]]:

@@ -11,6 +11,7 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.replicas.state import forget_state
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.forgotten import drop_forgotten
 from lucos.model.vm.volume import NAMELESS, TRASH_SUFFIX
 
 
@@ -77,6 +78,7 @@ class Uploads:
         mirror.refill_store()  # the disk and its replicas are deleted next
         if files:
             nvram.adopt(files, version)
+        drop_forgotten(self._blobs, version.blob)
         return version.number
 
     def _is_in(self, mirror: Mirror, vm: str) -> bool:

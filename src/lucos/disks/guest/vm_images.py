@@ -13,6 +13,7 @@ from lucos.disks.guest.generations import Generations, display_name
 from lucos.disks.guest.nvram import Nvram
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.forgotten import forget_versions
 from lucos.images.blobs.headers import Version, version_key
 from lucos.images.blobs.version_formats import pack_small
 from lucos.images.formats.reader import DiskFile
@@ -128,33 +129,14 @@ class VmImages:
             self.transfers.pop(vm, None)
 
     def forget(self, images: list[str]) -> None:
-        """Drop checkpoint versions (`NAME@NUMBER`), unless they are in use.
-
-        Adjacent versions that only record a handover to another generation or host are dropped too.
-        A version that is pinned, as by a seal, is dropped by a later call for its image.
-        """
+        """Drop checkpoint versions (`NAME@NUMBER`), at once or when they are no longer in use."""
         for image in images:
             name, _, number = image.partition("@")
             blob = self._catalogue.get(name).blob if self._catalogue.has(name) and not seal_of(image) else ""
             if not blob or int(number) not in self._blobs.tags(blob).values():
                 self._forget_memory(image)
             if blob:
-                self._drop(blob, {*self._blobs.versions.with_handovers(blob, int(number))})
-
-    def _drop(self, blob: str, numbers: set[int]) -> None:
-        records, prefix = self._blobs.records, f"forgotten/{blob}/"
-        earlier = {int(entry.key.removeprefix(prefix)) for entry in records.list(prefix)}
-        pinned = {int(entry.key.split("/")[2]) for entry in records.list(f"pins/{blob}/")}
-        for number in (numbers & pinned) - earlier:
-            # The latest version stays: it may become the last one before a revert.
-            if number != self._blobs.latest(blob).number:
-                records.put(f"{prefix}{number}", b"")
-        for number in sorted((numbers | earlier) - pinned):
-            with suppress(UnknownObject, Refused):
-                self._blobs.drop(blob, number)
-                self.nvram.forget(blob, number)
-            if number in earlier:
-                records.delete([f"{prefix}{number}"])
+                forget_versions(self._blobs, blob, [int(number)])
 
     def _forget_memory(self, image: str) -> None:
         with suppress(UnknownObject):

@@ -179,9 +179,6 @@ class Checkpoints:
             raise UnknownObject(f"{image} has no memory")
         return self.memories[image].saved(host)
 
-    def forget(self, images: tuple[str, ...]) -> None:
-        self._store.forget(images)
-
     def _release(self, domain: Domain) -> None:
         del self._holds[domain]
         if domain.busy == HELD:

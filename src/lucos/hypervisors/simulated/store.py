@@ -48,13 +48,11 @@ class Version(msgspec.Struct):
 
 
 class Image(msgspec.Struct):
-    """An image.
-
-    `versions` has those that can be referenced by number; `latest` may outlive its entry there.
-    """
+    """An image. If its latest version is `forgotten`, that is dropped when the next one is added."""
 
     latest: Version
     versions: dict[int, Version]
+    forgotten: bool = False
 
 
 class Writer(msgspec.Struct, frozen=True):
@@ -159,6 +157,9 @@ class Store:
         changed_s = before.changed_s if before and before.data.same(data) else self._simulation.now_s
         version = Version(number, copy(data), changed_s, instant, passing)
         image = self.images.setdefault(name, Image(version, {}))
+        if image.forgotten:
+            del image.versions[image.latest.number]
+            image.forgotten = False
         image.latest = image.versions[number] = version
         self.changes += 1
         return version
@@ -166,7 +167,7 @@ class Store:
     def commit(self, name: str, data: Disk, *, passing: bool = False) -> Version:
         """Like `add`, but the latest version will do if it has this data."""
         latest = self.find(name)
-        if latest is None or latest.data != data or latest.number not in self.images[name].versions:
+        if latest is None or latest.data != data:
             return self.add(name, data, passing=passing)
         latest.passing &= passing
         return latest
@@ -175,7 +176,11 @@ class Store:
         for reference in references:
             self.memories.pop(reference, None)
             if not seal_of(reference) and (version := self.find(reference)):
-                del self.images[reference.partition("@")[0]].versions[version.number]
+                image = self.images[reference.partition("@")[0]]
+                if version is image.latest:
+                    image.forgotten = True
+                else:
+                    del image.versions[version.number]
         self.changes += 1
 
     def remove(self, name: str) -> None:

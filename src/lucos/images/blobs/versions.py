@@ -228,7 +228,9 @@ class Versions:
 
         def took_over(number: int) -> bool:
             try:
-                before, version, after = (self.header(blob, number + step) for step in (-1, 0, 1))
+                before, version, after = (
+                    self.header(blob, min(number + step, latest)) for step in (-1, 0, 1)
+                )
                 return version.epoch > before.epoch and not version.by_mirror and after.follows
             except NoObject:  # nobody can tell any more
                 return False
@@ -236,7 +238,7 @@ class Versions:
         latest, found = self.latest(blob).number, [number]
         for step in (-1, 1):
             at = number + step
-            while 1 < at < latest and took_over(at):
+            while 1 < at <= latest and took_over(at):
                 found.append(at)
                 at += step
         return found

@@ -88,7 +88,7 @@ def test_what_cannot_be_says_why(hosts: SimulatedAgent, luc: Luc) -> None:
     assert "there are: 1" in fails(luc, 2, "restore", "shop", "--checkpoint", 4, "--yes")
     assert "there are: 1" in fails(luc, 2, "checkpoints", "shop", "--rm", 4, "--yes")
     assert "of which VE?" in fails(luc, 2, "checkpoints", "--rm", 1)
-    hosts.luc.fleet.checkpoints.forget(("shop.db@1",))
+    del hosts.cell.storage.store.images["shop.db"].versions[1]
     why = fails(luc, 5, "restore", "shop", "--yes")
     assert "checkpoint 1 of shop is not whole any more: image shop.db has no version 1" in why
     assert luc("ps", "shop").out.count("running") == len(VMS)

@@ -25,6 +25,7 @@ import msgspec
 
 from lucos.common.errors import Refused
 from lucos.images.blobs.blobs import DRAFTS, Blobs
+from lucos.images.blobs.forgotten import FORGOTTEN, drop_forgotten
 from lucos.images.blobs.headers import version_key
 from lucos.images.blobs.integrity import intact
 from lucos.images.blobs.intents import SILENCE_MAX_S, Intent, intents_in
@@ -163,6 +164,8 @@ class _Collection:
         chunks = before.chunks
         if not waiting:
             forget_drafts(self._blobs, DRAFT_KEPT_S)
+            for blob in {*map(_blob, _keys(self._home, FORGOTTEN))}:
+                drop_forgotten(self._blobs, blob)
             used = ChunkFilter(chunks)
             self._settle(used)
             # With continuous writers, no run gets to strip the versions that it found itself.
