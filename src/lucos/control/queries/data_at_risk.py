@@ -17,7 +17,6 @@ from lucos.control.queries.trackers import without_witness
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Surveyed
 from lucos.hypervisors.adapters import Guests
-from lucos.images.stores.addresses import SHARED
 from lucos.model import VeState, VirtualEnvironment, VmSpec
 from lucos.model.vm.redundancy import UNCOUNTED, Degradation, StoreCopies
 from lucos.registry import client
@@ -156,6 +155,6 @@ async def risk_facts(
     if not (risk and risk.known):
         return {}
     lost = "unknown while it is degraded" if at_risk and not risk.size_bytes else str(risk)
-    if {*agent.config.images.stores} <= {SHARED} and without_witness(agent, agent.present()) == [node]:
+    if {*agent.config.images.stores} <= {"luc:"} and without_witness(agent, agent.present()) == [node]:
         lost = "all data that is not backed up, as no other reachable host has the image store"
     return {"lost with its host": lost} | ({"replicated to": risk.replicas} if risk.replicas else {})
