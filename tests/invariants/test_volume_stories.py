@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -12,7 +14,7 @@ from lucos.api import requests
 from lucos.common.errors import Refused
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.vefile.reader import parse_ve
-from lucos.environments.workflows.disks import expiry, trash
+from lucos.environments.workflows.disks import expiry, promotion, trash
 from lucos.hypervisors.simulated.host import Disk
 from lucos.model.lifecycle import VolumeState
 from lucos.resources.ownership import VMS, Claim
@@ -20,6 +22,7 @@ from lucos.volumes import settings
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.manager import QUIET_S, REST_S
 from lucos.volumes.messages import TendVolumes
+from lucos.volumes.repairs import REBOOT_S, Repairs
 from lucos.volumes.reports import Duty, duty, reported
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
@@ -408,14 +411,80 @@ def test_a_host_stores_the_disk_of_a_stopped_vm_by_itself(of_ve: str, wait_s: fl
     assert is_stored(story)
 
 
-def test_a_stopped_replicated_disk_is_uploaded_only_after_the_loss_of_its_replica() -> None:
+def stopped_with_a_seal() -> Story:
     story = Story("", RESTART)
+    story.do(requests.Checkpoint("a"))
+    story.write()
     story.do(requests.Stop(VM))
-    story.pass_time(3 * REST_S)
+    return story
+
+
+def holders(story: Story) -> list[str]:
+    """The hosts of the disk and of its replica, which has all writes and the seal."""
+    replica, volume = story.store.replicas[VM], story.invariants.lineages[VM].current
+    assert replica.in_sync
+    assert replica.data.writes == story.invariants.latest[VM].writes
+    assert len(replica.seals) == 1
     assert not is_stored(story)
-    story.luc.crash_host(story.store.replicas[VM].host.name)
-    story.pass_time(REST_S + 2 * QUIET_S)
-    assert is_stored(story)
+    return [*volume.hosts, replica.host.name]
+
+
+@pytest.mark.parametrize("role", [0, 1], ids=["disk", "replica"])
+def test_a_stopped_disk_regains_its_second_copy_but_not_during_a_reboot(role: int) -> None:
+    story = stopped_with_a_seal()
+    before = holders(story)
+    story.luc.crash_host(before[role])
+    story.pass_time(REBOOT_S - QUIET_S)
+    assert holders(story) == before
+    assert story.do(requests.Ps(stopped=True))[0].at_risk
+    story.pass_time(5 * QUIET_S if role else promotion.LOST_S + expiry.TEND_S)
+    assert before[role] not in holders(story)
+    assert not story.do(requests.Ps(stopped=True))[0].at_risk
+    story.luc.repair_host(before[role])
+    story.pass_time(QUIET_S)
+    story.end()
+
+
+def test_a_host_repairs_few_disks_at_a_time_and_starves_none() -> None:
+    disks = [LocalDisk(f"d{n}", f"a.{n}", ended=True, replicated=True, unsaved_bytes=1) for n in range(6)]
+    repairs = Repairs()
+
+    def ordered_at(now_s: float) -> set[str]:
+        repairs.listed(disks, now_s)
+        for disk in repairs.due:
+            repairs.ordered(disk, now_s)
+        return repairs.due
+
+    assert [len(ordered_at(now_s)) for now_s in (0.0, 60.0, 120.0)] == [0, 4, 0]
+    assert ordered_at(3600.0) > {"d4", "d5"}
+
+
+@pytest.mark.parametrize("write", [1, 2])
+def test_a_promotion_survives_a_failed_write_of_its_record(write: int) -> None:
+    story = stopped_with_a_seal()
+    story.luc.crash_host(story.home)
+    story.pass_time(promotion.LOST_S)
+    change, writes = promotion.change, count(1)
+
+    async def failing(*arguments: Any) -> Lineage:
+        if next(writes) == write:
+            raise Refused("the registry has failed")
+        return await change(*arguments)
+
+    with patch.object(promotion, "change", failing):
+        story.pass_time(3 * expiry.TEND_S)
+    assert story.home not in holders(story)
+
+
+def test_the_removal_of_its_host_repairs_a_stopped_disk_at_once() -> None:
+    story = stopped_with_a_seal()
+    _, replica = holders(story)
+    story.luc.crash_host(story.home)
+    story.pass_time(QUIET_S)
+    story.do(requests.Remove(story.home))
+    story.pass_time(4 * QUIET_S)
+    assert holders(story)[0] == replica
+    assert story.home not in holders(story)
 
 
 def test_a_host_keeps_a_stored_disk_for_the_next_start() -> None:

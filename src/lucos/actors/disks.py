@@ -61,7 +61,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `fetched`: a text for users: "whole" if the disk can be read without the store, or the progress to that.
     `seals`: the ids of its seals, oldest first. `replicated_seals`: those that the `replica` has, too.
     `sealed_bytes`: the drive space of all its layers, if it has seals.
-    `resyncing`: it has seals, and is being copied to a replica.
+    `resyncing`: it has seals or has ended, and is being copied to a replica.
     `pool`: the pool that the disk belongs in.
     `unavailable`: why its pool or its worker cannot be used, or "". Its content is then unknown.
     `shared`: that pool is shared, so a `replica` on the same export is diskless.
@@ -207,6 +207,16 @@ class CloseDisk(Ask[Performed], frozen=True):
     """
 
     disk: str
+
+
+class RepairDisk(Ask[Performed], frozen=True):
+    """Replicate an `ended` disk with its seals, in the background, until it is closed, stored or attached.
+
+    `other_site` asks for a replica on another site: a promoted disk does not know its VM's settings.
+    """
+
+    disk: str
+    other_site: bool = False
 
 
 class RelabelDisk(Ask[Performed], frozen=True):

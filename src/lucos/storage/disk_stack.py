@@ -46,6 +46,7 @@ class DiskStack:
             operation(protocol.Drop)(disks.drop),
             operation(protocol.Names)(disks.names),
             operation(protocol.Relabel)(inventory.relabel),
+            operation(protocol.RepairDisk)(disks.repair),
             operation(protocol.Health)(server.health),
             operation(protocol.Transfers)(disks.transfers),
             operation(protocol.Save)(durability.save),

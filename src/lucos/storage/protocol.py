@@ -209,6 +209,14 @@ class SealStopped(Request[None]):
     temporary: bool = True
 
 
+@request("repair_disk")
+class RepairDisk(Request[None]):
+    """Replicate a stopped VM's disk until it is closed; see `actors.disks.RepairDisk`."""
+
+    disk: str
+    other_site: bool = False
+
+
 @request("revert_disk")
 class RevertDisk(Request[float | None]):
     """Give a stopped VM's disk and its replica the data of a seal. A dry run returns its `space_share`."""

@@ -165,6 +165,7 @@ class Acquisition:
             leased=spec.leased,
             replicated=spec.durability == REPLICATED,
             asleep=False,
+            other_site=False,
             seals=volume.seals if way.former else tuple(replace(it, abandoned=True) for it in volume.seals),
         )
         return replace(lineage.put(volume), epoch=lineage.epoch + 1)

@@ -64,7 +64,8 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `fresh`, `leased`, `replicated`: the settings of its VM.
     `asleep`: the VM is suspended, and the store has all of the data.
     `replica`: the host whose copy was in sync at the writer's last report. Kept if the writer is removed.
-    `heir`: the disk name reserved for the replica, once a start has tried to promote it.
+    `heir`: the disk name reserved for the replica, once a host has tried to promote it.
+    `other_site`: the disk was promoted without a start, and its next replica belongs on another site.
     `spare`: the disk uploaded last. Its host caches it for the next start, while there is free space.
     `unsaved_bytes`: the approximate amount not yet uploaded at the last report.
     `came_from`: the site that its VM migrated from, until this site's store has the data that arrived.
@@ -110,6 +111,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     backed_up: bool = False
     reverting: str = ""
     snapshot: str = ""
+    other_site: bool = False
 
     @property
     def image(self) -> str:

@@ -27,6 +27,7 @@ from lucos.actors.disks import (
     ListDisks,
     LocalDisk,
     RelabelDisk,
+    RepairDisk,
     RevertDisk,
     SealDisk,
     StoreDisk,
@@ -57,6 +58,7 @@ from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
 from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_lineages
 from lucos.volumes.renaming import name_of
+from lucos.volumes.repairs import Repairs, needs_replica
 from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
 from lucos.volumes.seal_releases import SealReleases
 
@@ -65,7 +67,7 @@ SOON_S, QUIET_S = 5.0, 60.0
 # Interval for rereading the records of unchanged disks, in case a `CheckVolumes` was lost.
 REREAD_S = 900.0
 # Delay before a stopped VM's disk is uploaded to the store, in case the VM starts again.
-# A disk with a replica is not uploaded. Its replica is probed at this interval.
+# A replicated disk is not uploaded. Its replica is probed at this interval.
 REST_S = 600.0
 UNDER_WAY_S = 10.0
 VOLUMES_TAG, VOLUMES_FORMAT = "volumes", "2"
@@ -122,6 +124,7 @@ class VolumeManager(Actor):
         self._disks: dict[str, _DiskState] = {}
         self._calls = Calls(world)
         self._releases = SealReleases(world, self._calls, self._look_again)
+        self._repairs = Repairs()
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
         self._slept: dict[str, dict[str, str]] = {}  # VM -> `Acquisition.slept`
@@ -263,7 +266,8 @@ class VolumeManager(Actor):
             self.world.send(HOST, self._drive)
             self._track(report, evacuate=any(question.evacuate for question in questions))
             self._schedule_uploads(disks, questions)
-            self._releases.listed(disks)
+            self._schedule_repairs(disks)
+            self._releases.listed(disks, self._repairs.is_waiting)
             await self._compare(disks)
             self._releases.upload(disks, {seal for question in questions for seal in question.seals})
         else:  # an old reading of a full drive must not keep VMs away
@@ -320,11 +324,16 @@ class VolumeManager(Actor):
                 continue
             urgent = everything or self._must_leave(disk) or disk.volume in named
             rested = now_s >= state.upload_s
-            if urgent or (rested and not disk.is_redundant):
+            if urgent or (rested and not (disk.is_redundant or needs_replica(disk))):
                 self._end_rest(disk)
             elif rested:
                 state.upload_s = now_s + REST_S
                 perform(self._probe_replica(disk))
+
+    def _schedule_repairs(self, disks: Iterable[LocalDisk]) -> None:
+        resting = [it for it in disks if self._disks[it.disk].current and self._disks[it.disk].upload_s]
+        self._repairs.listed(resting, self.world.now_s())
+        self._due.update(it.volume for it in resting if it.disk in self._repairs.due)
 
     def _must_leave(self, disk: LocalDisk) -> bool:
         """Another pool is not relieved by uploads: its data would fill the hosts' default pools."""
@@ -340,9 +349,25 @@ class VolumeManager(Actor):
         with suppress(LucError):
             task = ImageTask(Verb.PROBE, disk.volume, fence=disk.disk)
             if (await change_image(self._calls, task)).images:
-                return
-        self._end_rest(disk)
-        self._poll_in(0.0)
+                self._repairs.unconfirmed.discard(disk.disk)
+            else:
+                self._repairs.unconfirmed.add(disk.disk)
+
+    async def _repair(self, lineage: Lineage, disk: LocalDisk, task: Duty) -> None:
+        self._repairs.ordered(disk.disk, self.world.now_s())
+        volume = lineage.current
+        if (
+            task is Duty.REST
+            and volume
+            and volume.is_closed
+            and volume.disk == disk.disk
+            and not lineage.busy
+        ):
+            try:
+                await self._order(partial(RepairDisk, disk=disk.disk, other_site=volume.other_site))
+            except LucError as error:
+                text = f"{display_name(disk.volume)} gets no new replica: {error.message}"
+                self.world.emit(EventKind.VOLUME_UNSAVED, disk.volume, text)
 
     async def _compare(self, disks: Iterable[LocalDisk]) -> None:
         now_s, by_name = self.world.now_s(), dict[str, list[LocalDisk]]()
@@ -475,6 +500,10 @@ class VolumeManager(Actor):
         if disk.seals and self._releases.tend(lineage, disk, leaves=leaves or self._must_leave(disk)):
             self._due.add(name)
             task = Duty.NOTHING if leaves else task
+        if disk.disk in self._repairs.due:
+            await self._repair(lineage, disk, task)
+        elif task is Duty.REST and disk.disk in self._repairs.finished:
+            task = Duty.CLOSE
         if task is Duty.CLOSE and disk.ended and self._releases.is_reading(lineage, disk):
             task = Duty.NOTHING
         if task is not Duty.STORE:

@@ -41,13 +41,13 @@ class SealReleases:
         running = {*self._running.values()}
         return {seal: why for seal, (why, _) in self._failures.items() if seal not in running}
 
-    def listed(self, disks: Sequence[LocalDisk]) -> None:
+    def listed(self, disks: Sequence[LocalDisk], awaits_repair: Callable[[str], bool]) -> None:
         """Take note of all disks."""
         self._reverting = {it.disk: self._reverting[it.disk] for it in disks if it.disk in self._reverting}
         here = {seal for disk in disks for seal in disk.seals}
         single = (seal for disk in disks for seal in disk.seals if seal not in disk.replicated_seals)
         self._single_s = {seal: self._single_s.get(seal, self._world.now_s()) for seal in single}
-        for disk in (disk for disk in disks if disk.vm and disk.resyncing):
+        for disk in (disk for disk in disks if disk.resyncing or awaits_repair(disk.disk)):
             self._single_s |= dict.fromkeys(disk.seals, self._world.now_s())
         self._failures = {seal: failure for seal, failure in self._failures.items() if seal in here}
 

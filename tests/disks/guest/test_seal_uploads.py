@@ -22,6 +22,7 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores.base import keys_in
 from lucos.images.stores.registry import RegistryStore
 from lucos.model.vm.volume import seal_image, sealed
+from lucos.volumes.repairs import needs_replica
 from support.images import disk_hosts
 from support.images.disk_hosts import DATA, ROOT, VmHistory
 from support.images.mirrors import read
@@ -211,6 +212,40 @@ def test_a_probe_notices_that_a_stopped_disk_has_lost_its_replica(vm: Vm) -> Non
     assert vm.host.tasks.change(probe)[1] == (node,)
     vm.burn(next(host for host in vm.hosts if host.name == node))
     assert not vm.host.tasks.change(probe)[1]
+
+
+@pytest.mark.parametrize("lost", ["disk", "replica"])
+def test_a_stopped_disk_gets_a_new_replica_with_its_seals(vm: Vm, lost: str) -> None:
+    def replica_host() -> disk_hosts.Host:
+        return next(host for host in vm.hosts if host.name == vm.listed().replica)
+
+    def fail_over(heir: str) -> None:
+        former, vm.host, vm.names[ROOT] = vm.host, replica_host(), heir
+        vm.burn(former)
+        vm.host.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence=heir))
+
+    vm.detach_or_attach()
+    first = vm.take(FIRST)
+    vm.write()
+    vm.flush()
+    last, stored = read(vm.host.served(vm.names[ROOT])), vm.content(ROOT)
+    with pytest.raises(Refused, match="in use"):
+        vm.host.disks.repair(vm.names[ROOT])
+    vm.host.disks.shut(vm.names[ROOT])
+    if lost == "disk":
+        fail_over("promoted")
+    else:
+        vm.burn(replica_host())
+    assert needs_replica(vm.listed())
+    vm.host.disks.repair(vm.names[ROOT])
+    vm.host.replica(vm.names[ROOT])
+    vm.host.disks.shut(vm.names[ROOT])
+    assert vm.listed().replicated_seals == (FIRST,)
+    assert vm.content(ROOT) == stored
+    fail_over("promoted-again")
+    assert read(vm.host.disks.opened("promoted-again")) == last
+    vm.host.seals.release("promoted-again", FIRST)
+    assert vm.stored(FIRST) == first
 
 
 def test_seals_of_a_local_disk_are_uploaded_after_the_loss_of_its_base(registered: Vm) -> None:

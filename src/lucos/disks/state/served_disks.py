@@ -14,6 +14,8 @@ from pathlib import Path
 from threading import Lock
 from weakref import WeakValueDictionary
 
+from msgspec.structs import replace
+
 from lucos.common.atomic_files import sync_folder
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.retries import Attempts, retry
@@ -35,6 +37,7 @@ from lucos.disks.pools.layout import is_shared, name_of
 from lucos.disks.pools.switch import drop_stray, recover
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.pools.watchdog import SILENT, PoolLocks
+from lucos.disks.replicas.primary import Primary
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State
 from lucos.disks.replication.roles import HostReplicas, Replication
@@ -286,6 +289,28 @@ class ServedDisks:
         self.replication.replicate(
             folder.name, mirror, holder if vm else None, folder.record.policy, inherited
         )
+
+    def replicate_stopped(self, disk: str) -> Primary | None:
+        """Resume a stopped disk's replication, unless another disk has become the volume's writer."""
+        record = self.folder(disk).record
+        if not record.owner or self.generations.writer(record.volume) != disk:
+            if disk in self.replication.primaries:
+                self.stop(disk)
+            return None
+        prepare = partial(self.prepare, disk, record.volume, record.origin)
+        holder = Holder(self.generations, record.volume, disk, prepare)
+        self.replication.replicate(disk, self.opened(disk), holder, record.policy)
+        return self.replication.primaries[disk]
+
+    def repair(self, disk: str, other_site: bool = False) -> None:
+        """See `actors.disks.RepairDisk`."""
+        folder = self.folder(disk)
+        with self.locks.held(disk):
+            self.check_over(folder)
+            if other_site:
+                folder.update(policy=replace(folder.record.policy, other_site=True))
+            if folder.left or not self.replicate_stopped(disk):
+                raise Refused(f"the disk {disk} is no longer that of {folder.record.volume}")
 
     def prepare(self, disk: str, vm: str, origin: str, mirror: Mirror | None = None) -> None:
         """Have checkpoints of the disk be versions of the image named after the VM.

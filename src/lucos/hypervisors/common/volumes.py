@@ -29,6 +29,7 @@ from lucos.actors.disks import (
     LookUpImages,
     RelabelDisk,
     ReleaseSeal,
+    RepairDisk,
     RevertDisk,
     SealDisk,
     StoreDisk,
@@ -57,6 +58,7 @@ StorageRequest = (
     | DropDisk
     | RelabelDisk
     | ReleaseSeal
+    | RepairDisk
     | RevertDisk
     | SealDisk
     | LookUpImages
@@ -120,6 +122,8 @@ class Storage:
                 await self._change(protocol.Shut(disk))
             case RelabelDisk():
                 await self._change(protocol.Relabel(request.disk, request.volume))
+            case RepairDisk():
+                await self._change(protocol.RepairDisk(request.disk, request.other_site))
             case SealDisk():
                 await self._change(protocol.SealStopped(request.disk, request.seal, request.temporary))
             case ReleaseSeal(disk=disk, seal=seal, upload=upload, drop=drop):  # one for each disk at most
@@ -193,7 +197,12 @@ class Storage:
         return listed.progress if listed and listed.progress else "waiting for the store"
 
     async def _change(
-        self, request: protocol.Shut | protocol.Relabel | protocol.SealStopped | protocol.Drop
+        self,
+        request: protocol.Shut
+        | protocol.Relabel
+        | protocol.RepairDisk
+        | protocol.SealStopped
+        | protocol.Drop,
     ) -> None:
         """Like `_ask`. Fails once the disk's pool is unavailable, so that a hung call holds up no other."""
         disk = request.disk

@@ -23,6 +23,7 @@ from lucos.actors.disks import (
     LookUpImages,
     RelabelDisk,
     ReleaseSeal,
+    RepairDisk,
     Revert,
     RevertDisk,
     SealDisk,
@@ -224,6 +225,8 @@ class SimulatedHypervisor(Actor):
                 disks.release_seal(host, message, tell, partial(self._answer, call_id, sender))
             case CloseDisk(call_id=call_id, disk=disk):
                 self._attempt(call_id, sender, lambda: disks.close(host, disk))
+            case RepairDisk(call_id=call_id):
+                self._attempt(call_id, sender, partial(disks.repair, host, message))
             case RelabelDisk(call_id=call_id, disk=disk, volume=volume):
                 self._attempt(call_id, sender, lambda: disks.relabel(host, disk, volume))
             case DropDisk(call_id=call_id, disk=disk, left=left):

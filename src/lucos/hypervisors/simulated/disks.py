@@ -14,7 +14,7 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.disks import Attachment, LocalDisk, ReleaseSeal, RevertDisk, SealDisk
+from lucos.actors.disks import Attachment, LocalDisk, ReleaseSeal, RepairDisk, RevertDisk, SealDisk
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import (
     AlreadyExists,
@@ -91,6 +91,7 @@ class HostDisk(msgspec.Struct, eq=False):
     seals: dict[str, Version] = {}
     temporary_seals: frozenset[str] = frozenset()
     sent: Disk | None = None  # the last uploaded seal, whose chunks the store deduplicates
+    repair_turns: tuple[int, int] | None = None  # its `turn` and its host's at the last `RepairDisk`
 
     @property
     def unsaved_mib(self) -> int:
@@ -108,6 +109,10 @@ class HostDisk(msgspec.Struct, eq=False):
     @property
     def replicated(self) -> bool:
         return self.durability == REPLICATED and not self.fresh
+
+    @property
+    def replicating(self) -> bool:
+        return self.replicated and (bool(self.vm) or self.repair_turns == (self.turn, self.host.turns))
 
 
 class _AttachPlan(msgspec.Struct, frozen=True):
@@ -185,7 +190,7 @@ class Disks:
             del self._fetching[disk]
             self._fetch(disk)
         for disk in list(self._replicated):
-            if disk.vm and disk.replicated:
+            if disk.replicating:
                 self._protect(disk)
             else:
                 del self._replicated[disk]
@@ -394,7 +399,7 @@ class Disks:
             at_risk=self._risk(disk) if disk.replicated and not (disk.left or disk.arriving) else "",
             replica_leaves=replica is not None and replica.host.name in self.leaving,
             seals=tuple(disk.seals),
-            resyncing=bool(disk.seals and disk.rebuild),
+            resyncing=bool((disk.seals or disk.ended) and disk.rebuild and disk.replicating),
             replicated_seals=tuple(seal for seal in disk.seals if replica and seal in replica.seals),
         )
 
@@ -410,6 +415,16 @@ class Disks:
         disk.turn += 1
         disk.served, disk.progress = disk.left or disk.source is not None, ""
         self._end(disk)
+
+    def repair(self, host: Host, order: RepairDisk) -> None:
+        disk = self._find(host, order.disk)
+        self._store.require(host)
+        if disk.left or not disk.ended or self._store.writer(disk.volume) != disk.name:
+            raise Refused(f"the disk {disk.name} is not the stopped disk of {disk.volume}")
+        disk.served, disk.repair_turns = True, (disk.turn, host.turns)
+        disk.other_site |= order.other_site
+        self._replicated[disk] = None
+        self._protect(disk)
 
     def relabel(self, host: Host, name: str, volume: str) -> None:
         if disk := self.on.get(host, {}).get(name):
@@ -439,7 +454,7 @@ class Disks:
         trashed = image.endswith(TRASH_SUFFIX)
         if not trashed:
             self.check(disk)
-        disk.served = True
+        disk.served, disk.repair_turns = True, None
 
         def uploaded(error: LucError | None) -> None:
             if error or not (trashed or self._may_commit(disk)):
@@ -696,7 +711,7 @@ class Disks:
         if disk.rebuild is not rebuild:
             return
         disk.rebuild = None
-        if disk.vm and disk.replicated and self._may_record(disk) and store.connects(disk.host, rebuild.host):
+        if disk.replicating and self._may_record(disk) and store.connects(disk.host, rebuild.host):
             store.writers[disk.volume], disk.untold = Writer(disk.name, open=True), False
             disk.replica = store.replicas[disk.volume] = Replica(
                 rebuild.host, disk.data, seals=disk.lasting_seals

@@ -12,11 +12,13 @@ from math import inf
 
 from msgspec.structs import replace
 
+from lucos.actors import perform
 from lucos.common.errors import LucError
 from lucos.common.plain import lasted, listed
 from lucos.environments.context import TrackerContext
 from lucos.environments.records import checkpoints
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
+from lucos.environments.workflows.disks.promotion import Promoter
 from lucos.environments.workflows.disks.trash import delete_volumes
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
@@ -38,6 +40,7 @@ class Expiry:
     def __init__(self, ctx: TrackerContext, settings: VolumeSettings) -> None:
         self._ctx = ctx
         self._settings = settings
+        self._promoter = Promoter(ctx)
         self._seen: dict[str, tuple[float, float]] = {}  # `_trash_key` or key -> its `kept_s`, since when
         self._busy = False
 
@@ -55,6 +58,8 @@ class Expiry:
     async def _tend(self, full: str, spared: frozenset[str]) -> None:
         calls = self._ctx.calls
         lineages, undos = await read_lineages(calls), await read_undos(calls)
+        if not full:
+            perform(self._promoter.tend(lineages))
         trashed = [
             (name, v) for name, each in lineages.items() for v in each.trash if v.state is VolumeState.ASIDE
         ]
