@@ -57,7 +57,7 @@ class Copy:
             fetch.set_result(None)
         fetch.result()
 
-    def read_into(self, buffer: memoryview, offset: int) -> int:
+    def read_local(self, buffer: memoryview, offset: int) -> int:
         return os.preadv(self.fd, [buffer], offset)
 
     def read(self, chunk: int) -> bytes:

@@ -6,6 +6,7 @@ import errno
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -83,7 +84,7 @@ class Instant:
         chosen = {*Random(count).sample(range(count), min(count, SAMPLES))}
         sizes = {}
         for chunk in (chunk for at, chunk in enumerate(local.masks.having(FROZEN)) if at in chosen):
-            data = self._read(chunk)
+            data = local.repairing(chunk, partial(self._read, chunk))
             if (name := digest(data)) != zeros_digest(len(data)):
                 used, packed = pack(data, codec)
                 sizes[ChunkRef(name, used).key] = len(packed)
@@ -101,15 +102,11 @@ class Instant:
         local = self._local
         frozen = local.masks.having(FROZEN)
         while self._failure is None and (batch := list(islice(frozen, BATCH))):
-            if partial := [chunk for chunk in batch if local.masks.blocks[chunk] != WHOLE]:
-                self._complete(partial)
+            if incomplete := [chunk for chunk in batch if local.masks.blocks[chunk] != WHOLE]:
+                self._complete(incomplete)
             for chunk in batch:
-                with local.lock(chunk):
-                    if local.masks.states_map[chunk] != FROZEN:
-                        continue  # preserved meanwhile
-                    data = self._read(chunk)
-                    local.masks.states_map[chunk] = TAKEN
-                yield chunk, data
+                if (data := local.repairing(chunk, partial(self._take, chunk))) is not None:
+                    yield chunk, data
         while self._preserved and self._failure is None:
             chunk, mask = self._preserved.popitem()
             data = os.pread(self._copies.fileno(), local.size(chunk), chunk * local.chunk_bytes)
@@ -127,6 +124,15 @@ class Instant:
 
     def close(self) -> None:
         self._copies.close()
+
+    def _take(self, chunk: int) -> bytes | None:
+        local = self._local
+        with local.lock(chunk):
+            if local.masks.states_map[chunk] != FROZEN:
+                return None  # preserved meanwhile
+            data = self._read(chunk)
+            local.masks.states_map[chunk] = TAKEN
+            return data
 
     def _read(self, chunk: int) -> bytes:
         return self._local.read(chunk * self._local.chunk_bytes, self._local.size(chunk))

@@ -154,6 +154,15 @@ class LazyDisk(ABC):
             self._touched[missing[-1]] = monotonic()  # a slow fetch does not end a sequential read
 
     def read_into(self, buffer: memoryview, offset: int) -> int:
+        try:
+            return self._layers.read_into(buffer, offset)
+        except OSError as error:
+            if not self._local.repaired(error, offset, len(buffer)):
+                raise
+        return self._layers.read_into(buffer, offset)
+
+    def read_local(self, buffer: memoryview, offset: int) -> int:
+        """Read without a repair, which would deadlock if a write waits for this call."""
         return self._layers.read_into(buffer, offset)
 
     def places(self, chunk: int) -> Iterable[tuple[int, int]]:
@@ -189,9 +198,10 @@ class LazyDisk(ABC):
         with self._visitors.writing():
             check = self.reading()
             self.ready(offset, size_bytes)
-            data = self._local.read(offset, size_bytes)
+            data = memoryview(bytearray(size_bytes))
+            read_bytes = self.read_into(data, offset)
             check()
-            return data
+            return bytes(data[:read_bytes])
 
     def reading(self) -> Callable[[], None]:
         """Return a check that raises `OSError` if reads from now on may have missed lost writes."""
@@ -231,6 +241,9 @@ class LazyDisk(ABC):
                 if len(self._notes) > NOTES_MAX:
                     self._unflushed.shorten()
                 return
+        except OSError as error:  # a write to a part of a block reads the rest
+            if error.errno != errno.EIO or not self._local.repair:
+                raise
         finally:
             gate.leave()
         self._write_slowly(offset, data)
@@ -331,6 +344,10 @@ class LazyDisk(ABC):
         """For writes on behalf of another host. Raises `OSError` if the disk is closed. Not reentrant."""
         return self._visitors.writing()
 
+    def writes_paused(self) -> AbstractContextManager[None]:
+        """Within this context no write runs, and the tap has seen all earlier ones."""
+        return self._gate.closed()
+
     def _rested(self) -> list[int]:
         with self._gate.closed():
             return self._activity.rested()
@@ -390,7 +407,7 @@ class LazyDisk(ABC):
                 self._fetcher.demand([chunk])
         now = monotonic()
         for chunk in range(first, last + 1):
-            while not self._modify_chunk(chunk, offset, end, change):
+            while not self._local.repairing(chunk, partial(self._modify_chunk, chunk, offset, end, change)):
                 self._fetcher.demand([chunk])
             self._touched[chunk] = now
             self._unflushed.shorten()

@@ -642,8 +642,16 @@ class Mirror(LazyDisk):
     def _read_original(self, chunk: int, into: memoryview) -> None:
         self._readable_base().read_chunk(chunk, into)
 
-    def _readable_base(self) -> Snapshot:
-        base, fetched = self._base.snapshot(), self._blobs.fetched
+    def read_base(self, version: Version, chunk: int) -> bytearray:
+        """A chunk of the disk's or a seal's base, padded with zeros. Raises `LucError`."""
+        data = bytearray(self._local.chunk_bytes)
+        if chunk < version.chunks:
+            self._readable_base(version).read_chunk(chunk, memoryview(data))
+        return data
+
+    def _readable_base(self, version: Version | None = None) -> Snapshot:
+        base = self._blobs.snapshot(version) if version else self._base.snapshot()
+        fetched = self._blobs.fetched
         return fetched.over(self._base.state.id, base) if fetched else base
 
     def _zeros(self, first: int, count: int) -> list[bool]:

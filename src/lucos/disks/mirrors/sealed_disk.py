@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import compress, count
 
 from lucos.common.errors import LucError, OperationFailed
@@ -41,7 +42,8 @@ class SealedDisk:
             moves = layers.moves
             try:
                 with self._visitors.writing():
-                    layers.gather(self._stack(), into, index * self.chunk_bytes)
+                    read = partial(layers.gather, stack := self._stack(), into, index * self.chunk_bytes)
+                    self._local.repairing(index, read, stack)
             except OSError as error:
                 if moves == layers.moves:
                     why = "it was closed" if self._visitors.shut else error.strerror

@@ -37,6 +37,25 @@ class Secondary(Mirror):
         with suppress(OSError):  # the file then merely overstates the dirty chunks
             self._masks.save_states()
 
+    def read_blocks(self, chunk: int, blocks: int, seal: str) -> dict[int, bytes]:
+        """Those of a chunk's `blocks` that it has, now or at a `seal`, by number. Raises `OSError`."""
+        local, layers, check = self._local, self._layers, self.reading()
+        while True:
+            with layers.lock:  # keeps the files open, but a merge may still move blocks
+                moves, (chain, stack) = layers.moves, layers.view
+                if (last := chain.position(seal) if seal else len(stack)) is None:
+                    raise OSError(errno.ENOENT, "it lacks the checkpoint")
+                found = {
+                    block: os.pread(fd, size_bytes, offset)
+                    for fd, mask in layers.locate(chunk, stack[: last + 1])
+                    for block, offset, size_bytes in local.block_ranges(chunk, mask & blocks)
+                }
+            check()
+            if local.lost or not self.whole:
+                raise OSError(errno.EIO, "it is incomplete")
+            if moves == layers.moves:
+                return found
+
     def promote(
         self, folder: Path, version: Version, epoch: int, *, own: bool = True, lacking: Handover | None = None
     ) -> None:

@@ -7,13 +7,13 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from lucos.common.atomic_files import sync_folder
 from lucos.common.cephfs import sync_size
 from lucos.disks.mirrors import Mirror
-from lucos.disks.mirrors.local.chain import DISK
+from lucos.disks.mirrors.local.chain import DISK, layer_file
 from lucos.images.drive import unreserved_bytes
 from lucos.images.plain_file import drop_cached, file_extents, write_all, write_sparse, zero_range
 
@@ -33,9 +33,11 @@ class FolderCopy:
         self._dirty: set[int] = set()
         self._chunk_bytes = self._copied_bytes = self._synced_bytes = 0
         self._delay_s = 0.0
+        self._mirror: Mirror | None = None
 
     @contextmanager
     def tracking(self, mirror: Mirror) -> Iterator[None]:
+        self._mirror = mirror
         self._chunk_bytes, mirror.local.filled = mirror.local.chunk_bytes, self._dirty
         try:
             with mirror.watched(self._note):
@@ -95,22 +97,24 @@ class FolderCopy:
                     os.ftruncate(target, 0)
                 os.ftruncate(target, size_bytes)
                 if chunks is None:
-                    self._copy_range(source.fileno(), target, 0, size_bytes, punch=False)
+                    self._copy_range(name, source.fileno(), target, 0, size_bytes, punch=False)
                 for at in (chunk * self._chunk_bytes for chunk in chunks or ()):
                     length = min(self._chunk_bytes, size_bytes - at)
-                    self._copy_range(source.fileno(), target, at, length, punch=True)
+                    self._copy_range(name, source.fileno(), target, at, length, punch=True)
                 os.fdatasync(target)
                 sync_size(target)
             finally:
                 os.close(target)
 
-    def _copy_range(self, source: int, target: int, at: int, size_bytes: int, *, punch: bool) -> None:
+    def _copy_range(
+        self, name: str, source: int, target: int, at: int, size_bytes: int, *, punch: bool
+    ) -> None:
         for extent in file_extents(source, at, size_bytes) if size_bytes > 0 else ():
             end = at + extent.size_bytes
             if extent.hole and punch:
                 zero_range(target, at, extent.size_bytes, punch=True)
             while at < end and not extent.hole:
-                if not (data := os.pread(source, min(PIECE_BYTES, end - at), at)):
+                if not (data := self._read(name, source, at, min(PIECE_BYTES, end - at))):
                     raise OSError(errno.EIO, "a file has shrunk")
                 if punch:
                     write_all(target, at, memoryview(data))
@@ -118,6 +122,18 @@ class FolderCopy:
                 self._copied(target, len(data) if punch else write_sparse(target, at, data))
                 at += len(data)
             at = end
+
+    def _read(self, name: str, source: int, offset: int, size_bytes: int) -> bytes:
+        try:
+            return os.pread(source, size_bytes, offset)
+        except OSError as error:
+            if mirror := self._mirror:
+                layers, path = mirror.local.layers, self._source / name
+                stack = [it for it in layers.stack if layer_file(self._source, DISK, it.number) == path]
+                with suppress(OSError), mirror.kept_open():  # it is closed for the last pass
+                    if stack and mirror.local.repaired(error, offset, size_bytes, stack):
+                        return os.pread(source, size_bytes, offset)
+            raise
 
     def _copied(self, target: int, size_bytes: int) -> None:
         self._copied_bytes += size_bytes

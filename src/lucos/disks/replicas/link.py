@@ -11,7 +11,9 @@ from collections import deque
 from contextlib import suppress
 from time import monotonic
 
-from lucos.disks.replicas.protocol import CHANGE, After, Opening, RemoteReplica
+import msgspec
+
+from lucos.disks.replicas.protocol import CHANGE, After, BlockRead, Opening, RemoteReplica
 from lucos.images.stores.base import Data
 from lucos.images.stores.wire import Connection, Op
 
@@ -81,6 +83,15 @@ class Link:
         """The replica's `LocalCopy.digest` of each of these chunks."""
         connection.send(Op.REPLICA_DIGESTS, self._key, payload=b"".join(c.to_bytes(8) for c in chunks))
         return connection.answer()
+
+    def read_blocks(self, request: BlockRead) -> dict[int, bytes]:
+        """A failure leaves the session usable. Release 0.4.0 hangs up."""
+        connection = self.borrow()
+        try:
+            connection.send(Op.REPLICA_READ, self._key, payload=msgspec.msgpack.encode(request))
+            return msgspec.msgpack.decode(connection.answer(), type=dict[int, bytes])
+        finally:
+            self.discard(connection)
 
     def round_trip_s(self) -> float:
         connection = self.borrow()

@@ -220,6 +220,13 @@ class Primary:
         """The host whose replica is in sync and recorded; "" for none."""
         return next((each.node for each in self._replicas if each.in_sync and each.noted), "")
 
+    def repair_source(self) -> tuple[Follower, Link] | None:
+        """The session of a replica that is in sync, and has data of its own."""
+        links = ((each, each.link) for each in self._replicas)
+        return next(
+            ((each, link) for each, link in links if link and link.in_sync and not each.diskless), None
+        )
+
     @property
     def is_idle(self) -> bool:
         return self.holder is None and self._destination is None and self._paused is None

@@ -125,6 +125,18 @@ class Promotion(msgspec.Struct, frozen=True):
     base: Version
 
 
+@ready
+class BlockRead(msgspec.Struct, frozen=True):
+    """Asks for the `blocks` (a mask) of a chunk, as they are now or were at a `seal`.
+
+    The answer has their data by number. The blocks that it omits equal the base.
+    """
+
+    chunk: int
+    blocks: int
+    seal: str = ""
+
+
 def encode_change(message: Rebase | Sealing) -> bytes:
     data = msgspec.msgpack.encode(message)
     return CHANGE.pack(Kind.REBASE if isinstance(message, Rebase) else Kind.SEALS, 0, len(data)) + data

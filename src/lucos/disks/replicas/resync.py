@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from lucos.disks.mirrors.local.copy import ABSENT
 from lucos.disks.mirrors.local.masks import CLEAN
@@ -42,11 +43,14 @@ class Resync(ChunkCopy):
         if suspects:
             for chunk, digest in self._digests(connection, suspects):
                 clean = self._local.masks.states_map[chunk] == CLEAN and not self._needs_record(chunk)
-                if clean if digest == ABSENT else digest == self._local.digest(chunk):
+                if clean if digest == ABSENT else digest == self._digest(chunk):
                     same.add(chunk)
             with self._follower.lock:
                 self._hand_to_link([*same])
         return [chunk for chunk in turn if chunk not in same]
+
+    def _digest(self, chunk: int) -> bytes:
+        return self._local.repairing(chunk, partial(self._local.digest, chunk))
 
     def _send(self, connection: Connection, chunks: list[int], buffer: memoryview) -> int:
         """Returns the size of the batch. The guest waits only for a chunk that it changes meanwhile."""
@@ -54,23 +58,21 @@ class Resync(ChunkCopy):
         for chunk in chunks:
             self._mirror.fetch(chunk)
         before = link.changes
-        used = self._read(chunks, buffer)
+        used = self._read(chunks, buffer, self._mirror.read_into)
         with self._follower.lock:
             if link.pruned > before or any(link.pending.get(chunk, 0) > before for chunk in chunks):
-                used = self._read(chunks, buffer)
+                used = self._read(chunks, buffer, self._mirror.read_local)
             self._hand_to_link(chunks)
             number = link.number()
         link.send(connection, number, After.NOTHING, buffer[:used])
         return used
 
-    def _read(self, chunks: list[int], buffer: memoryview) -> int:
+    def _read(self, chunks: list[int], buffer: memoryview, read: Callable[[memoryview, int], int]) -> int:
         local, used = self._local, 0
         for chunk in chunks:
             offset, size_bytes = chunk * local.chunk_bytes, local.size(chunk)
             data = buffer[used + CHANGE.size :][:size_bytes]
-            if local.layers.read_into(data, offset) != size_bytes or not local.masks.blocks.whole(
-                chunk, chunk
-            ):
+            if read(data, offset) != size_bytes or not local.masks.blocks.whole(chunk, chunk):
                 raise OSError(f"this host cannot read chunk {chunk} of the disk")
             used += self._frame(buffer[used:], offset, size_bytes)
         return used

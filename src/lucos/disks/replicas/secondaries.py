@@ -49,6 +49,7 @@ from lucos.disks.replicas.protocol import (
     RESUME_MIN_S,
     STALLED_S,
     After,
+    BlockRead,
     Kind,
     Opened,
     Opening,
@@ -230,6 +231,7 @@ class Secondaries:
             Op.REPLICA_OPEN: handler(self._open_session),
             Op.REPLICA_WRITE: self._write,
             Op.REPLICA_DIGESTS: handler(self._digests),
+            Op.REPLICA_READ: handler(self._read_blocks),
             Op.REPLICA_COMMIT: handler(self._commit),
             Op.REPLICA_DROP: handler(lambda frame, _: self.drop(frame.key)),
         }
@@ -593,6 +595,17 @@ class Secondaries:
             raise StoreFailed("a chunk is not in the disk")
         with session.using():
             return b"".join(map(session.mirror.local.digest, chunks))
+
+    def _read_blocks(self, frame: Frame, payload: bytearray) -> bytes:
+        session, asked = self._session(frame.key), msgspec.msgpack.decode(payload, type=BlockRead)
+        if not 0 <= asked.chunk < session.mirror.local.chunks:
+            raise StoreFailed("a chunk is not in the disk")
+        with session.using():
+            try:
+                found = session.mirror.read_blocks(asked.chunk, asked.blocks, asked.seal)
+            except OSError as error:  # the session continues, as the replica still protects all other blocks
+                raise StoreFailed(f"the replica cannot be read: {error.strerror}") from error
+        return msgspec.msgpack.encode(found)
 
     def _commit(self, frame: Frame, payload: bytearray) -> bytes:
         latest = msgspec.msgpack.decode(payload, type=Version)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from threading import Event, Thread
 from typing import NamedTuple
@@ -16,10 +17,12 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import UNSURE
 from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.pools.layout import REPLICAS
+from lucos.disks.pools.read_errors import note_repair
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.choice import Policy, Rank, rank
 from lucos.disks.replicas.primary import HandoverResult, Primary
 from lucos.disks.replicas.protocol import new_id
+from lucos.disks.replicas.read_repair import ReadRepair
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.recovery import Recovery
 from lucos.disks.replicas.secondaries import COUNTED, Secondaries
@@ -72,6 +75,7 @@ class Replication:
         self.primaries: dict[str, Primary] = {}
         self.node = peers.name if peers else ""
         self.copy_bytes_s = copy_bytes_s
+        self._folder = folder
         self._hosts = hosts
         self._address = address
         self._peers = peers
@@ -120,6 +124,8 @@ class Replication:
         if holder is None:
             self._end_if_idle(disk)
             forget_state(mirror.local.folder)
+        else:
+            mirror.local.repair = ReadRepair(self.primaries[disk], partial(note_repair, self._folder)).run
 
     def seal(self, disk: str, mirror: Mirror, seal: str, *, temporary: bool = False) -> str:
         """See `Mirror.seal`. Returns the host whose replica is in sync and durably has the seal, or ""."""

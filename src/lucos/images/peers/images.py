@@ -26,7 +26,7 @@ PAGE_BYTES = 64
 class Holder(Protocol):
     """A mirror, as its peers use it."""
 
-    def read_into(self, buffer: memoryview, offset: int) -> int:
+    def read_local(self, buffer: memoryview, offset: int) -> int:
         """Read its local copy, which is laid out like the image."""
 
     def fetch(self, chunk: int) -> None:
@@ -207,7 +207,7 @@ class Image:
         for holder in holders:
             try:
                 holder.fetch(chunk)  # it may have come a moment ago, and not be in the file yet
-                came = holder.read_into(into, chunk * self.chunk_bytes)
+                came = holder.read_local(into, chunk * self.chunk_bytes)
             except OSError:
                 came = 0
             if came == len(into) and digest(into) == hash_:

@@ -214,7 +214,7 @@ class Peers:
                 continue
             if self._links and time.monotonic() < image.begun_s + PRESERVING_S:
                 try:
-                    image.preserved.keep(chunk, holder.read_into)
+                    image.preserved.keep(chunk, holder.read_local)
                 except OSError as error:  # others read it from the store then
                     log.warning("chunk %d is not kept for other hosts: %s", chunk, error)
             with image.lock:

@@ -71,6 +71,7 @@ class Op(IntEnum):
     REPLICA_PROMOTE = 64
     REPLICA_COMMIT = 65
     REPLICA_DROP = 66
+    REPLICA_READ = 67
 
 
 class Answer(IntEnum):

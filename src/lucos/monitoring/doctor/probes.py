@@ -23,6 +23,7 @@ from lucos.cluster.etcd.member import keeps, service
 from lucos.common.errors import LucError
 from lucos.control.config import AgentConfig
 from lucos.control.controller import Controller
+from lucos.disks.pools.read_errors import recent_repairs
 from lucos.disks.service import control
 from lucos.hostnet.links import links_with
 from lucos.model.vm.redundancy import Degradation, Redundancy
@@ -62,6 +63,10 @@ class RedundancyProbe:
                 f"check the drive of {node} (smartctl); luc image verify --repair repairs disks from backups"
             )
             degraded += (Degradation("store", f"image store on {node}", f"{node}: {damage}", fix),)
+        for pool in recent_repairs(disks_dir(self._config)):
+            text = f"{node}: unreadable blocks in the pool {pool} were repaired within the last day"
+            fix = f"check the drive of {node} (smartctl); journalctl -u luc-disks there lists the blocks"
+            degraded += (Degradation("disk", f"pool {pool} on {node}", text, fix),)
         return Redundancy(degraded, store, expect_count=shares_images(self._config) and not alone)
 
     def _ask(self, request: control.Request[T]) -> T | None:

@@ -211,7 +211,7 @@ class _Holder:
     def fetch(self, chunk: int) -> None:
         self._ask(lambda: self._lender.fetch(self._mirror, chunk), chunk)
 
-    def read_into(self, buffer: memoryview, offset: int) -> int:
+    def read_local(self, buffer: memoryview, offset: int) -> int:
         data = self._ask(lambda: self._lender.read(self._mirror, offset, len(buffer)))
         buffer[: len(data)] = data
         return len(data)

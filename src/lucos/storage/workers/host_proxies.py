@@ -199,7 +199,7 @@ class PeersProxy:
     def read(self, mirror: str, offset: int, size_bytes: int) -> bytearray:
         data, holder = bytearray(size_bytes), self._mirror(mirror)
         with holder.kept_open():
-            return data[: holder.read_into(memoryview(data), offset)]
+            return data[: holder.read_local(memoryview(data), offset)]
 
     def _join(self, holder: Mirror) -> str:
         self._mirrors.setdefault(holder.id, (holder, monotonic()))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from itertools import compress, count
 from pathlib import Path
 from threading import Lock
+from typing import TypeVar
 
 from blake3 import blake3
 
@@ -15,6 +17,7 @@ from lucos.disks.mirrors.local.activity_log import ActivityLog
 from lucos.disks.mirrors.local.blocks import block_runs
 from lucos.disks.mirrors.local.chain import DISK as DISK
 from lucos.disks.mirrors.local.chain import allocated_bytes
+from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.mirrors.local.layers import Layers
 from lucos.disks.mirrors.local.masks import (
     BLOCKS,
@@ -28,6 +31,8 @@ from lucos.disks.mirrors.local.masks import (
     Masks,
 )
 from lucos.images.plain_file import write_all, zero_range
+
+T = TypeVar("T")
 
 ABSENT = bytes(16)
 
@@ -62,6 +67,8 @@ class LocalCopy:
         """Chunks with a failed write-back."""
         self.rewritten: set[int] = set()
         """The `failed` chunks that were rewritten since the last flush."""
+        self.repair: Callable[[int, int, Sequence[Layer]], bool] | None = None
+        """`ReadRepair.run`, if the disk is replicated."""
 
     @property
     def folder(self) -> Path:
@@ -121,6 +128,12 @@ class LocalCopy:
             if first * self.block_bytes < size:
                 yield first * self.block_bytes, min(end * self.block_bytes, size)
 
+    def block_ranges(self, chunk: int, mask: int) -> Iterator[tuple[int, int, int]]:
+        """Each block of `mask`: its number in the chunk, its offset in the disk, and its size."""
+        for begin, end in self.runs(chunk, mask):
+            for at in range(begin, end, self.block_bytes):
+                yield at // self.block_bytes, chunk * self.chunk_bytes + at, min(self.block_bytes, end - at)
+
     def equal_blocks(self, chunk: int, mask: int, one: bytearray, other: bytes | bytearray) -> int:
         """The blocks of `mask` in which two contents of a chunk agree."""
         found, view, block_bytes = 0, memoryview(one), self.block_bytes
@@ -137,6 +150,22 @@ class LocalCopy:
         """A range whose blocks are present."""
         data = memoryview(bytearray(size_bytes))
         return bytes(data[: self.layers.read_into(data, offset)])
+
+    def repaired(self, error: OSError, offset: int, size_bytes: int, stack: Sequence[Layer] = ()) -> bool:
+        """After `error`, repair the range in `stack` or the whole disk. Returns whether to try again.
+
+        A repair waits for all writers, so the caller must hold neither the write gate nor a lock they need.
+        """
+        return error.errno == errno.EIO and self.repair is not None and self.repair(offset, size_bytes, stack)
+
+    def repairing(self, chunk: int, access: Callable[[], T], stack: Sequence[Layer] = ()) -> T:
+        """Call `access`, and once more if it fails and the chunk is `repaired`."""
+        try:
+            return access()
+        except OSError as error:
+            if not self.repaired(error, chunk * self.chunk_bytes, self.size(chunk), stack):
+                raise
+        return access()
 
     def copy_up(self, chunk: int, blocks: int) -> None:
         """Copy blocks to the top file, before a write changes a part of them. Call with the chunk's lock."""

@@ -9,6 +9,7 @@ import errno
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from math import inf
 
 from lucos.disks.mirrors.local.blocks import PAGE_SHIFT, Blocks
@@ -135,6 +136,8 @@ class Merge:
             return False
         if not lower.saved:
             lower.save()
+        for chunk, _ in [*top.blocks.present()]:  # no repair is possible while the disk is quiesced
+            self._read(top, chunk, repair=True)
         with self._layers.lock, self._unflushed.quiesced():
             if self._size_bytes(top) > 2 * PAUSED_BYTES:
                 return False
@@ -166,7 +169,7 @@ class Merge:
         local, buffer = self._local, memoryview(self._buffer)
         for chunk, mask in masks:
             start = chunk * local.chunk_bytes
-            self._layers.gather((upper,), buffer, start)
+            self._read(upper, chunk, repair=upper is not self._layers.top)
             holes = local.zero_blocks(chunk, mask, self._buffer)
             self._punch(lower, chunk, holes)
             for begin, end in local.runs(chunk, mask & ~holes):
@@ -175,6 +178,11 @@ class Merge:
             lower.add(chunk, mask)  # even if it has them: a killed merge may not have synced its masks
         os.fdatasync(lower.fd)
         lower.record(lower.unrecorded())
+
+    def _read(self, layer: Layer, chunk: int, *, repair: bool) -> int:
+        local, stack = self._local, (layer,)
+        read = partial(self._layers.gather, stack, memoryview(self._buffer), chunk * local.chunk_bytes)
+        return local.repairing(chunk, read, stack) if repair else read()
 
     def _punch(self, layer: Layer, chunk: int, mask: int) -> None:
         for begin, end in self._local.runs(chunk, mask):
