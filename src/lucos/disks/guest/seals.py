@@ -26,7 +26,6 @@ from lucos.disks.mirrors.local.masks import DIRTY
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.seals import recording
 from lucos.disks.replicas.primary import SOON_S, Primary
-from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import forget_state
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, unpack_name
@@ -124,15 +123,8 @@ class Seals:
 
     def _replicate(self, disk: str) -> Primary | None:
         """Reconnect a stopped disk to its replica, unless another disk has become the volume's writer."""
-        disks, record = self._disks, self._disks.folder(disk).record
-        if not record.owner or disks.generations.writer(record.volume) != disk:
-            if disk in disks.replication.primaries:
-                disks.stop(disk)
+        if (primary := self._disks.replicate_stopped(disk)) is None:
             return None
-        prepare = partial(disks.prepare, disk, record.volume, record.origin)
-        holder = Holder(disks.generations, record.volume, disk, prepare)
-        disks.replication.replicate(disk, disks.opened(disk), holder, record.policy)
-        primary = disks.replication.primaries[disk]
         until_s = monotonic() + RECONNECT_S
         primary.poll()
         while primary.seals_under_way and primary.recorded_replica and monotonic() < until_s:
