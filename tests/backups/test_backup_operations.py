@@ -188,7 +188,7 @@ def test_no_restore_brings_an_old_schedule_back(host, old):
     host.do(requests.Checkpoint("shop"))
     (first,) = host.do(requests.RunBackup("shop"))
     apply(FILE.text + "[backup]\nkeep_daily = 30\n")
-    host.do(requests.Restore("shop", 1))
+    host.do(requests.Restore("shop"))
     assert keeps() == ["30 daily"]
     host.do(requests.RunBackup("shop"))
     host.do(requests.Delete("shop"))
@@ -197,9 +197,10 @@ def test_no_restore_brings_an_old_schedule_back(host, old):
 
 
 def test_the_newest_checkpoint_is_not_mistaken_for_a_later_backup(host):
-    host.do(requests.Checkpoint("shop"))
+    host.do(requests.Checkpoint("shop", note=f"{FOR_BACKUP}another-target"))
     host.do(requests.Checkpoint("shop"))
     host.do(requests.RunBackup("shop"))
+    assert "after checkpoint 2, and may have newer data" in host.do(requests.Restore("shop"))[0].note
     host.do(requests.Forget("shop", 2))
     with pytest.raises(Refused, match="backup of shop was requested after checkpoint 1"):
         host.do(requests.Restore("shop"))
@@ -211,12 +212,12 @@ def test_the_newest_checkpoint_is_not_mistaken_for_a_later_backup(host):
     assert not host.do(requests.Restore("shop"))[0].note
 
 
-def test_a_scheduled_backup_does_not_block_a_rollback(host):
+def test_a_scheduled_backup_causes_no_warning_at_a_rollback(host):
     host.do(requests.Checkpoint("shop"))
     host.do(requests.AddSchedule("prod", Schedule()))
     host.run_schedules()
     assert "shop" in [row.name for row in host.do(requests.Backups())]
-    assert host.do(requests.Restore("shop"))[0].ok
+    assert not host.do(requests.Restore("shop"))[0].note
 
 
 def test_a_restore_of_an_older_backup_says_that_later_ones_may_be_pruned(host):

@@ -22,7 +22,7 @@ from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
-from lucos.environments.records.checkpoints import CHECKPOINTS, choose, locate
+from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, choose, locate
 from lucos.model import VeCheckpoint
 from lucos.model.vm.volume import seal_of
 from lucos.resources.host.orders import SILENCE_S
@@ -82,7 +82,8 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
     chosen, warning = choose(found, ve, request.checkpoint), ""
     if chosen.superseded and (not request.checkpoint or chosen is found[-1]):
         warning = f"a backup of {ve} was requested after checkpoint {chosen.number}, and may have newer data"
-        if not request.checkpoint:
+        # Every release has preferred a user's checkpoint to a later backup, but not an earlier backup's.
+        if not request.checkpoint and chosen.note.startswith(FOR_BACKUP):
             anyway = f"luc checkpoint restore {ve} {chosen.number} restores that checkpoint anyway"
             raise Refused(warning, hint=f"{anyway}; luc backup restore {ve} --as NAME restores the backup")
         await context.warn(ve, warning)

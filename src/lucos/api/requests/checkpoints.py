@@ -31,7 +31,7 @@ class Forget(Request[None], frozen=True):
 
 
 class Restore(Request[list[Outcome]], frozen=True):
-    """`checkpoint`: 0 is the newest, which is refused if a backup was requested after it."""
+    """`checkpoint`: 0 is the newest."""
 
     ve: str
     checkpoint: int = 0
