@@ -201,6 +201,21 @@ def test_a_full_drive_purges_the_data_from_before_a_restore() -> None:
     assert not story.trash()
 
 
+@pytest.mark.parametrize("source_fails", [False, True])
+def test_a_checkpoint_holds_no_guest_while_a_disk_follows_its_vm(source_fails: bool) -> None:
+    story, held = Story(), []
+    story.do(requests.Migrate(VM, story.others[0]))
+    domain = story.fleet.host(story.others[0]).domains[VM]
+    (disk,) = story.fleet.disks.of(domain)
+    assert disk.source
+    story.simulation.after_each.append(lambda: held.append(disk.source and domain.busy))
+    if source_fails:
+        story.simulation.schedule(2.0, partial(story.luc.crash_host, story.home))
+    answer = story.type("checkpoint", requests.Checkpoint("a"), host=story.others[0])
+    assert not any(held)
+    assert f"is still being copied from {story.home}" in answer.error if source_fails else answer.ok
+
+
 def test_a_degraded_vm_uploads_its_checkpoint() -> None:
     story = Sealed()
     story.luc.crash_host(story.replica)

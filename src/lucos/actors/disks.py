@@ -48,7 +48,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `served`: the disk is open in the disk service.
     `arriving`: an incoming migration has announced the disk, but not taken it over yet.
     `left`: another host has taken the disk over.
-    `whole`: no data remains to be fetched from the previous host.
+    `whole`: no data remains to be fetched from the previous host. `fetch_error`: why none arrives.
     `untold`: the disk was attached while the store was unreachable.
     `replicated`: the VE file asks for a replica.
     `replica`: the host whose replica is in sync, if any. A detached disk keeps it until uploaded.
@@ -101,6 +101,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     pool_full: bool | None = None
     replica_id: str = ""
     caveat: Caveat | msgspec.UnsetType = msgspec.UNSET
+    fetch_error: str = ""
 
     @property
     def is_redundant(self) -> bool:

@@ -11,9 +11,11 @@ import pytest
 from ve_stories import Story
 
 from lucos.actors import Actor, Calls, Message, World, perform
+from lucos.actors.ports import Hold
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Evacuate, Managed
 from lucos.environments.records.checkpoints import CHECKPOINTS, newest
 from lucos.environments.workflows.checkpoint import READY_S, STILL_S
+from lucos.hypervisors.simulated.adapter import SimulatedHypervisor
 from lucos.model import Constraint, VeCheckpoint, VirtualEnvironment, VmState, from_json
 from lucos.resources.host.orders import FLUSH_MAX_S, SILENCE_S
 
@@ -118,6 +120,22 @@ def test_all_wait_for_a_vm_that_is_slow_to_flush(story: Story) -> None:
     assert not checkpoint(story).error
     check_whole(story)
     assert not held(story)
+
+
+def test_no_guest_is_frozen_for_a_disk_that_never_gets_ready(
+    story: Story, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hold, frozen = SimulatedHypervisor._hold, []
+
+    def hang_at_db(port: SimulatedHypervisor, order: Hold, sender: str) -> None:
+        if order.vm != "shop.db":
+            frozen.append(order.freeze or order.still)
+            hold(port, order, sender)
+
+    story.started("shop", "web", "db")
+    monkeypatch.setattr(SimulatedHypervisor, "_hold", hang_at_db)
+    assert "shop.db" in checkpoint(story).error
+    assert frozen == [False]
 
 
 def test_a_flush_that_never_ends_does_not_hold_the_others_permanently(story: Story) -> None:

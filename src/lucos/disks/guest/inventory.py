@@ -277,6 +277,7 @@ class Inventory:
             size_bytes=content.size_bytes,
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
+            fetch_error=_fetch_error(mirror),
         )
         if record.pool:
             disk = replace(disk, pool_full=False)
@@ -334,10 +335,14 @@ class Inventory:
         )
 
 
+def _fetch_error(mirror: Mirror | None) -> str:
+    return cause_of(error) if mirror and not mirror.whole and (error := mirror.pull_error) else ""
+
+
 def _progress(uploading: bool | None, mirror: Mirror | None) -> str:
     if mirror and not mirror.whole:
         with suppress(ValueError):  # it has just been closed
-            stuck = f", but {cause_of(error)}" if (error := mirror.pull_error) else ""
+            stuck = f", but {why}" if (why := _fetch_error(mirror)) else ""
             return f"fetching from its former host: {_size(mirror.elsewhere_bytes)} left{stuck}"
     if uploading is None:
         return ""

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
 
+from msgspec.structs import replace
+
+from lucos.common.errors import OperationFailed
 from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import doing, locations, ve_of
 from lucos.environments.waiting.queue import Occupied
 from lucos.model.migration_cost import move_cost
 from lucos.resources.messages import Snapshot, VmView
+from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.outages import OUTAGE_S, RETRY_S
+from lucos.volumes.transfers import check
 
 _ACTIVITIES = {
     "resume": "is loading its memory",
@@ -84,6 +89,23 @@ def check_arrived(survey: Surveyed, ve: str, vms: Container[str] | None = None) 
             wanted = ve_of(vm) == ve and (vms is None or vm in vms)
             if wanted and vm not in (host.crossing_in or ()) and vm not in locations(survey):
                 raise Occupied(vm, f"{vm} is migrating to {node}")
+
+
+async def check_disks_arrived(ctx: TrackerContext, lineages: Iterable[Lineage]) -> None:
+    """Wait while a disk follows its VM from another host. Raises `OperationFailed` if that copy fails."""
+    hint = "luc disk ls shows the copy"
+    for lineage in lineages:
+        if not ((volume := lineage.current) and volume.hosts[1:]):
+            continue
+        *sources, host = volume.hosts
+        answer = (await check(ctx.calls, [replace(lineage, trash=())], {*sources, *ctx.gone})).get(host)
+        for disk in answer.disks if answer else ():
+            if disk.vm and not (disk.whole or disk.arriving or disk.unavailable):
+                text = f"{display_name(lineage.name)} is still being copied from {sources[-1]} to {host}"
+                if disk.fetch_error or sources[-1] in ctx.gone:
+                    why = disk.fetch_error or f"{sources[-1]} does not answer"
+                    raise OperationFailed(f"{text}, but {why}", hint=hint)
+                raise Occupied(disk.vm, text, hint=hint)
 
 
 def check_no_checkpoint(survey: Surveyed, ve: str, vms: Container[str] | None = None) -> None:

@@ -39,7 +39,12 @@ from lucos.environments.records.checkpoints import (
     write,
 )
 from lucos.environments.vefile.pending import as_booted
-from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still, hosts_return
+from lucos.environments.waiting.obstacles import (
+    check_disks_arrived,
+    check_no_checkpoint,
+    check_still,
+    hosts_return,
+)
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing, keeps_seals
 from lucos.environments.workflows.terminate import unstored
@@ -156,6 +161,8 @@ async def _make(
         ve = replace(running, vms=vms, off=tuple(vm.id for vm in off))
         # Before the upload, during which stopped VMs may start and names may pass to other volumes.
         lineages = await read_named(ctx.calls, volumes_of(vms))
+        if ve.state is not VeState.SLEEPING:
+            await check_disks_arrived(ctx, lineages.values())
         ids = {volume: each.current.id for volume, each in lineages.items() if each.current}
         unused = [volume for vm in off for volume in volumes_of([vm]) if volume != vm.id or not vm.fresh]
         local = [each for each in volumes_of(vm for vm in off if stays_local(ve, vm)) if each in unused]
@@ -252,6 +259,8 @@ async def _keep(
         return replace(order, seals=sealing.ready.get(vm, {}), temporary=sealing.temporary)
 
     async def stand_still() -> dict[str, Executed]:
+        if len(ve.vms) > 1:  # no guest is frozen while another VM's disk waits for the store
+            await ask(partial(Hold, hold=hold, for_s=READY_S, freeze=False), READY_S)
         await ask(partial(Hold, hold=hold, for_s=READY_S), READY_S)
         return await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), READY_S)
 

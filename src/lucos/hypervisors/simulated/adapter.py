@@ -307,6 +307,9 @@ class SimulatedHypervisor(Actor):
             self._answer(request.call_id, sender, error)
             return
         self._time(request)
+        if not (request.freeze or request.still):
+            self._answer(request.call_id, sender)
+            return
         tell = partial(self._under_way, request.call_id, sender)
         self._fleet.long.flush(request.vm, tell, partial(self._answer, request.call_id, sender))
 

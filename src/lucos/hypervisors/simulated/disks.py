@@ -389,6 +389,7 @@ class Disks:
             arriving=disk.arriving,
             left=disk.left,
             whole=disk.source is None,
+            fetch_error="its former host is out of reach" if self._missed(disk) else "",
             untold=disk.untold,
             replicated=disk.replicated,
             replica=replica.host.name if replica else "",
