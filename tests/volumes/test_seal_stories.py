@@ -5,12 +5,15 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.records.checkpoints import FOR_BACKUP
+from lucos.environments.workflows import restore
 from lucos.environments.workflows.checkpoint import SnapshotVms
-from lucos.hypervisors.simulated.disks import TORN
+from lucos.hypervisors.simulated.disks import TORN, Disks
+from lucos.images.stores.base import StoreFull
 from lucos.model.vm import durability
 from lucos.model.vm.volume import seal_of
 from support.history.draws import KINDS, RESTART
@@ -214,6 +217,44 @@ def test_a_checkpoint_holds_no_guest_while_a_disk_follows_its_vm(source_fails: b
     answer = story.type("checkpoint", requests.Checkpoint("a"), host=story.others[0])
     assert not any(held)
     assert f"is still being copied from {story.home}" in answer.error if source_fails else answer.ok
+
+
+def fill_store(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(
+        Disks, "upload", lambda _, disks, _tell, then: then(StoreFull("too full") if disks else None)
+    )
+
+
+@pytest.mark.parametrize("store", ["full", "slow"])
+def test_a_degraded_vm_is_restored_in_place(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Sealed()
+    disks = story.fleet.disks
+    if store == "full":
+        fill_store(monkeypatch)
+    else:
+        monkeypatch.setattr(disks, "_settings", replace(disks._settings, upload_mibps=0.001))
+    disks.leaving.update({*story.others} - {story.replica})
+    story.luc.crash_host(story.replica)
+    story.pass_time(200.0)
+    story.do(requests.Restore("a", 1), VM, "d+disk")
+    assert story.invariants.began[VM] == story.writes
+    story.do(requests.Undo("a"), VM, "d+disk")
+    assert story.invariants.began[VM] > story.writes
+
+
+@pytest.mark.parametrize("fits", [True, False])
+def test_a_restore_on_another_host_uploads_before_it_stops_the_vm(
+    fits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    story, place = Sealed(), restore._place
+    monkeypatch.setattr(restore, "_place", lambda *args: place(*args[:-1], {VM: story.third}))
+    if fits:
+        story.roll_back()
+    else:
+        fill_store(monkeypatch)
+        assert "too full" in story.type("restore", requests.Restore("a", 1), [VM, "d+disk"]).error
+    assert VM in story.fleet.running()
+    assert story.fleet.where(VM) == (story.third if fits else story.home)
 
 
 def test_a_degraded_vm_uploads_its_checkpoint() -> None:

@@ -168,12 +168,14 @@ class DiskStored(Answer, frozen=True):
 class SealDisk(Ask[Performed], frozen=True):
     """Seal an `ended` disk. Other hosts ask the volume manager.
 
-    It fails unless the replica confirms the seal, or that is `temporary`.
+    It fails unless the replica confirms the seal, or that is `temporary`. With `degraded`, a replica that
+    does not confirm it is marked as behind instead. Hosts of 0.4.0 ignore that.
     """
 
     disk: str
     seal: str
     temporary: bool = True
+    degraded: bool = False
 
 
 class RevertDisk(Ask[Performed], frozen=True):

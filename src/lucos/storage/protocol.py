@@ -202,11 +202,12 @@ class Seal(Request[bool]):
 
 @request("seal_stopped")
 class SealStopped(Request[None]):
-    """Seal a stopped VM's disk, and its replica unless the seal is `temporary`."""
+    """Seal a stopped VM's disk, and its replica unless the seal is `temporary`. See `SealDisk`."""
 
     disk: str
     seal: str
     temporary: bool = True
+    degraded: bool = False
 
 
 @request("repair_disk")

@@ -1,4 +1,4 @@
-"""Reverts a volume to a seal in place, on its host and its replica.
+"""Reverts a volume to a seal in place, on its host, and on its replica if that is in sync.
 
 The disk's data first becomes another seal, which goes to the trash. The same write of the record sets
 `Volume.reverting`. Whichever host has the disk then finishes the revert, and nothing reads the disk before.
@@ -114,12 +114,12 @@ async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lin
             raise Unreachable(
                 f"{display_name(name)} has become unreachable during its restore", hint="luc disk ls"
             )
-        if why := answer.failed.get(name):
+        lineage = await change(calls, name, lambda unchanged: unchanged)
+        if lineage.current and lineage.current.reverting and (why := answer.failed.get(name)):
             hint = "its host tries again; luc doctor --all says what is wrong"
             raise OperationFailed(f"{display_name(name)} is not restored yet: {why}", hint=hint)
         for disk in disks:
             tell(name, disk.progress or "restoring its disk")
-        lineage = await change(calls, name, lambda unchanged: unchanged)
     return lineage
 
 
@@ -142,7 +142,9 @@ async def _seal(world: World, calls: Calls, lineage: Lineage) -> str:
     if not ((volume := lineage.current) and volume.is_closed):
         return ""
     seal = Seal(new_seal_id(world.random), volume.hosts, pending=True)
-    if await add_seal(calls, lineage.name, seal) and await seal_stopped(calls, volume, seal.id):
+    if await add_seal(calls, lineage.name, seal) and await seal_stopped(
+        calls, volume, seal.id, degraded=True
+    ):
         return seal.id
     await delete_seals(calls, [lineage.name], [seal.id])
     return ""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 
 from lucos.actors import Calls, Message, World, address, perform
-from lucos.actors.disks import LocalDisk, ReleaseSeal, RevertDisk
+from lucos.actors.disks import CloseDisk, LocalDisk, ReleaseSeal, RevertDisk
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import LucError, OperationFailed
 from lucos.model.events import EventKind
@@ -32,6 +33,8 @@ class SealReleases:
         self._changed = changed
         self._running: dict[str, str] = {}  # disk -> seal
         self._reverting: dict[str, str] = {}  # disk -> the seal that it must keep
+        self._closing: set[str] = set()  # disks that are being closed, to abort an upload
+        self._disks: Sequence[LocalDisk] = ()
         self._single_s: dict[str, float] = {}  # seal -> since when it has one copy
         self._failures: dict[str, tuple[str, float]] = {}  # seal -> why, when to try again
 
@@ -43,6 +46,7 @@ class SealReleases:
 
     def listed(self, disks: Sequence[LocalDisk], awaits_repair: Callable[[str], bool]) -> None:
         """Take note of all disks."""
+        self._disks = disks
         self._reverting = {it.disk: self._reverting[it.disk] for it in disks if it.disk in self._reverting}
         here = {seal for disk in disks for seal in disk.seals}
         single = (seal for disk in disks for seal in disk.seals if seal not in disk.replicated_seals)
@@ -62,6 +66,10 @@ class SealReleases:
         if not (volume and volume.reverting and disk.ended):
             self._reverting.pop(disk.disk, None)
             return False
+        if disk.disk not in self._reverting:  # the VM is off, so no upload may delay or fail the revert
+            self._failures = {seal: it for seal, it in self._failures.items() if seal not in disk.seals}
+            if disk.disk in self._running:
+                perform(self._abort_upload(disk))
         self._reverting[disk.disk] = volume.reverting
         if not disk.unavailable:
             self._start(disk, [volume.reverting], self._revert)
@@ -95,11 +103,18 @@ class SealReleases:
         seals = filter(None, map(lineage.seals.get, disk.seals))
         return disk.disk in self._running or any(seal.temporary for seal in seals)
 
+    async def _abort_upload(self, disk: LocalDisk) -> None:
+        self._closing.add(disk.disk)
+        with suppress(LucError):  # then the revert waits for the upload
+            await self._order(partial(CloseDisk, disk=disk.disk))
+        self._closing.discard(disk.disk)
+        self._changed(disk.volume)
+
     def _start(self, disk: LocalDisk, seals: list[str], work: _Work) -> None:
         """One at a time and the oldest first, so that each upload can build on the last."""
         now_s = self._world.now_s()
         ready = [seal for seal in seals if now_s >= self._failures.get(seal, ("", now_s))[1]]
-        if ready and disk.disk not in self._running:
+        if ready and disk.disk not in self._running and disk.disk not in self._closing:
             self._running[disk.disk] = ready[0]
             perform(self._run(disk, ready[0], work))
 
@@ -108,16 +123,18 @@ class SealReleases:
             await work(disk, seal)
             self._failures.pop(seal, None)
         except LucError as error:
-            if seal not in self._failures:
-                verb = "restore" if work == self._revert else "upload"
-                text = (
-                    f"{self._world.node} cannot {verb} a checkpoint "
-                    f"of {display_name(disk.volume)}: {error.message}"
-                )
-                self._world.emit(EventKind.VOLUME_UNSAVED, disk.volume, text)
-            self._failures[seal] = error.message, self._world.now_s() + RETRY_S
+            if work == self._revert:
+                self._note_failure(disk, seal, "restore", error)
+            elif not any(seal in it.seals for it in self._disks if it.disk in self._reverting):
+                self._note_failure(disk, seal, "upload", error)
         del self._running[disk.disk]
         self._changed(disk.volume)
+
+    def _note_failure(self, disk: LocalDisk, seal: str, verb: str, error: LucError) -> None:
+        if seal not in self._failures:
+            text = f"{self._world.node} cannot {verb} a checkpoint of {display_name(disk.volume)}"
+            self._world.emit(EventKind.VOLUME_UNSAVED, disk.volume, f"{text}: {error.message}")
+        self._failures[seal] = error.message, self._world.now_s() + RETRY_S
 
     async def _release(self, disk: LocalDisk, seal: str, successor: Volume | None = None) -> None:
         """After a failover, the `successor` of a disk in the trash has the same seals."""

@@ -52,9 +52,11 @@ def new_seal_id(random: Random) -> str:
     return f"{random.randrange(2**64):016x}"
 
 
-async def seal_stopped(calls: Calls, volume: Volume, seal: str, *, temporary: bool = False) -> bool:
+async def seal_stopped(
+    calls: Calls, volume: Volume, seal: str, *, temporary: bool = False, degraded: bool = False
+) -> bool:
     """Have the host of a closed volume make a seal from `add_seal`. Returns whether it confirms that."""
-    order = partial(SealDisk, disk=volume.disk, seal=seal, temporary=temporary)
+    order = partial(SealDisk, disk=volume.disk, seal=seal, temporary=temporary, degraded=degraded)
     answer: Performed | None = await calls.reply(address(volume.hosts[0], VOLUME_MANAGER), order, STORE_S)
     return bool(answer and answer.ok)
 

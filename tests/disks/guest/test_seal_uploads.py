@@ -25,7 +25,7 @@ from lucos.model.vm.volume import seal_image, sealed
 from lucos.volumes.repairs import needs_replica
 from support.images import disk_hosts
 from support.images.disk_hosts import DATA, ROOT, VmHistory
-from support.images.mirrors import read
+from support.images.mirrors import read, read_seal
 
 FIRST, SECOND = "1" * 16, "2" * 16
 
@@ -105,6 +105,36 @@ def test_a_stopped_disk_is_reverted_with_its_replica_and_its_tpm(
         files[undo],
     )
     assert vm.listed().replicated_seals == (FIRST, undo)
+
+
+def test_a_replica_that_missed_a_revert_takes_over_only_after_its_resync(vm: Vm) -> None:
+    vm.detach_or_attach()
+    disk, first = vm.names[ROOT], vm.take(FIRST)
+    vm.host.served(disk).write(0, memoryview(b"later"))
+    vm.host.served(disk).flush()
+    others = [host for host in vm.hosts if host is not vm.host]
+    vm.host.disks.shut(disk)
+    for host in others:
+        host.stop()
+    vm.host.tasks.change(ImageTask(Verb.SEAL, seal_image(SECOND), ROOT))
+    with pytest.raises(Refused, match="cannot be sealed"):
+        vm.host.seals.seal_stopped(disk, SECOND, temporary=False)
+    vm.host.seals.seal_stopped(disk, SECOND, temporary=False, degraded=True)
+    vm.host.disks.shut(disk)
+    vm.host.seals.revert(disk, FIRST)
+    vm.host.disks.shut(disk)
+    for host in others:
+        host.start()
+    vm.introduce()
+    with pytest.raises(Refused, match="no replica was in sync"):
+        others[0].tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence="early"))
+    vm.models[ROOT].now = [{*range(256)} for _ in vm.models[ROOT].now]
+    vm.attach(ROOT, former=disk)
+    heir = next(host for host in others if host.name == vm.listed().replica)
+    vm.burn(vm.host)
+    heir.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence="promoted"))
+    assert read(heir.disks.opened("promoted")) == first
+    assert read_seal(heir.disks.opened("promoted"), SECOND) == b"later" + first[5:]
 
 
 @pytest.mark.sample(1)

@@ -57,11 +57,11 @@ class Seals:
     def close(self) -> None:
         self._turns.close()
 
-    def seal(self, disk: str, seal: str, temporary: bool = False) -> bool:
+    def seal(self, disk: str, seal: str, temporary: bool = False, degraded: bool = False) -> bool:
         """Seal a disk whose guest is paused. Returns False if it must be uploaded instead."""
         mirror, replication = self._disks.mirror(disk), self._disks.replication
         primary = replication.primaries.get(disk)
-        if not (temporary or (primary and primary.replica)):
+        if not (temporary or (primary and (primary.replica or degraded))):
             return False
         if not (temporary or self._disks.folder(disk).ended) and len(mirror.seals.lasting) >= CHECKPOINTS_MAX:
             return False
@@ -72,18 +72,22 @@ class Seals:
         try:
             if replication.seal(disk, mirror, seal, temporary=temporary) or temporary:
                 return True
+            if degraded:
+                with recording():
+                    mirror.flush()  # withdraws the record of a replica that does not answer
+                return True
         except Refused as error:
             log.info("the disk %s is uploaded instead of sealed: %s", disk, error.message)
         mirror.seals.drop(seal)
         return False
 
-    def seal_stopped(self, disk: str, seal: str, temporary: bool = True) -> None:
+    def seal_stopped(self, disk: str, seal: str, temporary: bool = True, degraded: bool = False) -> None:
         with self._disks.locks.held(disk):
             self._check_stopped(disk)
             if not temporary:
                 self._replicate(disk)
             self._disks.opened(disk)
-            if not self.seal(disk, seal, temporary):
+            if not self.seal(disk, seal, temporary, degraded):
                 raise Refused(f"the disk {disk} cannot be sealed on this host")
 
     def revert(self, disk: str, seal: str, dry_run: bool = False) -> float | None:

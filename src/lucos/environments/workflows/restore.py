@@ -40,6 +40,7 @@ from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import VES, amend, create, overwrite
 from lucos.environments.waiting.obstacles import check_still
+from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import revertible, upload_seals
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.restart import (
@@ -67,6 +68,7 @@ from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
 from lucos.volumes.reverts import revert_in_place
+from lucos.volumes.seals import local_seals
 from lucos.volumes.transfers import held_disks, notify
 
 
@@ -85,14 +87,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         survey = await ctx.survey()
         checkpoint = choose(found, name, request.number)
         before = find_ve(survey, name)
-        # After hours of uploads, a command that its user has given up must not override later ones.
-        if (
-            seals
-            and _life(before) != _life(asked_of)
-            and not (before and before.restored == checkpoint.number)
-        ):
-            why = f"{name} was started or removed while its checkpoints were uploaded"
-            raise Refused(why, hint=f"luc checkpoint restore {name} --checkpoint {checkpoint.number}")
+        if seals:
+            _check_same_life(asked_of, before, checkpoint)
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
         if before and before.state is not VeState.RESTORING:
             check_unprotected(before, None, "be rolled back")
@@ -116,6 +112,13 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         )
         posed = await _place(ctx, without(survey, ending), placed, local)
         starts = starts_of(solution_of(*posed, f"{name} cannot be placed").plan, woken)
+        hosts = {each.vm: each.node for each in starts}
+        moved = {n for vm in ve.on for n in volumes_of([vm]) if n in local and local[n] != hosts.get(vm.id)}
+        # A start on another host needs an upload, which may fail.
+        if moved and ending and ctx.ticket and await _needs_upload(ctx, checkpoint, moved):
+            await lock.during_copy(_upload(ctx, checkpoint, moved))
+            _check_same_life(asked_of, await VES.get(ctx.calls, name), checkpoint)
+            raise Occupied(name, f"the checkpoints of {display_name(min(moved))} are leaving their host")
         ve = for_drivers(survey, ve, starts)
         try:
             await claim(ctx, ve)
@@ -171,8 +174,14 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
 
 
-def _life(ve: VirtualEnvironment | None) -> int | None:
-    return ve.life if ve else None
+def _check_same_life(
+    asked_of: VirtualEnvironment | None, now: VirtualEnvironment | None, checkpoint: VeCheckpoint
+) -> None:
+    """After hours of uploads, a command that its user has given up must not override later ones."""
+    name, number = checkpoint.ve.name, checkpoint.number
+    if (now and now.life) != (asked_of and asked_of.life) and not (now and now.restored == number):
+        why = f"{name} was started or removed while its checkpoints were uploaded"
+        raise Refused(why, hint=f"luc checkpoint restore {name} --checkpoint {number}")
 
 
 def _all_seals(found: Iterable[VeCheckpoint]) -> dict[str, str]:
@@ -199,6 +208,11 @@ async def _revert_in_place(ctx: TrackerContext, versions: Mapping[str, str], und
         partial(revert_in_place, ctx.world, ctx.calls, *each, Why.RESTORE, undo) for each in seals.items()
     ]
     return {*compress(seals, await together(work, AT_ONCE))}
+
+
+async def _needs_upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) -> bool:
+    local = await local_seals(ctx.calls, (await read_named(ctx.calls, volumes)).values())
+    return not local.isdisjoint(seals_of(chosen.disks).values())
 
 
 async def _upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) -> None:

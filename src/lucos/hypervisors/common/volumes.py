@@ -124,8 +124,8 @@ class Storage:
                 await self._change(protocol.Relabel(request.disk, request.volume))
             case RepairDisk():
                 await self._change(protocol.RepairDisk(request.disk, request.other_site))
-            case SealDisk():
-                await self._change(protocol.SealStopped(request.disk, request.seal, request.temporary))
+            case SealDisk(disk=disk, seal=seal):
+                await self._change(protocol.SealStopped(disk, seal, request.temporary, request.degraded))
             case ReleaseSeal(disk=disk, seal=seal, upload=upload, drop=drop):  # one for each disk at most
                 await self._send(protocol.ReleaseSeal(disk, seal, upload, drop))
             case RevertDisk():

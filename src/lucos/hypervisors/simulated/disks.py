@@ -474,8 +474,10 @@ class Disks:
 
     # --- Seals ----------------------------------------------------------------------------------------
 
-    def seal(self, disk: HostDisk, seal: str, instant: Instant, *, temporary: bool) -> bool:
-        """Seal the disk and its replica. Returns False, having done nothing, if the disk is degraded."""
+    def seal(
+        self, disk: HostDisk, seal: str, instant: Instant, *, temporary: bool, degraded: bool = False
+    ) -> bool:
+        """Seal the disk and its replica. Returns False, having done nothing, as `SealDisk` fails."""
         version = Version(0, copy(disk.data), instant.until_s, instant)
         if disk.source or not self._may_record(disk):
             return False
@@ -483,7 +485,7 @@ class Disks:
             disk.temporary_seals |= {seal}
         elif disk.replica and self._is_in_sync(disk) and self._replica_takes_writes(disk):
             disk.replica.seals[seal] = version
-        else:
+        elif not (degraded and disk.replicated and self._fall_behind(disk)):
             return False
         if disk.volume not in self._store.images:
             self._store.add(disk.volume, disk.saved, passing=True)
@@ -493,7 +495,8 @@ class Disks:
 
     def seal_stopped(self, host: Host, order: SealDisk) -> None:
         disk, now = self._find(host, order.disk), Instant(self._simulation.now_s, self._simulation.now_s)
-        if disk.left or not (disk.ended and self.seal(disk, order.seal, now, temporary=order.temporary)):
+        seal = partial(self.seal, temporary=order.temporary, degraded=order.degraded)
+        if disk.left or not (disk.ended and seal(disk, order.seal, now)):
             raise Refused(f"the disk {disk.name} cannot be sealed on {host.name}")
 
     def revert(self, host: Host, order: RevertDisk, then: Then) -> None:
