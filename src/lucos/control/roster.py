@@ -17,7 +17,7 @@ import lucos
 from lucos.actors.ports import Record
 from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, Refused
-from lucos.common.releases import PREVIOUS_RELEASE, is_before
+from lucos.common.releases import PREVIOUS_RELEASE
 from lucos.environments.publishing.ports import NUMBERS
 from lucos.model.ready import ready
 from lucos.overlay.members import Member, Status
@@ -32,6 +32,7 @@ from lucos.registry.client import (
     retry_conflicts,
 )
 from lucos.registry.encoding import DamagedRecord
+from lucos.registry.releases import MEMBER_PREFIX, hosts_before
 from lucos.registry.table import OnSplit, Owner, Table, Tables
 from lucos.resources.cpu_models import PLATFORM_SET, PlatformSet
 from lucos.resources.ownership import HOSTS
@@ -85,18 +86,13 @@ class Named(msgspec.Struct, frozen=True):
         return self.admitted_s is not msgspec.UNSET and abs(unix_s() - self.admitted_s) < JOINING_S
 
 
-NAMES = Table("member/", Named, owner=Owner.HOST, on_split=OnSplit.DIVIDE)
+NAMES = Table(MEMBER_PREFIX, Named, owner=Owner.HOST, on_split=OnSplit.DIVIDE)
 
 
 def named(public: CertificatePublicKeyTypes, address: str, *certificates: x509.Certificate) -> Named:
     content = public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     serials = tuple(f"{certificate.serial_number:x}" for certificate in certificates)
     return Named(sha256(content).hexdigest(), address, serials, witness=False, release=lucos.__version__)
-
-
-def release_of(release: str | msgspec.UnsetType, witness: bool | msgspec.UnsetType) -> str:
-    """A host's release, from the fields that it reports. 0.4.0 sets only `witness`, earlier ones neither."""
-    return release or ("0.3.0" if witness is msgspec.UNSET else "0.4.0")
 
 
 @ready
@@ -221,7 +217,7 @@ class Roster:
 
     async def older_than(self, release: str) -> list[str]:
         """The hosts, running or not, that have not reached `release`."""
-        return _older_than(await self.hosts(), release)
+        return await hosts_before(self._caller, release)
 
     async def read_outdated(self) -> list[str]:
         """The hosts whose release is too old to run beside this one."""
@@ -230,7 +226,7 @@ class Roster:
         known = {*hosts, *await self.removals()}
         self.unrecorded = sorted(holders.keys() - known) if known else []
         running = [host for host in self.unrecorded if holders[host]]
-        self.outdated = _older_than(hosts, PREVIOUS_RELEASE) + running
+        self.outdated = await self.older_than(PREVIOUS_RELEASE) + running
         return self.outdated
 
     async def witnesses(self) -> set[str]:
@@ -280,12 +276,6 @@ def taken(node: str, address: str) -> AlreadyExists:
     return AlreadyExists(
         f"another host is called {node} already: the one at {address}",
         hint=f"choose a name with --host NAME; if that host is permanently lost: luc host rm {node}",
-    )
-
-
-def _older_than(hosts: dict[str, Named], release: str) -> list[str]:
-    return sorted(
-        node for node, host in hosts.items() if is_before(release_of(host.release, host.witness), release)
     )
 
 

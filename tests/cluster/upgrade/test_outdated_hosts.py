@@ -17,6 +17,7 @@ from lucos.common.errors import Refused
 from lucos.common.releases import PREVIOUS_RELEASE
 from lucos.control.outdated_hosts import ReleaseWatcher
 from lucos.control.roster import Named
+from lucos.registry.releases import all_upgraded
 from lucos.resources.ownership import HOSTS
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
@@ -106,3 +107,17 @@ def test_an_agent_that_is_no_service_of_the_package_installs_and_reboots_nothing
 
     agent.run(story())
     assert not [*tmp_path.iterdir()]
+
+
+def test_an_upgrade_is_over_when_even_the_offline_hosts_have_it(luc, tmp_path):
+    agent = agent_of(luc, "h1", tmp_path)
+
+    async def story():
+        for node in ("h2", "offline"):
+            await agent.roster.hold(node, Named(node, node, witness=False))
+        await agent.roster.hold("h2", Named("h2", "h2", witness=False, release="0.5.0"))
+        assert not await all_upgraded(agent)
+        await agent.roster.remove("offline", "h1", 0.0)
+        assert await all_upgraded(agent)
+
+    agent.run(story())

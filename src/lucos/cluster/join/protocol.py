@@ -47,7 +47,7 @@ class Application(msgspec.Struct, frozen=True):
     """The new host's name, IP addresses (the agent's first), certificate request, and etcd version.
 
     `renews`: the host is already a member, and only needs a new certificate.
-    `witness`: the host joins as a witness. `release`: see `roster.release_of`.
+    `witness`: the host joins as a witness. `release`: see `registry.releases`.
     """
 
     node: str

@@ -44,10 +44,11 @@ from lucos.common.jsonlines import encode_line
 from lucos.common.releases import PREVIOUS_RELEASE, is_before
 from lucos.common.retries import Attempts
 from lucos.control.config import AgentConfig, RegistryConfig
-from lucos.control.roster import Invitation, Roster, named, release_of, taken
+from lucos.control.roster import Invitation, Roster, named, taken
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.overlay import Member, MembershipSettings
+from lucos.registry.releases import release_of
 
 VALID_S = 3600.0
 CONNECTIONS_MAX = 32

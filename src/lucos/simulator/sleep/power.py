@@ -8,6 +8,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from lucos import __version__
 from lucos.actors.ports import Record
 from lucos.actors.simulated import SimulatedNode
 from lucos.control.power_states import POWER, HostPower
@@ -50,7 +51,7 @@ class SimulatedPower(SimulatedBmcs):
     def start(self, loop_owner: SimulatedAgent) -> None:
         """Call inside `loop_owner.run`."""
         for name in self.cluster.names:
-            key, named = NAMES.key(name), msgspec.json.encode(Named("", name, witness=False))
+            key, named = NAMES.key(name), msgspec.json.encode(Named("", name, release=__version__))
             self.cluster.cell_of[name].registry.records.setdefault(key, Record(key, named, 1))
             node = self.cluster.simulation.nodes[name]
             node.on_change = partial(self._follow, loop_owner, node)

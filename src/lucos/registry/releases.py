@@ -1,0 +1,33 @@
+"""The release of each host, running or not, from the records of `control.roster`."""
+
+from __future__ import annotations
+
+from msgspec import UNSET, Struct, UnsetType
+
+from lucos.common.releases import is_before
+from lucos.registry.client import Caller, records
+from lucos.registry.encoding import value_of
+
+MEMBER_PREFIX = "member/"
+
+
+class _Reported(Struct, frozen=True):
+    witness: bool | UnsetType = UNSET
+    release: str | UnsetType = UNSET
+
+
+def release_of(release: str | UnsetType, witness: bool | UnsetType) -> str:
+    """A host's release, from the fields that it reports. 0.4.0 sets only `witness`, earlier ones neither."""
+    return release or ("0.3.0" if witness is UNSET else "0.4.0")
+
+
+async def hosts_before(caller: Caller, release: str) -> list[str]:
+    """The hosts that have not reached `release`."""
+    hosts = {record.key: value_of(record, _Reported) for record in await records(caller, MEMBER_PREFIX)}
+    older = (key for key, host in hosts.items() if is_before(release_of(host.release, host.witness), release))
+    return sorted(key.removeprefix(MEMBER_PREFIX) for key in older)
+
+
+async def all_upgraded(caller: Caller) -> bool:
+    """Whether no host of 0.4.0 remains. Do not cache the answer, as such a host may still join."""
+    return not await hosts_before(caller, "0.5.0")
