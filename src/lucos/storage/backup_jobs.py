@@ -26,7 +26,7 @@ from lucos.images.blobs.maintenance import scrub
 from lucos.model.ready import ready
 from lucos.storage import protocol
 from lucos.storage.backups.known_targets import KnownTargets
-from lucos.storage.backups.restores import Following, available_bytes, restores_in, save
+from lucos.storage.backups.restores import Following, available_bytes, restores_in, update
 from lucos.storage.repository import Pruned, Target
 
 FOLLOWERS = 4
@@ -75,6 +75,7 @@ class BackupJobs:
         """Restores that are not lazy, and the blobs for which they wait."""
         self._retries: dict[str, tuple[float, float]] = {}
         """By blob: the least time between two starts of its follower, and when the next may be."""
+        self._copied: set[str] = set()
         self._left = False
         self._scrub_due_s = time.monotonic() + scrub.INTERVAL_S
         self._scrub_error = ""
@@ -111,8 +112,7 @@ class BackupJobs:
         for restore in restores_in(self._blobs):
             if restore.state.node == node:
                 self._cancel(restore.blob)
-                state = msgspec.structs.replace(restore.state, node="" if leaves else self._blobs.node)
-                save(self._blobs, msgspec.structs.replace(restore, state=state))
+                update(self._blobs, restore, node="" if leaves else self._blobs.node)
                 self._changed.set()
 
     def scrub_trouble(self) -> str:
@@ -139,7 +139,9 @@ class BackupJobs:
         return self._run(asked.job, asked)
 
     def _available(self) -> int | None:
-        left_bytes = sum(each.total_bytes - each.done_bytes for each in self._restores())
+        left_bytes = sum(
+            each.total_bytes - each.done_bytes for each in self._restores() if each.into == "store"
+        )
         return None if (available := available_bytes(self._blobs)) is None else max(available - left_bytes, 0)
 
     def _use(self, targets: list[Target]) -> None:
@@ -242,7 +244,11 @@ class BackupJobs:
         if self._left:
             return False
         self.adopt("")
-        own = [each.blob for each in restores_in(self._blobs) if each.state.node == self._blobs.node]
+        own = {it.blob: it.state for it in restores_in(self._blobs) if it.state.node == self._blobs.node}
+        copied = {blob for blob, state in own.items() if state.done_bytes == state.total_bytes}
+        for blob in copied - self._copied:
+            self._retries.pop(blob, None)
+        self._copied = copied
         self._retries = {blob: self._retries.get(blob, (0.0, 0.0)) for blob in own}
         available = FOLLOWERS - sum(blob in self._jobs for blob in own)
         due = [blob for blob in own if blob not in self._jobs and self._retries[blob][1] <= time.monotonic()]

@@ -162,6 +162,7 @@ class ImageOperations:
         self.bring_up_to_date(request.reference)
         image, version = self.images.catalogue.resolve(request.reference)
         answer = self._version_answer(image, version, modified_bytes=self._left_out_bytes(request.reference))
+        version.check_has_data(request.reference)
         snapshot = self.images.blobs.snapshot(version)
         return answer, DiskExport(snapshot, salvage=request.salvage, offset=request.offset)
 

@@ -111,7 +111,9 @@ class Library:
 
     def open(self, reference: str) -> Snapshot:
         """A version, to read."""
-        return self.blobs.snapshot(self.catalogue.resolve(reference).version)
+        version = self.catalogue.resolve(reference).version
+        version.check_has_data(reference)
+        return self.blobs.snapshot(version)
 
     def check_free(self, name: str) -> None:
         """Raise `AlreadyExists` if an image has this name, and `InputError` if the name is invalid."""
@@ -166,6 +168,7 @@ class Library:
         Later versions stay. Raises `Refused` while the disk is served, or a VM runs with it.
         """
         found = self.catalogue.resolve(reference)
+        found.version.check_has_data(reference)
         name = reference.partition("@")[0]
         blob = self.catalogue.get(name).blob
         self._check_not_served(name)
@@ -234,6 +237,7 @@ class Library:
         """Create an image from a version of another, without copying data. Returns the source version."""
         self.check_free(name)
         found = self.catalogue.resolve(source)
+        found.version.check_has_data(source)
         with self.blobs.protecting():
             number = found.version.number
             blob = self.blobs.clone(found.image.blob, number, note=f"from {found.image.name}@{number}")
@@ -275,6 +279,7 @@ class Library:
     def disk(self, reference: str, *, read_only: bool = False) -> Iterator[tuple[str, Mirror]]:
         """The disk of an image and its name; of a fixed version when one is named or `read_only`."""
         found = self.catalogue.resolve(reference)
+        found.version.check_has_data(reference)
         name = _disk_name(found, fixed=read_only or "@" in reference)
         if other := self.serving(name):
             raise Refused(f"{name} is served already, at {other.uri}", hint=f"process {other.pid} does it")

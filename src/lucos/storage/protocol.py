@@ -17,6 +17,7 @@ from lucos.disks.nbd.core.library import Unavailable
 from lucos.disks.nbd.faults import ExportHealth
 from lucos.disks.pools.table import PoolChange
 from lucos.disks.service.control import Request, request
+from lucos.images.blobs.pending import Destination
 from lucos.images.peers import Peer
 from lucos.model.vm.pools import PoolRow
 from lucos.model.vm.redundancy import StoreCopies
@@ -501,6 +502,7 @@ class RestoreDisk(Request[int]):
     of: str = "vm"
     lazy: bool = True
     ve: str = ""
+    into: Destination = "store"
 
 
 @request("compare_disk")

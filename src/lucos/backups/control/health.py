@@ -57,15 +57,19 @@ async def _restoring(agent: AgentContext, seen: Overview) -> dict[str, tuple[Sta
     by_ve: dict[str, list[Following]] = {}
     with suppress(LucError):
         for each in await restores(agent, ASK_S) if seen.targets else ():
-            by_ve.setdefault(each.ve, []).append(each)
+            if each.into != "nowhere":
+                by_ve.setdefault("the trash" if each.trashed else each.ve, []).append(each)
     names = {each.record.access.address: each.record.name for each in seen.targets}
     found = {}
     for ve, disks in by_ve.items():
         left = amount(sum(each.total_bytes - each.done_bytes for each in disks))
         target = names.get(disks[0].address, disks[0].address)
         text = f"it needs the target {target}, from which {left} are yet to come"
+        if all(each.into == "pool" and each.done_bytes == each.total_bytes for each in disks):
+            text = f"it is restored, and needs the target {target} only for checkpoints or older disks"
         error = next((each.error for each in disks if each.error), "")
-        if agent.whole and (away := {each.node for each in disks} - {"", *agent.present()}):
+        copiers = {each.node for each in disks if each.into == "store"}
+        if agent.whole and (away := copiers - {"", *agent.present()}):
             error = f"{min(away)} copies them, and does not answer; start it, or luc host rm {min(away)}"
         found[ve] = (Status.ERROR, f"{text}: {error}") if error else (Status.WARNING, text)
     return found

@@ -10,6 +10,9 @@ import uuid
 from collections.abc import Callable
 from contextlib import suppress
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
 from lucos.disks.guest.folders import FRESH, DiskFolder, Label
 from lucos.disks.guest.generations import Generations, Superseded, display_name
@@ -231,6 +234,9 @@ class DiskCreator:
                 found = self._catalogue.resolve(image)
             name = image.partition("@")[0]
             grown = name == vm or name.endswith(TRASH_SUFFIX)
+            found.version.check_has_data(display_name(name))
+            if not grown:  # an image's data belongs in the store
+                found = found._replace(version=replace(found.version, data_in=UNSET))
             if 0 < size_bytes < found.version.size_bytes and not grown:
                 wanted, least = (f"{size / 2**30:.3g} GiB" for size in (size_bytes, found.version.size_bytes))
                 raise Refused(
@@ -271,6 +277,7 @@ class DiskCreator:
     def _make_alone(
         self, folder: DiskFolder, label: Label, found: Reference, size_bytes: int, away: StoreAway
     ) -> Made:
+        found.version.check_has_data(display_name(found.image.name))
         if size_bytes > found.version.size_bytes:
             why = f"{label.volume} needs a larger disk than its image has, and {away.message}"
             raise StoreAway(why, hint=away.hint)

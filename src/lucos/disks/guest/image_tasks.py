@@ -280,6 +280,7 @@ class ImageTasks:
         if (found := self._find(source)) is None:
             return ""
         named, version = found
+        version.check_has_data(display_name(volume))
         copy = self._clone(named, version, f"the disk of {volume}")
         self._nvram.adopt(self._nvram.of(source, version), copy)
         for name in published_names(volume):

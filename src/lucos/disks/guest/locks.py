@@ -76,6 +76,10 @@ class DiskLocks:
                 del self._uploading[disk]
                 self._release(disk)
 
+    @property
+    def closed(self) -> bool:
+        return self._closed
+
     def uploads(self) -> dict[str, bool]:
         """The disks that are to be uploaded, and whether that has begun."""
         with self._changed:

@@ -44,6 +44,7 @@ class VmImages:
         with self._blobs.protecting():
             if image:
                 found = self._catalogue.resolve(image)
+                found.version.check_has_data(image)
                 about = {**found.image.about, **about}
                 number = found.version.number
                 blob = self._blobs.clone(found.image.blob, number, f"from {found.image.name}@{number}")
@@ -62,6 +63,7 @@ class VmImages:
         if not self._catalogue.has(name):
             raise UnknownObject(f"{display_name(name)} has no versions yet, as no VM has run with it")
         found = self._catalogue.resolve(image)
+        found.version.check_has_data(image)
         number = seal_of(image) or found.version.number
         if self._generations.is_open(name):
             raise Refused(

@@ -248,11 +248,36 @@ class LazyDisk(ABC):
             gate.leave()
         self._write_slowly(offset, data)
 
-    def _write_slowly(self, offset: int, data: memoryview) -> None:
-        change = _Change(
+    @property
+    def is_writable(self) -> bool:
+        return not (self._gate.ended or self._closing.is_set())
+
+    def rewrite(self, chunk: int, original: memoryview | None) -> None:
+        """Atomically write a chunk's present content to it. Missing blocks are taken from `original`."""
+        with self.kept_open():
+            self._local.repairing(chunk, partial(self._rewrite, chunk, original))
+            self._unflushed.shorten()
+
+    def _rewrite(self, chunk: int, original: memoryview | None) -> None:
+        local, start = self._local, chunk << self._shift
+        data = (original or memoryview(bytearray(local.chunk_bytes)))[: local.size(chunk)]
+        with self._gate.closed(), local.lock(chunk):
+            if self._gate.ended:
+                raise OSError(errno.ESHUTDOWN, os.strerror(errno.ESHUTDOWN))
+            if self._states[chunk] in (ELSEWHERE, LOST) or not (original or self._blocks[chunk] == WHOLE):
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            for begin, end in local.runs(chunk, self._blocks[chunk]):
+                data[begin:end] = local.read(start + begin, end - begin)
+            self._change_chunk(chunk, start, start + len(data), self._writing(start, data))
+
+    def _writing(self, offset: int, data: memoryview) -> _Change:
+        return _Change(
             lambda at, to: write_all(self.fd, at, data[at - offset : to - offset]),
             lambda tap, at, to: tap.write(at, data[at - offset : to - offset]),
         )
+
+    def _write_slowly(self, offset: int, data: memoryview) -> None:
+        change = self._writing(offset, data)
         try:
             self._modify(offset, offset + len(data), change)
         except OSError as error:
@@ -424,26 +449,29 @@ class LazyDisk(ABC):
         with self._gate.writing(), self._local.lock(chunk):
             if self._needs_fetch(chunk, offset, end):
                 return False
-            if not self._used[chunk >> self._region_shift]:
-                self._activity.heat(chunk, chunk)
-                self._masks.visit(chunk)
-            if self._states[chunk] == FROZEN and self._instant is not None:
-                self._instant.preserve(chunk)
-            elif self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE:
-                self._before_change(chunk)
-            # Before the data: whenever this process ends, no modified chunk passes for a clean one.
-            if self._states[chunk] not in (DIRTY, ELSEWHERE, LOST):
-                self._masks.mark(chunk, DIRTY)
-            start = chunk << self._shift
-            begin, until = max(offset, start), min(end, start + self._local.chunk_bytes)
-            try:
-                self._apply(chunk, begin, until, change)
-            except OSError:
-                self._tap_partial_write(begin, until)
-                raise
-            if self._tap:  # after the masks, so that whoever hears of the change can read it
-                change.report(self._tap, begin, until)
+            self._change_chunk(chunk, offset, end, change)
             return True
+
+    def _change_chunk(self, chunk: int, offset: int, end: int, change: _Change) -> None:
+        if not self._used[chunk >> self._region_shift]:
+            self._activity.heat(chunk, chunk)
+            self._masks.visit(chunk)
+        if self._states[chunk] == FROZEN and self._instant is not None:
+            self._instant.preserve(chunk)
+        elif self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE:
+            self._before_change(chunk)
+        # Before the data: whenever this process ends, no modified chunk passes for a clean one.
+        if self._states[chunk] not in (DIRTY, ELSEWHERE, LOST):
+            self._masks.mark(chunk, DIRTY)
+        start = chunk << self._shift
+        begin, until = max(offset, start), min(end, start + self._local.chunk_bytes)
+        try:
+            self._apply(chunk, begin, until, change)
+        except OSError:
+            self._tap_partial_write(begin, until)
+            raise
+        if self._tap:  # after the masks, so that whoever hears of the change can read it
+            change.report(self._tap, begin, until)
 
     def _apply(self, chunk: int, begin: int, end: int, change: _Change) -> None:
         local, on_top = self._local, self._layers.top.blocks[chunk]

@@ -267,6 +267,7 @@ class Mirror(LazyDisk):
             self._base.catch_up()
             self._unflushed.require_whole()
             unchanged = marked is None and next(self._masks.having(DIRTY), None) is None
+            unchanged &= self.base.data_in != "backup"
             if unchanged and (interim or not has_lost_nodes(self._blobs, self.base)):
                 return self.base
             epoch = self.epoch if epoch is None else epoch
@@ -331,6 +332,8 @@ class Mirror(LazyDisk):
             self._refill_store()
 
     def _refill_store(self) -> None:
+        if self._blobs.is_in_backup(self.base):
+            return
         providers, base, clean = self._blobs.providers, self._base.snapshot(), self._masks.kept_clean()
         while batch := [*islice(clean, _CHECKED_CHUNKS)]:
             self._check_wanted()

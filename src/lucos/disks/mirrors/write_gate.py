@@ -26,6 +26,10 @@ class Gate:
         self._ended = False
         self.shut = False
 
+    @property
+    def ended(self) -> bool:
+        return self._ended
+
     def leave(self) -> None:
         self._inside.pop()
         if self.shut:

@@ -39,6 +39,8 @@ class GuestDisk(DiskFolder):
         self.served: Mirror | IncomingDisk | None = None
         self.cut_off = False
         """Only this host has lost the disk's shared pool."""
+        self.hydrated = False
+        """It is known to need no copy from a backup."""
         self.departure = Departure()
         self.retry: Literal["open", "delete"] | None = None
         """What failed for lack of the store or of a writable drive."""

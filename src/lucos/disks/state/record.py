@@ -89,3 +89,6 @@ class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The diskless replica that may have taken the disk's files; see `pools.loan`."""
     pool_was_lost: bool = False
     """The pool has been unavailable since the disk was last opened."""
+    hydrated_chunks: int = 0
+    """The chunks below this index have come from the disk's backup, except the `skipped_chunks`."""
+    skipped_chunks: frozenset[int] = frozenset()

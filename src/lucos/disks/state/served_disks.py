@@ -42,6 +42,7 @@ from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State
 from lucos.disks.replication.roles import HostReplicas, Replication
 from lucos.disks.state.guest_disk import Departure, GuestDisk
+from lucos.disks.state.hydration import Hydrator
 from lucos.disks.state.ownership import NotOwned, Ownership
 from lucos.disks.state.record import DiskRecord, DiskState
 from lucos.images.blobs import Blobs
@@ -116,8 +117,10 @@ class ServedDisks:
         for name in filter(self.owned.__contains__, disk_names(folder)):
             self._recover_at_start(self._known.setdefault(name, self.folder(name)))
         self.sweep_soon()
+        self._hydrator = Hydrator(blobs, self.all, self._writable)
 
     def close(self) -> None:
+        self._hydrator.close()
         self.locks.close()
         self._background.shutdown()
         for disk in [each.name for each in self.all() if each.served]:
@@ -301,6 +304,27 @@ class ServedDisks:
         holder = Holder(self.generations, record.volume, disk, prepare)
         self.replication.replicate(disk, self.opened(disk), holder, record.policy)
         return self.replication.primaries[disk]
+
+    def _writable(self, folder: GuestDisk) -> Mirror | None:
+        """The mirror of a volume's current disk, if it takes writes and its replica gets them."""
+        name, record = folder.name, folder.record
+        if folder.left or name in self.locks.uploads():
+            return None
+        if folder.ended:
+            if self.generations.writer(record.volume) != name:
+                return None
+            with self.locks.held(name):
+                # An unclaimed disk may be on offer to another host.
+                if self.locks.closed or folder.left or folder.record.unclaimed:
+                    return None
+                if not self.opened(name).is_writable:
+                    self.stop(name)
+                self.replicate_stopped(name)
+        mirror, primary = folder.mirror, self.replication.primaries.get(name)
+        if not (mirror and mirror.whole) or (folder.record.owner and not primary):
+            return None
+        self.prepare(name, record.volume, record.origin, mirror)
+        return mirror
 
     def repair(self, disk: str, other_site: bool = False) -> None:
         """See `actors.disks.RepairDisk`."""

@@ -181,6 +181,8 @@ class BackgroundFetch:
             try:
                 base = Base(folder, self._blobs)
                 mirror, snapshot = base.state.id, base.snapshot()
+                if self._blobs.is_in_backup(snapshot.version):
+                    continue
             except _FAILURES:  # it is being created, renamed or deleted
                 continue
             due_s = monotonic() + (0.0 if mirror in self._fetched.maps else DELAY_S)

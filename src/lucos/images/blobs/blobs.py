@@ -155,6 +155,11 @@ class Blobs:
             version, self.versions.tree(version), self.providers, self.threads, self.versions.pending
         )
 
+    def is_in_backup(self, version: Version) -> bool:
+        """Whether a restore keeps the version's data out of the store."""
+        pending = self.versions.pending
+        return pending is not None and pending.destination(version) != "store"
+
     def read(self, blob: str, number: int, offset: int, size_bytes: int) -> bytes:
         """A range of a version; shorter where it ends."""
         return self.open(blob, number).read(offset, size_bytes)
@@ -197,6 +202,8 @@ class Blobs:
             if size < before.size_bytes:
                 raise InputError(f"blob {blob} has {before.size_bytes} bytes and cannot shrink to {size}")
             after = msgspec.structs.replace(before, size_bytes=size, epoch=epoch, note=note, seal=seal)
+            if before.data_in == "backup" and size_bytes is None:  # the store is now to have its data
+                after = msgspec.structs.replace(after, data_in=msgspec.UNSET)
             draft, rest = self._drafted(after, rebuilt or before, chunks)
             draft = draft or rebuilt
             version = self.versions.create(after, before, rest, writer, interim=interim, draft=draft)
@@ -209,7 +216,7 @@ class Blobs:
         """Publish a version extended with zeros to `size_bytes`. Errors and `writer` are as in `commit`."""
         last, rest = divmod(version.size_bytes, version.chunk_bytes)
         chunks = []
-        if rest:  # hosts pass chunks on at their full length
+        if rest and version.root != NOTHING:  # hosts pass chunks on at their full length
             begin = last * version.chunk_bytes
             data = self.snapshot(version).read(begin, rest)
             chunks = [(last, data.ljust(min(version.chunk_bytes, size_bytes - begin), b"\0"))]

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterable
+from typing import Literal
 
 import msgspec
 
-from lucos.common.errors import InputError
+from lucos.common.errors import InputError, Refused
 from lucos.images.blobs.chunks import digest
 from lucos.images.blobs.tree import seal
 from lucos.model.ready import ready
@@ -50,6 +51,17 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     """A background save whose number was never exposed. It may be dropped once a version follows it."""
     seal: str | msgspec.UnsetType = msgspec.UNSET
     """The seal of a checkpoint whose data this is."""
+    restore: str | msgspec.UnsetType = msgspec.UNSET
+    """The restore to a pool whose chunks this version may refer to. Derived versions inherit it."""
+    data_in: Literal["backup", "pool"] | msgspec.UnsetType = msgspec.UNSET
+    """Set for a restored disk until its first commit. With "pool", the version is only an empty base."""
+
+    def check_has_data(self, name: str) -> None:
+        if self.data_in == "pool":
+            raise Refused(
+                f"{name} was restored from a backup to its pool, and the image store has none of its data",
+                hint="luc stop --store commits it; if its hosts are lost, repeat luc backup restore",
+            )
 
     @property
     def by_mirror(self) -> bool:

@@ -163,6 +163,8 @@ class Versions:
             time_s=time.time(),
             writer=writer + uuid.uuid4().bytes,
             interim=interim,
+            restore=(draft or base).restore,
+            data_in=msgspec.UNSET if chunks else (draft or fields).data_in,
         )
         if publish:
             assert not nodes

@@ -1,4 +1,7 @@
-"""Copies a restored image's data into the store while guests use it. Safe to restart at any time."""
+"""Sees a restore to its end, while guests use its image. Safe to restart at any time.
+
+A restore to a pool is copied by the disk's host. The store gets its data only if somebody commits it.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,8 @@ from itertools import islice
 
 import msgspec
 
-from lucos.common.errors import LucError
-from lucos.images.blobs import Blobs, ChunkRef
+from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.images.blobs import Blobs, ChunkRef, Version
 from lucos.images.blobs.blobs import BATCH_BYTES, BATCHES
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.headers import version_key
@@ -23,16 +26,17 @@ from lucos.images.blobs.intents import intents_in
 from lucos.images.blobs.maintenance.reachability import Traversal
 from lucos.images.blobs.maintenance.verify import ASKED_MAX
 from lucos.images.formats.qemu import Progress
-from lucos.images.stores.base import ChunkStore, StoreFailed
+from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed
 from lucos.images.stores.outages import Started
 from lucos.storage.backups.grafts import Graft, ref_of
 from lucos.storage.backups.known_targets import KnownTargets
-from lucos.storage.backups.restores import Restore, available_bytes, save
+from lucos.storage.backups.restores import Restore, available_bytes, find_restore, save, update
 from lucos.storage.repository.pages import Entry
 from lucos.storage.repository.repository import Repository, quiet
 from lucos.storage.repository.target import Damaged, Target
 
 REPORT_S = 5.0
+WRITER_POLLS = 10
 SPACE_CHECK_BYTES = 256 << 20
 """Bytes stored between two checks of the free space."""
 CHECK_PAUSE_FACTOR = 20
@@ -62,6 +66,8 @@ class Follower:
         """Copy all needed data, then delete the restore's record. A failure is saved in the record."""
         try:
             with suppress(_Unneeded):
+                if self._restore.state.into != "store" and self._stays_in_backup():
+                    return
                 self._poll()
                 with Repository.open(self._targets.find(self._restore.place)) as repository:
                     self._copy(repository)
@@ -77,16 +83,72 @@ class Follower:
         if target:
             release(self._restore, target)
 
-    def _copy(self, repository: Repository) -> None:
-        blobs, disk, pages = self._blobs, self._restore.disk, repository.pages
-        graft = Graft(self._restore.graft, pages, disk)
-        # The tree first: collections wait for it.
+    def _stays_in_backup(self) -> bool:
+        """Whether only uncommitted disks need the data. Raises `_Unneeded` if nothing does."""
+        blobs = self._blobs
+        if not (users := self._users()):
+            writers = _writers(blobs)  # each may be deriving a version from one that has just gone
+            for _ in range(WRITER_POLLS):
+                if writers := writers & _writers(blobs):
+                    time.sleep(1.0)
+            if not (writers or self._users()):
+                raise _Unneeded
+            return True
+        kinds = {image.blob: image.shown_about.get("of", "image") for image in Catalogue(blobs).all()}
+        if any(it.data_in != "backup" or kinds.get(it.blob) == "image" for it in users):
+            return False
+        # The disk's host reports a target that fails.
+        with suppress(LucError), Repository.open(self._targets.find(self._restore.place)) as repository:
+            self._copy_tree(repository)
+        if now := find_restore(blobs, self._restore.blob):
+            update(
+                blobs, now, trashed={kinds.get(it.blob) for it in users if it.blob != now.blob} == {"aside"}
+            )
+        return True
+
+    def _users(self) -> list[Version]:
+        """The live versions that refer to the backup. Drops those that a restored disk has left behind."""
+        reach, users = Traversal(self._blobs), []
+        with self._blobs.records.surely():
+            pinned = reach.find_live()
+            for blob in reach.live & reach.found.keys():
+                versions = self._headers(reach, blob)
+                left = max((it.number for it in versions if it.data_in == "pool"), default=0)
+                derived = (it for it in versions if it.restore == self._restore.blob)
+                users += [it for it in derived if (blob, it.number) in pinned or not self._drop(it, left)]
+        return users
+
+    def _headers(self, reach: Traversal, blob: str) -> list[Version]:
+        """Includes the latest version, which may have replaced a listed one since."""
+        header, found = reach.headers(blob, reach.found[blob]), []
+        for number in reach.found[blob]:
+            with suppress(NoObject):  # it was dropped, and collected just now
+                found.append(header(number))
+        if not found or found[-1].dropped:
+            with suppress(UnknownObject):
+                found.append(self._blobs.latest(blob))
+        return found
+
+    def _drop(self, version: Version, before: int) -> bool:
+        if not version.dropped and version.data_in == "backup" and version.number < before:
+            with suppress(Refused):
+                self._blobs.drop(version.blob, version.number)
+                return True
+        return version.dropped
+
+    def _copy_tree(self, repository: Repository) -> None:
+        """Garbage collection waits for the tree."""
+        blobs, graft = self._blobs, Graft(self._restore.graft, repository.pages, self._restore.disk)
         for number in graft.numbers():
             try:
                 if not blobs.records.home.has([version_key(self._restore.graft, number)]):
                     blobs.versions.shelf.create(*graft.branch(number))
             except Damaged as error:
                 self._note(error)
+
+    def _copy(self, repository: Repository) -> None:
+        blobs, disk, pages = self._blobs, self._restore.disk, repository.pages
+        self._copy_tree(repository)
         storing: deque[Started[object]] = deque()
         try:
             with closing(
@@ -171,8 +233,7 @@ class Follower:
     def _is_needed(self) -> bool:
         """Whether any live version lacks a chunk, or somebody may be making one that does."""
         blobs = self._blobs
-        intents = intents_in(blobs.records.home)
-        writers = {name for name, intent in intents.items() if intent.alive(blobs.node) is not False}
+        writers = _writers(blobs)
         self._writers = writers if self._writers is None else self._writers & writers
         if self._writers:
             return True
@@ -186,6 +247,11 @@ class Follower:
             return len(blobs.records.home.has(branches)) < len(branches)
         except StoreFailed:
             return True
+
+
+def _writers(blobs: Blobs) -> set[str]:
+    intents = intents_in(blobs.records.home)
+    return {name for name, intent in intents.items() if intent.alive(blobs.node) is not False}
 
 
 def release(restore: Restore, target: Target) -> None:

@@ -8,10 +8,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
 from itertools import zip_longest
 
+from msgspec.structs import replace
+
 from lucos.common.errors import AlreadyExists
 from lucos.disks.guest.nvram import Nvram
 from lucos.images.blobs import Blobs, Snapshot
 from lucos.images.blobs.catalogue import Catalogue, Named
+from lucos.images.blobs.pending import Destination
 from lucos.images.stores.base import StoreFailed
 from lucos.storage.backups.follower import release
 from lucos.storage.backups.grafts import Graft
@@ -19,7 +22,7 @@ from lucos.storage.backups.known_targets import Place
 from lucos.storage.backups.restores import Following, Restore, restores_in, save
 from lucos.storage.backups.sealed_disks import SealedContent
 from lucos.storage.repository.manifests import Disk, Stream
-from lucos.storage.repository.pages import Pages, sound
+from lucos.storage.repository.pages import Pages, root_of, sound
 from lucos.storage.repository.repository import Repository, Source
 from lucos.storage.repository.target import Target
 
@@ -35,6 +38,7 @@ def sources(blobs: Blobs, disks: Mapping[str, str]) -> dict[str, Source]:
     for name, reference in disks.items():
         with blobs.records.surely():
             image, version = Catalogue(blobs).resolve(reference)
+            version.check_has_data(reference)
             found[name] = Source(
                 blobs.snapshot(version),
                 _about(image),
@@ -87,11 +91,18 @@ def is_readable(blobs: Blobs, snapshot: Snapshot) -> bool:
 
 
 def restore_disk(
-    blobs: Blobs, target: Target, backup: str, disk: str, image: str, of: str = "vm", ve: str = ""
+    blobs: Blobs,
+    target: Target,
+    backup: str,
+    disk: str,
+    image: str,
+    of: str = "vm",
+    ve: str = "",
+    into: Destination = "store",
 ) -> Restore | None:
     """Create an image from a backup's disk, in a time that does not depend on its size.
 
-    A `Follower` then copies the data. Idempotent; returns None if the restore has already finished.
+    The data follows `into` its destination. Idempotent; returns None if the restore has already finished.
     """
     catalogue, note = Catalogue(blobs), f"from the backup {backup}: {disk}"[:200]
     if catalogue.has(image):
@@ -102,13 +113,16 @@ def restore_disk(
     with Repository.open(target) as repository, blobs.protecting() as intent, ExitStack() as undo:
         manifest, pages = repository.backup(backup), repository.pages
         found = repository.disk(manifest, disk)
-        state = Following(image, backup, target.address, blobs.node, 0, found.data_bytes, ve=ve)
+        into = into if root_of(found) else "store"  # an empty disk has nothing to copy
+        state = Following(image, backup, target.address, blobs.node, 0, found.data_bytes, ve=ve, into=into)
         restore = Restore(
             _new_blob(), _new_blob(), Place.of(target), found, _keep(repository, manifest.name, found), state
         )
         undo.callback(release, restore, target)
         repository.backup(backup)  # a prune may not have seen the session
         version, nodes = Graft(restore.graft, pages, found).top(restore.blob, note, intent)
+        if into != "store":
+            version = replace(version, restore=restore.blob, data_in="backup")
         parts = {name: _part(blobs, pages, stream) for name, stream in found.parts.items()}
         files = {name: pages.content(stream) for name, stream in found.nvram.items()}
         if not blobs.versions.shelf.create(version, nodes):

@@ -13,11 +13,11 @@ from typing import TypeVar
 import msgspec
 
 from lucos.common.errors import LucError
-from lucos.images.blobs import Blobs, ChunkRef
+from lucos.images.blobs import Blobs, ChunkRef, Version
 from lucos.images.blobs.headers import HEADER_BYTES
-from lucos.images.blobs.pending import RESTORES
+from lucos.images.blobs.pending import RESTORES, Destination
 from lucos.images.blobs.tree import place
-from lucos.images.stores.base import StoreAway, StoreFailed
+from lucos.images.stores.base import NoObject, StoreAway, StoreFailed
 from lucos.model.ready import ready
 from lucos.storage.backups.grafts import Graft
 from lucos.storage.backups.known_targets import KnownTargets, Place
@@ -34,9 +34,9 @@ Result = TypeVar("Result")
 
 
 class Following(msgspec.Struct, frozen=True):
-    """Host `node` copies the data of a restored image into the store, for a `ve`.
+    """Host `node` runs the follower of a restored image, for a `ve`.
 
-    `error` is why it last failed.
+    `error` is why the copy last failed. `trashed`: only disks in the trash need the data.
     """
 
     image: str
@@ -47,6 +47,8 @@ class Following(msgspec.Struct, frozen=True):
     total_bytes: int
     error: str = ""
     ve: str = ""
+    into: Destination = "store"
+    trashed: bool = False
 
 
 @ready
@@ -76,9 +78,25 @@ def restores_in(blobs: Blobs) -> list[Restore]:
     found = []
     for data in blobs.records.objects(RESTORES).values():
         with suppress(msgspec.MsgspecError, UnicodeError):  # its images fail as with any lost chunk
-            hidden = msgspec.json.decode(data, type=_Envelope).restore
-            found.append(hidden or msgspec.json.decode(data, type=Restore))
+            found.append(_decode(data))
     return found
+
+
+def _decode(data: bytes) -> Restore:
+    return msgspec.json.decode(data, type=_Envelope).restore or msgspec.json.decode(data, type=Restore)
+
+
+def find_restore(blobs: Blobs, blob: str) -> Restore | None:
+    try:
+        with blobs.records.surely():
+            return _decode(blobs.records.home.get(RESTORES + blob))
+    except NoObject:
+        return None
+
+
+def update(blobs: Blobs, restore: Restore, **fields: object) -> None:
+    if (state := msgspec.structs.replace(restore.state, **fields)) != restore.state:
+        save(blobs, msgspec.structs.replace(restore, state=state))
 
 
 def save(blobs: Blobs, restore: Restore) -> None:
@@ -133,6 +151,19 @@ class _Pending:
             return len(data)
 
         return self._any(read)
+
+    def destination(self, version: Version) -> Destination:
+        return restore.state.into if (restore := self._of(version)) else "store"
+
+    def report(self, version: Version, done_bytes: int | None, error: str = "") -> None:
+        if restore := self._of(version):
+            total_bytes = restore.state.total_bytes
+            done_bytes = total_bytes if done_bytes is None else min(done_bytes, total_bytes - 1)
+            update(self._blobs, restore, done_bytes=done_bytes, error=error, trashed=False)
+
+    def _of(self, version: Version) -> Restore | None:
+        blob = version.data_in == "backup" and version.restore
+        return find_restore(self._blobs, blob) if blob else None
 
     def close(self) -> None:
         for repository in self._open.values():

@@ -27,6 +27,7 @@ def send(images: Library, channel: Channel, source: Source, progress: protocol.P
             image, version = images.catalogue.resolve(source.reference)
             if source.blob not in ("", version.blob):
                 raise UnknownObject(f"{source.reference} was replaced meanwhile", hint="repeat the command")
+            version.check_has_data(source.reference)
             about, nvram = image.about, Nvram(blobs).of(source.reference, version)
         else:
             version, about, nvram = blobs.versions.get(source.blob, source.number), {}, {}

@@ -69,7 +69,9 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
             return _back_up(settings, asked, progress)
         case RestoreDisk():
             with closing(settings.open_blobs()) as blobs:
-                restore_disk(blobs, asked.target, asked.backup, asked.disk, asked.image, asked.of, asked.ve)
+                restore_disk(
+                    blobs, asked.target, asked.backup, asked.disk, asked.image, asked.of, asked.ve, asked.into
+                )
             return 1
         case CompareDisk():
             with Repository.open(asked.target) as repository, closing(settings.open_blobs()) as blobs:
