@@ -15,6 +15,7 @@ from lucos.disks.state import hydration
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
+from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.stores import StoreAway, StoreFailed
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model.vm.volume import Token, seal_image
@@ -117,6 +118,7 @@ class Restored:
             for restore in restores_in(blobs):
                 Follower(blobs, restore, self.host.settings.targets).run()
             collect(blobs)
+            assert not verify(blobs).damages
             with Repository.open(self.target) as repository:
                 repository.remove([it.id for it in repository.backups()])
                 repository.prune()
@@ -210,6 +212,7 @@ class CheckpointKeepsTheBackup(Restored):
         assert self.host.ask(protocol.Seal(self.disk, SEAL))
         self.finish()
         assert not self.host.write(self.disk, 60 * CHUNK, b"later")
+        assert not self.host.ask(protocol.StoreHealth(fresh=True)).problem
         assert self.needs_backup()
         self.stop()
         self.host.ask(protocol.RevertDisk(self.disk, SEAL))

@@ -20,8 +20,7 @@ from lucos.disks.store.storage_hosts import StorageHosts
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import unpack_name
 from lucos.images.blobs.maintenance.copy_count import CopyCount, generation_of
-from lucos.images.blobs.pending import RESTORES
-from lucos.images.stores.base import keys_in, objects_in
+from lucos.images.stores.base import objects_in
 from lucos.model.vm.redundancy import SAFE_COPIES, UNCOUNTED, UNREPLICATED, StoreCopies
 
 COPY_COUNT = "copy-count"
@@ -36,6 +35,7 @@ REPAIR_S = 300.0
 NAMED_MAX, LOSSES_MAX = 200, 20
 
 NO_COPY = "some of its blocks in the image store have no readable copy"
+IN_BACKUP = "some of its blocks are only in its backup so far"
 _FIX = "hosts restore the copies automatically; if this lasts: luc doctor --all, luc image verify"
 
 
@@ -128,7 +128,7 @@ class CopyCounter:
                 return f"{UNREPLICATED}, on {min(hosts)}"
             return f"the image store is only on {min(hosts)}" if hosts else "the image store does not answer"
         if set() in (short := self._short(versions)):
-            return NO_COPY
+            return IN_BACKUP if any(it.data_in == "backup" for it in versions) else NO_COPY
         if short:
             only = " or ".join(sorted(set().union(*short)))
             return f"some of its blocks in the image store are only on {only}"
@@ -261,7 +261,7 @@ class CopyCounter:
             return False
         if len(self._hosts) < SAFE_COPIES or storage_hosts.staying - storage_hosts.heard - storage_hosts.lost:
             return False
-        return any(self._short(self._versions())) and not keys_in(self._blobs.records.home, RESTORES)
+        return any(self._short(self._versions())) and not self._blobs.awaits_restore()
 
     def _versions(self) -> list[Version]:
         return [version for blobs in self._images.values() for versions in blobs for version in versions]
@@ -277,7 +277,7 @@ class CopyCounter:
             if versions and [versions[-1].number] == numbers.get(blob, [])[-1:] and not self._short(versions):
                 return versions
             with suppress(UnknownObject):  # deleted meanwhile
-                return self._blobs.log(blob)[::-1]
+                return [it for it in self._blobs.log(blob)[::-1] if not self._blobs.is_in_backup(it)]
             return []
 
         images = (unpack_name(key, data) for key, data in names.items())

@@ -28,6 +28,7 @@ from lucos.images.blobs.chunks import (
 from lucos.images.blobs.fetched import Fetched
 from lucos.images.blobs.headers import Version, version_key
 from lucos.images.blobs.intents import Intents
+from lucos.images.blobs.pending import RESTORES
 from lucos.images.blobs.providers import BlobSettings, Pace, Providers
 from lucos.images.blobs.records import Records
 from lucos.images.blobs.snapshot import Snapshot, byte_ranges
@@ -154,6 +155,11 @@ class Blobs:
         return Snapshot(
             version, self.versions.tree(version), self.providers, self.threads, self.versions.pending
         )
+
+    def awaits_restore(self) -> bool:
+        """Whether a restore is copying data into the store."""
+        pending = self.versions.pending
+        return pending.fills_store() if pending else bool(self.records.keys(RESTORES))
 
     def is_in_backup(self, version: Version) -> bool:
         """Whether a restore keeps the version's data out of the store."""

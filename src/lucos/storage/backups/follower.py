@@ -96,13 +96,19 @@ class Follower:
             return True
         kinds = {image.blob: image.shown_about.get("of", "image") for image in Catalogue(blobs).all()}
         if any(it.data_in != "backup" or kinds.get(it.blob) == "image" for it in users):
+            state = msgspec.structs.replace(self._restore.state, committed=True, done_bytes=0)
+            self._restore = msgspec.structs.replace(self._restore, state=state)
+            self._save(state.error)
             return False
         # The disk's host reports a target that fails.
         with suppress(LucError), Repository.open(self._targets.find(self._restore.place)) as repository:
             self._copy_tree(repository)
         if now := find_restore(blobs, self._restore.blob):
             update(
-                blobs, now, trashed={kinds.get(it.blob) for it in users if it.blob != now.blob} == {"aside"}
+                blobs,
+                now,
+                committed=False,
+                trashed={kinds.get(it.blob) for it in users if it.blob != now.blob} == {"aside"},
             )
         return True
 

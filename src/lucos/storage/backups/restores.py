@@ -37,6 +37,7 @@ class Following(msgspec.Struct, frozen=True):
     """Host `node` runs the follower of a restored image, for a `ve`.
 
     `error` is why the copy last failed. `trashed`: only disks in the trash need the data.
+    `committed`: the store needs it as well as the pool.
     """
 
     image: str
@@ -49,6 +50,7 @@ class Following(msgspec.Struct, frozen=True):
     ve: str = ""
     into: Destination = "store"
     trashed: bool = False
+    committed: bool = False
 
 
 @ready
@@ -151,6 +153,9 @@ class _Pending:
             return len(data)
 
         return self._any(read)
+
+    def fills_store(self) -> bool:
+        return any(it.state.into == "store" or it.state.committed for it in restores_in(self._blobs))
 
     def destination(self, version: Version) -> Destination:
         return restore.state.into if (restore := self._of(version)) else "store"

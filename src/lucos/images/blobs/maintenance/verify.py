@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -15,11 +15,10 @@ from lucos.common.errors import Refused
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, check_packed
-from lucos.images.blobs.headers import version_key, versions_in
+from lucos.images.blobs.headers import Version, version_key, versions_in
 from lucos.images.blobs.maintenance.bloom import ChunkFilter
 from lucos.images.blobs.maintenance.listing import listed_batches
 from lucos.images.blobs.maintenance.reachability import Traversal
-from lucos.images.blobs.pending import RESTORES
 from lucos.images.blobs.providers import Provider
 from lucos.images.blobs.tree import NOTHING, Tree, children, place
 from lucos.images.stores.base import NoObject, StoreAway, StoreFailed, keys_in
@@ -53,18 +52,25 @@ class Verified(msgspec.Struct, frozen=True):
     away: tuple[str, ...]
 
 
+class _Stored(Traversal):
+    """Skips the versions whose data is in a backup."""
+
+    def visit(self, version: Version, before: Version | None = None) -> Iterator[set[bytes]]:
+        return iter(()) if self._blobs.is_in_backup(version) else super().visit(version, before)
+
+
 def verify(blobs: Blobs, progress: Callable[[int], None] = lambda _: None) -> Verified:
     """Read every chunk and record that images refer to, each of its copies. `progress` gets the bytes.
 
     It keeps no list of the chunks that are whole: stores list theirs, and a Bloom filter tells which to read.
     """
     with suppress(StoreFailed):  # named below
-        if blobs.records.keys(RESTORES):
+        if blobs.awaits_restore():
             text = "a backup is being restored, and what it has yet to bring would count as lost"
             raise Refused(text, hint="try again when its data is in the store")
     everywhere = blobs.records.everywhere
     lists = blobs.providers.each(everywhere, lambda provider: versions_in(keys_in(provider.store, "blobs/")))
-    reach, used = Traversal(blobs, skip_broken=True), ChunkFilter()
+    reach, used = _Stored(blobs, skip_broken=True), ChunkFilter()
     for entries in reach.walk():
         used.add(entries)
     if blobs.records.apart:
@@ -79,7 +85,7 @@ def verify(blobs: Blobs, progress: Callable[[int], None] = lambda _: None) -> Ve
     check.away = {it.store.name for it, found in lists.items() if isinstance(found, StoreAway)}
     check.read(records, used, progress)
     check.judge_records(records)
-    leaves = Traversal(blobs, skip_broken=True).walk(compare=True)
+    leaves = _Stored(blobs, skip_broken=True).walk(compare=True)
     keys = (ChunkRef.unpack(entry).key for entries in leaves for entry in entries)
     while batch := {*islice(keys, ASKED_MAX)}:
         check.judge_chunks(batch)
