@@ -12,6 +12,7 @@ import msgspec
 
 from lucos.actors.message import Answer, Ask
 from lucos.actors.performed import Performed
+from lucos.model import VmSpec
 from lucos.model.caveats import Caveat
 from lucos.model.vm.pools import DEFAULT_POOL
 
@@ -220,6 +221,13 @@ class RepairDisk(Ask[Performed], frozen=True):
 
     disk: str
     other_site: bool = False
+
+
+class CreateDisks(Ask[Performed], frozen=True):
+    """Give a stopped VM `ended` disks on this host. Send it to the volume manager, which adds `volumes`."""
+
+    spec: VmSpec
+    volumes: dict[str, Attachment] = {}
 
 
 class RelabelDisk(Ask[Performed], frozen=True):

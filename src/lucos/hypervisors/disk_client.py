@@ -161,6 +161,11 @@ class Disks:
             raise
         return about, msgspec.structs.replace(spec, disks=tuple(data), hardware=hardware, cdroms=cdroms)
 
+    def create_stopped(self, spec: VmSpec, volumes: Volumes) -> None:
+        with self.promise(spec, volumes):
+            _, equipped = self.equip(volumes, spec, LEFT, None)
+            self.follow(volumes[spec.id].disk, "stopped", equipped)
+
     def cd(self, image: str) -> str:
         """`NAME@NUMBER` of a CD; "" for none, or for one that was removed."""
         return image and self.ask(protocol.Cd(image))

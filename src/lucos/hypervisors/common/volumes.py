@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from lucos.actors import Message, UnderWay
 from lucos.actors.disks import (
     ChangeImage,
     CloseDisk,
+    CreateDisks,
     DisksListed,
     DiskStored,
     DropDisk,
@@ -55,6 +57,7 @@ StorageRequest = (
     ListDisks
     | StoreDisk
     | CloseDisk
+    | CreateDisks
     | DropDisk
     | RelabelDisk
     | ReleaseSeal
@@ -120,6 +123,8 @@ class Storage:
                 for key in [key for key in self._queued if key[0] == disk]:
                     self._uploads[key].cancel()
                 await self._change(protocol.Shut(disk))
+            case CreateDisks():
+                await in_thread(partial(self._disks.create_stopped, request.spec, request.volumes))
             case RelabelDisk():
                 await self._change(protocol.Relabel(request.disk, request.volume))
             case RepairDisk():

@@ -13,6 +13,7 @@ from lucos.actors.crossing import ContinueVm, DescribeVm, SendVm, VmDescribed
 from lucos.actors.disks import (
     ChangeImage,
     CloseDisk,
+    CreateDisks,
     DisksListed,
     DiskStored,
     DropDisk,
@@ -227,6 +228,8 @@ class SimulatedHypervisor(Actor):
                 self._attempt(call_id, sender, lambda: disks.close(host, disk))
             case RepairDisk(call_id=call_id):
                 self._attempt(call_id, sender, partial(disks.repair, host, message))
+            case CreateDisks(call_id=call_id, spec=spec, volumes=volumes):
+                self._attempt(call_id, sender, partial(disks.create_stopped, host, spec, volumes))
             case RelabelDisk(call_id=call_id, disk=disk, volume=volume):
                 self._attempt(call_id, sender, lambda: disks.relabel(host, disk, volume))
             case DropDisk(call_id=call_id, disk=disk, left=left):

@@ -226,6 +226,11 @@ class Disks:
             domain.spec = replace(domain.spec, disks=tuple(disks))
         return sum(disk.attach_s for disk in self.of(domain))
 
+    def create_stopped(self, host: Host, spec: VmSpec, volumes: Mapping[str, Attachment]) -> None:
+        first = self._plan(host, spec, spec.id, LEFT, spec.image, volumes)
+        for plan in (first, *(self._plan_data(host, spec, disk, volumes) for disk in spec.disks)):
+            self._end(self._begin(host, spec, plan))
+
     def change(self, domain: Domain, spec: VmSpec, volumes: Mapping[str, Attachment]) -> VmSpec:
         """Attach and detach data disks to match `spec`. Returns it with the names of their disks."""
         host, had = domain.host, {disk.name: disk.life for disk in domain.spec.disks}
