@@ -14,7 +14,6 @@ from lucos.environments.workflows import restore
 from lucos.environments.workflows.checkpoint import SnapshotVms
 from lucos.hypervisors.simulated.disks import TORN, Disks
 from lucos.images.stores.base import StoreFull
-from lucos.model.vm import durability
 from lucos.model.vm.volume import seal_of
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
@@ -265,17 +264,21 @@ def test_a_degraded_vm_uploads_its_checkpoint() -> None:
     assert not seal_of(story.checkpoints()[-1].disks[VM])
 
 
-def test_a_large_seal_waits_for_its_replica_until_a_replacement_is_due(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(durability, "COPY_BYTES_S", 1)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("stopped", [True, False])
+def test_a_seal_with_one_copy_on_a_full_drive_waits_for_a_replica(stopped: bool) -> None:
     story = Sealed()
+    if stopped:
+        story.do(requests.Stop("a"))
     story.fleet.disks.leaving.update({*story.others} - {story.replica})
-    story.luc.crash_host(story.replica)
-    story.pass_time(600.0)
-    assert "" not in story.holders
-    story.pass_time(300.0)
-    assert "" in story.holders
+    story.fleet.disks.full.add(story.home)
+    story.lose(story.replica)
+    story.pass_time(200.0)
+    assert story.holders == {story.home}
+    story.fleet.disks.leaving.remove(story.third)
+    story.fleet.disks.poll()
+    story.pass_time(1000.0 if stopped else 60.0)
+    assert story.holders == {story.home, story.third}
 
 
 def test_host_rm_lists_a_checkpoint_that_has_no_other_copy() -> None:

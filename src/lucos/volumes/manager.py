@@ -267,7 +267,7 @@ class VolumeManager(Actor):
             self._track(report, evacuate=any(question.evacuate for question in questions))
             self._schedule_uploads(disks, questions)
             self._schedule_repairs(disks)
-            self._releases.listed(disks, self._repairs.is_waiting)
+            self._releases.listed(disks)
             await self._compare(disks)
             self._releases.upload(disks, {seal for question in questions for seal in question.seals})
         else:  # an old reading of a full drive must not keep VMs away
@@ -337,7 +337,7 @@ class VolumeManager(Actor):
 
     def _must_leave(self, disk: LocalDisk) -> bool:
         """Another pool is not relieved by uploads: its data would fill the hosts' default pools."""
-        return self._disks[disk.disk].crowded and disk.pool_full is None
+        return self._disks[disk.disk].crowded and disk.pool_full is None and not disk.replicated
 
     def _end_rest(self, disk: LocalDisk) -> None:
         if state := self._disks.get(disk.disk):
@@ -497,7 +497,7 @@ class VolumeManager(Actor):
             self._arrivals[disk.vm][name] = volume.id
         task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
         leaves = task in (Duty.STORE, Duty.DROP, Duty.RELEASE)
-        if disk.seals and self._releases.tend(lineage, disk, leaves=leaves or self._must_leave(disk)):
+        if disk.seals and self._releases.tend(lineage, disk, leaves=leaves):
             self._due.add(name)
             task = Duty.NOTHING if leaves else task
         if disk.disk in self._repairs.due:

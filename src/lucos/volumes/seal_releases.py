@@ -11,14 +11,11 @@ from lucos.actors.disks import CloseDisk, LocalDisk, ReleaseSeal, RevertDisk
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import LucError, OperationFailed
 from lucos.model.events import EventKind
-from lucos.model.vm.durability import replica_wait_s
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.records import STORE_S, change
 
-GRACE_S = 60.0
-"""How long a seal waits beyond `replica_wait_s` for a replica to start copying, before it is uploaded."""
 RETRY_S = 5.0
 
 _Work = Callable[[LocalDisk, str], Awaitable[None]]
@@ -35,7 +32,6 @@ class SealReleases:
         self._reverting: dict[str, str] = {}  # disk -> the seal that it must keep
         self._closing: set[str] = set()  # disks that are being closed, to abort an upload
         self._disks: Sequence[LocalDisk] = ()
-        self._single_s: dict[str, float] = {}  # seal -> since when it has one copy
         self._failures: dict[str, tuple[str, float]] = {}  # seal -> why, when to try again
 
     @property
@@ -44,15 +40,11 @@ class SealReleases:
         running = {*self._running.values()}
         return {seal: why for seal, (why, _) in self._failures.items() if seal not in running}
 
-    def listed(self, disks: Sequence[LocalDisk], awaits_repair: Callable[[str], bool]) -> None:
+    def listed(self, disks: Sequence[LocalDisk]) -> None:
         """Take note of all disks."""
         self._disks = disks
         self._reverting = {it.disk: self._reverting[it.disk] for it in disks if it.disk in self._reverting}
         here = {seal for disk in disks for seal in disk.seals}
-        single = (seal for disk in disks for seal in disk.seals if seal not in disk.replicated_seals)
-        self._single_s = {seal: self._single_s.get(seal, self._world.now_s()) for seal in single}
-        for disk in (disk for disk in disks if disk.resyncing or awaits_repair(disk.disk)):
-            self._single_s |= dict.fromkeys(disk.seals, self._world.now_s())
         self._failures = {seal: failure for seal, failure in self._failures.items() if seal in here}
 
     def upload(self, disks: Sequence[LocalDisk], wanted: Collection[str]) -> None:
@@ -78,25 +70,21 @@ class SealReleases:
     def tend(self, lineage: Lineage, disk: LocalDisk, *, leaves: bool) -> bool:
         """Release the seals that must not stay. Returns whether the disk has to be looked at again.
 
-        `leaves`: the disk or its replica is about to be deleted, or its drive is nearly full.
+        `leaves`: the disk or its replica is about to be deleted.
         """
         volume, recorded = lineage.of_disk(disk.disk, self._world.node), lineage.seals
-        in_trash, now_s = volume is not None and bool(volume.why), self._world.now_s()
-        due, waits, wait_s = [], False, replica_wait_s(disk.unsaved_bytes) + GRACE_S
+        in_trash = volume is not None and bool(volume.why)
+        leftover = disk.left and not (volume and self._world.node in volume.hosts)
+        due = []
         for name in disk.seals:
             seal = recorded.get(name)
             if seal and (seal.temporary or (seal.parked and in_trash and not leaves)):
                 continue
-            # The destination of a migration deletes this copy soon.
-            copied = seal and disk.left and {*seal.hosts} - {self._world.node}
-            if seal is None or ((leaves or in_trash) and not copied):
+            if seal is None or leaves or in_trash or leftover or not disk.replicated:
                 due.append(name)
-            elif name not in disk.replicated_seals:
-                waits = True
-                if not disk.replicated or now_s >= self._single_s[name] + wait_s:
-                    due.append(name)
-        self._start(disk, due, partial(self._release, successor=lineage.current if in_trash else None))
-        return waits or bool(due)
+        successor = lineage.current if in_trash or leftover else None
+        self._start(disk, due, partial(self._release, successor=successor))
+        return bool(due)
 
     def is_reading(self, lineage: Lineage, disk: LocalDisk) -> bool:
         """Whether an upload or a backup needs the disk to stay open."""
@@ -137,7 +125,7 @@ class SealReleases:
         self._failures[seal] = error.message, self._world.now_s() + RETRY_S
 
     async def _release(self, disk: LocalDisk, seal: str, successor: Volume | None = None) -> None:
-        """After a failover, the `successor` of a disk in the trash has the same seals."""
+        """After a failover or a migration, the disk's `successor` may have the same seals."""
         there = await self._disk_with(seal, disk.volume, successor) if successor else None
         if there and seal not in there.replicated_seals:  # that host makes the second copy
             await self._calls.pause(RETRY_S)

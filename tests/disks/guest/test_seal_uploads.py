@@ -19,7 +19,8 @@ from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.vm_images import numbered
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.images.stores.base import keys_in
+from lucos.images.blobs.providers import Providers
+from lucos.images.stores.base import StoreFull, keys_in
 from lucos.images.stores.registry import RegistryStore
 from lucos.model.vm.volume import seal_image, sealed
 from lucos.volumes.repairs import needs_replica
@@ -288,3 +289,12 @@ def test_seals_of_a_local_disk_are_uploaded_after_the_loss_of_its_base(registere
     for seal, data in taken.items():
         vm.host.seals.release(vm.names[ROOT], seal)
         assert vm.stored(seal) == vm.content(ROOT) == data
+
+
+def test_a_seal_that_does_not_fit_is_refused_before_its_upload(vm: Vm) -> None:
+    vm.detach_or_attach()
+    vm.take(FIRST)
+    vm.patch.setattr(Providers, "free_bytes", lambda *_: 0)
+    with pytest.raises(StoreFull, match="needs about"):
+        vm.host.seals.release(vm.names[ROOT], FIRST)
+    assert vm.listed().seals == (FIRST,)

@@ -119,3 +119,14 @@ def test_a_source_keeps_the_seals_that_its_destination_lacks(vm: SealedVm) -> No
     h3.disks.incoming.take(vm.name)
     h3.disks.mirror(vm.name)._puller.join()
     assert {seal: read_seal(vm.mirror, seal) for seal in vm.seals} == vm.seals
+
+
+@pytest.mark.parametrize("later", range(2))
+def test_a_replica_in_sync_gets_the_seal_that_it_has_missed(vm: SealedVm, later: int) -> None:
+    with vm.primary._polling:
+        vm.mirror.seal("missed")
+        vm.seals["missed"] = read_seal(vm.mirror, "missed")
+        for step in (vm.write, *[vm.seal] * later, vm.write, vm.flush):
+            step()
+    wait_until(lambda: vm.primary.poll() or vm.replicated_seals() == vm.seals.keys(), 30.0, "the seal")
+    vm.fail_over()

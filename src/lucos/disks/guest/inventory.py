@@ -26,7 +26,7 @@ from lucos.disks.migration.incoming_disk import mirror_of
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.mirrors.base import Base
-from lucos.disks.mirrors.local.chain import DISK, allocated_bytes, flushed_masks
+from lucos.disks.mirrors.local.chain import DISK, allocated_bytes, flushed_masks, read_chain
 from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.nbd.faults import cause_of
 from lucos.disks.pools.layout import MOVING, in_all_pools, is_mounted, is_shared, link_of, name_of
@@ -298,6 +298,8 @@ class Inventory:
         copied = replication.replicated_seals(disk.disk, folder.path) if reachable else frozenset()
         disk = replace(disk, progress=folder.seal_progress or disk.progress)
         replicated = tuple(seal for seal in seals if seal in copied)
+        if disk.ended and reachable and not disk.at_risk and read_chain(folder.path).lasting - copied:
+            disk = replace(disk, at_risk=f"its replica on {disk.replica} lacks a checkpoint")
         return replace(
             disk,
             seals=seals,

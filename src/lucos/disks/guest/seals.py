@@ -21,6 +21,7 @@ from lucos.disks.guest.nvram import Files
 from lucos.disks.guest.vm_images import append_seal
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
+from lucos.disks.mirrors.commit_instant import check_upload_fits
 from lucos.disks.mirrors.local.chain import SEALS_MAX, read_chain, write_chain
 from lucos.disks.mirrors.local.masks import DIRTY
 from lucos.disks.mirrors.sealed_disk import SealedDisk
@@ -29,6 +30,7 @@ from lucos.disks.replicas.primary import SOON_S, Primary
 from lucos.disks.replicas.state import forget_state
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, unpack_name
+from lucos.images.blobs.chunks import check_codec
 from lucos.images.blobs.maintenance.lost_nodes import has_lost_nodes, rebuild
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.stores.base import Data, NoObject, StoreFailed
@@ -267,6 +269,7 @@ class Seals:
             for done, index in enumerate(compress(count(), flags)):
                 yield index, read(index, done)
 
+        check_upload_fits(self._blobs.providers, check_codec(base.codec), flags, sealed.chunk_bytes, read)
         if has_lost_nodes(self._blobs, base, {index // FANOUT for index in compress(count(), flags)}):
             source = sealed.snapshot if base == sealed.base else self._blobs.snapshot(base)
             base = rebuild(self._blobs, source, lambda index: None if flags[index] else read(index)) or base

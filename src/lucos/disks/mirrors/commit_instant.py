@@ -7,7 +7,7 @@ import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import compress, islice
 from pathlib import Path
 from random import Random
 
@@ -72,30 +72,10 @@ class Instant:
         return frozen | {chunk // FANOUT for chunk in [*self._preserved]}
 
     def check_fits(self, providers: Providers, codec: int) -> None:
-        """Raise `StoreFull` now, rather than after the upload has filled the stores up to their reserve.
+        def read(chunk: int) -> Data:
+            return self._local.repairing(chunk, partial(self._read, chunk))
 
-        Zeros and chunks that are stored already take no space, so a sample decides.
-        """
-        local = self._local
-        count = local.masks.count(FROZEN)
-        free_bytes = providers.free_bytes(providers.quorum) if count > 1 else None
-        if free_bytes is None or count * local.chunk_bytes <= free_bytes:
-            return
-        chosen = {*Random(count).sample(range(count), min(count, SAMPLES))}
-        sizes = {}
-        for chunk in (chunk for at, chunk in enumerate(local.masks.having(FROZEN)) if at in chosen):
-            data = local.repairing(chunk, partial(self._read, chunk))
-            if (name := digest(data)) != zeros_digest(len(data)):
-                used, packed = pack(data, codec)
-                sizes[ChunkRef(name, used).key] = len(packed)
-        copies = providers.count_copies([*sizes])
-        new_bytes = sum(size * max(providers.quorum - copies[key], 0) for key, size in sizes.items())
-        if (needed_bytes := new_bytes * count // (len(chosen) * providers.quorum)) > free_bytes:
-            raise StoreFull(
-                f"the image store is too full: the disk needs about {amount(needed_bytes)}, "
-                f"and {amount(free_bytes)} are free beyond the reserve for guests",
-                hint=FREE_SPACE,
-            )
+        check_upload_fits(providers, codec, self._local.masks.flags(FROZEN), self._local.chunk_bytes, read)
 
     def chunks(self) -> Iterator[tuple[int, Data]]:
         """Each modified chunk, whole, in no certain order. Raises `OperationFailed`."""
@@ -143,3 +123,31 @@ class Instant:
         for begin, end in self._local.runs(chunk, mask):
             whole[begin:end] = data[begin:end]
         return whole
+
+
+def check_upload_fits(
+    providers: Providers, codec: int, flags: bytes, chunk_bytes: int, read: Callable[[int], Data]
+) -> None:
+    """Raise `StoreFull` now, rather than after the upload has filled the stores up to their reserve.
+
+    Zeros and chunks that are stored already take no space, so a sample decides.
+    """
+    count = flags.count(1)
+    free_bytes = providers.free_bytes(providers.quorum) if count > 1 else None
+    if free_bytes is None or count * chunk_bytes <= free_bytes:
+        return
+    chosen = {*Random(count).sample(range(count), min(count, SAMPLES))}
+    sizes = {}
+    for chunk in (chunk for at, chunk in enumerate(compress(range(len(flags)), flags)) if at in chosen):
+        data = read(chunk)
+        if (name := digest(data)) != zeros_digest(len(data)):
+            used, packed = pack(data, codec)
+            sizes[ChunkRef(name, used).key] = len(packed)
+    copies = providers.count_copies([*sizes])
+    new_bytes = sum(size * max(providers.quorum - copies[key], 0) for key, size in sizes.items())
+    if (needed_bytes := new_bytes * count // (len(chosen) * providers.quorum)) > free_bytes:
+        raise StoreFull(
+            f"the image store is too full: the disk needs about {amount(needed_bytes)}, "
+            f"and {amount(free_bytes)} are free beyond the reserve for guests",
+            hint=FREE_SPACE,
+        )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from itertools import dropwhile
 from threading import Lock, Thread
 from time import monotonic
 
@@ -121,7 +122,7 @@ class Follower:
                 mirror.base,
                 mirror.size_bytes,
                 new_bytes,
-                seals=mirror.seals.lasting,
+                seals=mirror.seals.lasting - self._seals_after_gap(),
                 pool=self.remote.pool,
                 precopy_of=self.precopy_of,
             )
@@ -136,6 +137,13 @@ class Follower:
                 self.diskless, self.behind = True, Bitmap(mirror.local.chunks)
                 self.seals = mirror.seals.lasting
         return link
+
+    def _seals_after_gap(self) -> frozenset[str]:
+        """A replica gets seals only in their order, so it must drop those that follow a missing one."""
+        ids = (seal.id for seal in self.mirror.local.layers.chain.seals if not seal.temporary)
+        return (
+            frozenset() if self.record else self.seals.intersection(dropwhile(self.seals.__contains__, ids))
+        )
 
     def confirm(self, after: After = After.FLUSH) -> bool:
         """Flush the replica. Returns whether it is in sync and all changes are durable there."""

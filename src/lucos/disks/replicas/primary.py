@@ -113,6 +113,7 @@ class Primary:
         self._polling = RLock()  # for changes of these
         self._recording = Lock()  # for changes of records
         self._reading = Lock()  # so that a block which was read later is sent later
+        self._sealing: set[str] = set()  # seals whose confirmations are awaited
         self._changed = Condition()
         self._wake, self._closing = Event(), Event()
         self._strays = holder is not None
@@ -309,11 +310,13 @@ class Primary:
             self.wait_in_sync()
         for follower, link in in_sync():  # or the guest's writes would wait for this flush
             follower.request(link, After.FLUSH, patient=True)()
+        self._sealing.add(seal)
         try:
             self.mirror.seal(seal, sealed=send)
         finally:
             for receipt in receipts:
                 receipt()
+            self._sealing.discard(seal)
         return next((it.node for it in self._replicas if it.in_sync and it.noted and seal in it.seals), "")
 
     @property
@@ -481,6 +484,7 @@ class Primary:
                 with self._recording:
                     self._strays |= bool(follower.record)
                     self._remove(follower)
+        self._resend_seals()
         ready = [follower for follower in self._replicas if follower.in_sync]
         self._place(ready)
         if ready and (self.mirror.whole or ready[0].noted):
@@ -490,6 +494,15 @@ class Primary:
         if best is not Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
             self._search(holder, best, {follower.node for follower in live})
         self._save()
+
+    def _resend_seals(self) -> None:
+        """Restart the session of a replica that has missed a seal. It goes back to that seal, unrecorded."""
+        seals = self.mirror.seals.lasting - self._sealing
+        for follower in (it for it in self._replicas if it.in_sync and it is not self._destination):
+            if seals - follower.seals and (link := follower.link):
+                with self._recording:
+                    self._keep_on_record([it for it in self._replicas if it.record and it is not follower])
+                follower.lose(link, None)
 
     def _place(self, ready: Sequence[Follower]) -> None:
         """Have replicas follow the disk's pool. A host without it cannot run the VM, so it is replaced."""
