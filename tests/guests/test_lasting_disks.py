@@ -14,7 +14,6 @@ from lucos.api import Client, requests
 from lucos.lab import cgroups, lab_down, lab_kill, lab_revive, lab_together, lab_up
 from lucos.lab.processes import wait_until
 from lucos.lab.record import read_record
-from lucos.model.vm.volume import seal_of
 
 pytestmark = pytest.mark.lab
 
@@ -93,12 +92,17 @@ def test_sealed_checkpoints_survive_a_migration_and_a_killed_host(three: GuestLa
             lambda: three.luc("disk", "ls").count("replicated to") == 2, BOOT_S, "replicas", poll_s=1.0
         )
 
+    def seal_images() -> set[str]:
+        return {it.name for it in here.call(requests.Images(everything=True)).images if "+seal" in it.name}
+
+    before = seal_images()
     for word in ("one", "two"):
         write(three, word)
         wait_replicated()
         three.luc("checkpoint", "create", three.ve)
     images = [image for row in here.call(requests.Checkpoints(three.ve)) for image in row.images.values()]
-    assert len([*filter(seal_of, images)]) == 4
+    assert [image.partition("@")[2].isdecimal() for image in images] == [True] * 4
+    assert len(seals := seal_images() - before) == 4
     three.luc("migrate", "web", "h2" if three.host == "h3" else "h3")
     write(three, "three")
     wait_replicated()
@@ -117,7 +121,7 @@ def test_sealed_checkpoints_survive_a_migration_and_a_killed_host(three: GuestLa
         three.luc("checkpoint", "restore", three.ve, "--checkpoint", number, "-y")
         assert words(three) == [word, word]
         three.luc("checkpoint", "rm", three.ve, number, "-y")
-    assert not any(seal_of(image) in three.luc("image", "ls", "--all", "-o", "json") for image in images)
+    assert not seals & seal_images()
     lab_revive(three.name, host)
 
 
@@ -129,7 +133,8 @@ def test_commands_take_seals_as_versions(three: GuestLab, tmp_path: Path) -> Non
         write(three, word)
         three.luc("checkpoint", "create", three.ve, "--note", word)  # so that it is kept
         image = here.call(requests.Checkpoints(three.ve))[-1].images[f"{data}+disk"]
-        assert seal_of(image)
+        last = here.call(requests.ImageVersions(f"{data}+disk"))[0]
+        assert (f"{data}+disk@{last.version}", last.changed_bytes) == (image, None)
         return image
 
     write(three, "zero")

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.api import requests
+from lucos.control.roster import NAMES, Named
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.records.checkpoints import FOR_BACKUP
 from lucos.environments.workflows import restore
@@ -102,6 +103,30 @@ def test_a_failover_after_the_end_of_replication_has_the_last_checkpoint_or_stop
     story.pass_time(60.0)
     assert story.fleet.where(VM) != story.home
     assert {*story.writes} <= {*story.invariants.began[VM]}
+
+
+@pytest.mark.parametrize("then", ["nothing", "rename", "rm"])
+def test_a_seal_is_listed_and_read_by_its_number(then: str) -> None:
+    story = Sealed(vms="xy")
+    made = story.do(requests.Checkpoint("a"))[0].image
+    assert made == story.do(requests.Checkpoints("a"))[-1].images[VM] == f"{VM}@3"
+    assert story.holders == {story.home, story.replica}
+    if then == "rename":
+        story.do(requests.Stop("a"))
+        story.do(requests.Rename("a", "b"))
+    elif then == "rm":
+        story.wait(requests.Delete(VM), VM)
+    first = story.do(requests.Checkpoints())[0].images["b.x" if then == "rename" else VM]
+    assert first.endswith("@1")
+    story.wait(requests.Store(first))
+    assert story.store.get(first).data.writes == story.writes
+
+
+def test_a_seal_gets_no_number_that_a_host_of_the_last_release_would_misread() -> None:
+    story = Sealed()
+    story.type("join", lambda agent: NAMES.put(agent, "h9", Named("", "h9", witness=False)))
+    story.do(requests.Checkpoint("a"))
+    assert story.do(requests.Checkpoints("a"))[-1].images == story.checkpoints()[-1].disks
 
 
 def test_the_image_of_a_running_vm_is_its_last_checkpoint() -> None:

@@ -293,6 +293,8 @@ class Verb(StrEnum):
     `remove`: delete the image of a volume in the trash, with its saved memory, or the image of a seal.
     `seal`: create the empty `image` of a seal of the volume `source`, unless that volume has no image.
     A temporary seal has no `source`. Its version gets the `note`.
+    `number`: reserve the next version number of `image` for the seal with the id `source`. The reply's
+    `version` is that number, or 0 if either is gone. Hosts of 0.4.0 would read older data under it.
     `forget`: delete the store's writer records for `image`, unless that image exists.
     `recover`: commit another host's replica of `image`. Fails if the replica cannot be read.
     `promote`: turn the replica of `image` into an `ended` disk named `fence` on its host, and make that disk
@@ -320,6 +322,7 @@ class Verb(StrEnum):
     PROMOTE = "promote"
     PROBE = "probe"
     SEAL = "seal"
+    NUMBER = "number"
     SNAPSHOT = "snapshot"
     PUBLISH = "publish"
     UNPIN = "unpin"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import singledispatchmethod
 from itertools import islice
 from typing import Any, TypeVar
@@ -21,6 +21,7 @@ from lucos.api.diskstream import IncomingDisk
 from lucos.common.errors import InputError, LucError, Refused, UnknownObject
 from lucos.common.plain import amount
 from lucos.disks.guest.generations import Generations
+from lucos.disks.guest.seal_numbers import fill_number
 from lucos.disks.guest.vm_images import numbered
 from lucos.images.blobs import Version
 from lucos.images.blobs.catalogue import Named
@@ -34,8 +35,10 @@ from lucos.images.salvage import DiskExport
 from lucos.images.stores.outages import patient_progress
 from lucos.model import Event
 from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
 from lucos.model.tags import changed_tags, checked_tags, has_tags
-from lucos.model.vm.volume import may_be_volume, seal_of
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import may_be_volume, seal_of, sealed
 from lucos.storage.backups.known_targets import KnownTargets
 from lucos.storage.backups.recovery import Recovery
 from lucos.storage.library import Library, Source
@@ -89,12 +92,27 @@ class ImageOperations:
             self._warn(reference, "is as it was last stored, without what its VM has written since")
 
     def _upload_seal(self, reference: str) -> None:
-        if not seal_of(reference):
+        catalogue = self.images.catalogue
+        if "@" not in reference:
+            return
+        if not (seal := seal_of(reference) or catalogue.listed(reference).version.awaited_seal):
             return
         try:
-            self.images.catalogue.resolve(reference)
+            catalogue.resolve(reference)
         except UnknownObject:
-            Client().call(requests.Store(reference), on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
+            request = requests.Store(sealed(reference.partition("@")[0], seal))
+            Client().call(request, on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
+        fill_number(self.images.blobs, seal)  # its host may not have got that far
+
+    def _runs_with_seals(self, name: str) -> bool:
+        """Whether a VM uses the volume, and its last checkpoint has a number already."""
+        catalogue = self.images.catalogue
+        if not catalogue.has(name) or catalogue.listed(name).version.placeholder is msgspec.UNSET:
+            return False
+        with suppress(LucError):
+            disks = Client().call(requests.Disks(volumes=True))
+            return any(it.name == name.removesuffix(OF_DISK) and it.state == VolumeState.OPEN for it in disks)
+        return False
 
     def reporter(self, subject: str) -> Callable[[str], None]:
         """Emits a progress text, at most one in `PROGRESS_S`."""
@@ -219,7 +237,7 @@ class ImageOperations:
         else:
             self.bring_up_to_date(name)
             self._upload_seal(request.reference)
-        found = self.images.catalogue.resolve(request.reference)
+        found = self.images.catalogue.listed(request.reference)
         if request.to_delete and not at:
             self.images.check_unused(found.image)
         elif request.to_delete and which.isdecimal():
@@ -228,7 +246,8 @@ class ImageOperations:
 
     @_answer.register
     def _versions(self, request: requests.ImageVersions) -> list[answers.VersionRow]:
-        self.bring_up_to_date(request.image, older_will_do=True)
+        if not self._runs_with_seals(request.image):
+            self.bring_up_to_date(request.image, older_will_do=True)
         image = self.images.catalogue.get(request.image)
         tags = self.images.catalogue.tags(image)
         return [
@@ -247,7 +266,7 @@ class ImageOperations:
     def _diff(self, request: requests.DiffImages) -> answers.ImageDiff:
         def fixed(reference: str) -> str:
             self.bring_up_to_date(reference)
-            image, version = self.images.catalogue.resolve(reference)
+            image, version = self.images.catalogue.listed(reference)
             return reference if seal_of(reference) else f"{image.name}@{version.number}"
 
         before, after = fixed(request.before), fixed(request.after)
@@ -294,7 +313,7 @@ class ImageOperations:
     def _delete(self, request: requests.DeleteImage) -> ImageVersion:
         _check_no_seal(request.reference)
         name, at, which = request.reference.partition("@")
-        found = self.images.catalogue.resolve(request.reference)
+        found = self.images.catalogue.listed(request.reference)
         answer = self._version_answer(*found)
         if not at:
             self.images.remove(name)

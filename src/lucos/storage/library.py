@@ -252,7 +252,7 @@ class Library:
         return self.blobs.diff(self.open(before), self.open(after))
 
     def changed_bytes(self, version: Version) -> int | None:
-        """How much differs from the version before it, in whole chunks; None when that one is gone.
+        """How much differs from the version before it, in whole chunks; None if the store lacks either.
 
         The first version of a clone is compared with what it was made from.
         """
@@ -264,6 +264,8 @@ class Library:
         try:
             before = self.blobs.open(*parent)
         except UnknownObject:
+            return None
+        if version.awaited_seal or before.version.awaited_seal:
             return None
         return self.blobs.changed_bytes(before, after)
 

@@ -37,6 +37,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     `temporary`: a backup reads it on its host. `parked`: its checkpoint went to the trash with its VE.
     `abandoned`: the volume has since started from the store.
     `head`: it has no checkpoint, but is the result of a revert. The next checkpoint or revert deletes it.
+    `number`: its version number in the volume's image. Seals made beside a host of 0.4.0 have none.
     """
 
     id: str
@@ -47,6 +48,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     parked: bool = False
     abandoned: bool = False
     head: bool = False
+    number: int = 0
 
     def without_host(self, node: str) -> Seal:
         hosts = tuple(host for host in self.hosts if host != node)

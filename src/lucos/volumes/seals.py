@@ -22,13 +22,22 @@ from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
-from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, may_be_seal, may_be_volume, seal_image, seal_of
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.resources.ownership import HOSTS
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.outages import UploadWatch
-from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_named
+from lucos.volumes.records import (
+    AT_ONCE,
+    STORE_S,
+    change,
+    change_image,
+    finish_tasks,
+    look_up,
+    read_lineages,
+    read_named,
+)
 
 _POLLS = Backoff(0.05, 1.0, factor=1.5)
 
@@ -46,6 +55,40 @@ async def add_seal(calls: Calls, name: str, seal: Seal, note: str = "") -> bool:
         return False
     task = ImageTask(Verb.SEAL, seal_image(seal.id), "" if seal.temporary else name, note=note)
     return bool((await change_image(calls, task)).version)
+
+
+async def number_seal(calls: Calls, name: str, seal: str, note: str) -> Lineage:
+    """Give a seal the next version number of its volume. Only after `all_upgraded`."""
+    number = (await change_image(calls, ImageTask(Verb.NUMBER, name, seal, note=note))).version
+    return (
+        await change_seals(calls, [name], lambda it: replace(it, number=number) if it.id == seal else it)
+    )[0]
+
+
+def with_numbers(disks: Mapping[str, str], lineages: Mapping[str, Lineage]) -> dict[str, str]:
+    """A checkpoint's disks as users see them: `NAME@NUMBER` in place of `NAME@seal-ID`."""
+    shown = dict(disks)
+    for name in disks.keys() & lineages.keys():
+        if (seal := lineages[name].seals.get(seal_of(disks[name]))) and seal.number:
+            shown[name] = f"{disks[name].partition('@')[0]}@{seal.number}"
+    return shown
+
+
+async def find_seals(calls: Calls, references: Iterable[str]) -> dict[str, str]:
+    """The seals that these references name by id or number, each with the name of its volume's record."""
+    parts = (each.partition("@") for each in references if may_be_seal(each))
+    wanted = {(image, int(which) if which.isdecimal() else which) for image, _, which in parts}
+    ids = {seal_of(f"{image}@{which}") for image, which in wanted}
+    images = {image for image, _ in wanted}
+    # The name of an image in the trash does not lead to its record.
+    lineages = await (read_named(calls, images) if all(map(may_be_volume, images)) else read_lineages(calls))
+    return {
+        seal.id: name
+        for name, lineage in lineages.items()
+        for volume in lineage.volumes
+        for seal in volume.seals
+        if seal.id in ids or (seal.number and (lineage.image_of(volume), seal.number) in wanted)
+    }
 
 
 def new_seal_id(random: Random) -> str:

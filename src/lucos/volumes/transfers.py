@@ -13,13 +13,13 @@ from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
-from lucos.model.vm.volume import may_be_volume, seal_of
+from lucos.model.vm.volume import may_be_volume
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.outages import UploadWatch
-from lucos.volumes.records import read_lineages, read_named
-from lucos.volumes.seals import store_seals
+from lucos.volumes.records import read_named
+from lucos.volumes.seals import find_seals, store_seals
 
 PAUSE_FIRST_S, PAUSE_MAX_S = 0.05, 1.0
 # How long an evacuation tolerates an outage, such as a service restart or a registry leader election.
@@ -134,10 +134,8 @@ async def store_images(
 
     Raises `Refused` if that is impossible. A running VM's image gets its last checkpoint.
     """
-    if seals := {*filter(None, map(seal_of, images))}:
-        # The name of an image in the trash does not lead to its record.
-        holders = [name for name, each in (await read_lineages(calls)).items() if seals & each.seals.keys()]
-        for why in (await store_seals(calls, holders, tell, gone, seals)).values():
+    if seals := await find_seals(calls, images):
+        for why in (await store_seals(calls, {*seals.values()}, tell, gone, seals)).values():
             raise Refused(why, hint="try again when luc doctor --all finds nothing wrong")
     if not (names := sorted(set(filter(may_be_volume, images)))):
         return

@@ -8,21 +8,27 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from lucos.actors.disks import ImageTask, LocalDisk, Verb
 from lucos.actors.real.sqlite_registry import SqliteRecords
+from lucos.api import requests
+from lucos.api.answers import CheckpointRow, DiskRow
 from lucos.common.errors import Refused, UnknownObject
 from lucos.disks.guest import nvram
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.vm_images import numbered
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.maintenance.reachability import Reach
 from lucos.images.blobs.providers import Providers
 from lucos.images.stores.base import StoreFull, keys_in
 from lucos.images.stores.registry import RegistryStore
-from lucos.model.vm.volume import seal_image, sealed
+from lucos.model.vm.volume import seal_image, seal_of, sealed
+from lucos.storage import image_operations
+from lucos.storage.library import Library
 from lucos.volumes.repairs import needs_replica
 from support.images import disk_hosts
 from support.images.disk_hosts import DATA, ROOT, VmHistory
@@ -39,6 +45,9 @@ class Vm(VmHistory):
         self.host.tasks.change(ImageTask(Verb.SEAL, seal_image(seal), ROOT))
         assert self.host.seals.seal(self.names[ROOT], seal)
         return read(self.host.served(self.names[ROOT]))
+
+    def number(self, seal: str) -> str:
+        return f"{ROOT}@{self.host.tasks.change(ImageTask(Verb.NUMBER, ROOT, seal))[0]}"
 
     def stored(self, seal: str, volume: str = ROOT) -> bytes:
         return self.content(sealed(volume, seal))
@@ -149,15 +158,15 @@ def test_seals_are_uploaded_as_they_were_taken(vm: Vm, seed: int) -> None:
 
     def release(seal: str) -> None:
         vm.host.seals.release(vm.names[ROOT], seal)
-        assert vm.stored(seal) == taken[seal]
+        assert vm.stored(seal) == vm.content(numbers[seal]) == taken[seal]
         vm.poll(ROOT)
 
     vm.detach_or_attach()
     vm.chance.seed(seed)
     events = vm.checkpoint, vm.resize, vm.restart_service, vm.stop_and_revive, vm.lose_other_host, vm.crash
-    taken = {}
+    taken, numbers = {}, {}
     for seal in (str(number) * 16 for number in range(5)):
-        taken[seal] = vm.take(seal)
+        taken[seal], numbers[seal] = vm.take(seal), vm.number(seal)
         vm.chance.choice((*events, fail_over, fail_over))()
         if vm.chance.random() < 0.4:
             release(vm.chance.choice([*taken]))
@@ -198,6 +207,69 @@ def test_the_volumes_latest_version_follows_its_seals_and_never_goes_back(regist
     assert vm.content(f"{ROOT}@good") == taken[second]
     with pytest.raises(UnknownObject):
         vm.content(references[first])
+
+
+@pytest.mark.parametrize("store", ["vm", "registered"])
+def test_image_commands_take_the_numbers_of_seals(store: str, request, tmp_path: Path) -> None:
+    def agent(asked, **_):
+        if isinstance(asked, requests.Store):
+            return vm.host.seals.release(vm.names[ROOT], seal_of(asked.image) or seals[-1])
+        if isinstance(asked, requests.Disks):
+            return [DiskRow(ROOT, 0, state="open")]
+        return [CheckpointRow("shop", 1, 0.0, "", {ROOT: first})]
+
+    vm, seals = request.getfixturevalue(store), tuple(digit * 16 for digit in "1234")
+    vm.patch.setattr(image_operations, "Client", lambda: SimpleNamespace(call=agent))
+    vm.patch.setattr(vm.blobs, "node", "h1")
+    ask = image_operations.ImageOperations(library := Library(tmp_path / "state", vm.blobs), "").answer
+    data, names = zip(*((vm.take(seal), vm.number(seal)) for seal in seals), strict=True)
+    first, second, third, fourth = names
+    assert [f"{ROOT}@{row.version}" for row in ask(requests.ImageVersions(ROOT))][3::-1] == [*names]
+    with pytest.raises(Refused, match="checkpoint 1 of shop needs"):
+        ask(requests.DeleteImage(first))
+    assert vm.listed().seals == seals
+
+    assert f"{ROOT}@{ask(requests.CloneImage(third, 'copy')).version}" == third
+    assert f"{ROOT}@{ask(requests.TagVersion(first, 'good')).version}" == first
+    assert ask(requests.DiffImages(first, second)).ranges
+    assert vm.content(second) == data[1]
+    for seal in seals:
+        vm.host.tasks.change(ImageTask(Verb.REMOVE, seal_image(seal)))
+    library.collect()
+    assert [*map(vm.content, (first, f"{ROOT}@good", "copy"))] == [data[0], data[0], data[2]]
+    for name in (second, third, fourth):
+        with pytest.raises(UnknownObject, match="no version"):
+            vm.content(name)
+    vm.host.disks.mirror(vm.names[ROOT]).commit()
+    assert vm.content(ROOT) == data[3]
+
+
+def test_a_commit_passes_over_a_number_that_is_reserved_meanwhile(vm: Vm) -> None:
+    def reserving(*arguments):
+        numbers.append(vm.number(FIRST))
+        return upload(*arguments)
+
+    first, second, numbers, upload = vm.take(FIRST), vm.take(SECOND), [], Blobs._drafted
+    with vm.patch.context() as patch:
+        patch.setattr(Blobs, "_drafted", reserving)
+        vm.host.disks.mirror(vm.names[ROOT]).commit()
+    vm.host.seals.release(vm.names[ROOT], FIRST)
+    assert (vm.content(numbers[0]), vm.content(ROOT)) == (first, second)
+
+
+def test_a_garbage_collection_sees_a_number_that_is_filled_meanwhile(vm: Vm) -> None:
+    vm.take(FIRST)
+    first = vm.number(FIRST)
+    vm.host.served(vm.names[ROOT]).write(0, memoryview(b"x" * len(vm.content(ROOT))))
+    vm.host.disks.mirror(vm.names[ROOT]).commit()
+    running, later = Reach(vm.blobs), Reach(vm.blobs)
+    running.grow()
+    vm.host.seals.release(vm.names[ROOT], FIRST)
+    Catalogue(vm.blobs).tag(first, "good")
+    vm.host.tasks.change(ImageTask(Verb.REMOVE, seal_image(FIRST)))
+    running.grow()
+    later.grow()
+    assert later.chunks <= running.chunks
 
 
 def test_a_disk_stays_until_its_seals_are_uploaded_or_deleted(vm: Vm) -> None:

@@ -135,7 +135,8 @@ def test_backups_are_incremental_and_bypass_the_image_store(luc):
 def test_a_sealed_checkpoint_and_one_of_the_last_release_are_restored(luc):
     wait_for_replicas(luc, 2)
     digests["seal"] = scribble(luc, "still.vm", 100)
-    assert "still.vm@seal-" in sh(luc, "h1", "luc checkpoint create still; luc checkpoint ls still")
+    assert "@seal-" not in sh(luc, "h1", "luc checkpoint create still")
+    assert "+seal" in sh(luc, "h1", "luc image ls --all")
     scribble(luc, "still.vm", 10)
     for number, name in ((2, "seal"), (1, "checkpoint")):
         sh(luc, "h1", f"luc checkpoint restore still --checkpoint {number} --yes")

@@ -29,7 +29,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.ve.allow_rules import rule_of
 from lucos.model.ve.owners import SHARED
 from lucos.model.ve.vjob import INPUT_BYTES_MAX
-from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image, seal_of
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, may_be_seal, seal_image
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.volumes.lineage import Lineage, Volume
 
@@ -174,7 +174,7 @@ async def sizes_of(agent: AgentComponents, references: Iterable[str]) -> dict[st
         with closing(open_images(agent.config)) as library:
             for reference in filter(None, sizes):
                 with suppress(UnknownObject, InputError):
-                    if seal_of(reference):  # until its upload, a seal has the size of its volume
+                    if may_be_seal(reference):  # until its upload, a seal has the size of its volume
                         volume = library.catalogue.resolve(reference.partition("@")[0])
                         sizes[reference] = volume.version.size_bytes
                     sizes[reference] = library.catalogue.resolve(reference).version.size_bytes
@@ -209,7 +209,7 @@ def seals_bytes(config: AgentConfig, seals: Mapping[str, Sequence[str]]) -> dict
 
 
 def _changed_bytes(blobs: Blobs, blob: str) -> int:
-    kept = [version for version in reversed(blobs.log(blob)) if not version.interim]
+    kept = [version for version in reversed(blobs.log(blob)) if not (version.interim or version.awaited_seal)]
     steps: dict[bytes, tuple[Version, Version]] = {}
     for before, after in pairwise(kept):
         if after.root != kept[0].root:

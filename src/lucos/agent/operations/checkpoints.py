@@ -27,6 +27,7 @@ from lucos.model import VeCheckpoint
 from lucos.model.vm.volume import seal_of
 from lucos.resources.host.orders import SILENCE_S
 from lucos.sites.spans.routing import check_one_site
+from lucos.volumes.seals import with_numbers
 
 
 @operation(
@@ -61,7 +62,10 @@ async def checkpoints(context: Context, request: requests.Checkpoints) -> list[C
     found = await _found(context, request.ve)
     lineages = await lineages_of(context.agent) if found else {}
     return [
-        CheckpointRow(c.ve.name, c.number, c.time_s, c.note, locate(c, lineages), c.memory) for c in found
+        CheckpointRow(
+            c.ve.name, c.number, c.time_s, c.note, with_numbers(locate(c, lineages), lineages), c.memory
+        )
+        for c in found
     ]
 
 
@@ -99,7 +103,8 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
             raise Refused(why, hint=f"luc checkpoint ls {ve} shows the others") from None
     question = partial(RestoreVe, ve=ve, number=chosen.number)
     outcomes = await placed(context, question, {ve, *chosen.disks})
-    return [replace(each, note=each.note or warning) for each in outcomes]
+    shown = with_numbers({each.vm: each.image for each in outcomes}, lineages)
+    return [replace(each, image=shown[each.vm], note=each.note or warning) for each in outcomes]
 
 
 async def _found(context: Context, ve: str) -> list[VeCheckpoint]:

@@ -196,7 +196,7 @@ class DiskCreator:
                 # Order matters: a generation that starts after the check publishes after `latest`.
                 check()
             # The mirror may not have heard that its last commit succeeded.
-            is_base = (latest.blob, latest.number) == (base.blob, base.number)
+            is_base = (latest.blob, latest.number) == (base.blob, base.number) or latest.repeats(base)
             if (is_base or mirror.wrote(latest)) and latest.epoch <= mirror.epoch:
                 return base
             # An earlier generation wrote to the image meanwhile, or the image was fenced for a rename.

@@ -16,6 +16,7 @@ from lucos.actors.disks import BEHIND, ImageTask, StoredImage, Verb
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.disks.guest.generations import Generations, Superseded, display_name
 from lucos.disks.guest.nvram import Nvram
+from lucos.disks.guest.seal_numbers import forget_numbers, reserve_number
 from lucos.disks.guest.vm_images import SNAPSHOT, about_for, memory_of
 from lucos.disks.replication.roles import Replication
 from lucos.images.blobs import Blobs, Version
@@ -97,6 +98,8 @@ class ImageTasks:
                     published = self._recovery.promote(task.image, task.fence, behind=task.source == BEHIND)
                 case Verb.SEAL:
                     self._seal(task.source, task.image, task.note)
+                case Verb.NUMBER:
+                    return self._number(task.image, task.source, task.note), ()
                 case Verb.SNAPSHOT:
                     return self._snapshot(task.image), ()
                 case Verb.PUBLISH:
@@ -250,15 +253,14 @@ class ImageTasks:
                 self._unname(named)
         if found and (blob := found.about.get("volume")):
             with suppress(UnknownObject):  # the volume was deleted first
-                self._drop_seal_versions(blob)
+                forget_numbers(self._blobs, blob, lambda seal: self._named(seal_image(seal)))
 
-    def _drop_seal_versions(self, blob: str) -> None:
-        """Drop the versions of all deleted seals, as some were still in use at their deletion."""
-        for seal, version in self._blobs.versions.of_seals(blob).items():
-            if version.number > 1 and not self._named(seal_image(seal)):
-                with suppress(Refused):
-                    self._blobs.drop(blob, version.number)
-                    self._nvram.forget(blob, version.number)
+    def _number(self, volume: str, seal: str, note: str) -> int:
+        image, named = self._named(seal_image(seal)), self._named(volume)
+        if not (image and named and image.about["volume"] == named.blob):
+            return 0
+        with self._blobs.records.surely():
+            return reserve_number(self._blobs, named.blob, seal, note)
 
     def _seal(self, source: str, image: str, note: str) -> None:
         volume = self._named(source) if source else None

@@ -18,6 +18,7 @@ from lucos.disks.guest.generations import Superseded
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.guest.nvram import Files
+from lucos.disks.guest.seal_numbers import fill_number
 from lucos.disks.guest.vm_images import append_seal
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
@@ -212,6 +213,7 @@ class Seals:
                 with suppress(Refused):  # another host has uploaded its copy
                     self._blobs.succeed(image.blob, version, image.note, after=image.number)
                 mirror.seals.bookmark(seal, _BOOKMARK)
+            fill_number(self._blobs, seal)
         if self._is_awaited(seal):
             raise OperationFailed(f"the store has not recorded the seal {seal}", hint="try again")
 

@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
 from lucos.disks.guest.generations import Generations, display_name
 from lucos.disks.guest.nvram import Nvram
+from lucos.disks.guest.seal_numbers import fill_number
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.forgotten import forget_versions
@@ -20,7 +22,7 @@ from lucos.images.formats.reader import DiskFile
 from lucos.images.formats.writer import export_disk
 from lucos.images.stores.base import Transaction
 from lucos.images.stores.outages import patient_progress
-from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
+from lucos.model.vm.volume import TRASH_SUFFIX, seal_of, sealed
 
 AS_LEFT, SNAPSHOT = "as the VM left it", "snapshot"
 """Notes of versions that stay until somebody removes them."""
@@ -146,10 +148,12 @@ class VmImages:
 
 
 def numbered(blobs: Blobs, reference: str) -> str:
-    """Turn the reference of an uploaded seal into `NAME@NUMBER`. Other references stay as they are."""
-    if not (seal := seal_of(reference)):
-        return reference
+    """Turn the reference of an uploaded seal into that of a version which outlasts the seal, if tagged."""
     catalogue, nvram, name = Catalogue(blobs), Nvram(blobs), reference.partition("@")[0]
+    if not (seal := seal_of(reference) or catalogue.listed(reference).version.awaited_seal):
+        return reference
+    fill_number(blobs, seal)
+    reference = sealed(name, seal)
     with blobs.protecting(), blobs.records.surely():
         version, latest = catalogue.resolve(reference).version, catalogue.resolve(name).version
         if version.blob != latest.blob:
@@ -163,15 +167,16 @@ def append_seal(blobs: Blobs, latest: Version, content: Version, seal: str, writ
     fields = replace(latest, note=content.note, seal=seal)
     if content.size_bytes < latest.size_bytes:
         content = blobs.enlarge(blobs.branch(content), latest.size_bytes)
+    latest = blobs.versions.after_placeholders(latest)
     return _published(blobs.versions.create(fields, latest, {}, writer, draft=content))
 
 
 def insert_seal(blobs: Blobs, latest: Version, content: Version, seal: str) -> Version:
-    """Number a seal that is older than `latest`. The same transaction publishes `latest` again after it."""
+    """Number a seal without a usable placeholder. The same transaction publishes `latest` again after it."""
 
     def publish(first: Version) -> bool:
         writer = latest.writer[:-16] + first.writer[-16:]
-        again = replace(latest, number=first.number + 1, nodes=first.nodes, writer=writer)
+        again = replace(latest, number=first.number + 1, nodes=first.nodes, writer=writer, placeholder=UNSET)
         again = replace(again, parent=(latest.blob, latest.number), note=f"as version {latest.number}")
         new = {version_key(it.blob, it.number): pack_small(it) for it in (first, again)}
         return blobs.records.apart and blobs.records.transact(Transaction(new))

@@ -159,10 +159,18 @@ class Base:
             return
         with self._blobs.records.surely():
             latest = self._blobs.latest(self.state.blob)
-        if latest.number > self.state.number and latest.root == self.snapshot().version.root:
+        if latest.number <= self.state.number or latest.repeats(self.snapshot().version):
+            return
+        if latest.root == self.snapshot().version.root:
             self.move(latest)  # past the versions of `insert_seal`
         for number in range(self.state.number + 1, latest.number + 1):
-            version = self._blobs.open(self.state.blob, number).version
+            try:
+                version = self._blobs.open(self.state.blob, number).version
+            except UnknownObject:  # that of a deleted checkpoint
+                continue
+            is_passed = number < latest.number or version.repeats(self.snapshot().version)
+            if version.placeholder is not msgspec.UNSET and is_passed:
+                continue
             if version.writer[:8].hex() != self.state.id and version.root != self.snapshot().version.root:
                 raise Refused(
                     f"others have published version {number} since this disk began with {self.state.number}",

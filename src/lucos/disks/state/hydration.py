@@ -175,6 +175,7 @@ class Hydration:
         empty = replace(base, root=NOTHING, restore=UNSET, data_in="pool", seal=UNSET, epoch=mirror.epoch)
         empty = replace(empty, note="restored to its pool")
         with self._blobs.protecting():
+            base = self._blobs.versions.after_placeholders(base)
             version = self._blobs.versions.create(empty, base, {}, bytes.fromhex(mirror.id), draft=empty)
         if version is None:
             raise Refused("another version of its disk came first")

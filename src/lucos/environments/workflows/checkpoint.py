@@ -34,6 +34,7 @@ from lucos.environments.records.checkpoints import (
     next_number,
     read,
     release_snapshot,
+    seals_of,
     surplus,
     with_ids,
     write,
@@ -56,6 +57,7 @@ from lucos.model.vm.durability import REPLICATED
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
 from lucos.volumes.records import change_image, finish_tasks, given_away, read_named
+from lucos.volumes.seals import with_numbers
 from lucos.volumes.transfers import check, wait_stored
 
 # How long guests stay frozen without word from the coordinator, and how long it waits for word from a host.
@@ -174,6 +176,7 @@ async def _make(
             await sealing.prepare(running, where)
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))
         disks = uploaded | disks
+        shown = await sealing.number(disks)
         ids = {volume: ids[volume] for volume in disks if volume in ids}
         time_s = max(times_s) or request.time_s + (ctx.ticket.waited_s if ctx.ticket else 0.0)
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
@@ -198,13 +201,13 @@ async def _make(
             await forget(ctx.calls, surplus((*found, checkpoint), current))
     outcomes = [
         Outcome(
-            vm, True, node=where[vm], image=disks[vm], note=note, caveat=Caveat.NOT_FROZEN if note else UNSET
+            vm, True, node=where[vm], image=shown[vm], note=note, caveat=Caveat.NOT_FROZEN if note else UNSET
         )
         for vm, note in notes.items()
     ]
     for vm in off:
         note = "stopped" if vm.id in disks or vm.fresh else _NOT_KEPT
-        outcomes.append(Outcome(vm.id, True, image=disks.get(vm.id, ""), note=note))
+        outcomes.append(Outcome(vm.id, True, image=shown.get(vm.id, ""), note=note))
     return tuple(outcomes)
 
 
@@ -316,6 +319,7 @@ async def remove_checkpoint(ctx: TrackerContext, request: RemoveCheckpoint) -> t
         chosen = choose(found, request.ve, request.number)
         if ve and ve.restored == chosen.number and ve.state in (VeState.RESTORING, VeState.WAITING):
             raise Refused(f"{ve.name} is being restored to it", hint="luc ve ls shows when it runs")
+        shown = with_numbers(chosen.disks, await read_named(ctx.calls, seals_of(chosen.disks)))
         # While the VE exists, a void record keeps the number from being reused.
         if ve and not await write(ctx.calls, VeCheckpoint(next_number(found), ve, void=True)):
             raise Occupied(ve.name, f"a checkpoint of {ve.name} is being recorded")
@@ -324,4 +328,4 @@ async def remove_checkpoint(ctx: TrackerContext, request: RemoveCheckpoint) -> t
         except LucError as error:
             hint = "repeat the command to delete the rest"
             raise from_wire(error.kind, error.message, hint) from None
-    return tuple(Outcome(vm, True, image=image) for vm, image in chosen.disks.items())
+    return tuple(Outcome(vm, True, image=image) for vm, image in shown.items())

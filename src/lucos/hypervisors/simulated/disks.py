@@ -557,7 +557,7 @@ class Disks:
             return
         for earlier in takewhile(seal.__ne__, disk.seals):
             disk.seals[earlier].overtaken = True
-        store.add(disk.volume, version.data, passing=True)
+        store.add(disk.volume, version.data, passing=True).seal = seal
         if (replica := store.replicas.get(disk.volume)) and not (replica.in_sync or seal in replica.seals):
             del store.replicas[disk.volume]
 

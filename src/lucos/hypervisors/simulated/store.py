@@ -21,6 +21,7 @@ from lucos.model.vm.volume import (
     published_names,
     seal_image,
     seal_of,
+    sealed,
 )
 
 
@@ -37,6 +38,7 @@ class Version(msgspec.Struct):
     A `passing` version is transient: its number was never reported, so the next version reuses it.
     `changed_s` is the time of the last version that changed the data.
     A seal is `overtaken` once its volume's image has newer data.
+    A version is deleted with its `seal`. The number of a `placeholder` stands for that seal's data.
     """
 
     number: int
@@ -45,6 +47,8 @@ class Version(msgspec.Struct):
     instant: Instant | None = None
     passing: bool = False
     overtaken: bool = False
+    seal: str = ""
+    placeholder: bool = False
 
 
 class Image(msgspec.Struct):
@@ -53,6 +57,12 @@ class Image(msgspec.Struct):
     latest: Version
     versions: dict[int, Version]
     forgotten: bool = False
+
+    def forget(self, number: int) -> None:
+        if number == self.latest.number:
+            self.forgotten = True
+        else:
+            self.versions.pop(number, None)
 
 
 class Writer(msgspec.Struct, frozen=True):
@@ -131,7 +141,10 @@ class Store:
         name, _, number = reference.partition("@")
         if (image := self.images.get(name)) is None:
             return None
-        return image.versions.get(int(number) if number.isdigit() else 0) if number else image.latest
+        if not number:
+            return image.latest
+        version = image.versions.get(int(number) if number.isdigit() else 0)
+        return self.find(sealed(name, version.seal)) if version and version.placeholder else version
 
     def awaits(self, seal: str) -> bool:
         """Whether the seal's image exists, and is empty."""
@@ -167,7 +180,7 @@ class Store:
     def commit(self, name: str, data: Disk, *, passing: bool = False) -> Version:
         """Like `add`, but the latest version will do if it has this data."""
         latest = self.find(name)
-        if latest is None or latest.data != data:
+        if latest is None or latest.placeholder or latest.data != data:
             return self.add(name, data, passing=passing)
         latest.passing &= passing
         return latest
@@ -175,13 +188,25 @@ class Store:
     def forget(self, references: tuple[str, ...]) -> None:
         for reference in references:
             self.memories.pop(reference, None)
-            if not seal_of(reference) and (version := self.find(reference)):
-                image = self.images[reference.partition("@")[0]]
-                if version is image.latest:
-                    image.forgotten = True
-                else:
-                    del image.versions[version.number]
+            name, _, number = reference.partition("@")
+            if number.isdigit() and name in self.images:
+                self.images[name].forget(int(number))
         self.changes += 1
+
+    def _number(self, name: str, seal: str) -> int:
+        if (image := self.images.get(name)) is None or seal_image(seal) not in self.images:
+            return 0
+        version = next((it for it in image.versions.values() if it.placeholder and it.seal == seal), None)
+        version = version or self.add(name, image.latest.data)
+        version.seal, version.placeholder = seal, True
+        return version.number
+
+    def _forget_numbers(self, seal: str) -> None:
+        for name, image in self.images.items():
+            for version in [it for it in image.versions.values() if it.seal == seal]:
+                if version is image.latest and version.placeholder:
+                    image.forget(self.add(name, version.data).number)
+                image.forget(version.number)
 
     def remove(self, name: str) -> None:
         self.images.pop(name, None)
@@ -225,6 +250,10 @@ class Store:
                 raise Refused(f"{task.image} is not the image of a volume that is in the trash")
             case Verb.REMOVE:
                 self.remove(task.image)
+                if task.image.endswith(SEAL_SUFFIX):
+                    self._forget_numbers(task.image.removesuffix(SEAL_SUFFIX))
+            case Verb.NUMBER:
+                return self._number(task.image, task.source), ()
             case Verb.SEAL:
                 if task.image not in self.images:
                     self.add(task.image, Disk(""))

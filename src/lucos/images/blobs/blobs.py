@@ -203,6 +203,8 @@ class Blobs:
         """
         with self.intents.held():
             before = self.versions.latest(blob)
+            if before.placeholder is not msgspec.UNSET and before.repeats(self.versions.get(blob, base)):
+                base = before.number
             _check(before, base, epoch)
             size = before.size_bytes if size_bytes is None else size_bytes
             if size < before.size_bytes:
@@ -212,10 +214,13 @@ class Blobs:
                 after = msgspec.structs.replace(after, data_in=msgspec.UNSET)
             draft, rest = self._drafted(after, rebuilt or before, chunks)
             draft = draft or rebuilt
-            version = self.versions.create(after, before, rest, writer, interim=interim, draft=draft)
-            if version is None:
-                _check(self.versions.latest(blob), base, epoch)
-                raise Refused(f"blob {blob}: another version came first")
+            create = partial(self.versions.create, interim=interim, draft=draft)
+            while (version := create(after, before, rest, writer)) is None:
+                latest = self.versions.latest(blob)
+                if latest == before or not latest.repeats(before):
+                    _check(latest, base, epoch)
+                    raise Refused(f"blob {blob}: another version came first")
+                before = latest
             return version
 
     def enlarge(self, version: Version, size_bytes: int, writer: bytes = b"") -> Version:

@@ -20,7 +20,7 @@ from lucos.images.stores.base import NoObject
 from lucos.model.image_source import BUILT_IN
 from lucos.model.ready import ready
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, may_be_volume, seal_image, seal_of, sealed
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, may_be_volume, seal_image, seal_of
 
 NAMED_MAX = 20
 """Limit on the images listed in the hint for an unknown image."""
@@ -135,13 +135,20 @@ class Catalogue:
 
     def resolve(self, reference: str) -> Reference:
         """Find `NAME` (its latest version), `NAME@7`, `NAME@tag` or `NAME@seal-ID`."""
+        found = self.listed(reference)
+        if "@" in reference and (seal := found.version.awaited_seal):
+            return self._sealed(found.image, seal, reference)
+        return found
+
+    def listed(self, reference: str) -> Reference:
+        """Like `resolve`, but a number may give a placeholder, whose data must not be read."""
         name, at, which = reference.partition("@")
         image = self.get(name)
         if not at:
             last = self._blobs.versions.shelf.latest_header(image.blob)
             return Reference(image, last if last and not last.dropped else self._blobs.latest(image.blob))
         if seal := seal_of(reference):
-            return self._sealed(image, seal)
+            return self._sealed(image, seal, reference)
         number = int(which) if which.isdecimal() else self.tags(image).get(which)
         if number is None:
             known = ", ".join(self.tags(image)) or "none"
@@ -154,7 +161,7 @@ class Catalogue:
                 f"image {name} has no version {number}", hint=f"the latest is {latest}"
             ) from None
 
-    def _sealed(self, volume: Named, seal: str) -> Reference:
+    def _sealed(self, volume: Named, seal: str, reference: str) -> Reference:
         """A seal's numbered version, or else its image. No other name may grant access to it."""
         image = self.get(seal_image(seal)) if self.has(seal_image(seal)) else None
         if image is None or image.about.get("volume", "") not in (volume.blob, volume.about.get("copy_of")):
@@ -162,7 +169,6 @@ class Catalogue:
                 f"image {volume.name} has no seal {seal}", hint="luc checkpoint ls lists them"
             )
         if (version := self._blobs.latest(image.blob)).number == EMPTY_SEAL_VERSION:
-            reference = sealed(volume.name, seal)
             raise UnknownObject(
                 f"{reference} is not in the store", hint=f"luc image show {reference} uploads it"
             )
@@ -210,7 +216,7 @@ class Catalogue:
 
     def drop(self, reference: str) -> None:
         """Remove one version; its number is not used again."""
-        image, version = self.resolve(reference)
+        image, version = self.listed(reference)
         tags = [tag for tag, number in self.tags(image).items() if number == version.number]
         if tags:
             raise Refused(

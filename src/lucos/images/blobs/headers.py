@@ -55,6 +55,25 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     """The restore to a pool whose chunks this version may refer to. Derived versions inherit it."""
     data_in: Literal["backup", "pool"] | msgspec.UnsetType = msgspec.UNSET
     """Set for a restored disk until its first commit. With "pool", the version is only an empty base."""
+    placeholder: str | msgspec.UnsetType = msgspec.UNSET
+    """It was published only to take a number: for this seal, or "" for none. See `seal_numbers`."""
+
+    @property
+    def awaited_seal(self) -> str:
+        """The seal that this number stands for, while the version lacks its data."""
+        return self.placeholder if self.placeholder and self.placeholder != self.seal else ""
+
+    @property
+    def own_seal(self) -> str:
+        """The seal with which the version is deleted. Copies that fences and reverts make have none."""
+        if self.placeholder is not msgspec.UNSET:
+            return self.placeholder
+        return self.seal if self.seal and self.by_mirror else ""
+
+    def repeats(self, base: Version) -> bool:
+        """Whether this is a placeholder that a writer on `base` may take for `base`."""
+        same = (self.root, self.size_bytes, self.epoch) == (base.root, base.size_bytes, base.epoch)
+        return same and self.blob == base.blob and self.placeholder is not msgspec.UNSET
 
     def check_has_data(self, name: str) -> None:
         if self.data_in == "pool":

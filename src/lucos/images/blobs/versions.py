@@ -97,8 +97,13 @@ class Versions:
         return [version for version in found if not version.dropped]
 
     def of_seals(self, blob: str) -> dict[str, Version]:
-        """The versions of uploaded seals, by seal, without the copies that fences and reverts have made."""
-        return {it.seal: it for it in self.log(blob) if it.seal and it.by_mirror}
+        """The first version that has the data of each uploaded seal."""
+        return {it.own_seal: it for it in self.log(blob) if it.own_seal and not it.awaited_seal}
+
+    def after_placeholders(self, base: Version) -> Version:
+        """The version that a successor of `base` must follow."""
+        latest = self.latest(base.blob)
+        return latest if latest.repeats(base) else base
 
     def tree(self, version: Version) -> Tree:
         return Tree(version.root, height(version.chunks), self._node)
@@ -133,6 +138,7 @@ class Versions:
         draft: Version | None = None,
         publish: Callable[[Version], bool] | None = None,
         load: Load | None = None,
+        placeholder: str | msgspec.UnsetType = msgspec.UNSET,
     ) -> Version | None:
         """Create the version after `base` (or the first of another blob); None when its number is taken.
 
@@ -163,6 +169,7 @@ class Versions:
             time_s=time.time(),
             writer=writer + uuid.uuid4().bytes,
             interim=interim,
+            placeholder=placeholder,
             restore=(draft or base).restore,
             data_in=msgspec.UNSET if chunks else (draft or fields).data_in,
         )
@@ -197,6 +204,7 @@ class Versions:
                 note=note,
                 intent="",
                 interim=False,
+                placeholder=msgspec.UNSET,
             )
             if self._create(version, b""):
                 return version

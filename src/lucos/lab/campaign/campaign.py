@@ -30,7 +30,6 @@ from lucos.lab.processes import wait_until
 from lucos.model import Event, VirtualEnvironment
 from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind
-from lucos.model.vm.volume import seal_of
 from lucos.simulator.campaign import Fault, Kind, Meanwhile, draw
 from lucos.simulator.campaign.faults import CONDITIONS
 from lucos.storage.library import Library
@@ -339,7 +338,7 @@ class Campaign:
 
     def check_checkpoints(self) -> None:
         """Check that each acknowledged checkpoint exists with all its data."""
-        for image in filter(seal_of, self._checkpoints):
+        for image in self._checkpoints:
             with suppress(LucError):  # then it is reported as lost
                 self._client().call(requests.Store(image), answer_timeout_s=LONG_S)
         self.report.checkpoints_lost += self._ground.lost_checkpoints(self._checkpoints)

@@ -55,9 +55,16 @@ def seal_image(seal: str) -> str:
     return seal + SEAL_SUFFIX
 
 
+def may_be_seal(reference: str) -> bool:
+    """Whether the reference names a seal, or a version number of a volume, which may stand for one."""
+    name, _, number = reference.partition("@")
+    is_volume = may_be_volume(name) or name.endswith(TRASH_SUFFIX)
+    return bool(seal_of(reference)) or (is_volume and number.isdecimal())
+
+
 def may_be_on_host(image: str) -> bool:
     """Whether a host may have to upload the image before it can be read."""
-    return may_be_volume(image) or bool(seal_of(image))
+    return may_be_volume(image) or may_be_seal(image)
 
 
 def token_of(disk: str) -> Token | None:

@@ -136,7 +136,11 @@ class Follower:
         return found
 
     def _drop(self, version: Version, before: int) -> bool:
-        if not version.dropped and version.data_in == "backup" and version.number < before:
+        if (
+            not (version.dropped or version.placeholder)
+            and version.data_in == "backup"
+            and version.number < before
+        ):
             with suppress(Refused):
                 self._blobs.drop(version.blob, version.number)
                 return True

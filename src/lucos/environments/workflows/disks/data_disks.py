@@ -53,7 +53,6 @@ from lucos.environments.workflows.terminate import check_ended
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import DISKS_MAX
-from lucos.model.vm.volume import seal_of
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import Executed
 from lucos.volumes.lineage import Lineage, Why
@@ -256,8 +255,7 @@ async def _revert(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
     await mark_busy(ctx, disk.name, "revert")
     try:
         await _check_stored(ctx, disk)
-        if seal_of(image):
-            await store_images(ctx.calls, [image], ctx.progress, ctx.gone)
+        await store_images(ctx.calls, [image], ctx.progress, ctx.gone)
         await change(ctx.calls, disk.kept, Lineage.without_version)
         await _in_store(ctx, partial(Revert, image=image))
     except LucError:  # not `finally`: a conversation that is closed with its actor must not await

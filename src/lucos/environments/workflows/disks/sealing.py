@@ -21,6 +21,7 @@ from lucos.environments.workflows.terminate import unstored
 from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import sealed
+from lucos.registry.releases import all_upgraded
 from lucos.resources.host.orders import SILENCE_S
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.records import AT_ONCE, read_named
@@ -30,8 +31,10 @@ from lucos.volumes.seals import (
     change_seals,
     delete_seals,
     new_seal_id,
+    number_seal,
     seal_stopped,
     store_seals,
+    with_numbers,
 )
 from lucos.volumes.transfers import notify
 
@@ -147,6 +150,16 @@ class Sealing:
             ):
                 return seal
         return ""
+
+    async def number(self, disks: Mapping[str, str]) -> dict[str, str]:
+        """Give the seals among `disks` their version numbers. Returns `disks` with these."""
+        calls, seals = self._ctx.calls, seals_of(disks)
+        if self.temporary or not (seals and await all_upgraded(calls)):
+            return dict(disks)
+        lineages = await together(
+            [partial(number_seal, calls, *it, self._note) for it in seals.items()], AT_ONCE
+        )
+        return with_numbers(disks, {it.name: it for it in lineages})
 
     async def hand_over(self, checkpoint: VeCheckpoint) -> None:
         """Call this before the checkpoint is written, as a failed write may still take effect."""

@@ -38,6 +38,8 @@ class Traversal:
         self.records: set[str] = set()
         """Keys of versions that are live or hold nodes that live ones refer to."""
         self._nodes = NodeSet()
+        self._final: set[tuple[str, int]] = set()
+        """The visited versions, except placeholders, which may be filled before the next walk."""
         self._needed: set[str] = set()
         """The live blobs, except those that only a removed host pins, which may be partly lost."""
 
@@ -58,6 +60,8 @@ class Traversal:
                         self.dropped.add((blob, number))
                         continue
                     self.versions.add((blob, number))
+                    if not version.awaited_seal:
+                        self._final.add((blob, number))
                     yield from self.visit(version, before)
                     before = version if compare else None
                 except (NoObject, StoreFailed) as error:
@@ -72,7 +76,7 @@ class Traversal:
     def _unvisited(self, blob: str) -> Iterator[tuple[int, Callable[[int], Version]]]:
         """The unvisited version numbers of a blob, each with a function that reads its header."""
         found = self.found.get(blob, [])
-        numbers = [number for number in found if (blob, number) not in self.versions]
+        numbers = [number for number in found if (blob, number) not in self._final]
         while numbers:
             header = self.headers(blob, numbers)
             yield from ((number, header) for number in numbers)
