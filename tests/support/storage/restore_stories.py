@@ -155,7 +155,7 @@ class BothCopiesOutliveTheBackup(Restored):
         assert not self.host.ask(protocol.ListDisks())[0][0].at_risk
         self.fail_over()
         self.check()
-        with pytest.raises(Refused, match="repeat luc backup restore"):
+        with pytest.raises(Refused, match="store has none of its data"):
             self.start(former="", force=True)
 
 
