@@ -210,10 +210,12 @@ class CheckpointKeepsTheBackup(Restored):
     def story(self) -> None:
         self.host.ask(protocol.Change(ImageTask(Verb.SEAL, seal_image(SEAL), VM)))
         assert self.host.ask(protocol.Seal(self.disk, SEAL))
+        number, _ = self.host.ask(protocol.Change(ImageTask(Verb.NUMBER, VM, SEAL)))
         self.finish()
         assert not self.host.write(self.disk, 60 * CHUNK, b"later")
         assert not self.host.ask(protocol.StoreHealth(fresh=True)).problem
         assert self.needs_backup()
+        assert self.host.with_store(lambda it: Catalogue(it).listed(f"{VM}@{number}").version.awaited_seal)
         self.stop()
         self.host.ask(protocol.RevertDisk(self.disk, SEAL))
         self.start(self.disk)
