@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import shutil
+from contextlib import closing
 from functools import partial
 
 import pytest
@@ -24,15 +25,20 @@ from lucos.control import backup_targets as registry
 from lucos.control.context import Caller, Context, Permission
 from lucos.environments.records.checkpoints import FOR_BACKUP
 from lucos.environments.workflows.checkpoint import SnapshotVms
+from lucos.images.blobs import Blobs
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.model import Node
 from lucos.model.events import EventKind
 from lucos.model.ve.backup import Schedule
 from lucos.model.vefile import VeFile
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.storage import protocol
+from lucos.storage.backups.images import sources
 from lucos.storage.backups.restores import Following
 from lucos.storage.repository import Repository, Target, new_key, sessions
 from support.images.backups import flip
+from support.images.memory_store import MemoryStore
 from support.images.simulated_backups import SPACE_BYTES, at_once, disk_service, nobody
 
 FILE = VeFile('[ve]\nname = "shop"\nimage = "mini"\ntags = ["prod"]\n[[vm]]\nname = "db"\n')
@@ -283,14 +289,29 @@ def test_a_damaged_manifest_is_listed_and_can_be_removed(host):
     assert not host.do(requests.Backups())
 
 
-def test_a_restore_needs_room_in_the_store(host):
-    made = host.do(requests.RunBackup("shop"))[0].image
-    with host.open() as repository:
+@pytest.mark.parametrize(("into", "full"), [("pool", "free in the pool default"), ("store", "store has")])
+def test_a_restore_needs_space_where_its_data_goes(host, monkeypatch, into, full):
+    async def job(_agent, _name, request):
+        raise Refused(f"it goes to the {request('1').into}")
+
+    async def all_upgraded(_):
+        return into == "pool"
+
+    made, blobs = host.do(requests.RunBackup("shop"))[0].image, Blobs([MemoryStore()])
+    blobs.write(blob := blobs.create(), 0, b"x" * 30 * SPACE_BYTES)
+    Catalogue(blobs).add("db", blob)
+    with host.open() as repository, closing(blobs):
         ve = repository.document(repository.backup(made), "ve")
-        large = repository.write("shop", None, {"ve": ve + b" " * SPACE_BYTES}).id
-    with pytest.raises(Refused, match=r"the image store has .* free"):
+        large = repository.write("shop", sources(blobs, {host.do(requests.Ps())[0].id: "db"}), {"ve": ve}).id
+    monkeypatch.setattr(restore, "job", job)
+    monkeypatch.setattr(restore, "all_upgraded", all_upgraded)
+    with pytest.raises(Refused, match=f"goes to the {into}"):
+        host.do(requests.RestoreBackup(backup=large, name="test", force=into == "store"))
+    monkeypatch.setattr(Node, "drive_room_mib", 1)
+    with pytest.raises(Refused, match=full):
         host.do(requests.RestoreBackup(backup=large, name="test"))
-    host.do(requests.RestoreBackup(backup=large, name="test", force=True))
+    with pytest.raises(Refused, match=f"goes to the {into}"):
+        host.do(requests.RestoreBackup(backup=large, name="test", force=True))
 
 
 def test_a_target_stays_append_only_and_takes_its_checkpoints_with_it(host):

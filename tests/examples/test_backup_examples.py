@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from reader import save, sh
 
+from lucos.lab.processes import wait_until
+
 PAGE = "how-to/backups.md"
 DISK = f"orders{os.getpid()}"
 """The labs of a machine share its store, in which an earlier one may have left a disk."""
@@ -66,7 +68,7 @@ def test_a_guest_comes_back_with_its_data():
     assert sh("luc disk ls --set-aside") == disks
     told = sh("luc events; luc operation ls -o json; luc backup target ls -o json; luc backup schedule ls")
     assert Path("key").read_text().strip() not in told
-    assert "shop" not in sh("luc doctor | grep backups")
+    wait_until(lambda: "shop" not in sh("luc doctor | grep backups"), 120.0, "the restore's end", 2.0)
 
     # A host that lacks the share has another do its work, and restored VMs wait for their data.
     on("h2", f"mount -t tmpfs none {nas}")

@@ -230,7 +230,7 @@ def test_a_guest_answers_as_soon_with_a_large_disk(servers: Servers) -> None:
         last = f"dd if=/dev/vda bs=1M skip={64 + more_mib} 2>/dev/null | head -n1"
         assert guest(servers, f"{name}.db", last) == ["the", "end", "of", name]
         wait_for_data(servers)
-        figures.append(f"  all its data is in the store after {time.monotonic() - began_s:.1f} s")
+        figures.append(f"  all its data has arrived after {time.monotonic() - began_s:.1f} s")
         sh(servers, "h1", f"luc rm {name} --yes")
 
 

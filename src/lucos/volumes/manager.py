@@ -20,6 +20,7 @@ from lucos.actors.conversation import together
 from lucos.actors.disks import (
     Attachment,
     CloseDisk,
+    CreateDisks,
     DisksListed,
     DiskStored,
     DropDisk,
@@ -33,7 +34,7 @@ from lucos.actors.disks import (
     StoreDisk,
     Verb,
 )
-from lucos.actors.ports import HYPERVISOR, Checkpoint, DomainChanged, Performed, Subscribe
+from lucos.actors.ports import HYPERVISOR, LEFT, Checkpoint, DomainChanged, Performed, Subscribe
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
@@ -147,7 +148,8 @@ class VolumeManager(Actor):
     def receive(self, message: Message, sender: str) -> None:
         # An acquisition may send a request to this same actor. Do not mistake that request for its answer.
         if self._stopped or (
-            not isinstance(message, CheckVolumes | SealDisk | RevertDisk) and self._calls.settle(message)
+            not isinstance(message, CheckVolumes | CreateDisks | SealDisk | RevertDisk)
+            and self._calls.settle(message)
         ):
             return
         match message:
@@ -171,6 +173,8 @@ class VolumeManager(Actor):
                 self._poll_in(0.0)
             case SealDisk() | RevertDisk(dry_run=True):
                 perform(self._forward(message, sender))
+            case CreateDisks():
+                perform(self._create_disks(message, sender))
             case PrepareVolumes():
                 perform(self._prepare(message, sender))
             case _StillAtWork() if message in self._at_work:
@@ -189,7 +193,7 @@ class VolumeManager(Actor):
     def _keep_waiting(self, asker: _StillAtWork) -> None:
         self._at_work[asker] = self.world.after(UNDER_WAY_S, asker)
 
-    def _answer(self, sender: str, answer: VolumesPrepared | VolumesChecked) -> None:
+    def _answer(self, sender: str, answer: VolumesPrepared | VolumesChecked | Performed) -> None:
         if timer := self._at_work.pop(_StillAtWork(sender, answer.call_id), None):
             timer.cancel()
         self.world.send(sender, answer)
@@ -221,6 +225,21 @@ class VolumeManager(Actor):
             answer = VolumesPrepared(request.call_id, volumes)
         except LucError as error:
             answer = VolumesPrepared(request.call_id, error=error.in_full, kind=error.kind)
+        self._answer(sender, answer)
+
+    async def _create_disks(self, request: CreateDisks, sender: str) -> None:
+        spec, sources = request.spec, sources_of(request.spec, LEFT)
+        self._pinned.setdefault(spec.id, set()).update(sources)
+        self._touched.update(sources)
+        self._keep_waiting(_StillAtWork(sender, request.call_id))
+        answer = Performed(request.call_id, True)
+        try:
+            volumes = await Acquisition(self.world, self._calls, spec, lambda *_: None).open(sources)
+            await self._order(partial(CreateDisks, spec=spec, volumes=volumes))
+        except LucError as error:
+            answer = Performed(request.call_id, False, error=error.in_full)
+        await self._done(spec.id, failed=not answer.ok)
+        self._poll_in(0.0)
         self._answer(sender, answer)
 
     async def _done(self, vm: str, *, failed: bool) -> None:

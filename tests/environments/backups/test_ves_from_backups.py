@@ -1,11 +1,14 @@
 """VEs that are made of restored disks, on simulated hosts. A checkpoint's versions stand for those disks."""
 
+import json
+
 import pytest
+from msgspec.structs import replace
 from ve_stories import Story
 
 from lucos.environments.backups import contents
 from lucos.environments.backups.restore import CreateVe, DiscardVe
-from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, RestoreVe
+from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, RestoreVe, SwitchVe
 from lucos.environments.reconciler import Reconciler
 from lucos.environments.records.checkpoints import FOR_BACKUP
 from lucos.environments.vefile.reader import parse_ve
@@ -104,3 +107,18 @@ def test_the_schedule_of_checkpoints_outlasts_restarts_of_the_agent(monkeypatch)
     made = [event.time_s for event in story.luc.simulation.events if event.kind == "ve.checkpoint"]
     assert len(made) >= 3
     assert all(200.0 <= made[n + 1] - made[n] < 265.0 for n in range(len(made) - 1))
+
+
+@pytest.mark.parametrize("host", ["h1", "h2"])
+def test_a_stopped_vm_gets_its_disks_without_a_start(story, host):
+    def holders():
+        records = story.luc.registry.records
+        found = [json.loads(records[f"volume/{name}/"].value) for name in sources]
+        return [str(it) for it in found]
+
+    ve, sources = copy(story)
+    answer = ask(story, CreateVe, replace(ve, off=("test.db",)), sources, hosts={"test.db": host})
+    assert [it.note for it in answer.outcomes] == ["it was stopped"]
+    story.until(lambda: all(f"['{host}']" in it and "'closed'" in it for it in holders()))
+    assert not ask(story, SwitchVe, "test", "start", ("test.db",)).error
+    assert story.disk("test.db").written == 7

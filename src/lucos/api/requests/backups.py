@@ -71,7 +71,7 @@ class Backups(Request[list[BackupRow]], frozen=True):
 class RestoreBackup(Request[list[Outcome]], frozen=True):
     """Restore the newest backup of `ve`, or the given `backup`, as a new VE. A `name` makes it a copy.
 
-    `force`: restore even if the image store may lack free space.
+    `force`: restore even if a pool or the image store may lack free space.
     """
 
     ve: str = ""

@@ -38,7 +38,7 @@ async def boot_test(
     tell = partial(context.progress, ve.name)
     async with registry.leased(context.agent, TESTS.key(name), f"a test of {ve.name}", tell):
         try:
-            started = await restore(context, target, row, ve, name)
+            started = await restore(context, target, row, ve, name, force=True, into="nowhere")
             asked = (o for o in started if o.state == VmState.RUNNING or not o.ok)
             outcomes = await asyncio.gather(*(_answered(context, each, timeout_s) for each in asked))
         finally:

@@ -25,7 +25,7 @@ from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFa
 from lucos.common.plain import amount, listed
 from lucos.common.retries import Attempts
 from lucos.control.context import Context, Permission
-from lucos.control.queries.trackers import documents_of
+from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.backups import contents
@@ -33,19 +33,24 @@ from lucos.environments.backups.records import TargetRecord
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.backups.retention import choose, describe, doubts
 from lucos.environments.backups.schedules import schedule_in, with_schedule_of
+from lucos.environments.backups.space import choose_hosts
+from lucos.environments.durability import may_roll_back
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.specs import renamed
+from lucos.images.blobs.pending import Destination
 from lucos.model import Outcome, VirtualEnvironment, from_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume
+from lucos.registry.releases import all_upgraded
 from lucos.sites.spans.routing import check_in_no_site
 from lucos.storage import protocol
-from lucos.storage.repository import Damaged
+from lucos.storage.repository import Damaged, Repository
 
 TRIES, OUTAGE_S, ASK_S = 5, 3600.0, 10.0
 """Attempts for a restore that copies all data first. Each retry waits up to `OUTAGE_S` for the target."""
@@ -81,8 +86,6 @@ async def restore_backup(
             await context.warn(row.name, doubt)
         if request.name not in ("", ve.name) and (left_out := _not_copied(ve)):
             await context.warn(request.name, f"the copy has no {left_out}: luc set {request.name} adds them")
-        if not request.force:
-            await _check_space(context, row)
         newest = [each for each in rows if (each.name, each.luc) == (row.name, row.luc)][-1]
         if newest != row:  # an old retention policy might prune backups that the newer one keeps
             with suppress(Damaged):
@@ -96,7 +99,9 @@ async def restore_backup(
             if scope:
                 row, context = await owners.without_images(scope, row, ve), owners.unconfined(context)
                 admit = partial(owners.admit, scope, held)
-            outcomes = await restore(context, target, row, ve, request.name or ve.name, admit)
+            outcomes = await restore(
+                context, target, row, ve, request.name or ve.name, admit, force=request.force
+            )
         source = f"from the backup {describe(row)}"
         text = f"{source} of {row.name} on {target.name}"
         by = {BY: context.caller.name}
@@ -123,12 +128,20 @@ def _later_ones(row: BackupRow, newest: BackupRow) -> str:
     )
 
 
-async def _check_space(context: Context, row: BackupRow) -> None:
+def _pooled(ve: VirtualEnvironment) -> list[str]:
+    """The volumes that need nothing in the store: their VMs neither save to it nor fail over from it."""
+    vms = (
+        vm
+        for vm in ve.vms
+        if vm.durability == REPLICATED or (vm.durability == HOST and not may_roll_back(ve, vm))
+    )
+    return contents.kept_volumes(replace(ve, vms=tuple(vms)))
+
+
+async def _check_store(context: Context, name: str, size_bytes: int) -> None:
     available_bytes = await store_free_bytes(context.agent)
-    if available_bytes is not None and row.data_bytes > available_bytes:
-        why = (
-            f"{row.name} has {amount(row.data_bytes)}, and the image store has {amount(available_bytes)} free"
-        )
+    if available_bytes is not None and size_bytes > available_bytes:
+        why = f"{name} needs {amount(size_bytes)}, and the image store has {amount(available_bytes)} free"
         raise Refused(why, hint="free some space, or add hosts; --force if the store has most of that data")
 
 
@@ -150,6 +163,9 @@ async def restore(
     ve: VirtualEnvironment,
     name: str,
     admit: Admit | None = None,
+    *,
+    force: bool = False,
+    into: Destination = "pool",
 ) -> list[Outcome]:
     """Restore a backup as the VE `name`. All possible checks run before any data is copied."""
     agent = context.agent
@@ -176,10 +192,27 @@ async def restore(
         text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
         await context.warn(name, text)
 
-    async def fetch(disk: str, image: str, of: str) -> int:
+    pooled = {*_pooled(ve)} & {*volumes} if not lacking and await all_upgraded(agent) else set()
+    disks_bytes = await in_repository(target.access, partial(_data_bytes, row))
+    if not force:
+        stored = (*images.values(), *(disk for each, disk in volumes.items() if each not in pooled))
+        await _check_store(context, name, sum(disks_bytes[disk] for disk in stored))
+    nodes = [snapshot.node for snapshot in (await survey_of(agent)).snapshots.values()]
+    copied_bytes = {each: disks_bytes[volumes[each]] for each in pooled if into == "pool"}
+    hosts = choose_hosts(nodes, ve.vms, copied_bytes, force=force)
+
+    async def fetch(disk: str, image: str, of: str, to: Destination = "store") -> int:
         def request(job_id: str) -> protocol.RestoreDisk:
             return protocol.RestoreDisk(
-                job_id, target_of(target.access), row.id, row.stored_as(disk), image, of, not lacking, name
+                job_id,
+                target_of(target.access),
+                row.id,
+                row.stored_as(disk),
+                image,
+                of,
+                not lacking,
+                name,
+                to,
             )
 
         for _ in range(TRIES - 1 if lacking else 0):  # a failure would delete all that has arrived
@@ -198,9 +231,13 @@ async def restore(
     try:
         sources = {}
         for each, disk in volumes.items():
-            version = await fetch(disk, ids[each] + TRASH_SUFFIX, "aside")
+            version = await fetch(
+                disk, ids[each] + TRASH_SUFFIX, "aside", into if each in pooled else "store"
+            )
             sources[each] = f"{ids[each]}{TRASH_SUFFIX}@{version}"
-        outcomes = await managed(quiet(context), partial(CreateVe, ve=ve, sources=sources), {name})
+        outcomes = await managed(
+            quiet(context), partial(CreateVe, ve=ve, sources=sources, hosts=hosts), {name}
+        )
     finally:
         for each in ids.values():
             with suppress(LucError):
@@ -209,6 +246,11 @@ async def restore(
     for new, old in ((new.removesuffix(OF_DISK), old.removesuffix(OF_DISK)) for new, old in disks.items()):
         outcomes.append(Outcome(new, True, note=f"a copy of the disk {old}"))
     return outcomes
+
+
+def _data_bytes(row: BackupRow, repository: Repository) -> dict[str, int]:
+    manifest = repository.backup(row.id)
+    return {disk: repository.disk(manifest, row.stored_as(disk)).data_bytes for disk in row.disks}
 
 
 async def _wait_for(target: TargetRecord) -> None:

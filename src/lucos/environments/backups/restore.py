@@ -14,8 +14,10 @@ from math import inf
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.actors import Ask, Reminder
+from lucos.actors import Ask, Reminder, address
 from lucos.actors.conversation import together
+from lucos.actors.disks import CreateDisks
+from lucos.actors.performed import Performed
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import counted
 from lucos.environments.addresses.lans import with_lans
@@ -35,11 +37,12 @@ from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import reserve, undo
 from lucos.environments.workflows.suspend_resume import switch
-from lucos.model import DataDisk, Outcome, VeState, VirtualEnvironment, VmState
+from lucos.model import DataDisk, Outcome, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Why, display_name
-from lucos.volumes.records import AT_ONCE, change, finish_tasks, look_up, read_named
+from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up, read_named
 
 _AS_COPY = "--as NAME restores a copy beside it"
 
@@ -56,11 +59,15 @@ class CheckNewVe(Reminder, Ask[Managed], frozen=True):
 
 
 class CreateVe(Reminder, Ask[Managed], frozen=True):
-    """Create and start a VE with volumes based on `sources` (`IMAGE@N`)."""
+    """Create and start a VE with volumes based on `sources` (`IMAGE@N`).
+
+    Its stopped VMs get their disks at once if they have `hosts`.
+    """
 
     ve: VirtualEnvironment
     sources: dict[str, str]
     clone_of: str = ""
+    hosts: dict[str, str] = {}
 
 
 class DiscardVe(Reminder, Ask[Managed], frozen=True):
@@ -161,6 +168,8 @@ async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ..
             with suppress(LucError):  # they then stay busy, and luc disk rm removes them
                 await _remove_disks(ctx, disks)
             raise
+        placed = [vm for vm in ve.vms if vm.id in ve.off and vm.id in request.hosts]
+        failures = {vm.id: await _create_disks(ctx, vm, request.hosts[vm.id]) for vm in placed}
     try:
         started = await switch(ctx, SwitchVe(0, ve.name, "start", on)) if on else ()
     except LucError as error:
@@ -169,7 +178,15 @@ async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ..
         )
         raise OperationFailed(why, hint=f"luc start {ve.name} tries again") from None
     note = "" if request.clone_of else "it was stopped"
-    return (*started, *(Outcome(vm, True, VmState.READY, note=note) for vm in ve.off))
+    return (*started, *(Outcome(vm, True, VmState.READY, note=note + failures.get(vm, "")) for vm in ve.off))
+
+
+async def _create_disks(ctx: TrackerContext, vm: VmSpec, host: str) -> str:
+    """Returns a suffix for the VM's note, which is empty on success."""
+    order = partial(CreateDisks, spec=vm)
+    answer: Performed | None = await ctx.calls.reply(address(host, VOLUME_MANAGER), order, STORE_S)
+    why = answer.error if answer else "it does not answer"
+    return why and f"; its data stays in the backup until luc start {vm.id} ({host}: {why})"
 
 
 async def _fill(ctx: TrackerContext, ve: VirtualEnvironment, request: CreateVe, made: list[str]) -> None:

@@ -202,7 +202,7 @@ def restore(
     ] = "",
     no_network: Annotated[bool, "Isolate the VE: its VMs reach only each other."] = False,
     no_rules: Annotated[bool, "Omit placement rules and pools."] = False,
-    force: Annotated[bool, "Restore even if the image store may lack free space."] = False,
+    force: Annotated[bool, "Restore even if a pool or the image store may lack free space."] = False,
     target: Named = "",
     watch: Watch = False,
 ) -> None:
