@@ -150,7 +150,7 @@ class LayerHistory(StorageHistory):
             guest.host.ask(protocol.Prepare(guest.disk, volume, volume))
             guest.host.ask(protocol.Change(ImageTask(Verb.SEAL, seal_image(seal), volume)))
             self._interrupt(volume, request, paused=True)
-            made = request()
+            made = request() and guest.host.ask(protocol.Change(ImageTask(Verb.NUMBER, volume, seal)))[0]
         self.data[name] = self.data[volume]
         if not made:
             self._give_up([name])

@@ -49,6 +49,7 @@ class Version(msgspec.Struct):
     overtaken: bool = False
     seal: str = ""
     placeholder: bool = False
+    parent: Version | None = None  # of a published image
 
 
 class Image(msgspec.Struct):
@@ -152,8 +153,8 @@ class Store:
         return image is not None and image.number == EMPTY_SEAL_VERSION
 
     def get(self, reference: str) -> Version:
-        if (version := self.find(reference)) is None:
-            name, _, number = reference.partition("@")
+        name, _, number = reference.partition("@")
+        if name not in self.images or (version := self.find(reference)) is None:
             raise UnknownObject(f"image {name} has no version {number}" if number else f"no image {name}")
         return version
 
@@ -287,6 +288,8 @@ class Store:
         if task.verb is Verb.REVERT:
             self.commit(name, self.get(task.source).data)
         elif task.verb is Verb.RENAME:
+            if name == task.source and task.image in self.images and self.writer(name) == task.fence:
+                return  # it was done, and the name may be another image's by now
             if not task.held:
                 self._commit_replica(host, task.source)
             self._rename(task.source, task.image)
@@ -352,11 +355,13 @@ class Store:
         return {each.removeprefix(name): self.memories.pop(each) for each in references}
 
     def _publish(self, source: str) -> tuple[str, ...]:
-        self._check_closed(source)
+        self._check_closed(volume := source.partition("@")[0])
         if (version := self.find(source)) is None:
             return ()
-        name = next(name for name in published_names(source) if name not in self.images)
-        self.add(name, version.data)
+        names = published_names(volume)
+        name = next(it for it in names if it not in self.images or self.images[it].latest.parent is version)
+        if name not in self.images:
+            self.add(name, version.data).parent = version
         self.published.add(name)
         return (name,)
 
