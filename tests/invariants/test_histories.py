@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from lucos.agent.catalog import TABLE
+from lucos.volumes import manager
 from support.history.exclusions import EXCLUDED, NOT_ON_SERVERS, NOT_SIMULATED
 from support.history.operations import DRAWS
 from support.history.refusals import KNOWN_FAULTS, Refusal
@@ -21,6 +22,20 @@ def test_the_model_and_the_invariants_hold_through_a_history(history_seed: int, 
     history = simulate(history_seed)
     record_property("counts", dict(history.counts))
     print(*history.lines, sep="\n")
+
+
+@pytest.mark.sample(2)
+def test_they_hold_if_stopped_disks_get_replicas_at_once(history_seed: int, monkeypatch) -> None:
+    """Few stops of a history last ten minutes."""
+    update = manager._DiskState.update
+
+    def hurried(state, disk, now_s: float) -> None:
+        if not disk.vm and state.listed and state.listed.vm and state.upload_s:
+            state.upload_s = now_s
+        update(state, disk, now_s)
+
+    monkeypatch.setattr(manager._DiskState, "update", hurried)
+    simulate(history_seed)
 
 
 def test_a_seed_gives_the_same_history_again() -> None:

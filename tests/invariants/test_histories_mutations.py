@@ -144,7 +144,7 @@ FAULTS = {
         0,
         (
             (durability.out_of_reach, " and volume.replica and volume.replica not in absent:", ":"),
-            (Acquisition._without_hosts, 'for how in ("", BEHIND):', "for how in (BEHIND,):"),
+            (Acquisition._without_hosts, "for how in ways:", "for how in (BEHIND,):"),
         ),
         only("ps", RESTARTS, replica=0.3),
     ),

@@ -402,12 +402,9 @@ def test_a_start_elsewhere_takes_the_disk_over() -> None:
     assert VM not in story.store.images
 
 
-@pytest.mark.parametrize(
-    ("of_ve", "wait_s"), [("", REST_S + 2 * QUIET_S), ('durability = "every 10 s"', 30.0)]
-)
-def test_a_host_stores_the_disk_of_a_stopped_vm_by_itself(of_ve: str, wait_s: float) -> None:
-    story = stopped(of_ve)
-    story.pass_time(wait_s)
+def test_a_stop_stores_a_disk_that_is_saved_periodically() -> None:
+    story = stopped('durability = "every 10 s"')
+    story.pass_time(30.0)
     assert is_stored(story)
 
 

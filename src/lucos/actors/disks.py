@@ -51,7 +51,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `left`: another host has taken the disk over.
     `whole`: no data remains to be fetched from the previous host. `fetch_error`: why none arrives.
     `untold`: the disk was attached while the store was unreachable.
-    `replicated`: the VE file asks for a replica.
+    `replicated`: the VE file asks for a replica, or the disk has stopped and got a `RepairDisk`.
     `replica`: the host whose replica is in sync, if any. A detached disk keeps it until uploaded.
     `replica_id`: the id of that replica, if known.
     `replica_leaves`: the replica's host is being drained.
@@ -62,7 +62,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `fetched`: a text for users: "whole" if the disk can be read without the store, or the progress to that.
     `seals`: the ids of its seals, oldest first. `replicated_seals`: those that the `replica` has, too.
     `sealed_bytes`: the drive space of all its layers, if it has seals.
-    `resyncing`: it has seals or has ended, and is being copied to a replica.
+    `resyncing`: it has seals, has ended or is unreplicated, and is being copied to a replica.
     `pool`: the pool that the disk belongs in.
     `unavailable`: why its pool or its worker cannot be used, or "". Its content is then unknown.
     `shared`: that pool is shared, so a `replica` on the same export is diskless.
@@ -216,6 +216,9 @@ class CloseDisk(Ask[Performed], frozen=True):
 class RepairDisk(Ask[Performed], frozen=True):
     """Replicate an `ended` disk with its seals, in the background, until it is closed, stored or attached.
 
+    An unreplicated disk is `replicated` from then on. Its next start makes the replica asynchronous.
+    For a running unreplicated disk, this brings an asynchronous replica up to date once.
+    Both fail as `Unreachable` if neither another host nor the store could keep a second copy.
     `other_site` asks for a replica on another site: a promoted disk does not know its VM's settings.
     """
 
@@ -303,7 +306,7 @@ class Verb(StrEnum):
     accepted if it is consistent and newer than the store. For a journal of an earlier release, this acts as
     `recover`.
     `probe`: change nothing. The reply's `images` names the host that has confirmed a replica in sync of the
-    disk `fence`, if any.
+    disk `fence`, if any. With `source` = `BEHIND`, any consistent replica counts.
     `snapshot`: add a version with the same data to `image`, for one checkpoint.
     `publish`: create a user-visible image from `source`: `shop.db` becomes `shop-db`, or `shop-db-2`. The
     reply's `images` has its name, if `source` exists. `publish` and `snapshot` are refused while a host has

@@ -149,6 +149,7 @@ class Acquisition:
             kept = volume.hosts[: volume.hosts.index(way.source or here) + 1]
         elif way.former and lineage.spare:
             lineage = lineage.left_by(lineage.spare, here)
+        replicated = spec.durability == REPLICATED
         volume = volume.off_hosts(
             "open",
             disk=lineage.disk_name(salt),
@@ -156,14 +157,15 @@ class Acquisition:
             hosts=(*(host for host in kept if host != here), here),
             removed=(),
             unsaved_bytes=volume.unsaved_bytes if way.former else 0,
-            replica=volume.replica if way.former else "",
+            replica=volume.replica if way.former and replicated else "",
             version=volume.version if goes_on else 0,
             origin=volume.origin if goes_on else source,
             came_from=volume.came_from if goes_on and not way.force else "",
             begun=True,
             fresh=self._is_fresh(name),
             leased=spec.leased,
-            replicated=spec.durability == REPLICATED,
+            replicated=replicated,
+            asynchronous=bool(kept) and not replicated and (volume.asynchronous or volume.replicated),
             asleep=False,
             other_site=False,
             seals=volume.seals if way.former else tuple(replace(it, abandoned=True) for it in volume.seals),
@@ -288,14 +290,17 @@ class Acquisition:
             return _OpenPlan(volume, force=True)
         untracked = volume is None or not (volume.hosts or volume.state is VolumeState.LOST)
         replicated = volume.replicated if volume and not untracked else self._spec.durability == REPLICATED
+        ways: tuple[str, ...] = (BEHIND,) if volume and volume.asynchronous and source == LAST else ()
         if replicated and source in (LEFT, LAST):
+            ways = "", BEHIND
+        if ways:
             seen = _holding(volume)
             try:
                 volume = (await change(self._calls, name, partial(_with_heir, seen))).current
             except _Changed:
                 return None
             assert volume
-            for how in ("", BEHIND):
+            for how in ways:
                 task = ImageTask(Verb.PROMOTE, name, how, volume.heir)
                 try:
                     hosts = (await change_image(self._calls, task)).images

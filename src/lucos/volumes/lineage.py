@@ -64,6 +64,8 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `version`: the latest image version known to contain a complete disk.
     `origin`: the image or version that the volume was last reset to. `begun`: a VM has used it since.
     `fresh`, `leased`, `replicated`: the settings of its VM.
+    `asynchronous`: its VM is unreplicated, and a replica instead of the store keeps the state of a stop.
+    It is also `replicated` from that replica's sync until the next start.
     `asleep`: the VM is suspended, and the store has all of the data.
     `replica`: the host whose copy was in sync at the writer's last report. Kept if the writer is removed.
     `heir`: the disk name reserved for the replica, once a host has tried to promote it.
@@ -114,6 +116,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     reverting: str = ""
     snapshot: str = ""
     other_site: bool = False
+    asynchronous: bool = False
 
     @property
     def image(self) -> str:
@@ -313,7 +316,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         lineage = self.fork(why, self.name, undo, held=held) if self.current else self.add(VolumeState.STORED)
         assert lineage.current
         changes = {"origin": source, "begun": False, "asleep": False, "removed": (), "version": 0}
-        volume = lineage.current.off_hosts("revert", came_from="", **changes)
+        volume = lineage.current.off_hosts("revert", came_from="", asynchronous=False, **changes)
         return lineage.put(volume).queue(Verb.REVERT, self.name, source)
 
     def with_snapshot(self, seal: str, why: Why, undo: str) -> Lineage:
@@ -386,7 +389,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Record that a volume's disk is fully uploaded. Its hosts may then drop the disk."""
         spare = disk if volume.is_closed else ""
         safe = volume.off_hosts("store", version=version, stored=bool(volume.why), removed=(), spare=spare)
-        safe = replace(safe, came_from="", backed_up=False)
+        safe = replace(safe, came_from="", backed_up=False, asynchronous=False)
         return self.put(safe).add(VolumeState.DELETED, disk=disk, hosts=volume.hosts, why=Why.REPLACED)
 
     def delete(self, volume: Volume) -> Lineage:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from lucos.actors import Actor, Calls, Message, Reminder, Timer, UnderWay, World, address, perform
 from lucos.actors.conversation import together
 from lucos.actors.disks import (
+    BEHIND,
     Attachment,
     CloseDisk,
     CreateDisks,
@@ -35,12 +36,13 @@ from lucos.actors.disks import (
     Verb,
 )
 from lucos.actors.ports import HYPERVISOR, LEFT, Checkpoint, DomainChanged, Performed, Subscribe
-from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
+from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.redundancy import is_temporary
 from lucos.model.vm.volume import token_of
+from lucos.registry.releases import all_upgraded
 from lucos.resources.leases import end_here
 from lucos.resources.messages import (
     ENVIRONMENTS,
@@ -67,8 +69,8 @@ from lucos.volumes.seal_releases import SealReleases
 SOON_S, QUIET_S = 5.0, 60.0
 # Interval for rereading the records of unchanged disks, in case a `CheckVolumes` was lost.
 REREAD_S = 900.0
-# Delay before a stopped VM's disk is uploaded to the store, in case the VM starts again.
-# A replicated disk is not uploaded. Its replica is probed at this interval.
+# Delay before a stopped VM's disk gets a replica, in case the VM starts again.
+# Replicas that get no writes are probed at this interval.
 REST_S = 600.0
 UNDER_WAY_S = 10.0
 VOLUMES_TAG, VOLUMES_FORMAT = "volumes", "2"
@@ -102,6 +104,7 @@ class _DiskState:
     evacuating: bool = False  # an evacuation must upload it
     upload_s: float = inf  # when to upload it; 0: due; inf: a VM uses it
     retry_s: float = 0.0  # when to repeat its failed upload; 0: none has failed
+    probe_s: float = 0.0  # when to probe its asynchronous replica
     uploading: bool = False
     aborted: bool = False  # this actor has aborted the running upload
 
@@ -343,7 +346,10 @@ class VolumeManager(Actor):
                 continue
             urgent = everything or self._must_leave(disk) or disk.volume in named
             rested = now_s >= state.upload_s
-            if urgent or (rested and not (disk.is_redundant or needs_replica(disk))):
+            if rested and not urgent and _may_copy(disk):
+                state.upload_s = now_s + REST_S
+                self._repairs.requested.add(disk.disk)
+            elif urgent or (rested and not (disk.is_redundant or needs_replica(disk))):
                 self._end_rest(disk)
             elif rested:
                 state.upload_s = now_s + REST_S
@@ -371,6 +377,26 @@ class VolumeManager(Actor):
                 self._repairs.unconfirmed.discard(disk.disk)
             else:
                 self._repairs.unconfirmed.add(disk.disk)
+
+    async def _probe_asynchronous(self, disk: LocalDisk) -> None:
+        """The replica may be lost, or have become this disk, or the VM may have migrated to its host."""
+        self._disks[disk.disk].probe_s = self.world.now_s() + REST_S
+        with suppress(LucError):
+            task = ImageTask(Verb.PROBE, disk.volume, BEHIND, disk.disk)
+            if not {*(await change_image(self._calls, task)).images} - {self.world.node}:
+                self._repairs.requested.add(disk.disk)
+
+    async def _copy(self, disk: LocalDisk) -> None:
+        """Give an unreplicated disk a replica. If it has stopped and cannot get one, upload it."""
+        upload = self._repairs.has_failed(disk.disk) or not await all_upgraded(self._calls)
+        self._repairs.ordered(disk.disk, self.world.now_s())
+        try:
+            if not upload:
+                await self._order(partial(RepairDisk, disk=disk.disk))
+        except LucError as error:
+            upload = not isinstance(error, Unreachable)
+        if upload and disk.ended:
+            self._end_rest(disk)
 
     async def _repair(self, lineage: Lineage, disk: LocalDisk, task: Duty) -> None:
         self._repairs.ordered(disk.disk, self.world.now_s())
@@ -519,7 +545,13 @@ class VolumeManager(Actor):
         if disk.seals and self._releases.tend(lineage, disk, leaves=leaves):
             self._due.add(name)
             task = Duty.NOTHING if leaves else task
-        if disk.disk in self._repairs.due:
+        plain = volume and state.current and not (volume.replicated and disk.replicated)
+        is_owed = volume and volume.asynchronous and disk.vm and _may_copy(disk)
+        if plain and is_owed and self.world.now_s() >= state.probe_s:
+            perform(self._probe_asynchronous(disk))
+        if disk.disk in self._repairs.due and plain and (is_owed or task is Duty.REST) and not lineage.busy:
+            await self._copy(disk)
+        elif disk.disk in self._repairs.due:
             await self._repair(lineage, disk, task)
         elif task is Duty.REST and disk.disk in self._repairs.finished:
             task = Duty.CLOSE
@@ -558,8 +590,10 @@ class VolumeManager(Actor):
 
     async def _order(self, order: Callable[[int], Message]) -> None:
         answer: Performed | None = await self._calls.reply(HYPERVISOR, order, STORE_S)
-        if answer is None or not answer.ok:
-            raise OperationFailed(answer.error if answer else "its disk service does not answer")
+        if answer is None:
+            raise Unreachable("its disk service does not answer")
+        if not answer.ok:
+            raise from_wire(answer.kind, answer.error)
         self._poll_in(0.0)
 
     async def _store_arrival(self, vm: str) -> None:
@@ -637,6 +671,12 @@ def _state(disk: LocalDisk) -> object:
         local_bytes=0,
         sealed_bytes=0,
     )
+
+
+def _may_copy(disk: LocalDisk) -> bool:
+    """Whether a replica would add a copy to an unreplicated disk."""
+    unfit = disk.replicated or disk.fresh or disk.shared or disk.left or disk.unavailable
+    return disk.whole and bool(disk.unsaved_bytes) and not unfit
 
 
 def _needs_first_upload(disk: LocalDisk) -> bool:

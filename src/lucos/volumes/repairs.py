@@ -1,8 +1,8 @@
-"""Decides when a host's stopped disks get a new replica. The disk service copies them like running disks."""
+"""Decides when a host's stopped or unreplicated disks get a new replica."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
@@ -31,15 +31,19 @@ class _Repair:
 
 
 class Repairs:
-    """`due` has the disks to replicate now, and `finished` those to close. `unconfirmed` failed a probe."""
+    """`due` has the disks to replicate now, and `finished` those to close. `unconfirmed` failed a probe.
+
+    `requested` has unreplicated disks, until their copy is ordered.
+    """
 
     def __init__(self) -> None:
         self._repairs: dict[str, _Repair] = {}
         self.unconfirmed: set[str] = set()
+        self.requested: set[str] = set()
         self.due: set[str] = set()
         self.finished: set[str] = set()
 
-    def listed(self, disks: Iterable[LocalDisk], now_s: float) -> None:
+    def listed(self, disks: Sequence[LocalDisk], now_s: float) -> None:
         """Take note of the disks of all current volumes."""
         stopped = {disk.disk: disk for disk in disks if needs_replica(disk)}
         self.unconfirmed &= stopped.keys()
@@ -50,17 +54,27 @@ class Repairs:
             if not disk.is_redundant or name in self.unconfirmed
         }
         self.finished &= {name for name, it in stopped.items() if it.served} - self._repairs.keys()
-        free, ready = COPIES_MAX, []
+        plain = {it.disk: it for it in disks if not it.replicated}
+        self.requested &= {name for name, it in plain.items() if not it.resyncing}
+        free, ready = COPIES_MAX - sum(it.resyncing for it in plain.values()), []
         for name, repair in sorted(self._repairs.items(), key=lambda item: item[1].due_s):
+            if stopped[name].resyncing:
+                repair.due_s = now_s + RETRY_S
             if stopped[name].resyncing or (now_s < repair.ordered_s + RETRY_S and not stopped[name].replica):
                 free -= 1
             elif now_s >= repair.due_s:
                 ready.append(name)
+        ready += sorted(self.requested)
         self.due = {*ready[: max(free, 0)]}
 
     def ordered(self, disk: str, now_s: float) -> None:
         self._repairs[disk] = _Repair(now_s + RETRY_S, now_s)
         self.unconfirmed.discard(disk)
+        self.requested.discard(disk)
+
+    def has_failed(self, disk: str) -> bool:
+        """Whether an earlier order has not given this `due` disk a replica."""
+        return disk in self._repairs and not self.is_waiting(disk)
 
     def is_waiting(self, disk: str) -> bool:
         """Whether the disk is degraded, and its repair has not been tried yet."""

@@ -154,12 +154,15 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
     )
     if volume.why:
         return volume.after("close") if disk.ended and volume.state is VolumeState.STRANDED else volume
+    if disk.ended and disk.replicated and not volume.replicated:
+        volume = replace(volume, asynchronous=True, replicated=bool(disk.replica))
     if disk.ended:
         return volume if volume.state is VolumeState.CLOSED else volume.after("open").after("close")
     if not disk.vm:
         return volume.after("open")
     asleep = disk.asleep and (volume.asleep or not disk.unsaved_bytes)
     replicated = disk.replicated and not disk.untold  # else the store would seem to have all of it
+    volume = replace(volume, asynchronous=False) if disk.replicated else volume
     return volume.after("open", leased=disk.leased, replicated=replicated, asleep=asleep)
 
 

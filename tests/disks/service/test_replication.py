@@ -532,8 +532,8 @@ def test_a_replica_goes_when_its_disk_no_longer_needs_it(vm: VmHistory, how: str
     if how == "stored":
         vm.end(h1, ROOT, vm.names[ROOT])
     else:
-        vm.replicated = False
         vm.stop_and_revive()
+        vm.change_durability()
     sweep(vm, 1)
     assert not [*h2.folder.glob("replicas/*"), *vm.blobs.records.list("journals/")]
     assert not [*vm.blobs.records.list("verdicts/"), *vm.blobs.records.list("witnesses/")]

@@ -102,8 +102,9 @@ class Attacher:
         self._disks.rename(former, folder, label)
         try:
             if stored:
-                # A replicated disk replaces the records of its replicas by itself.
-                self._disks.generations.begin(vm, folder.name, fresh=label.fresh, same=not alone)
+                self._disks.generations.begin(vm, folder.name, fresh=label.fresh, same=True)
+                if alone:  # a replicated disk replaces the records of its replicas by itself
+                    self._disks.creator.leave_replica_behind(folder, vm)
                 folder.update(unclaimed="")
         except StoreAway:
             if not alone:
@@ -117,7 +118,7 @@ class Attacher:
         files = RemoteDisk(self._disks.reach(address), former).rename(folder.name, label)
         self._disks.nvram.write(folder.name, files)
         replicated = bool(folder.record.owner)
-        self._disks.generations.begin(vm, folder.name, fresh=label.fresh, same=replicated)
+        self._disks.generations.begin(vm, folder.name, fresh=label.fresh, same=True)
         there = RemoteDisk(self._disks.reach(address), folder.name)
         try:
             mirror, inherited = self._incoming.take_over(folder, there, address)
@@ -127,6 +128,8 @@ class Attacher:
                     there.thaw()
             raise
         try:
+            if not replicated:
+                self._disks.creator.leave_replica_behind(folder, vm)
             folder.update(unclaimed="")
             if size_bytes <= mirror.size_bytes:
                 self._disks.apply_replication(folder, mirror, inherited)

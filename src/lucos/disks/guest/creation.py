@@ -19,6 +19,9 @@ from lucos.disks.guest.generations import Generations, Superseded, display_name
 from lucos.disks.guest.vm_images import about_for
 from lucos.disks.migration.disk_transfer import Frozen
 from lucos.disks.mirrors import Mirror, MirrorSettings, Source
+from lucos.disks.pools.layout import is_shared
+from lucos.disks.replicas.records import Holder
+from lucos.disks.replicas.state import State, forget_state, read_state
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Reference
 from lucos.images.peers import Peers
@@ -166,8 +169,19 @@ class DiskCreator:
     def claim(self, folder: DiskFolder, vm: str) -> None:
         """Record the disk as the writer of `vm` in the store. Raises `Superseded` if there is a later one."""
         fresh = folder.fresh or folder.record.unclaimed.endswith(FRESH)
-        self._generations.claim(vm, folder.name, untold=folder.untold, fresh=fresh)
+        same = folder.untold and (read_state(folder.path) or State()).is_asynchronous
+        self._generations.claim(vm, folder.name, untold=folder.untold, fresh=fresh, same=same)
+        if same:
+            self.leave_replica_behind(folder, vm)
         folder.update(unclaimed="")
+
+    def leave_replica_behind(self, folder: DiskFolder, vm: str) -> None:
+        """Record that an unreplicated disk continues without the replica that it had while stopped."""
+        if folder.fresh or is_shared(folder.record.pool):  # a diskless replica keeps no earlier state
+            self._generations.drop_journals(vm, folder.name)
+            forget_state(folder.path)
+        elif self._generations.has_journal(vm):
+            Holder(self._generations, vm, folder.name, lambda _: None).withdraw((), ())
 
     def prepare(self, folder: DiskFolder, mirror: Mirror, vm: str, origin: str) -> None:
         """Make the image named after the VM the one that the disk is committed to."""

@@ -120,13 +120,13 @@ class Generations:
                 self.note(journal._replace(vm=new))
                 self._records.delete([journal.key])
 
-    def claim(self, vm: str, disk: str, *, untold: bool, fresh: bool) -> None:
+    def claim(self, vm: str, disk: str, *, untold: bool, fresh: bool, same: bool = False) -> None:
         """Make sure that `disk` is the volume's writer. Raises `Superseded` if it may not commit."""
         writer = self.writer(vm)
         if not may_commit(disk, writer, untold=untold):
             raise superseded(vm)
         if writer != disk:
-            self.begin(vm, disk, fresh=fresh)
+            self.begin(vm, disk, fresh=fresh, same=same)
 
     def journals(self, vm: str = "") -> list[Journal]:
         """The journal records of one VM, or of all. Ignores local copies, which may be stale."""

@@ -271,7 +271,8 @@ class Inventory:
             unavailable=unavailable,
             shared=is_shared(record.pool),
             replica_leaves=replica_leaves,
-            resyncing=record.state.stopped and self._disks.replication.seals_under_way(name),
+            resyncing=(record.state.stopped or not replicated)
+            and self._disks.replication.seals_under_way(name),
             progress=progress,
             local_bytes=allocated_bytes(folder.path) if mirror and not unavailable else 0,
             size_bytes=content.size_bytes,

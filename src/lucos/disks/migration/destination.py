@@ -154,7 +154,7 @@ class MigrationDestination:
 
     def probe(self, replica: str, probe: Probe) -> None:
         if not (probe.disk and self._disks.folder(probe.disk).exists):
-            self._disks.replication.secondaries.probe(replica, probe.over)
+            self._disks.replication.secondaries.probe(replica, probe.over, consistent=probe.consistent)
         if probe.pool:
             self._disks.replication.secondaries.place(replica, probe.pool)
 
@@ -169,7 +169,7 @@ class MigrationDestination:
             try:
                 with self._disks.creating(folder, record):
                     self._disks.replication.secondaries.promote(
-                        replica, folder.path, base, base.epoch
+                        replica, folder.path, base, base.epoch, failover=True
                     ).close()
             except OSError as error:
                 raise OperationFailed(f"its drive fails: {error.strerror}") from error

@@ -16,7 +16,8 @@ from threading import Thread
 
 from lucos.common.atomic_files import rename_durably
 from lucos.disks.mirrors.fetcher import Plan
-from lucos.disks.mirrors.handover import Handover, Source
+from lucos.disks.mirrors.handover import Handover, Source, pack
+from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.masks import CLEAN, ELSEWHERE, WHOLE
 from lucos.disks.mirrors.mirror import Mirror
 from lucos.images.blobs import Snapshot, Version
@@ -36,6 +37,13 @@ class Secondary(Mirror):
         self._masks.set_modified(modified)
         with suppress(OSError):  # the file then merely overstates the dirty chunks
             self._masks.save_states()
+
+    def seal_locally(self, seal: str) -> None:
+        """Add a temporary seal that the primary does not have."""
+        base = self.base
+        self.seals.add(
+            Seal(seal, base, True), lambda: pack(self._states[: base.chunks].ljust(base.chunks, b"\0"))
+        )
 
     def read_blocks(self, chunk: int, blocks: int, seal: str) -> dict[int, bytes]:
         """Those of a chunk's `blocks` that it has, now or at a `seal`, by number. Raises `OSError`."""

@@ -63,6 +63,8 @@ class Follower:
         self.noted = False
         self.worth_keeping = False
         """The replica was in sync once, so it is better than none."""
+        self.asynchronous = False
+        """The disk is or was written without it. The activity log has the changes."""
         self.diskless = False
         """The replica is known to need no data."""
         self.awaited = False
@@ -101,7 +103,7 @@ class Follower:
         first, last = offset >> self._shift, (offset + size_bytes - 1) >> self._shift
         with self.lock:
             link = self.link
-            if link is None or link.replay_bytes:
+            if link is None or link.replay_bytes or link.detached:
                 self.behind.mark(first, last + 1)
                 return
             link.changes = link.pending[first] = count = link.changes + 1
@@ -125,6 +127,7 @@ class Follower:
                 seals=mirror.seals.lasting - self._seals_after_gap(),
                 pool=self.remote.pool,
                 precopy_of=self.precopy_of,
+                atomic=self.asynchronous,
             )
             with proven(mirror.local.folder) as shared:
                 link = Link(self.remote, replace(opening, shared=shared))
@@ -211,7 +214,7 @@ class Follower:
         """Send an in-sync replica the new base version, so that it never commits that data again."""
         mirror = self.mirror
         with mirror.steady() as steady:
-            if not steady or (base := mirror.base).root == link.root:
+            if not steady or link.detached or (base := mirror.base).root == link.root:
                 return
 
             def change() -> bytes:

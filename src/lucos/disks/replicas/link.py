@@ -47,6 +47,8 @@ class Link:
         self.root = self.opened.root
         self.replay_bytes = 0
         """What is left to send while the replica gets older seals, and therefore no changes of the guest."""
+        self.detached = False
+        """The update of an asynchronous replica is complete, so it gets no more changes."""
         self._batch = memoryview(bytearray(BATCH_BYTES + CHANGE.size + PIECE_BYTES))
         self._used = self._number = 0
         self.pending: dict[int, int] = {}

@@ -21,7 +21,7 @@ from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.plain import amount
 from lucos.disks.guest.generations import Superseded
 from lucos.disks.mirrors import Mirror
-from lucos.disks.mirrors.local.activity_log import HOT, UNSURE
+from lucos.disks.mirrors.local.activity_log import COOLED, HOT, UNSURE
 from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
 from lucos.disks.pools.layout import shared_pool_of
@@ -88,6 +88,8 @@ class Primary:
     """Replicates a mirror, as its `Tap`, until `close`. Without a `holder` it only serves a migration.
 
     `inherited` is the replica state from the disk's former host.
+    With `finished`, it only updates an asynchronous replica, for which no flush waits. It calls that at each
+    poll once this is done, or no host takes the replica.
     """
 
     def __init__(
@@ -97,9 +99,11 @@ class Primary:
         holder: Holder | None,
         policy: Policy,
         inherited: State | None = None,
+        finished: Callable[[], object] | None = None,
     ) -> None:
         self.mirror, self.holder, self.policy = mirror, holder, policy
         self._neighbours = neighbours
+        self._finished, self._updated = finished, False
         self._shared = bool(shared_pool_of(mirror.local.folder))
         self._block_bytes = mirror.local.block_bytes
         self._write_back = WriteBack(mirror.fd)
@@ -126,6 +130,7 @@ class Primary:
         if holder and (state := inherited or read_state(mirror.local.folder)):
             self._resume(state, inherited=inherited is not None)
         mirror.tap(self)
+        self._mark_missed()  # after the tap, as a guest may run
         self._thread = Thread(target=self._run, name="replicate", daemon=True)
         self._thread.start()
 
@@ -161,9 +166,9 @@ class Primary:
                         follower.change(_DATA, at, len(data), data)
 
     def flush(self, local: Callable[[], None]) -> bool:
-        if self.holder is None:
+        if self.holder is None or self.is_asynchronous:
             local()
-            return True
+            return not self.is_asynchronous
         if self._shared:  # a diskless replica may clone the disk as soon as it has answered
             local()
         replicas, strays = self._replicas, self._strays
@@ -223,10 +228,14 @@ class Primary:
 
     def repair_source(self) -> tuple[Follower, Link] | None:
         """The session of a replica that is in sync, and has data of its own."""
-        links = ((each, each.link) for each in self._replicas)
+        links = ((each, each.link) for each in self._replicas if not self.is_asynchronous)
         return next(
             ((each, link) for each, link in links if link and link.in_sync and not each.diskless), None
         )
+
+    @property
+    def is_asynchronous(self) -> bool:
+        return self._finished is not None
 
     @property
     def is_idle(self) -> bool:
@@ -255,7 +264,7 @@ class Primary:
     @property
     def risk(self) -> str:
         """Why the disk is degraded, as text for users; "" if it is not."""
-        if self.holder is None:
+        if self.holder is None or self.is_asynchronous:
             return ""
         node = self.replica
         if node in self._without_pool:
@@ -488,12 +497,26 @@ class Primary:
         ready = [follower for follower in self._replicas if follower.in_sync]
         self._place(ready)
         if ready and (self.mirror.whole or ready[0].noted):
-            self._settle(holder, min(ready, key=lambda each: (self._rank(each.node), not each.noted)))
+            settle = self._settle_behind if self.is_asynchronous else self._settle
+            settle(holder, min(ready, key=lambda each: (self._rank(each.node), not each.noted)))
         live = [follower for follower in self._replicas if not self._is_overdue(follower)]
         best = min((self._rank(follower.node) for follower in live), default=Rank.NONE)
         if best is not Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
             self._search(holder, best, {follower.node for follower in live})
         self._save()
+        if self._finished and (self._updated or all(map(self._is_overdue, self._replicas))):
+            self._finished()
+
+    def _settle_behind(self, holder: Holder, best: Follower) -> None:
+        if self._updated or not best.confirm(After.COUNTED):
+            return
+        holder.prepare(self.mirror)
+        holder.note_behind(best.remote.id, best.node, best.address)
+        for follower in (it for it in self._replicas if it is not best):
+            self._remove(follower)
+        best.worth_keeping = self._updated = True
+        self._save()
+        self.mirror.local.activity.compared()  # the later changes are still hot
 
     def _resend_seals(self) -> None:
         """Restart the session of a replica that has missed a seal. It goes back to that seal, unrecorded."""
@@ -534,6 +557,7 @@ class Primary:
                 self._save()
                 holder.note(best.record, best.node, best.address)
                 best.noted = best.worth_keeping = True
+                best.asynchronous = False
                 self._checked_s = self._exposed_s = monotonic()
         rank = self._rank(best.node)
         worse = [
@@ -625,6 +649,7 @@ class Primary:
         """Create a replica and its follower, and start sending all uncommitted chunks."""
         follower = self._new(new_id(), node, address)
         follower.precopy_of = "" if replica else self.mirror.local.folder.name
+        follower.asynchronous = replica and self.is_asynchronous
         self._followers += (follower,)  # first, so that it gets each change that the states lack
         flags = self.mirror.local.masks.flags(DIRTY, FROZEN, TAKEN, ELSEWHERE, LOST)
         with follower.lock:
@@ -666,12 +691,14 @@ class Primary:
         except FAILURES as error:
             follower.lose(link, error)
             return
-        resync = Resync(follower, link, rate_bytes_s, self._notify)
+        detach = self.is_asynchronous and follower.asynchronous
+        resync = Resync(follower, link, rate_bytes_s, self._notify, detach=detach)
         self._resyncs.append(thread := Thread(target=resync.run, name="resync", daemon=True))
         thread.start()
 
     def _follower_at(self, address: str, rate_bytes_s: float) -> Follower:
-        there = next((each for each in self._replicas if self._is_at(each, address)), None)
+        usable = () if self.is_asynchronous else self._replicas
+        there = next((each for each in usable if self._is_at(each, address)), None)
         paused = self._paused
         if paused and not there and (paused.address, paused.remote.pool) == (address, self.policy.pool):
             self._paused, paused.failures = None, 0
@@ -747,7 +774,7 @@ class Primary:
             follower = self._new(known.id, known.node, known.address)
             follower.record, follower.noted = known.record, known.noted and inherited
             follower.worth_keeping, follower.awaited = known.worth_keeping, known.awaited
-            follower.seals = known.seals
+            follower.seals, follower.asynchronous = known.seals, known.asynchronous
             follower.behind.restore(known.behind, DIFFERS if state.closed else SUSPECT)
             for chunks in doubted:
                 follower.behind.mark(chunks.start, chunks.stop, SUSPECT)
@@ -757,6 +784,12 @@ class Primary:
             self._checked_s = monotonic()
         else:  # before any write: it is not closed any more
             self._save()
+
+    def _mark_missed(self) -> None:
+        for follower in (it for it in self._replicas if it.asynchronous):
+            with follower.lock:
+                for chunks in self.mirror.local.activity.having(HOT | UNSURE | COOLED):
+                    follower.behind.mark(chunks.start, chunks.stop, SUSPECT)
 
     def _save(self, *, closed: bool = False) -> None:
         def gist() -> object:
@@ -775,7 +808,7 @@ class Primary:
             lacking.mark(chunk, chunk + 1)
         marks = it.noted, it.worth_keeping, it.awaited
         pages = lacking.saved() if behind else {}
-        return Known(it.remote.id, it.node, it.address, it.record, *marks, pages, it.seals)
+        return Known(it.remote.id, it.node, it.address, it.record, *marks, pages, it.seals, it.asynchronous)
 
 
 def _drop(follower: Follower) -> None:

@@ -75,6 +75,8 @@ class Opening(msgspec.Struct, frozen=True):
     """A host that sees the disk there keeps a diskless replica."""
     precopy_of: str = ""
     """The disk, if the copy only serves its migration. A new one replaces earlier copies of that disk."""
+    atomic: bool = False
+    """A failover before the resync ends gets the replica's last consistent state."""
 
 
 @ready
@@ -107,13 +109,14 @@ class Rebase(msgspec.Struct, frozen=True):
 class Probe(msgspec.Struct, frozen=True):
     """Asks whether the replica exists, or was promoted to `disk`.
 
-    With `over`, also whether it is crash-consistent and newer than that version.
+    With `consistent`, also whether it has a crash-consistent state. With `over`, that must be newer, too.
     With `pool`, the replica moves there. A host without that pool raises `NoObject`.
     """
 
     disk: str = ""
     over: Version | None = None
     pool: str = ""
+    consistent: bool = False
 
 
 @ready

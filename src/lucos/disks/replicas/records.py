@@ -59,6 +59,13 @@ class Holder:
             self._generations.drop([journal])
             raise
 
+    def note_behind(self, replica: str, node: str, address: str) -> None:
+        """Record an asynchronous replica, in place of all others."""
+        name = self.name(replica, "")
+        self._generations.judge(name, BEHIND)
+        self.note(name, node, address)
+        self.tidy(name)
+
     def stands(self, name: str) -> bool:
         known = any(journal.name == name for journal in self._generations.journals(self._vm))
         return known and not self._generations.verdict(name)

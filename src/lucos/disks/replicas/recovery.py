@@ -74,6 +74,15 @@ class Recovery:
             log.warning("%s", error.message)
             return []
 
+    def consistent(self, vm: str) -> Iterator[Journal]:
+        """The records of the replicas that answer, and have the disk as it was at some time."""
+        for record in (it for it in self._generations.journals(vm) if it.replica):
+            latest = Catalogue(self._blobs).resolve(vm).version
+            over = latest if latest.data_in == "pool" else None  # a restore's last version has no data
+            with suppress(Refused), self._reading(record) as replica:
+                replica.probe(Probe(over=over, consistent=True))
+                yield record
+
     def replay(self, latest: Version, records: list[Journal]) -> Version:
         """Commit a replica, or journals, on top of the latest version of a blob."""
         if records[0].replica:

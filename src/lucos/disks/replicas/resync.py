@@ -17,11 +17,22 @@ from lucos.images.stores.wire import Connection
 
 
 class Resync(ChunkCopy):
-    """One pass over a replica's missing seals and chunks. Calls `done` once in sync."""
+    """One pass over a replica's missing seals and chunks. Calls `done` once in sync.
 
-    def __init__(self, follower: Follower, link: Link, rate_bytes_s: float, done: Callable[[], None]) -> None:
+    With `detach`, no later change is sent: without the guest's flushes, a crash could reorder those.
+    """
+
+    def __init__(
+        self,
+        follower: Follower,
+        link: Link,
+        rate_bytes_s: float,
+        done: Callable[[], None],
+        *,
+        detach: bool = False,
+    ) -> None:
         super().__init__(follower, link, rate_bytes_s)
-        self._rate_bytes_s, self._done = rate_bytes_s, done
+        self._rate_bytes_s, self._done, self._detach = rate_bytes_s, done, detach
         self._has_read, self._check_read = bool(follower.left_bytes), self._mirror.reading()
 
     def run(self) -> None:
@@ -30,6 +41,10 @@ class Resync(ChunkCopy):
             replay_seals(follower, link, self._rate_bytes_s)
         if not link.broken:
             self._copy(follower.behind)
+        if follower.asynchronous:
+            follower.rebase(link)
+        with follower.lock:
+            link.detached = self._detach
         if not link.broken and self._flush(After.IN_SYNC):
             link.in_sync = True
             if link.broken:

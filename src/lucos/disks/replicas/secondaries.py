@@ -23,7 +23,7 @@ from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import Handover, unpack
-from lucos.disks.mirrors.local.chain import allocated_bytes, read_chain
+from lucos.disks.mirrors.local.chain import Seal, allocated_bytes, read_chain
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.pools.layout import in_pool, is_shared
@@ -67,7 +67,7 @@ from lucos.images.stores.chunk_server import Handler, handler
 from lucos.images.stores.wire import Answer, Connection, Frame, Op
 
 PARTIAL = "partial"
-"""An empty file in a replica's folder: a resync has begun and not ended."""
+"""Marker file: a resync has begun and not ended. It may name a seal of the replica's state before that."""
 FENCED = "sealed"
 """Marker file: the replica was committed after its primary was lost, and refuses that primary's writes."""
 COUNTED = "counted"
@@ -103,7 +103,8 @@ class Session:
         self._applied = self._users = 0
         self._ended = ""
         self.arriving: set[int] = set()  # batch numbers
-        self._first_copy = not (mirror.local.folder / COUNTED).exists()
+        self._undo = [seal.id] if (seal := _undo_seal(mirror.local.folder)) else []
+        self._first_copy = bool(self._undo) or not (mirror.local.folder / COUNTED).exists()
 
     def apply(self, number: int, after: int, changes: memoryview) -> None:
         with self._changed:
@@ -132,6 +133,8 @@ class Session:
                     self._first_copy = False
                     (self.mirror.local.folder / PARTIAL).unlink(missing_ok=True)
                     sync_folder(self.mirror.local.folder)
+                    if self._undo:
+                        self.mirror.seals.drop(self._undo.pop())
                 elif after == After.COUNTED and not (mark := self.mirror.local.folder / COUNTED).exists():
                     mark.touch()
                     sync_folder(mark.parent)
@@ -180,7 +183,7 @@ class Session:
                 rebase = msgspec.msgpack.decode(changes[at : at + size_bytes], type=Rebase)
                 mirror.follow(rebase.base, unpack(rebase.modified, mirror.local.chunks))
             elif kind == _SEALS:
-                self._seal(msgspec.msgpack.decode(changes[at : at + size_bytes], type=Sealing))
+                self.seal(msgspec.msgpack.decode(changes[at : at + size_bytes], type=Sealing))
             elif offset % block_bytes or not (until == disk_bytes or not until % block_bytes):
                 raise ValueError("a change is not of whole blocks")
             elif not offset < until <= disk_bytes or (kind == _DATA and at + size_bytes > end):
@@ -194,8 +197,8 @@ class Session:
                 continue
             at += size_bytes
 
-    def _seal(self, sealing: Sealing) -> None:
-        self.mirror.seals.keep_only(sealing.kept)
+    def seal(self, sealing: Sealing) -> None:
+        self.mirror.seals.keep_only({*sealing.kept, *self._undo})
         if sealing.seal:
             self.mirror.seals.add(sealing.seal, lambda: sealing.modified)
 
@@ -236,7 +239,7 @@ class Secondaries:
             Op.REPLICA_DROP: handler(lambda frame, _: self.drop(frame.key)),
         }
 
-    def probe(self, replica: str, over: Version | None) -> None:
+    def probe(self, replica: str, over: Version | None, *, consistent: bool = False) -> None:
         """See `Probe`."""
         folder = self._existing(replica)
         if self.is_diskless(replica):
@@ -245,11 +248,26 @@ class Secondaries:
                 if not (entry.progress or self._pools.row(entry.record.pool).clones):
                     check_fits(source, folder)  # before a failover fences the disk's host
         state = Base(folder, self._blobs).state
-        if state.elsewhere or (over and (folder / PARTIAL).exists()):
+        undo = _undo_seal(folder)
+        if state.elsewhere or ((over or consistent) and (folder / PARTIAL).exists() and not undo):
             raise Refused("it was catching up, so it is not the disk as it was at any one time")
         has_seal = over and over.seal and over.seal in read_chain(folder).lasting
-        if over and not has_seal and (state.version is None or state.version.root != over.root):
+        base = undo.base if undo else state.version
+        if (
+            over
+            and not has_seal
+            and not (base and (base.root == over.root or self._has_only_grown(base, over)))
+        ):
             raise Refused("the store has newer data")
+
+    def _has_only_grown(self, base: Version, latest: Version) -> bool:
+        old, new = self._blobs.snapshot(base), self._blobs.snapshot(latest)
+        rest = base.size_bytes % base.chunk_bytes
+        return base.size_bytes < latest.size_bytes and all(
+            (offset, size_bytes <= base.chunk_bytes) == (base.size_bytes - rest, True)
+            and new.read(offset, size_bytes) == old.read(offset, rest).ljust(size_bytes, b"\0")
+            for offset, size_bytes in self._blobs.diff(old, new)
+        )
 
     def has(self, replica: str) -> bool:
         entry = self._entry(replica)
@@ -318,9 +336,19 @@ class Secondaries:
         *,
         own: bool = True,
         lacking: Handover | None = None,
+        failover: bool = False,
     ) -> Secondary:
-        """Make a replica the mirror in `folder`; see `Secondary.promote`."""
+        """Make a replica the mirror in `folder`; see `Secondary.promote`.
+
+        A `failover` first undoes an unfinished update.
+        """
         with self._with_data(replica, base.size_bytes) as mirror:
+            if failover and (undo := _undo_seal(mirror.local.folder)):
+                mirror.revert(undo.id)
+                (mirror.local.folder / PARTIAL).unlink()
+                sync_folder(mirror.local.folder)
+            for seal in mirror.local.layers.chain.temporary:
+                mirror.seals.drop(seal)
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
             del self._mirrors[replica]
             self._forget(replica)
@@ -449,10 +477,12 @@ class Secondaries:
     def _begin_session(self, replica: str, opening: Opening) -> bytes:
         with self._alone(replica, opening.size_bytes) as mirror:
             if not (mirror.local.folder / PARTIAL).exists():
-                write_durably(mirror.local.folder / PARTIAL, b"")
+                if seal := new_id() if opening.atomic and (mirror.local.folder / COUNTED).exists() else "":
+                    mirror.seal_locally(seal)
+                write_durably(mirror.local.folder / PARTIAL, seal.encode())
             self._entry(replica).update(policy=Policy(pool=opening.pool), best_effort=True)
-            self._sessions[replica] = Session(opening.session, mirror)
-            mirror.seals.keep_only(opening.seals)
+            session = self._sessions[replica] = Session(opening.session, mirror)
+            session.seal(Sealing(opening.seals))
             return OPENED + msgspec.msgpack.encode(Opened(mirror.base.root, mirror.seals.lasting))
 
     def _create(self, replica: str, base: Version, size_bytes: int, pool: str) -> None:
@@ -670,6 +700,14 @@ class Secondaries:
                 raise StoreFailed(self._pools.problem(key))
             raise NoObject("it has no such replica")
         return self._folder(replica)
+
+
+def _undo_seal(folder: Path) -> Seal | None:
+    """The state before an unfinished update, unless a full drive has evicted it."""
+    with suppress(FileNotFoundError):
+        if name := (folder / PARTIAL).read_bytes():
+            return next((seal for seal in read_chain(folder).seals if seal.id.encode() == name), None)
+    return None
 
 
 def _resumable_s(folder: Path) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.common.atomic_files import sync_folder, write_durably
 from lucos.model.ready import ready
@@ -25,6 +26,7 @@ class Known(msgspec.Struct, frozen=True):
     awaited: bool = False
     behind: dict[int, bytes] = {}
     seals: frozenset[str] = frozenset()
+    asynchronous: bool = False
 
 
 @ready
@@ -48,6 +50,10 @@ class State(msgspec.Struct, frozen=True):
         """The seals of that replica."""
         return next((known.seals for known in self.replicas if known.noted and known.record), frozenset())
 
+    @property
+    def is_asynchronous(self) -> bool:
+        return any(known.asynchronous for known in self.replicas)
+
     def id_on(self, node: str) -> str:
         return next((known.id for known in self.replicas if known.node == node), "")
 
@@ -63,8 +69,16 @@ def write_state(folder: Path, state: State) -> None:
     write_durably(folder / FILE, msgspec.json.encode(state))
 
 
+def make_asynchronous(folder: Path) -> None:
+    """Call this or `forget_state` before the disk is written without its replicas."""
+    if before := read_state(folder):
+        kept = (it for it in before.replicas if not it.awaited)
+        after = State(tuple(replace(it, record="", noted=False, asynchronous=True) for it in kept))
+        if after != before:
+            write_state(folder, after)
+
+
 def forget_state(folder: Path) -> None:
-    """Delete the replica state. Call before the disk is written without its replicas."""
     if (folder / FILE).exists():
         (folder / FILE).unlink()
         sync_folder(folder)

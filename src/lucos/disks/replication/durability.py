@@ -41,7 +41,7 @@ class Durability:
         """For people: which hosts keep the replicas of these disks, or why none does."""
         nodes, risk = set(), ""
         for primary in filter(None, map(self._primaries.get, disks)):
-            if primary.holder and not primary.replica:
+            if primary.risk and not primary.replica:
                 return f"no host, so it is at risk: {primary.risk}"
             nodes.add(primary.replica)
             risk = risk or primary.risk

@@ -19,6 +19,7 @@ from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.pools.layout import REPLICAS
 from lucos.disks.pools.read_errors import note_repair
 from lucos.disks.pools.table import PoolTable
+from lucos.disks.replicas.bitmap import Bitmap
 from lucos.disks.replicas.choice import Policy, Rank, rank
 from lucos.disks.replicas.primary import HandoverResult, Primary
 from lucos.disks.replicas.protocol import new_id
@@ -26,7 +27,7 @@ from lucos.disks.replicas.read_repair import ReadRepair
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.recovery import Recovery
 from lucos.disks.replicas.secondaries import COUNTED, Secondaries
-from lucos.disks.replicas.state import Known, State, forget_state, read_state
+from lucos.disks.replicas.state import Known, State, forget_state, make_asynchronous, read_state, write_state
 from lucos.images.blobs import Blobs
 from lucos.images.peers import Peer, Peers
 from lucos.images.stores.base import NoObject
@@ -117,15 +118,42 @@ class Replication:
         self, disk: str, mirror: Mirror, holder: Holder | None, policy: Policy, inherited: State | None = None
     ) -> None:
         """Give a disk replicas from now on, or none without a `holder`."""
+        self.end_update(disk)
         if primary := self.primaries.get(disk):
+            ends = primary.holder and not holder
             primary.change(holder and (primary.holder or holder), policy)
+            if ends:
+                forget_state(mirror.local.folder)
         elif holder:
             self.primaries[disk] = Primary(mirror, self, holder, policy, inherited)
         if holder is None:
             self._end_if_idle(disk)
-            forget_state(mirror.local.folder)
+            make_asynchronous(mirror.local.folder)
         else:
             mirror.local.repair = ReadRepair(self.primaries[disk], partial(note_repair, self._folder)).run
+
+    def update(
+        self, disk: str, mirror: Mirror, holder: Holder, policy: Policy, finished: Callable[[], object]
+    ) -> None:
+        """Give an unreplicated disk's present state to its asynchronous replica, or to a new one."""
+        primary = self.primaries.get(disk)
+        if not (primary and (primary.holder or primary.is_migrating)):
+            self.detach(disk)
+            self.primaries[disk] = Primary(mirror, self, holder, policy, finished=finished)
+
+    def end_update(self, disk: str) -> None:
+        if (primary := self.primaries.get(disk)) and primary.is_asynchronous:
+            self.detach(disk)
+
+    def adopt(self, volume: str, mirror: Mirror) -> None:
+        """Reuse the asynchronous replica of a disk that came from another host. All chunks are compared."""
+        if read_state(mirror.local.folder):
+            return
+        if records := [it for it in self.lives.journals(volume) if it.replica and it.node != self.node]:
+            (chunks := Bitmap(mirror.local.chunks)).mark(0, mirror.local.chunks)
+            known = partial(Known, worth_keeping=True, behind=chunks.saved(), asynchronous=True)
+            replicas = {it.replica: known(it.replica, it.node, it.address) for it in records}
+            write_state(mirror.local.folder, State(tuple(replicas.values())))
 
     def seal(self, disk: str, mirror: Mirror, seal: str, *, temporary: bool = False) -> str:
         """See `Mirror.seal`. Returns the host whose replica is in sync and durably has the seal, or ""."""
@@ -186,6 +214,11 @@ class Replication:
 
     def _end_if_idle(self, disk: str) -> None:
         if (primary := self.primaries.get(disk)) and primary.is_idle:
+            self.detach(disk)
+
+    def detach(self, disk: str) -> None:
+        """End the primary of an unreplicated disk, which stays writable."""
+        if primary := self.primaries.get(disk):
             primary.mirror.tap(None)
             self.primaries.pop(disk).close()
 

@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from lucos.common.atomic_files import sync_folder
-from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.common.retries import Attempts, retry
 from lucos.disks.guest.creation import DiskCreator
 from lucos.disks.guest.folders import DiskFolder, Label, disk_names
@@ -31,6 +31,7 @@ from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.mirrors.local.layers import MirrorLocked
+from lucos.disks.mirrors.seals import recording
 from lucos.disks.nbd.exports import Exports
 from lucos.disks.nbd.server import NbdServer
 from lucos.disks.pools.layout import is_shared, name_of
@@ -300,10 +301,14 @@ class ServedDisks:
             if disk in self.replication.primaries:
                 self.stop(disk)
             return None
-        prepare = partial(self.prepare, disk, record.volume, record.origin)
-        holder = Holder(self.generations, record.volume, disk, prepare)
-        self.replication.replicate(disk, self.opened(disk), holder, record.policy)
+        self.replication.replicate(disk, self.opened(disk), self._holder(disk), record.policy)
         return self.replication.primaries[disk]
+
+    def _holder(self, disk: str) -> Holder:
+        record = self.folder(disk).record
+        return Holder(
+            self.generations, record.volume, disk, partial(self.prepare, disk, record.volume, record.origin)
+        )
 
     def _writable(self, folder: GuestDisk) -> Mirror | None:
         """The mirror of a volume's current disk, if it takes writes and its replica gets them."""
@@ -330,11 +335,45 @@ class ServedDisks:
         """See `actors.disks.RepairDisk`."""
         folder = self.folder(disk)
         with self.locks.held(disk):
+            if not (folder.record.owner or folder.left):
+                mirror = self._prepare_copy(folder)
+                if not folder.ended:
+                    finished = partial(self._end_update_soon, disk)
+                    self.replication.update(disk, mirror, self._holder(disk), folder.record.policy, finished)
+                    return
+                self.replication.detach(disk)
+                folder.update(owner=f"{folder.record.volume}\n{folder.record.origin}")
             self.check_over(folder)
             if other_site:
                 folder.update(policy=replace(folder.record.policy, other_site=True))
             if folder.left or not self.replicate_stopped(disk):
                 raise Refused(f"the disk {disk} is no longer that of {folder.record.volume}")
+
+    def _prepare_copy(self, folder: GuestDisk) -> Mirror:
+        disk, volume = folder.name, folder.record.volume
+        if not self.replication.nearest():
+            kind = Unreachable if self.blobs.records.apart else Refused  # an external store is a second copy
+            raise kind("no other host answers")
+        mirror = self.opened(disk)
+        self.creator.claim(folder, volume)
+        self.creator.leave_replica_behind(folder, volume)
+        self.nvram.save(disk, volume, partial(self._holder(disk).prepare, mirror))
+        with recording():
+            self.replication.adopt(volume, mirror)
+        return mirror
+
+    def _end_update_soon(self, disk: str) -> None:
+        """Called by the primary's thread, which the end waits for."""
+        primary = self.replication.primaries.get(disk)
+
+        def end() -> None:
+            with self.locks.held(disk):
+                if primary and self.replication.primaries.get(disk) is primary and not primary.is_migrating:
+                    self.replication.end_update(disk)
+
+        if primary:
+            with suppress(RuntimeError):  # the service is closing
+                self._background.submit(end)
 
     def prepare(self, disk: str, vm: str, origin: str, mirror: Mirror | None = None) -> None:
         """Have checkpoints of the disk be versions of the image named after the VM.

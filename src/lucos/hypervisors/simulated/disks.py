@@ -112,7 +112,7 @@ class HostDisk(msgspec.Struct, eq=False):
 
     @property
     def replicating(self) -> bool:
-        return self.replicated and (bool(self.vm) or self.repair_turns == (self.turn, self.host.turns))
+        return (self.replicated and bool(self.vm)) or self.repair_turns == (self.turn, self.host.turns)
 
 
 class _AttachPlan(msgspec.Struct, frozen=True):
@@ -317,7 +317,11 @@ class Disks:
             disk.volume, disk.turn = volume, disk.turn + 1
             if disk.host is not host:
                 self.on[disk.host][disk.name] = disk
+                consumed = spec.durability != REPLICATED and self._has_replica(disk, host)
                 disk = self._hand_over(disk, host, whole=False)
+                if consumed:
+                    disk.replica = None
+                    del store.replicas[volume]
         else:
             disk = HostDisk(host, plan.name, volume, plan.data, copy(plan.data))
         here[disk.name] = disk
@@ -332,8 +336,14 @@ class Disks:
         if spec.durability == REPLICATED and not (disk.fresh or plan.former or volume in store.images):
             requests += registry_load.FIRST_REPLICA - registry_load.RECORD_REPLICA
         disk.attach_s = store.ask_registry(host, requests)
+        if disk.replica and spec.durability != REPLICATED:
+            self._leave_behind(disk, disk.replica)
         self._describe(disk, spec)
         return disk
+
+    def _leave_behind(self, disk: HostDisk, replica: Replica) -> None:
+        replica.data, replica.in_sync, replica.asynchronous = copy(replica.data), False, True
+        disk.rebuild = disk.repair_turns = None
 
     def _describe(self, disk: HostDisk, spec: VmSpec) -> None:
         """Apply the lease and durability settings of the VM's spec to a disk."""
@@ -342,7 +352,7 @@ class Disks:
         if disk.replicated:
             self._replicated[disk] = None
             self._protect(disk)
-        elif disk.replica and self._fall_behind(disk):
+        elif disk.replica and not disk.replica.asynchronous and self._fall_behind(disk):
             disk.replica = None
             self._store.replicas.pop(disk.volume, None)
         if disk not in self._timed:
@@ -405,7 +415,9 @@ class Disks:
             at_risk=self._risk(disk) if disk.replicated and not (disk.left or disk.arriving) else "",
             replica_leaves=replica is not None and replica.host.name in self.leaving,
             seals=tuple(disk.seals),
-            resyncing=bool((disk.seals or disk.ended) and disk.rebuild and disk.replicating),
+            resyncing=bool(
+                (disk.seals or disk.ended or not disk.replicated) and disk.rebuild and disk.replicating
+            ),
             replicated_seals=tuple(seal for seal in disk.seals if replica and seal in replica.seals),
         )
 
@@ -425,7 +437,13 @@ class Disks:
     def repair(self, host: Host, order: RepairDisk) -> None:
         disk = self._find(host, order.disk)
         self._store.require(host)
-        if disk.left or not disk.ended or self._store.writer(disk.volume) != disk.name:
+        if not (disk.replicated or disk.left):
+            if not any(self._store.connects(host, it) for it in self.hosts if it is not host):
+                raise Unreachable("no other host answers")
+            self.check(disk)
+            self._store.writers[disk.volume], disk.untold = Writer(disk.name, open=True), False
+            disk.durability = REPLICATED if disk.ended else disk.durability
+        elif disk.left or not disk.ended or self._store.writer(disk.volume) != disk.name:
             raise Refused(f"the disk {disk.name} is not the stopped disk of {disk.volume}")
         disk.served, disk.repair_turns = True, (disk.turn, host.turns)
         disk.other_site |= order.other_site
@@ -608,7 +626,9 @@ class Disks:
         version = store.add(volume, data, instant) if instant else store.commit(volume, data, passing=passing)
         if store.writer(volume) != disk.name:
             store.writers[volume] = Writer(disk.name, open=not disk.fresh)
-        if volume in store.replicas and store.replicas[volume].data is not disk.data:
+        if (replica := store.replicas.get(volume)) and replica.asynchronous:
+            replica.overtaken = True
+        elif replica and replica.data is not disk.data:
             del store.replicas[volume]
         disk.saved, disk.untold = version.data, False
         for seal in disk.seals.values():
@@ -707,7 +727,7 @@ class Disks:
         if former and former.host is host:
             if former.in_sync:
                 return
-            mib, former.consistent = abs(disk.data.written - former.data.written), False
+            mib, former.consistent = abs(disk.data.written - former.data.written), former.asynchronous
         pause_s = mib / self._settings.disk_copy_mibps if self._settings.disk_copy_mibps else 0.0
         disk.rebuild = _Rebuild(host, self._simulation.now_s + pause_s)
         if pause_s:
@@ -725,6 +745,8 @@ class Disks:
             disk.replica = store.replicas[disk.volume] = Replica(
                 rebuild.host, disk.data, seals=disk.lasting_seals
             )
+            if not disk.replicated:
+                self._leave_behind(disk, disk.replica)
             disk.attach_s += store.ask_registry(disk.host, registry_load.RECORD_REPLICA)
             store.changes += 1
 
@@ -794,6 +816,7 @@ class Disks:
         new = self.on[host][old.name] = replace(old, host=host, source=old, progress="", rebuild=None)
         if old.replica and self._has_replica(old, host) and not old.source:
             old.replica.host, whole = old.host, True
+        new.repair_turns = None
         new.seals, old.seals = (old.lasting_seals, {}) if whole else ({}, old.lasting_seals)
         old.data, old.vm, old.left, old.replica = copy(old.data), "", True, None
         old.turn += 1

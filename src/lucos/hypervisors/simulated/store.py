@@ -81,13 +81,16 @@ class Writer(msgspec.Struct, frozen=True):
 class Replica(msgspec.Struct, eq=False):
     """The replica of a disk on `host`. While in sync (`in_sync`), it shares `data` with the disk.
 
-    An out-of-sync replica is not `consistent` during its resync.
+    An out-of-sync replica is not `consistent` during its resync, unless it is `asynchronous`.
+    It is `overtaken` once the store has newer data.
     """
 
     host: Host
     data: Disk
     in_sync: bool = True
     consistent: bool = True
+    asynchronous: bool = False
+    overtaken: bool = False
     seals: dict[str, Version] = {}
 
 
@@ -240,7 +243,8 @@ class Store:
             return 0, tuple(sorted(self.pinned))
         if task.verb is Verb.PROBE:
             replica = self.replicas.get(task.image) if self.writer(task.image) == task.fence else None
-            found = replica and replica.in_sync and self.connects(host, replica.host)
+            usable = replica and (replica.in_sync or (task.source == BEHIND and replica.consistent))
+            found = replica and usable and self.connects(host, replica.host)
             return 0, (replica.host.name,) if replica and found else ()
         self.changes += 1
         made: tuple[str, ...] = ()
@@ -313,7 +317,11 @@ class Store:
         if writer.disk == task.fence or is_later(writer.disk, task.fence):
             return (writer.promoted,) if writer.disk == task.fence else ()
         replica = self.replicas.get(name)
-        if replica is None or not (replica.in_sync or (task.source == BEHIND and replica.consistent)):
+        if (
+            replica is None
+            or replica.overtaken
+            or not (replica.in_sync or (task.source == BEHIND and replica.consistent))
+        ):
             raise Refused(f"{name} has no replica in sync")
         if not self.connects(host, replica.host):
             raise Unreachable(f"{replica.host.name} has the replica of {name}, and does not answer")

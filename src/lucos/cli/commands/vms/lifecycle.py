@@ -142,7 +142,7 @@ def stop(
     """Shut VMs down, as their power button would.
 
     Their disks stay on their hosts for luc start, unless the VE file says disk = "fresh".
-    After ten minutes the hosts bring them to the image store.
+    After ten minutes each disk gets a replica on another host.
     """
     if keep:
         kept = cli.act(requests.Checkpoint(vms.target, tags=vms.tags), f"keeping {vms}", watch)

@@ -19,8 +19,10 @@ REGION_BYTES = 64 << 20
 REST_S = 120.0
 """A region cools after one to two of these periods without a write."""
 
-HOT, UNSURE = 1, 2
-"""Bits of a region's byte. It is unsure if it was hot at a crash, until the replicas were compared."""
+HOT, UNSURE, COOLED = 1, 2, 4
+"""Bits of a region's byte. Until a replica is compared, it is unsure if it was hot at a crash,
+and cooled if it was hot at all.
+"""
 
 
 class ActivityLog:
@@ -71,11 +73,11 @@ class ActivityLog:
         with self._lock:
             for region in regions if regions is self._rested else ():
                 if not self.used[region]:
-                    self._marks[region] &= ~HOT
+                    self._marks[region] = self._marks[region] & ~HOT | COOLED
             write_all(self._fd, 0, memoryview(self._marks))
 
     def compared(self) -> None:
-        """Clear the unsure bits, once the replicas were compared after a crash. Raises `OSError`."""
+        """Keep only the hot bits, once the only replica is in sync. Raises `OSError`."""
         with self._lock:
             if (marks := bytes(mark & HOT for mark in self._marks)) != self._marks:
                 self._write(0, marks)

@@ -1,0 +1,156 @@
+"""The replica of an unreplicated VM, among real disk services."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from threading import Event
+from unittest.mock import patch
+
+import pytest
+
+from lucos.actors.disks import BEHIND, ImageTask, Verb
+from lucos.common.errors import Refused
+from lucos.disks.mirrors.local import activity_log
+from lucos.disks.mirrors.seals import Seals
+from lucos.disks.replicas.protocol import After
+from lucos.disks.replicas.resync import Resync
+from lucos.images.stores import StoreAway
+from lucos.lab.processes import wait_until
+from support.images.disk_hosts import CHUNK, ROOT, Host, VmHistory
+from support.images.mirrors import read
+
+
+class Vm(VmHistory):
+    """`copied` is the data that the replica on `second` got last."""
+
+    copied: bytes
+    second: Host
+
+    @property
+    def name(self) -> str:
+        return self.names[ROOT]
+
+    @property
+    def replicas(self) -> set[str]:
+        return {it.replica for it in self.host.disks.generations.journals(ROOT)}
+
+    def work(self) -> None:
+        for _ in range(3):
+            self.write()
+        for _ in range(3):  # the regions cool
+            self.flush()
+
+    def _note_copy(self) -> None:
+        self.copied = read(self.host.served(self.name))
+        (node,) = self.host.tasks.change(ImageTask(Verb.PROBE, ROOT, BEHIND, self.name))[1]
+        self.second = next(host for host in self.hosts if host.name == node)
+        assert self.second is not self.host
+
+    def stop(self) -> None:
+        self.host.disks.shut(self.name)
+        self.host.disks.repair(self.name)
+        self.host.replica(self.name)
+        self._note_copy()
+        self.host.disks.shut(self.name)
+
+    def rest(self) -> None:
+        self.stop()
+        self.attach(ROOT, former=self.name)
+
+    def update(self) -> None:
+        self.host.disks.repair(self.name)
+        wait_until(lambda: self.name not in self.host.disks.replication.primaries, 30.0, "the update")
+        self._note_copy()
+
+    def promoted(self, how: str = BEHIND) -> bytes:
+        self.second.tasks.change(ImageTask(Verb.PROMOTE, ROOT, how, "heir"))
+        return read(self.second.disks.opened("heir"))
+
+
+@pytest.fixture
+def vm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Vm]:
+    monkeypatch.setattr(Seals, "_merge_soon", lambda _: None)  # a power cut copies the files one by one
+    with closing(Vm(Random(0), tmp_path, monkeypatch)) as made:
+        monkeypatch.setattr(activity_log, "REGION_BYTES", CHUNK)
+        made.detach_or_attach()
+        made.change_durability()
+        made.stop_and_start()
+        made.work()
+        yield made
+
+
+@pytest.mark.parametrize("event", ["work", "crash", "resize", "checkpoint"])
+def test_each_stop_updates_the_same_replica(vm: Vm, event: str) -> None:
+    vm.rest()
+    replicas = vm.replicas
+    assert not vm.host.disks.replication.primaries
+    vm.work()
+    getattr(vm, event)()
+    vm.stop()
+    assert vm.replicas == replicas
+    vm.burn(vm.host)
+    assert vm.promoted("") == vm.copied
+
+
+@pytest.mark.parametrize("event", ["work", "resize", "stop_and_revive", "migrate"])
+def test_the_replica_of_a_running_vm_has_its_last_stop(vm: Vm, event: str) -> None:
+    vm.rest()
+    vm.work()
+    getattr(vm, event)()
+    with pytest.raises(Refused, match="no replica was in sync"):
+        vm.promoted("")
+    assert vm.promoted() == vm.copied.ljust(vm.host.served(vm.name).size_bytes, b"\0")
+
+
+def test_a_newer_version_in_the_store_wins(vm: Vm) -> None:
+    vm.rest()
+    vm.work()
+    vm.checkpoint()
+    vm.resize()
+    with pytest.raises(Refused, match="the store has newer data"):
+        vm.promoted()
+
+
+def test_a_start_without_the_registry_keeps_the_replica(vm: Vm) -> None:
+    vm.stop()
+    with patch.object(vm.host.disks, "check_latest", side_effect=StoreAway("it is away")):
+        vm.attach(ROOT, former=vm.name)
+    vm.work()
+    vm.host.disks.prepare(vm.name, ROOT, "base")
+    assert not vm.host.disks.generations.replica(ROOT)
+    assert vm.promoted() == vm.copied
+
+
+@pytest.mark.parametrize("running", [False, True])
+def test_a_failover_undoes_an_interrupted_update(vm: Vm, running: bool) -> None:
+    vm.rest()
+    vm.work()
+    assert read(vm.host.served(vm.name)) != vm.copied
+    flush, sent = Resync._flush, Event()
+    vm.patch.setattr(Resync, "_flush", lambda resync, _: flush(resync, After.FLUSH) and sent.set())
+    if not running:
+        vm.host.disks.shut(vm.name)
+    vm.host.disks.repair(vm.name)
+    assert sent.wait(30.0)
+    vm.burn(vm.host)
+    vm.cut_power(vm.second)
+    vm.second.start()
+    vm.introduce()
+    assert vm.promoted() == vm.copied
+    assert not vm.second.disks.folder("heir").seals
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_an_update_after_any_history_gives_the_replica_the_whole_disk(vm: Vm, seed: int) -> None:
+    vm.chance.seed(seed)
+    steps = ["rest", "update", "migrate", "stop_and_take_over", "crash", "checkpoint", "resize"]
+    for step in vm.chance.choices([*steps, "rest", "restart_service", "lose_other_host"], k=12):
+        getattr(vm, step)()
+        vm.work()
+    vm.update()
+    vm.work()
+    vm.burn(vm.host)
+    assert vm.promoted() == vm.copied

@@ -1,0 +1,92 @@
+"""Unreplicated VMs get their second copy from pool to pool."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock
+
+import pytest
+
+from lucos.api import requests
+from lucos.volumes import manager
+from lucos.volumes.manager import QUIET_S, REREAD_S, REST_S
+from lucos.volumes.repairs import RETRY_S
+from support.storage.volume_story import VM, Story
+
+
+class Stopped(Story):
+    def __init__(self) -> None:
+        super().__init__()
+        self.do(requests.Stop(VM))
+        self.at_stop = self.invariants.latest[VM].writes
+
+    def rest(self) -> str:
+        """Returns the host of the replica."""
+        self.pass_time(REST_S + 3 * QUIET_S)
+        assert not self.is_stored
+        return self.store.replicas[VM].host.name
+
+    @property
+    def is_stored(self) -> bool:
+        return VM in self.store.images and self.at_stop <= self.store.get(VM).data.writes
+
+    def remove(self, host: str) -> None:
+        self.luc.crash_host(host)
+        self.out.add(host)
+        self.pass_time(QUIET_S)
+        self.do(requests.Remove(host))
+        self.take_out(host)
+
+
+def test_a_stopped_vm_survives_the_loss_of_two_hosts_in_turn() -> None:
+    story = Stopped()
+    replica = story.rest()
+    story.remove(story.home)
+    story.pass_time(4 * QUIET_S)
+    story.luc.crash_host(replica)
+    story.pass_time(QUIET_S)
+    story.do(requests.Start(VM))
+    assert story.invariants.began[VM] == story.at_stop
+    assert not story.is_stored
+
+
+@pytest.mark.parametrize("event", ["", "migration", "lost replica", "checkpoint"])
+def test_a_running_vm_loses_no_more_than_the_writes_since_its_last_stop(event: str) -> None:
+    story = Stopped()
+    replica, kept = story.rest(), story.at_stop
+    story.do(requests.Start(VM))
+    story.write()
+    if event == "migration":
+        story.do(requests.Migrate(VM, replica))
+        story.pass_time(4 * QUIET_S)
+    elif event == "lost replica":
+        story.luc.crash_host(replica)
+        story.pass_time(REREAD_S + 4 * QUIET_S)
+    elif event == "checkpoint":
+        kept = story.invariants.latest[VM].writes
+        story.do(requests.Checkpoint("a"))
+    story.write()
+    story.remove(story.fleet.where(VM))
+    assert "--from-store" in story.type("start", requests.Start(VM)).error
+    story.do(requests.Start(VM, from_store=True), VM)
+    assert kept <= story.invariants.began[VM]
+    assert any("goes back in time" in line for line in story.lines)
+
+
+@pytest.mark.parametrize("cause", ["old host", "no taker"])
+def test_a_disk_that_gets_no_replica_is_uploaded(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Stopped()
+    if cause == "old host":
+        monkeypatch.setattr(manager, "all_upgraded", AsyncMock(return_value=False))
+    else:
+        story.fleet.disks.leaving.update(story.others)
+        story.pass_time(RETRY_S)
+    story.pass_time(REST_S + 4 * QUIET_S)
+    assert story.is_stored
+
+
+def test_a_single_host_copies_nothing() -> None:
+    story = Stopped()
+    del story.fleet.disks.hosts[:]
+    story.pass_time(REST_S + RETRY_S + 4 * QUIET_S)
+    assert not story.is_stored
+    assert f"only on {story.home}" in story.do(requests.Disks(volumes=True))[0].safety
