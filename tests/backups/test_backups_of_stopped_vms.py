@@ -1,4 +1,4 @@
-"""A backup reads a stopped VM's replicated disk on its host, on simulated hosts with a real target."""
+"""A backup reads a stopped VM's disk on its host, on simulated hosts with a real target."""
 
 import pytest
 
@@ -12,11 +12,12 @@ from lucos.simulator.agent import SimulatedAgent
 from lucos.storage import protocol
 from support.images.simulated_backups import at_once, disk_service, nobody
 
-FILE = VeFile('[ve]\nname = "shop"\nimage = "mini"\ndurability = "replicated"\n[[vm]]\nname = "db"\n')
+FILE = '[ve]\nname = "shop"\nimage = "mini"\ndurability = "{}"\n[[vm]]\nname = "db"\n'
 
 
+@pytest.mark.parametrize("durability", ["replicated", "host"])
 @pytest.mark.parametrize("seals", [True, False], ids=["sealed", "its host refuses"])
-def test_a_stopped_disk_is_uploaded_only_if_it_cannot_be_sealed(tmp_path, monkeypatch, seals):
+def test_a_stopped_disk_is_uploaded_only_if_it_cannot_be_sealed(tmp_path, monkeypatch, seals, durability):
     asked, luc = [], SimulatedCluster.small(1, 2, disks_stay=True)
 
     def do(request):
@@ -29,7 +30,7 @@ def test_a_stopped_disk_is_uploaded_only_if_it_cannot_be_sealed(tmp_path, monkey
     monkeypatch.setattr(settings, "hosts_without", nobody)
     if not seals:
         monkeypatch.setattr(Disks, "seal", lambda *_, **__: False)
-    do(requests.Run(file=FILE))
+    do(requests.Run(file=VeFile(FILE.format(durability))))
     (vm,) = do(requests.Ps())
     do(requests.AddTarget("nas", str(tmp_path / "nas")))
     do(requests.Stop("shop"))

@@ -53,7 +53,7 @@ from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSp
 from lucos.model.caveats import Caveat
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
-from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.durability import every_s
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
 from lucos.volumes.records import change_image, finish_tasks, given_away, read_named
@@ -73,7 +73,7 @@ T = TypeVar("T")
 class SnapshotVms(Reminder, Ask[Managed], frozen=True):
     """Record a void checkpoint of these VMs, or of all, for a clone or a backup.
 
-    With `temporary`, running and replicated disks are only sealed. `ForgetSnapshot` must follow.
+    With `temporary`, disks on hosts are only sealed. `ForgetSnapshot` must follow.
     """
 
     ve: str
@@ -119,7 +119,7 @@ async def _make(
 ) -> tuple[Outcome, ...]:
     def stays_local(ve: VirtualEnvironment, vm: VmSpec) -> bool:
         lasting = keeps_seals(ve, vm) and ve.state is not VeState.SLEEPING
-        return seal_stopped and (vm.durability == REPLICATED if void else lasting)
+        return seal_stopped and (not every_s(vm.durability) if void else lasting)
 
     name = request.ve
     async with ctx.lock(name) as lock, Sealing(ctx, request.note, temporary=void) as sealing:

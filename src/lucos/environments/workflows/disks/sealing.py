@@ -130,7 +130,7 @@ class Sealing:
         volumes = {name: volume for name, volume in current.items() if volume and volume.hosts}
 
         async def one(name: str, volume: Volume) -> None:
-            if not (volume.is_closed and volume.replica) or volume.hosts[0] in ctx.gone:
+            if not (volume.is_closed and (volume.replica or self.temporary)) or volume.hosts[0] in ctx.gone:
                 return
             seal = "" if lineages[name].busy or volume.reverting else await self._add(name, volume.hosts[0])
             if seal and await seal_stopped(ctx.calls, volume, seal, temporary=self.temporary):
