@@ -8,10 +8,13 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
-from lucos.actors.disks import ImageTask, Verb
+from lucos.actors.disks import Attachment, ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.disks.state import hydration
+from lucos.environments.vefile.reader import parse_ve
+from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
@@ -25,7 +28,7 @@ from lucos.storage.backups.images import sources
 from lucos.storage.backups.restores import restores_in
 from lucos.storage.repository import Repository, Target, new_key
 from support.images.memory_store import MemoryStore
-from support.storage.cluster import POOL, Cluster, Host
+from support.storage.cluster import POOL, PORT, Cluster, Host
 from support.storage.forks import in_process
 
 VM, SEAL, CHUNK, CHUNKS = "shop.db", "1" * 16, 64 << 10, 64
@@ -34,6 +37,8 @@ AWAY, DAMAGED = 1, 2
 
 class Restored:
     """A replicated VM on h1. The copy has stalled halfway, and the guest has written on both sides."""
+
+    unattended = False
 
     def __init__(self, seed: int, folder: Path) -> None:
         self.steps, self.counts, self.random = [], Counter(), Random(seed)
@@ -52,7 +57,9 @@ class Restored:
             return data
 
         hydration.Hydration._read, hydration.POLL_S, hydration.RETRY_S = faulty, 0.05, 0.1
-        backup_jobs.BackupJobs._follow = lambda _: False
+        backup_jobs.RETRY_S = 0.2
+        if not self.unattended:
+            backup_jobs.BackupJobs._follow = lambda _: False
 
     @property
     def disk(self) -> str:
@@ -75,10 +82,12 @@ class Restored:
         )
         self.host.ask(protocol.Change(ImageTask(Verb.REVERT, VM, "a+aside@1", self.disk)))
         self.host.ask(protocol.Change(ImageTask(Verb.REMOVE, "a+aside")))
+        if self.unattended:
+            return self.story()
         self.start(former="")
         self.wait(lambda it: "no line" in it.error)
         self.write(5 * CHUNK + 100, 50 * CHUNK + 100, 51 * CHUNK, CHUNKS * CHUNK)
-        self.story()
+        return self.story()
 
     def _back_up(self) -> str:
         blobs = Blobs([MemoryStore()])
@@ -226,6 +235,20 @@ class CheckpointKeepsTheBackup(Restored):
         self.lose_target()
         self.check()
         self.fail_over()
+        self.check()
+
+
+class VmThatStaysOffIsRestored(Restored):
+    unattended = True
+
+    def story(self) -> None:
+        (vm,) = parse_ve('[ve]\nname = "shop"\nimage = "gone"\n[[vm]]\nname = "db"').vms
+        self.epoch, self.faults[:] = 2, bytes(CHUNKS)
+        client = Disks(self.host.settings.folder, PORT)
+        client.create_stopped(replace(vm, pool=POOL), {VM: Attachment(self.disk)})
+        wait_until(lambda: not self.host.ask(protocol.Restores()), PATIENCE_S, "the restore's end")
+        self.lose_target()
+        self.start(self.disk)
         self.check()
 
 
