@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import count
 
 import pytest
 from msgspec.structs import replace
@@ -82,6 +83,7 @@ def test_a_checkpoint_is_restored_after_the_loss_of_a_host(kind: tuple[str, str]
     assert not story.do(requests.Losses(getattr(story, lost)))
     story.lose(getattr(story, lost))
     story.roll_back()
+    assert "" not in story.holders
     story.end()
 
 
@@ -267,15 +269,17 @@ def test_a_degraded_vm_is_restored_in_place(store: str, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("fits", [True, False])
-def test_a_restore_on_another_host_uploads_before_it_stops_the_vm(
+def test_a_restore_on_another_host_copies_before_it_stops_the_vm(
     fits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     story, place = Sealed(), restore._place
     monkeypatch.setattr(restore, "_place", lambda *args: place(*args[:-1], {VM: story.third}))
+    fill_store(monkeypatch)
     if fits:
         story.roll_back()
+        assert story.holders == {story.home, story.third}
     else:
-        fill_store(monkeypatch)
+        story.fleet.disks.leaving.add(story.third)
         assert "too full" in story.type("restore", requests.Restore("a", 1), [VM, "d+disk"]).error
     assert VM in story.fleet.running()
     assert story.fleet.where(VM) == (story.third if fits else story.home)
@@ -335,7 +339,7 @@ def test_no_command_leaves_a_checkpoint_with_one_copy(verb: str) -> None:
     for request in commands[verb]:
         story.type(verb, request, [VM, "a.y", "d+disk"], story.replica)
         story.pass_time(590.0)
-    assert ("" in story.holders) == (verb not in ("migrate", "leave", "restore"))
+    assert ("" in story.holders) == (verb not in ("migrate", "leave", "restore", "start"))
     assert not single
 
 
@@ -346,5 +350,54 @@ def test_a_removed_ve_uploads_its_checkpoints_only_when_it_is_recovered() -> Non
     story.pass_time(700.0)
     assert story.holders == {story.home}
     story.wait(requests.Undo("a"), VM)
+    story.roll_back()
+    story.end()
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("verb", ["leave", "drain both", "drain", "start", "reboot", "replica leaves"])
+def test_a_stopped_disk_moves_with_two_copies_of_its_seals(
+    verb: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    story, copies = Sealed(), set[int]()
+    story.do(requests.Stop("a"))
+    fill_store(monkeypatch)
+    story.simulation.after_each.append(lambda: copies.add(len(story.holders)))
+    both = story.replica, story.home
+    host = story.replica if verb == "replica leaves" else story.home
+    commands: dict[str, list[requests.Request]] = {
+        "drain": [requests.Drain(host)],
+        "drain both": [*map(requests.Drain, both)],
+        "start": [*(requests.Drain(it, wait=False) for it in both), requests.Start("a")],
+        "reboot": [requests.Evacuate()],
+    }
+    for request in commands.get(verb, [requests.Depart()]):
+        story.do(request, host=host)
+    assert (host in story.holders) == ("leave" not in verb)
+    assert bool(story.fleet.disks.on.get(story.fleet.host(host))) == (verb == "reboot")
+    assert not any("volume.unsaved" in line for line in story.lines)
+    assert copies == {2}
+    if "leave" not in verb:
+        story.do(requests.Start("a"))
+        story.roll_back()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writes", range(1, 6))
+@pytest.mark.parametrize("victim", ["home", "replica"])
+def test_a_power_cut_during_a_move_loses_nothing(victim: str, writes: int) -> None:
+    story, seen = Sealed(), count(1)
+    story.do(requests.Stop("a"))
+    story.pass_time(6.0)
+
+    def cut_power(key: str) -> None:
+        if key.startswith("volume/") and next(seen) == writes:
+            story.simulation.schedule(0.0, partial(story.fault, getattr(story, victim), "off", 40.0))
+
+    story.luc.registry.on_write.append(cut_power)
+    story.type("drain", requests.Drain(story.home), host=story.third)
+    story.pass_time(120.0)
+    story.wait(requests.Drain(story.home))
+    story.wait(requests.Start("a"))
     story.roll_back()
     story.end()

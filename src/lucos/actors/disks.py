@@ -110,6 +110,11 @@ class LocalDisk(msgspec.Struct, frozen=True):
         return bool(self.replica) and not (self.at_risk or self.replica_leaves)
 
     @property
+    def is_at_rest(self) -> bool:
+        """Whether no VM uses the disk, and all of it can be read here."""
+        return self.ended and self.whole and not (self.left or self.unavailable)
+
+    @property
     def moved_bytes(self) -> int:
         """The bytes that a migration copies: all unsaved data, and other data that the guest has used."""
         return 0 if self.shared else max(self.unsaved_bytes, self.local_bytes)
@@ -220,10 +225,13 @@ class RepairDisk(Ask[Performed], frozen=True):
     For a running unreplicated disk, this brings an asynchronous replica up to date once.
     Both fail as `Unreachable` if neither another host nor the store could keep a second copy.
     `other_site` asks for a replica on another site: a promoted disk does not know its VM's settings.
+    `host` asks for the replica there, even of a disk in use. That fails if the copy cannot start.
+    Other hosts ask the volume manager.
     """
 
     disk: str
     other_site: bool = False
+    host: str = ""
 
 
 class CreateDisks(Ask[Performed], frozen=True):
@@ -231,6 +239,21 @@ class CreateDisks(Ask[Performed], frozen=True):
 
     spec: VmSpec
     volumes: dict[str, Attachment] = {}
+
+
+class TakeDisk(Ask[Performed], frozen=True):
+    """Like an `Attachment` of a replicated disk, but without a VM: the new `disk` is `ended`.
+
+    Other hosts ask the volume manager, which names the `disk`. `group` is the VM that the volume belongs to.
+    """
+
+    volume: str
+    former: str
+    disk: str = ""
+    source: str = ""
+    pool: str = DEFAULT_POOL
+    group: str = ""
+    other_site: bool = False
 
 
 class RelabelDisk(Ask[Performed], frozen=True):

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping
+from functools import partial
 
 from lucos.actors import address
-from lucos.actors.disks import LocalDisk
+from lucos.actors.disks import LocalDisk, RepairDisk
 from lucos.cluster.disk_service import LEAVES_TAG
 from lucos.common.errors import Refused
 from lucos.common.plain import amount, listed
-from lucos.control.calls import call
+from lucos.control.calls import call, try_call
 from lucos.control.components import AgentComponents
 from lucos.control.queries.description import AGENT
 from lucos.control.queries.trackers import NAMED_MAX, Emit, lineages_of, reports_of, survey_of
@@ -20,9 +21,11 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.pools import DEFAULT_POOL
+from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import HOST, VOLUME_MANAGER, TakeSnapshot
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.messages import CheckVolumes
+from lucos.volumes.records import STORE_S
 
 POLL_S = 5.0
 UNANSWERED_MAX = 6
@@ -82,8 +85,14 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
                     f"{me} has the replica of {display_name(name)}, which {host} cannot store: {why}",
                     hint=FORCE,
                 )
-            elif name in lineages and (volume := lineages[name].of_disk(disk.disk, host)):
-                # The VM has stopped. Its disk needs no replica once it is in the store.
+            elif (
+                name in lineages
+                and (volume := lineages[name].of_disk(disk.disk, host))
+                and not await _replace_replica(
+                    agent, survey, host, disk, 0 if name in seen else disk.moved_bytes
+                )
+            ):
+                # A stopped disk needs no replica once it is in the store.
                 agent.runtime.deliver(
                     address(host, VOLUME_MANAGER), CheckVolumes(0, (name,), (volume.id,)), AGENT
                 )
@@ -93,6 +102,24 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
             await emit(Event(time.time(), me, EventKind.VM_PROGRESS, me, text))
         if not (thorough := not (kept or silent)):
             await asyncio.sleep(POLL_S)
+
+
+async def _replace_replica(
+    agent: AgentComponents, survey: Surveyed, host: str, disk: LocalDisk, size_bytes: int
+) -> bool:
+    """Have `host` give a stopped disk another replica. Returns False if it cannot."""
+    if disk.resyncing:
+        return True
+    try:
+        _check_successor(agent.node, survey, host, disk, size_bytes)
+    except Refused:
+        return False
+    if not await all_upgraded(agent):
+        return False
+    answer = await try_call(
+        agent, address(host, VOLUME_MANAGER), partial(RepairDisk, disk=disk.disk), STORE_S
+    )
+    return answer is None or answer.ok
 
 
 def check_primaries(me: str, survey: Surveyed, lineages: Mapping[str, Lineage]) -> None:

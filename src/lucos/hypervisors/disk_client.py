@@ -12,7 +12,7 @@ from uuid import uuid4
 
 import msgspec
 
-from lucos.actors.disks import Attachment
+from lucos.actors.disks import Attachment, TakeDisk
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Unreachable
 from lucos.disks.guest.folders import Label
@@ -94,6 +94,22 @@ class Disks:
             self._follow(disk, "stopped", vm, image)
             raise
         return about
+
+    def take_stopped(self, order: TakeDisk) -> None:
+        attach = protocol.Attach(
+            order.disk,
+            order.volume,
+            order.volume,
+            again=True,
+            replicated=True,
+            former=order.former,
+            source=order.source,
+            other_site=order.other_site,
+            group=order.group,
+            pool=order.pool,
+        )
+        self.attach(attach)
+        self.ask(protocol.End(order.disk, order.volume, order.volume))
 
     def replicate(self, disk: str, spec: VmSpec) -> None:
         """Start or stop replicating the VM's disks, according to `spec`. `disk` is the domain's UUID."""

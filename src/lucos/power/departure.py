@@ -47,6 +47,7 @@ async def vacate(agent: AgentComponents, by: str, tell: Callable[[str], None]) -
     answer = await call(agent, ENVIRONMENTS, empty, ACTION_TIMEOUT_S, check=False)
     if why := answer.error or next((stuck.error for stuck in answer.outcomes), ""):
         raise stays_on(agent.node, f"cannot hand its disks over: {why}")
+    await hand_replicas_over(agent, emit)  # a disk that moves leaves a replica
     await _check_again(agent, by, tell)
 
 

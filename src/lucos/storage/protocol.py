@@ -217,6 +217,7 @@ class RepairDisk(Request[None]):
 
     disk: str
     other_site: bool = False
+    host: str = ""
 
 
 @request("revert_disk")

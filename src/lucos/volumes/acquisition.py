@@ -22,6 +22,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import seal_of
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
+from lucos.volumes.moves import replicate
 from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up, read_named
 from lucos.volumes.safety import newer_copies
 from lucos.volumes.seals import is_frozen, store_seals
@@ -75,8 +76,9 @@ class Acquisition:
         sources = {**sources, **dict.fromkeys(await self._reverted(sources), LEFT)}
         # Check all volumes first, so that none is rolled back for a VM that cannot start.
         ways = {name: await self._plan_open(name, source) for name, source in sources.items()}
-        if sealed := [name for name, way in ways.items() if self._costs_seals_a_copy(way)]:
-            await store_seals(self._calls, sealed, self._tell, self._silent)
+        for name, way in ways.items():
+            if self._costs_seals_a_copy(way) and not await self._fetch_seals(name, way):
+                await store_seals(self._calls, [name], self._tell, self._silent)
         bases = {self._base(name, source, ways[name].seen) for name, source in sources.items()}
         await store_images(self._calls, bases - sources.keys(), self._tell)
         return {name: await self._open(name, source, ways[name]) for name, source in sources.items()}
@@ -94,6 +96,13 @@ class Acquisition:
         if not (way.seen and way.seen.replica and way.seen.seals):
             return False
         return not way.former or bool(way.source) or self._spec.durability != REPLICATED
+
+    async def _fetch_seals(self, name: str, way: _OpenPlan) -> bool:
+        """A takeover brings the seals along only if this host has the replica."""
+        sealed = way.seen and any(way.source in it.hosts and not it.temporary for it in way.seen.seals)
+        if not (sealed and self._spec.durability == REPLICATED):
+            return False
+        return await replicate(self._world, self._calls, name, self._tell, self._world.node)
 
     def _base(self, name: str, source: str, volume: Volume | None) -> str:
         """The base image of a volume; "" if the volume keeps its own data."""

@@ -33,6 +33,7 @@ from lucos.actors.disks import (
     RevertDisk,
     SealDisk,
     StoreDisk,
+    TakeDisk,
     Verb,
 )
 from lucos.actors.ports import HYPERVISOR, LEFT, Checkpoint, DomainChanged, Performed, Subscribe
@@ -59,11 +60,13 @@ from lucos.resources.messages import (
 from lucos.volumes.acquisition import Acquisition, sources_of
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
+from lucos.volumes.moves import taken_over
 from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_lineages
 from lucos.volumes.renaming import name_of
 from lucos.volumes.repairs import Repairs, needs_replica
 from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
 from lucos.volumes.seal_releases import SealReleases
+from lucos.volumes.transfers import POLLS
 
 # Intervals between disk scans: while work is in progress, and when idle.
 SOON_S, QUIET_S = 5.0, 60.0
@@ -75,6 +78,7 @@ REST_S = 600.0
 UNDER_WAY_S = 10.0
 VOLUMES_TAG, VOLUMES_FORMAT = "volumes", "2"
 """A membership tag. A host of 0.4.0 takes a host without it for an older one, and makes no seals."""
+_Forwarded = SealDisk | RevertDisk | RepairDisk
 _CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
 
 
@@ -117,6 +121,10 @@ class _DiskState:
         self.listed = disk
 
     @property
+    def stays(self) -> bool:
+        return bool(self.upload_s) and not self.uploading
+
+    @property
     def doubted(self) -> bool:
         return self.doubted_s < inf
 
@@ -151,7 +159,7 @@ class VolumeManager(Actor):
     def receive(self, message: Message, sender: str) -> None:
         # An acquisition may send a request to this same actor. Do not mistake that request for its answer.
         if self._stopped or (
-            not isinstance(message, CheckVolumes | CreateDisks | SealDisk | RevertDisk)
+            not isinstance(message, CheckVolumes | CreateDisks | _Forwarded | TakeDisk)
             and self._calls.settle(message)
         ):
             return
@@ -174,7 +182,11 @@ class VolumeManager(Actor):
                 if message.call_id:
                     self._keep_waiting(_StillAtWork(sender, message.call_id))
                 self._poll_in(0.0)
-            case SealDisk() | RevertDisk(dry_run=True):
+            case RepairDisk(disk=disk) if disk not in self._disks or not self._disks[disk].stays:
+                self.world.send(sender, Performed(message.call_id, False, "the disk is leaving its host"))
+            case TakeDisk():
+                perform(self._take_over(message, sender))
+            case SealDisk() | RevertDisk(dry_run=True) | RepairDisk():
                 perform(self._forward(message, sender))
             case CreateDisks():
                 perform(self._create_disks(message, sender))
@@ -189,7 +201,7 @@ class VolumeManager(Actor):
             case _:
                 pass
 
-    async def _forward(self, request: SealDisk | RevertDisk, sender: str) -> None:
+    async def _forward(self, request: _Forwarded, sender: str) -> None:
         if answer := await self._calls.reply(HYPERVISOR, lambda id_: replace(request, call_id=id_), STORE_S):
             self.world.send(sender, replace(answer, call_id=request.call_id))
 
@@ -201,6 +213,26 @@ class VolumeManager(Actor):
             timer.cancel()
         self.world.send(sender, answer)
 
+    async def _take_over(self, request: TakeDisk, sender: str) -> None:
+        """Like a start, an action with the volume pinned; see `volumes.moves`."""
+        name, action = request.volume, _move_of(request.volume)
+        if any(name in names for names in self._pinned.values()):
+            self.world.send(sender, Performed(request.call_id, False, f"{display_name(name)} is in use"))
+            return
+        self._pinned[action] = {name}
+        self._touched.add(name)
+        self._keep_waiting(_StillAtWork(sender, request.call_id))
+        answer = Performed(request.call_id, True)
+        try:
+            step = partial(taken_over, request, self.world.node, self.world.random.randrange(2**40))
+            volume = (await change(self._calls, name, step)).current
+            assert volume
+            await self._order(lambda call_id: replace(request, call_id=call_id, disk=volume.disk))
+        except LucError as error:
+            answer = Performed(request.call_id, False, error.in_full, error.kind)
+        await self._done(action, failed=not answer.ok)
+        self._answer(sender, answer)
+
     # --- Actions of the host actor ----------------------------------------------------------------------
 
     async def _prepare(self, request: PrepareVolumes, sender: str) -> None:
@@ -211,6 +243,8 @@ class VolumeManager(Actor):
         self._touched.update(sources)
         self._keep_waiting(_StillAtWork(sender, request.call_id))
         volumes: dict[str, Attachment] = {}
+        while any(_move_of(name) in self._pinned for name in sources):
+            await self._calls.pause(POLLS.after(0.0))
         try:
             if request.purpose is Purpose.OPEN:
                 opening = Acquisition(
@@ -344,7 +378,12 @@ class VolumeManager(Actor):
             state = self._disks[disk.disk]
             if disk.vm or not state.upload_s:
                 continue
-            urgent = everything or self._must_leave(disk) or disk.volume in named
+            urgent = (
+                state.evacuating
+                or (everything and not disk.is_redundant)
+                or self._must_leave(disk)
+                or disk.volume in named
+            )
             rested = now_s >= state.upload_s
             if rested and not urgent and _may_copy(disk):
                 state.upload_s = now_s + REST_S
@@ -658,6 +697,10 @@ class VolumeManager(Actor):
         self._touched.add(name)
         self._due.add(name)
         self._poll_in(0.0)
+
+
+def _move_of(volume: str) -> str:
+    return f"move of {volume}"
 
 
 def _state(disk: LocalDisk) -> object:

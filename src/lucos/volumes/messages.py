@@ -13,7 +13,7 @@ class CheckVolumes(Ask["VolumesChecked"], frozen=True):
 
     With `everything`, the answer lists all disks of the host. The host uploads the closed disks of the
     volumes in `store`, given by name, or by id if they are in the trash. `stopped` uploads all closed disks
-    outside the trash. `evacuate` includes the trash. `seals` are the ids of seals to upload.
+    without a replica, except the trash. `evacuate` uploads all. `seals` are the ids of seals to upload.
     """
 
     names: tuple[str, ...] = ()

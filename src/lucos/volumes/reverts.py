@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from lucos.actors import Calls, World, address
 from lucos.actors.disks import RevertDisk
 from lucos.actors.ports import Performed
-from lucos.common.backoff import Backoff
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.model.events import EventKind
 from lucos.model.vm.volume import sealed
@@ -24,9 +23,8 @@ from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Seal, Why, display_name
 from lucos.volumes.records import STORE_S, change, finish_tasks
 from lucos.volumes.seals import add_seal, change_seals, delete_seals, new_seal_id, seal_stopped
-from lucos.volumes.transfers import OnProgress, check, notify
+from lucos.volumes.transfers import POLLS, OnProgress, check, local_disk, notify
 
-_POLLS = Backoff(0.05, 1.0, factor=1.5)
 _CLOSE_POLLS = 10
 
 
@@ -43,15 +41,14 @@ async def revert_need(calls: Calls, lineage: Lineage, seal: str, gone: Container
     volume = lineage.current
     if not (volume and seal in lineage.seals and len(volume.hosts) == 1) or volume.hosts[0] in gone:
         return None
-    report = (await check(calls, [replace(lineage, trash=())]))[volume.hosts[0]]
-    disks = [it for it in report.disks if it.disk == volume.disk and seal in it.seals] if report else []
-    if not disks:
+    disk = await local_disk(calls, lineage, volume)
+    if not (disk and disk.disk == volume.disk and seal in disk.seals):
         return None  # a disk in a failed pool may still be open
     order = partial(RevertDisk, disk=volume.disk, seal=seal, dry_run=True)
     answer: Performed | None = await calls.reply(address(volume.hosts[0], VOLUME_MANAGER), order, STORE_S)
     if not (answer and answer.ok):
         return None
-    return Need("" if disks[0].shared else volume.hosts[0], disks[0].pool, answer.space_share)
+    return Need("" if disk.shared else volume.hosts[0], disk.pool, answer.space_share)
 
 
 def fitting(needs: Mapping[str, Need]) -> list[str]:
@@ -107,7 +104,7 @@ async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lin
     name, pause_s = lineage.name, 0.0
     while (volume := lineage.current) and volume.reverting:
         await calls.pause(pause_s)
-        pause_s = _POLLS.after(pause_s)
+        pause_s = POLLS.after(pause_s)
         answer = next(iter((await check(calls, [replace(lineage, trash=())])).values()), None)
         disks = [disk for disk in answer.disks if disk.disk == volume.disk] if answer else []
         if answer is None or answer.error or any(disk.unavailable for disk in disks):
@@ -130,7 +127,7 @@ async def _closed(calls: Calls, name: str) -> Lineage:
         if not (lineage.current and lineage.current.hosts) or lineage.current.is_closed:
             break
         await calls.pause(pause_s)
-        pause_s = _POLLS.after(pause_s)
+        pause_s = POLLS.after(pause_s)
         if None in (await check(calls, [replace(lineage, trash=())])).values():
             break
         lineage = await change(calls, name, lambda unchanged: unchanged)

@@ -21,7 +21,7 @@ from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import read_named
 from lucos.volumes.seals import find_seals, store_seals
 
-PAUSE_FIRST_S, PAUSE_MAX_S = 0.05, 1.0
+POLLS = Backoff(0.05, 1.0, factor=1.5)
 # How long an evacuation tolerates an outage, such as a service restart or a registry leader election.
 OUTAGE_S = 30.0
 
@@ -66,6 +66,12 @@ async def check(
         for host, mine in names.items()
     }
     return await calls.replies(questions, ANSWER_S)
+
+
+async def local_disk(calls: Calls, lineage: Lineage, volume: Volume) -> LocalDisk | None:
+    """The volume's disk on its last host, if that answers."""
+    answers = await check(calls, [Lineage(lineage.name, lineage.seed, current=volume)], volume.hosts[:-1])
+    return _disk_of(volume, (disk for answer in answers.values() if answer for disk in answer.disks))
 
 
 async def held_disks(calls: Calls, lineages: Iterable[Lineage], gone: Container[str]) -> set[str]:
@@ -121,7 +127,7 @@ async def wait_stored(
         if (patience_s := patience_s - pause_s) < 0:
             raise StillCopying(f"{display_name(waiting[0].name)} is being uploaded", hint="try again later")
         await calls.pause(pause_s)
-        pause_s = Backoff(PAUSE_FIRST_S, PAUSE_MAX_S, factor=1.5).after(pause_s)
+        pause_s = POLLS.after(pause_s)
         wanted_now = trashed or [each.name for each in waiting if answers or not or_closed]
         answers = await check(calls, waiting, silent, wanted_now)
         silent |= watch.silent(answers)
@@ -193,14 +199,14 @@ async def wait_empty(
 ) -> dict[str, str]:
     """Wait until `node` has handed over its unused disks. Returns, by volume, why a disk remains.
 
-    Disks in the trash remain and are not reported, unless `evacuate` is set.
+    Disks in the trash or with a replica in sync remain and are not reported, unless `evacuate` is set.
     """
     pause_s, until_s = 0.0, world.now_s() + OUTAGE_S
     since_s: dict[str, float] = {}  # by volume, when it was first stuck
     hopeless: dict[str, str] = {}  # stuck again after `OUTAGE_S`: their next tries are not waited for
     while True:
         await calls.pause(pause_s)
-        pause_s = min(1.5 * pause_s or PAUSE_FIRST_S, PAUSE_MAX_S)
+        pause_s = POLLS.after(pause_s)
         try:
             waits, stuck = await _on_their_way(calls, node, tell, hopeless, evacuate=evacuate)
         except LucError:
@@ -232,7 +238,12 @@ async def _on_their_way(
     waits = False
     for disk in disks:
         name, volume = disk.volume, volumes.get(disk.disk)
-        if volume and volume.why and disk.ended and not (evacuate or disk.left):
+        if (
+            volume
+            and (volume.why or (volume.is_closed and disk.is_redundant))
+            and disk.ended
+            and not (evacuate or disk.left)
+        ):
             continue
         host = volume.hosts[-1] if volume and volume.hosts and disk in leaving else node
         there = others.get(host, answer)

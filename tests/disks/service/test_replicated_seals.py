@@ -11,10 +11,14 @@ from threading import Event
 
 import pytest
 
+from lucos.actors.disks import TakeDisk
 from lucos.disks.mirrors.local.chain import read_seals
 from lucos.disks.replicas.resync import Resync
 from lucos.disks.replicas.seal_copy import SealCopy
+from lucos.disks.service.control import operation
+from lucos.hypervisors.disk_client import Disks
 from lucos.lab.processes import wait_until
+from lucos.storage.protocol import Attach, End, Replicate
 from support.images.disk_hosts import CELL, CELLS, ROOT
 from support.images.mirrors import read_seal, run
 from support.storage.sealed_vm import SealedVm
@@ -129,4 +133,26 @@ def test_a_replica_in_sync_gets_the_seal_that_it_has_missed(vm: SealedVm, later:
         for step in (vm.write, *[vm.seal] * later, vm.write, vm.flush):
             step()
     wait_until(lambda: vm.primary.poll() or vm.replicated_seals() == vm.seals.keys(), 30.0, "the seal")
+    vm.fail_over()
+
+
+@pytest.mark.parametrize(("to", "state"), [(1, "shut"), (2, "shut"), (2, "end"), (2, "")])
+def test_a_stopped_disk_swaps_with_its_replica_on_a_named_host(vm: SealedVm, to: int, state: str) -> None:
+    source, target = vm.host, vm.hosts[to]
+    if state:
+        getattr(source.disks, state)(vm.name)
+    source.disks.repair(vm.name, host=target.name)
+    wait_until(lambda: vm.primary.poll() or vm.primary.replica == target.name, 30.0, "the copy")
+    source.disks.end(vm.name)
+    operations = {Attach: target.disks.attach}
+    for kind, run_it in ((Replicate, target.durability.replicate), (End, target.disks.end)):
+        operations[kind] = operation(kind)(run_it).perform
+    client = Disks(target.folder, 0)
+    vm.patch.setattr(client, "ask", lambda request: operations[type(request)](request))
+    client.take_stopped(TakeDisk(0, ROOT, vm.name, "moved", source.name))
+    vm.host, vm.names[ROOT] = target, "moved"
+    target.disks.repair(vm.name)
+    assert target.replica(vm.name) == source.name
+    assert not source.disks.all()
+    vm.check()
     vm.fail_over()

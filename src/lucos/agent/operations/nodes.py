@@ -216,11 +216,12 @@ async def _hand_disks_over(context: Context) -> None:
     await set_draining(context.agent, me, True, context.caller.name)
     try:
         await hand_replicas_over(context.agent, context.emit)
+        for stuck in await managed(context, partial(EmptyHost, node=me, evacuate=True), {me}):
+            raise Refused(stuck.error, hint=f"repeat this later, or: {FORCE}")
+        await hand_replicas_over(context.agent, context.emit)  # a disk that moves leaves a replica
     except Refused as error:
         error.hint = f"{me} stays drained; {error.hint}"
         raise
-    for stuck in await managed(context, partial(EmptyHost, node=me, evacuate=True), {me}):
-        raise Refused(stuck.error, hint=f"{me} stays drained; repeat this later, or: {FORCE}")
 
 
 @operation(requests.Remove, needs=Permission.GOVERN)

@@ -9,6 +9,7 @@ from hashlib import blake2b
 
 import msgspec
 
+from lucos.common.errors import Refused
 from lucos.images.peer import Peer
 from lucos.model.ready import ready
 from lucos.model.vm.pools import DEFAULT_POOL
@@ -26,11 +27,14 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
     group: str = ""
     pool: str = DEFAULT_POOL
     """The pool for the disk, and for its copies on other hosts."""
+    host: str = ""
+    """The host that is to take the disk over, and so needs its replica."""
 
 
 class Rank(IntEnum):
     """Lower is better."""
 
+    WANTED = -1
     GOOD = 0
     WRONG_SITE = 1
     LEAVING = 2
@@ -54,7 +58,17 @@ def rank(peer: Peer | None, site: str, policy: Policy) -> Rank:
         return Rank.GOOD
     if peer.leaves:
         return Rank.LEAVING
+    if peer.name == policy.host:
+        return Rank.WANTED
     return Rank.WRONG_SITE if (peer.site == site) == policy.other_site else Rank.GOOD
+
+
+def wanted_peer(nearest: Iterable[Peer], site: str, policy: Policy) -> Peer:
+    """The policy's `host`. Raises `Refused` if it may not keep the replica."""
+    peer = next((it for it in nearest if it.name == policy.host), None)
+    if peer is None or peer.leaves or (policy.other_site and peer.site == site):
+        raise Refused(f"{policy.host} cannot keep the replica of this disk")
+    return peer
 
 
 def candidates(

@@ -343,6 +343,15 @@ class Primary:
 
     # --- Moves ------------------------------------------------------------------------------------------
 
+    def replicate_to(self, peer: Peer) -> None:
+        """Start a replica on the policy's `host`, unless it has one. Raises `LucError`."""
+        with self._polling:
+            try:
+                if all(follower.node != peer.name for follower in self._replicas):
+                    self._create(peer.name, peer.address, self._neighbours.copy_bytes_s, replica=True)
+            except FAILURES as error:
+                raise _not_copied(error, passing=False) from None
+
     def precopy(self, address: str, rate_bytes_s: float) -> int | None:
         """Sync the disk to the host at `address`. Returns the bytes left; None if done or unsupported.
 
@@ -501,7 +510,7 @@ class Primary:
             settle(holder, min(ready, key=lambda each: (self._rank(each.node), not each.noted)))
         live = [follower for follower in self._replicas if not self._is_overdue(follower)]
         best = min((self._rank(follower.node) for follower in live), default=Rank.NONE)
-        if best is not Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
+        if best > Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
             self._search(holder, best, {follower.node for follower in live})
         self._save()
         if self._finished and (self._updated or all(map(self._is_overdue, self._replicas))):

@@ -38,6 +38,7 @@ from lucos.disks.pools.layout import is_shared, name_of
 from lucos.disks.pools.switch import drop_stray, recover
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.pools.watchdog import SILENT, PoolLocks
+from lucos.disks.replicas.choice import wanted_peer
 from lucos.disks.replicas.primary import Primary
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State
@@ -168,7 +169,9 @@ class ServedDisks:
         mirror, primary = folder.mirror, self.replication.primaries.get(disk)
         if folder.known_state not in (DiskState.STOPPED, DiskState.STOPPED_WITHDRAWN) or folder.checkpoint:
             return False
-        return not (primary and primary.risk) and (mirror.whole if mirror else not folder.served)
+        return not (primary and (primary.risk or primary.seals_under_way)) and (
+            mirror.whole if mirror else not folder.served
+        )
 
     def all(self) -> list[GuestDisk]:
         return [*self._known.values()]
@@ -331,10 +334,13 @@ class ServedDisks:
         self.prepare(name, record.volume, record.origin, mirror)
         return mirror
 
-    def repair(self, disk: str, other_site: bool = False) -> None:
+    def repair(self, disk: str, other_site: bool = False, host: str = "") -> None:
         """See `actors.disks.RepairDisk`."""
         folder = self.folder(disk)
         with self.locks.held(disk):
+            if host:
+                self._replicate_to(folder, host)
+                return
             if not (folder.record.owner or folder.left):
                 mirror = self._prepare_copy(folder)
                 if not folder.ended:
@@ -348,6 +354,20 @@ class ServedDisks:
                 folder.update(policy=replace(folder.record.policy, other_site=True))
             if folder.left or not self.replicate_stopped(disk):
                 raise Refused(f"the disk {disk} is no longer that of {folder.record.volume}")
+
+    def _replicate_to(self, folder: GuestDisk, host: str) -> None:
+        if not folder.exists or folder.left or not folder.record.owner:
+            raise Refused(f"no replicated disk {folder.name} is on this host")
+        self.generations.require(folder.record.volume, folder.name)
+        policy = replace(folder.record.policy, host=host)
+        peer = wanted_peer(self.replication.nearest(), self.replication.site, policy)
+        folder.update(policy=policy)
+        if folder.ended:
+            self.replicate_stopped(folder.name)
+        else:
+            self.apply_replication(folder, self.mirror(folder.name))
+        if primary := self.replication.primaries.get(folder.name):
+            primary.replicate_to(peer)
 
     def _prepare_copy(self, folder: GuestDisk) -> Mirror:
         disk, volume = folder.name, folder.record.volume

@@ -15,6 +15,7 @@ from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext, outcome
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLosses, Surveyed
 from lucos.environments.records.locks import PATIENCE_S
 from lucos.environments.records.ves import VES, amend
+from lucos.environments.workflows.disks.drain import move_disks
 from lucos.environments.workflows.reboot import boot_again
 from lucos.model import (
     Instance,
@@ -54,7 +55,8 @@ async def empty_host(ctx: TrackerContext, request: EmptyHost) -> tuple[Outcome, 
     def tell(name: str, progress: str) -> None:
         ctx.progress(request.node, f"{display_name(name)}: {progress}")
 
-    stuck = await wait_empty(ctx.world, ctx.calls, request.node, tell, evacuate=request.evacuate)
+    stuck = await move_disks(ctx, request.node, tell) if request.evacuate else {}
+    stuck = stuck or await wait_empty(ctx.world, ctx.calls, request.node, tell, evacuate=request.evacuate)
     return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())
 
 

@@ -65,10 +65,12 @@ from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
+from lucos.registry.releases import all_upgraded
 from lucos.volumes.lineage import Lineage, Why, display_name
+from lucos.volumes.moves import replicate
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
 from lucos.volumes.reverts import revert_in_place
-from lucos.volumes.seals import local_seals
+from lucos.volumes.seals import local_seals, promote_replica
 from lucos.volumes.transfers import held_disks, notify
 
 
@@ -81,6 +83,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         # More checkpoints may be made during the upload.
         while not (seals := _all_seals(found := await read(ctx.calls, name))).keys() <= stored:
             chosen = choose(found, name, request.number)
+            await _promote_lost(ctx, asked_of, chosen)
             local = await revertible(ctx, seals_of(chosen.disks))
             await lock.during_copy(_upload(ctx, chosen, {*seals.values()} - local.keys()))
             stored |= seals.keys()
@@ -113,10 +116,10 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         posed = await _place(ctx, without(survey, ending), placed, local)
         starts = starts_of(solution_of(*posed, f"{name} cannot be placed").plan, woken)
         hosts = {each.vm: each.node for each in starts}
-        moved = {n for vm in ve.on for n in volumes_of([vm]) if n in local and local[n] != hosts.get(vm.id)}
-        # A start on another host needs an upload, which may fail.
-        if moved and ending and ctx.ticket and await _needs_upload(ctx, checkpoint, moved):
-            await lock.during_copy(_upload(ctx, checkpoint, moved))
+        moved = {n: hosts[vm.id] for vm in ve.on if vm.id in hosts for n in volumes_of([vm]) if n in local}
+        # A start on another host needs a copy, which may fail.
+        if ending and ctx.ticket and (moved := await _uncopied(ctx, checkpoint, moved)):
+            await lock.during_copy(_copy_ahead(ctx, checkpoint, moved))
             _check_same_life(asked_of, await VES.get(ctx.calls, name), checkpoint)
             raise Occupied(name, f"the checkpoints of {display_name(min(moved))} are leaving their host")
         ve = for_drivers(survey, ve, starts)
@@ -192,13 +195,21 @@ def _all_seals(found: Iterable[VeCheckpoint]) -> dict[str, str]:
 async def _place(
     ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, local: Mapping[str, str]
 ) -> Posed:
-    """Prefer the hosts of the `local` volumes, as a start on another host uploads their seals."""
-    near = {vm.id: local[n] for vm in ve.vms for n in volumes_of([vm]) if local.get(n) in survey.snapshots}
-    if fences := [Constraint("fence", (vm,), (host,)) for vm, host in near.items()]:
+    """Prefer the hosts of the `local` volumes, then those of their replicas, which need no copy."""
+    lineages = await read_named(ctx.calls, local)
+    replicas = {name: it.current.replica for name, it in lineages.items() if it.current}
+    near = {
+        vm.id: tuple(host for host in (local[name], replicas.get(name, "")) if host in survey.snapshots)
+        for vm in ve.vms
+        for name in volumes_of([vm])
+        if local.get(name) in survey.snapshots
+    }
+    for count in (1, 2) if near else ():
+        fences = [Constraint("fence", (vm,), hosts[:count]) for vm, hosts in near.items()]
         posed = await ctx.placer.start(survey, replace(ve, constraints=(*ve.constraints, *fences)))
         if not posed.failure:
             return posed
-    wishes = [disk_locality_rule(vm, (host,), LARGE_MIB) for vm, host in near.items()]
+    wishes = [disk_locality_rule(vm, hosts, LARGE_MIB) for vm, hosts in near.items()]
     return await ctx.placer.start(survey, replace(ve, constraints=with_weaker_rules(ve.constraints, wishes)))
 
 
@@ -210,9 +221,33 @@ async def _revert_in_place(ctx: TrackerContext, versions: Mapping[str, str], und
     return {*compress(seals, await together(work, AT_ONCE))}
 
 
-async def _needs_upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) -> bool:
-    local = await local_seals(ctx.calls, (await read_named(ctx.calls, volumes)).values())
-    return not local.isdisjoint(seals_of(chosen.disks).values())
+async def _promote_lost(ctx: TrackerContext, ve: VirtualEnvironment | None, chosen: VeCheckpoint) -> None:
+    """A disk whose host is lost is reverted on its replica's host."""
+    if ve and ve.state is not VeState.RESTORING:
+        check_unprotected(ve, None, "be rolled back")
+    if await all_upgraded(ctx.calls):
+        for lineage in (await read_named(ctx.calls, seals_of(chosen.disks))).values():
+            await promote_replica(ctx.calls, lineage, ctx.gone)
+
+
+async def _uncopied(ctx: TrackerContext, chosen: VeCheckpoint, hosts: Mapping[str, str]) -> dict[str, str]:
+    """By volume, the `hosts` that lack the checkpoint's seal, unless the store has it."""
+    lineages, seals = await read_named(ctx.calls, hosts), seals_of(chosen.disks)
+    far = {
+        name: it.current
+        for name, it in lineages.items()
+        if it.current and hosts[name] not in it.current.hosts
+    }
+    if far and await all_upgraded(ctx.calls):
+        far = {name: volume for name, volume in far.items() if volume.replica != hosts[name]}
+    local = await local_seals(ctx.calls, (lineages[name] for name in far))
+    return {name: hosts[name] for name in far if seals[name] in local}
+
+
+async def _copy_ahead(ctx: TrackerContext, chosen: VeCheckpoint, hosts: Mapping[str, str]) -> None:
+    for name, host in hosts.items():
+        if not await replicate(ctx.world, ctx.calls, name, ctx.progress, host):
+            await _upload(ctx, chosen, {name})
 
 
 async def _upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) -> None:

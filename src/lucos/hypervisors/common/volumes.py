@@ -35,6 +35,7 @@ from lucos.actors.disks import (
     RevertDisk,
     SealDisk,
     StoreDisk,
+    TakeDisk,
 )
 from lucos.actors.ports import Performed
 from lucos.common.errors import LucError, OperationFailed, Refused
@@ -64,6 +65,7 @@ StorageRequest = (
     | RepairDisk
     | RevertDisk
     | SealDisk
+    | TakeDisk
     | LookUpImages
     | ChangeImage
 )
@@ -128,7 +130,9 @@ class Storage:
             case RelabelDisk():
                 await self._change(protocol.Relabel(request.disk, request.volume))
             case RepairDisk():
-                await self._change(protocol.RepairDisk(request.disk, request.other_site))
+                await self._change(protocol.RepairDisk(request.disk, request.other_site, request.host))
+            case TakeDisk():
+                await in_thread(lambda: self._disks.take_stopped(request))
             case SealDisk(disk=disk, seal=seal):
                 await self._change(protocol.SealStopped(disk, seal, request.temporary, request.degraded))
             case ReleaseSeal(disk=disk, seal=seal, upload=upload, drop=drop):  # one for each disk at most

@@ -29,6 +29,7 @@ from lucos.actors.disks import (
     RevertDisk,
     SealDisk,
     StoreDisk,
+    TakeDisk,
     Verb,
 )
 from lucos.actors.message import actor_of
@@ -230,6 +231,8 @@ class SimulatedHypervisor(Actor):
                 self._attempt(call_id, sender, partial(disks.repair, host, message))
             case CreateDisks(call_id=call_id, spec=spec, volumes=volumes):
                 self._attempt(call_id, sender, partial(disks.create_stopped, host, spec, volumes))
+            case TakeDisk(call_id=call_id):
+                self._attempt(call_id, sender, partial(disks.take_stopped, host, message))
             case RelabelDisk(call_id=call_id, disk=disk, volume=volume):
                 self._attempt(call_id, sender, lambda: disks.relabel(host, disk, volume))
             case DropDisk(call_id=call_id, disk=disk, left=left):

@@ -14,7 +14,7 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.disks import Attachment, LocalDisk, ReleaseSeal, RepairDisk, RevertDisk, SealDisk
+from lucos.actors.disks import Attachment, LocalDisk, ReleaseSeal, RepairDisk, RevertDisk, SealDisk, TakeDisk
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import (
     AlreadyExists,
@@ -25,7 +25,7 @@ from lucos.common.errors import (
     UnknownObject,
     Unreachable,
 )
-from lucos.disks.replicas.choice import PEERS_MAX, Policy, Rank, candidates, rank, shortlist
+from lucos.disks.replicas.choice import PEERS_MAX, Policy, Rank, candidates, rank, shortlist, wanted_peer
 from lucos.hypervisors.simulated import registry_load
 from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Disk, Domain, FleetSettings, Host
@@ -86,6 +86,7 @@ class HostDisk(msgspec.Struct, eq=False):
     replica: Replica | None = None
     rebuild: _Rebuild | None = None
     other_site: bool = False
+    replica_host: str = ""  # see `Policy.host`
     precopied: bool = False
     attach_s: float = 0.0
     seals: dict[str, Version] = {}
@@ -348,6 +349,7 @@ class Disks:
     def _describe(self, disk: HostDisk, spec: VmSpec) -> None:
         """Apply the lease and durability settings of the VM's spec to a disk."""
         disk.leased, disk.durability, disk.other_site = spec.leased, spec.durability, spec.other_site
+        disk.replica_host = ""
         self._store.changes += 1
         if disk.replicated:
             self._replicated[disk] = None
@@ -443,12 +445,21 @@ class Disks:
             self.check(disk)
             self._store.writers[disk.volume], disk.untold = Writer(disk.name, open=True), False
             disk.durability = REPLICATED if disk.ended else disk.durability
-        elif disk.left or not disk.ended or self._store.writer(disk.volume) != disk.name:
+        elif disk.left or not (disk.ended or order.host) or self._store.writer(disk.volume) != disk.name:
             raise Refused(f"the disk {disk.name} is not the stopped disk of {disk.volume}")
+        if order.host:
+            peers = (self._peer(disk, it) for it in self.hosts if self._store.connects(host, it))
+            disk.replica_host = wanted_peer(peers, host.site, Policy(disk.other_site, host=order.host)).name
         disk.served, disk.repair_turns = True, (disk.turn, host.turns)
         disk.other_site |= order.other_site
         self._replicated[disk] = None
         self._protect(disk)
+
+    def take_stopped(self, host: Host, order: TakeDisk) -> None:
+        spec = VmSpec(order.group or order.volume, "", "", durability=REPLICATED, other_site=order.other_site)
+        how = Attachment(order.disk, order.former, source=order.source)
+        disk = self._begin(host, spec, self._plan(host, spec, order.volume, LEFT, "", {order.volume: how}))
+        self._end(disk)
 
     def relabel(self, host: Host, name: str, volume: str) -> None:
         if disk := self.on.get(host, {}).get(name):
@@ -704,10 +715,10 @@ class Disks:
 
     def _replica_host(self, disk: HostDisk, present: Sequence[Host]) -> Host | None:
         """The best reachable host of `present`, which have copies, unless another host ranks better."""
-        site, policy = disk.host.site, Policy(disk.other_site, disk.vm)
+        site, policy = disk.host.site, Policy(disk.other_site, disk.vm, host=disk.replica_host)
         reaches = partial(self._store.connects, disk.host)
         ranks = {host: rank(self._peer(disk, host), site, policy) for host in filter(reaches, present)}
-        if (best := min(ranks.values(), default=Rank.NONE)) is not Rank.GOOD:
+        if (best := min(ranks.values(), default=Rank.NONE)) > Rank.GOOD or disk.replica_host:
             peers = (self._peer(disk, host) for host in filter(reaches, self.hosts) if host is not disk.host)
             if better := candidates(shortlist(peers), site, policy, best, ()):
                 return self._guests.hosts[better[0].name]

@@ -36,7 +36,7 @@ from lucos.volumes.seals import (
     store_seals,
     with_numbers,
 )
-from lucos.volumes.transfers import notify
+from lucos.volumes.transfers import check, notify
 
 
 async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[str, str]:
@@ -80,6 +80,9 @@ async def revertible(ctx: TrackerContext, seals: Mapping[str, str]) -> dict[str,
         if lineage.current and (need := await revert_need(ctx.calls, lineage, seals[name], ctx.gone)):
             needs[name], hosts[name] = need, lineage.current.hosts[0]
 
+    lineages = (await read_named(ctx.calls, seals)).values()
+    # The record of a disk that has just moved still names both hosts.
+    await check(ctx.calls, (it for it in lineages if it.current and it.current.hosts[1:]), ctx.gone)
     await together([partial(ask, *each) for each in (await read_named(ctx.calls, seals)).items()], AT_ONCE)
     return {name: hosts[name] for name in fitting(needs)}
 

@@ -1,0 +1,89 @@
+"""Moves a stopped, replicated disk with its seals from pool to pool.
+
+1. The disk's host copies it to a replica on the destination. The former replica stays until that is in sync.
+2. The destination records a takeover, as a start does. So an interrupted move ends like an interrupted start.
+3. The disk and its replica swap their roles, which copies and deletes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors import Calls, Message, World, address
+from lucos.actors.disks import LocalDisk, RepairDisk, TakeDisk
+from lucos.actors.ports import Performed
+from lucos.common.errors import OperationFailed, Refused
+from lucos.registry.releases import all_upgraded
+from lucos.resources.messages import VOLUME_MANAGER
+from lucos.volumes.lineage import Lineage, display_name
+from lucos.volumes.outages import UploadWatch
+from lucos.volumes.records import STORE_S, change
+from lucos.volumes.transfers import OUTAGE_S, POLLS, OnProgress, local_disk
+
+
+async def replicate(world: World, calls: Calls, name: str, tell: OnProgress, to: str = "") -> bool:
+    """Wait until a volume has a replica in sync with all its seals, on the host `to` or on any.
+
+    Returns False if the copy cannot start. Raises `OperationFailed` if it stalls, and `Refused` if the disk
+    is started or moved meanwhile.
+    """
+    read = partial(change, calls, name, lambda unchanged: unchanged)
+    volume = (lineage := await read()).current
+    if not (volume and volume.hosts and await all_upgraded(calls)):
+        return False
+    host, disk = volume.hosts[-1], await local_disk(calls, lineage, volume)
+    if volume.reverting or not (disk and disk.replicated):
+        return False
+    # Also if it is reported as in sync: only an open disk notices the loss of its replica.
+    order = partial(RepairDisk, disk=disk.disk, host=to, other_site=volume.other_site)
+    if await refusal(calls, host, order):
+        return False
+    watch, pause_s, until_s = UploadWatch(calls, partial(tell, name)), 0.0, world.now_s() + OUTAGE_S
+    while True:
+        await calls.pause(pause_s := POLLS.after(pause_s))
+        now = (lineage := await watch.read(read)).current
+        if not (now and (now.disk, now.hosts[-1:]) == (volume.disk, (host,))) or now.reverting:
+            raise Refused(f"{display_name(name)} has changed during its copy", hint="try again")
+        disk = await local_disk(calls, lineage, now)
+        if disk and _is_copied(lineage, disk, to):
+            return True
+        if disk and disk.resyncing:
+            until_s = world.now_s() + OUTAGE_S
+            tell(name, disk.progress or disk.at_risk or f"copying it to {to}")
+            continue
+        why = await refusal(calls, host, order) or (disk and disk.at_risk) or "the copy has stalled"
+        if world.now_s() >= until_s:
+            text = f"{host} cannot copy {display_name(name)} to {to or 'a replica'}: {why}"
+            raise OperationFailed(text, hint="try again when luc doctor --all finds nothing wrong")
+
+
+def _is_copied(lineage: Lineage, disk: LocalDisk, to: str) -> bool:
+    lacking = filter(None, map(lineage.seals.get, {*disk.seals} - {*disk.replicated_seals}))
+    return bool(disk.replica) and to in ("", disk.replica) and all(seal.temporary for seal in lacking)
+
+
+async def refusal(calls: Calls, host: str, order: Callable[[int], Message]) -> str:
+    """Send an order to a host's volume manager. Returns why it has failed, or ""."""
+    answer: Performed | None = await calls.reply(address(host, VOLUME_MANAGER), order, STORE_S)
+    return answer.error if answer else f"{host} does not answer"
+
+
+def taken_over(order: TakeDisk, node: str, salt: int, lineage: Lineage) -> Lineage:
+    """The record with which `node` may take a disk over."""
+    volume = lineage.current
+    seen = volume and (volume.former or volume.disk, volume.hosts, volume.replica)
+    idle = volume and volume.is_closed and not (volume.reverting or volume.heir)
+    if (
+        not (volume and idle)
+        or seen != (order.former, (order.source,), node)
+        or lineage.busy
+        or lineage.handover
+    ):
+        raise Refused(f"{display_name(lineage.name)} has changed meanwhile", hint="try again")
+    volume = volume.after(
+        "open", disk=lineage.disk_name(salt), former=order.former, hosts=(order.source, node)
+    )
+    return replace(lineage.put(volume), epoch=lineage.epoch + 1)
