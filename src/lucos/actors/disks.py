@@ -40,6 +40,19 @@ class Attachment(msgspec.Struct, frozen=True):
     source: str = ""
 
 
+class ScrubStatus(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A disk's scrubs on its host. The last one `ended_s` (Unix time), `uncompared` with its replica or not.
+
+    `progress` and `damage` are texts for users: on the running scrub, and on what could not be repaired.
+    """
+
+    ended_s: float = 0.0
+    progress: str = ""
+    damage: str = ""
+    repaired_chunks: int = 0
+    uncompared: bool = False
+
+
 class LocalDisk(msgspec.Struct, frozen=True):
     """A disk of the volume named `volume` on this host.
 
@@ -67,6 +80,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `unavailable`: why its pool or its worker cannot be used, or "". Its content is then unknown.
     `shared`: that pool is shared, so a `replica` on the same export is diskless.
     `awaited`: the unavailable pool may only be slow, or down for all hosts, so the VM does not fail over.
+    `scrub`: absent in a shared or unavailable pool, and in release 0.4.0.
     `pool_full`: whether the pool that holds it is nearly full; None for the default pool.
     """
 
@@ -103,6 +117,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     replica_id: str = ""
     caveat: Caveat | msgspec.UnsetType = msgspec.UNSET
     fetch_error: str = ""
+    scrub: ScrubStatus | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_redundant(self) -> bool:
@@ -254,6 +269,12 @@ class TakeDisk(Ask[Performed], frozen=True):
     pool: str = DEFAULT_POOL
     group: str = ""
     other_site: bool = False
+
+
+class StartScrub(Ask[Performed], frozen=True):
+    """Scrub a disk and its replica in the background. Other hosts ask the volume manager."""
+
+    disk: str
 
 
 class RelabelDisk(Ask[Performed], frozen=True):

@@ -229,6 +229,9 @@ class DiskRow(msgspec.Struct, frozen=True):
     `owner`: the user who made the data disk.
     `fetched`: `whole` if its host can read it without the image store, or the progress to that in words.
     `replica_fetched`: the same for its replica in sync; `unknown` if that host does not report it.
+    `scrubbed_s`: when its last scrub on its host ended (Unix time); absent if none has.
+    `scrub`: the progress of a running scrub, or what the last one left out, in words; else absent.
+    `damage`: what a scrub could not repair; else absent.
     `pool`: the pool that its VM's settings name; empty if all VMs use only `default`.
     """
 
@@ -254,6 +257,9 @@ class DiskRow(msgspec.Struct, frozen=True):
     pool: str = ""
     replica_fetched: str = ""
     at_risk: str | msgspec.UnsetType = msgspec.UNSET
+    scrubbed_s: float | msgspec.UnsetType = msgspec.UNSET
+    scrub: str | msgspec.UnsetType = msgspec.UNSET
+    damage: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class DeletionRow(msgspec.Struct, frozen=True):

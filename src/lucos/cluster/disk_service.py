@@ -134,6 +134,7 @@ def service_settings(config: AgentConfig) -> ServiceSettings:
         registry=registry,
         site=config.agent.site,
         fetch_mibps=config.images.fetch_mibps,
+        scrub_days=config.images.disk_scrub_days,
         bandwidth_mibps=config.hypervisor.bandwidth_mibps,
     )
 

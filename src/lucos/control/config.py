@@ -148,6 +148,7 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `port`: TCP port for disks, images and migrations.
     `address`: the address at which other hosts read images from this host; empty: `listen`.
     `fetch_mibps`: this host's rate limit for fetching kept disks whole in the background; 0: off.
+    `disk_scrub_days`: days between two scrubs of each disk on this host; 0: only by `luc disk scrub`.
     `standby_mbps`: the limit in Mbit/s for all standby copies that this host sends together; 0: no limit.
     """
 
@@ -157,6 +158,7 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     port: int = DISKS_PORT
     address: str = ""
     fetch_mibps: Annotated[int, msgspec.Meta(ge=0, le=100_000)] = 32
+    disk_scrub_days: Annotated[int, msgspec.Meta(ge=0, le=3650)] = 30
     standby_mbps: Annotated[int, msgspec.Meta(ge=0, le=400_000)] = 0
 
 

@@ -81,6 +81,8 @@ class EventKind(StrEnum):
     # Volumes
     VOLUME_UNSAVED = "volume.unsaved"
     VOLUME_BEHIND = "volume.behind"
+    VOLUME_SCRUBBED = "volume.scrubbed"
+    VOLUME_DAMAGED = "volume.damaged"
     VOLUME_SET_ASIDE = "volume.set-aside"
     VOLUME_RECOVERED = "volume.recovered"
     VOLUME_EXPIRING = "volume.expiring"

@@ -10,7 +10,7 @@ from msgspec import UNSET, UnsetType
 from lucos.actors import Answer, Ask, Message, Reminder
 from lucos.actors.attribution import By
 from lucos.actors.crossing import Arrival
-from lucos.actors.disks import Attachment
+from lucos.actors.disks import Attachment, ScrubStatus
 from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
@@ -307,6 +307,7 @@ class DriveMeasured(Message, frozen=True):
     `room_mib`: the drive's free space once these disks are fully copied; None if unknown.
     `replica_mib`: by VM and replica host, the amount that is in sync.
     `at_risk`: by VM, why its replication is degraded, as in `LocalDisk`. `caveats` has the codes.
+    `scrubs`: by volume.
     `stopped_at_risk`: the same by volume, for disks without a VM.
     `pool_mib`: by VM, its `Instance.pool_mib`.
     `unfetched_mib`: by pool, the data that migrated VMs have yet to fetch from their former hosts.
@@ -322,6 +323,7 @@ class DriveMeasured(Message, frozen=True):
     failing_over: dict[str, str] = {}
     unfetched_mib: dict[str, int] = {}
     caveats: dict[str, Caveat] = {}
+    scrubs: dict[str, ScrubStatus] = {}
 
 
 class PoolsMeasured(Message, frozen=True):

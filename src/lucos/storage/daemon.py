@@ -29,6 +29,9 @@ from lucos.disks.replication.copy_counter import (
     ConfiguredStore,
     CopyCounter,
 )
+from lucos.disks.scrub.protocol import ScrubServer
+from lucos.disks.scrub.scrubber import Scrubber
+from lucos.disks.scrub.state import DAY_S
 from lucos.disks.service import control
 from lucos.disks.service.control import operation
 from lucos.disks.service.qemu_user import known_user, open_way
@@ -163,6 +166,8 @@ def serve(
         stack.enter_context(closing(mover)).start()
         routes = AgentRoutes(owners)
         handlers |= PeerRoutes(owners).handlers
+        handlers |= ScrubServer(disks.replication.secondaries, disks.root, mover.progress).handlers
+        scrubber = Scrubber(disks, routes.scrub, mover.progress, settings.scrub_days * DAY_S)
         memories = stack.enter_context(
             closing(Memories(settings.folder.with_name("memories"), blobs, peers, disks.images))
         )
@@ -259,6 +264,7 @@ def serve(
             operations.append(operation(protocol.Leave)(tunnel.open))
             operations.append(operation(protocol.SetTunnelTimeout)(tunnel.set_timeout))
         owners.wait_started()
+        stack.enter_context(closing(scrubber)).start()
         stack.enter_context(control.answering(settings.folder, operations))
         gc.freeze()
         announce()

@@ -13,6 +13,7 @@ from lucos.disks.migration.crossing import DiskCrossings
 from lucos.disks.nbd.server import NbdServer
 from lucos.disks.pools.mover import PoolMover
 from lucos.disks.replication.durability import Durability
+from lucos.disks.scrub.scrubber import Scrubs
 from lucos.disks.service.control import Request, operation, request_operation
 from lucos.storage import protocol
 from lucos.storage.backups.sealed_disks import seal_reader
@@ -34,6 +35,7 @@ class DiskStack:
         self.disks, self.server, self.inventory, self.mover = disks, server, inventory, mover
         self.seals = seals = Seals(disks, disks.blobs, seal_uploads)
         self.read_seal = seal_reader(seals)
+        self.scrubs = Scrubs(disks)
         durability, uploads = Durability(disks, disks.blobs), Uploads(disks, disks.blobs)
         crossings = DiskCrossings(disks.mirror, disks.borrowed)
         operations = [
@@ -47,6 +49,7 @@ class DiskStack:
             operation(protocol.Names)(disks.names),
             operation(protocol.Relabel)(inventory.relabel),
             operation(protocol.RepairDisk)(disks.repair),
+            operation(protocol.StartScrub)(self.scrubs.request),
             operation(protocol.Health)(server.health),
             operation(protocol.Transfers)(disks.transfers),
             operation(protocol.Save)(durability.save),

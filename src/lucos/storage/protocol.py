@@ -220,6 +220,13 @@ class RepairDisk(Request[None]):
     host: str = ""
 
 
+@request("start_scrub")
+class StartScrub(Request[None]):
+    """See `actors.disks.StartScrub`."""
+
+    disk: str
+
+
 @request("revert_disk")
 class RevertDisk(Request[float | None]):
     """Give a stopped VM's disk and its replica the data of a seal. A dry run returns its `space_share`."""

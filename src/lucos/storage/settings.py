@@ -60,6 +60,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
     bandwidth_mibps: float = 0.0
     site: str = ""
     fetch_mibps: float = 0.0
+    scrub_days: int = 0
 
     @property
     def shared(self) -> bool:

@@ -32,6 +32,7 @@ from lucos.actors.disks import (
     RepairDisk,
     RevertDisk,
     SealDisk,
+    StartScrub,
     StoreDisk,
     TakeDisk,
     Verb,
@@ -78,7 +79,7 @@ REST_S = 600.0
 UNDER_WAY_S = 10.0
 VOLUMES_TAG, VOLUMES_FORMAT = "volumes", "2"
 """A membership tag. A host of 0.4.0 takes a host without it for an older one, and makes no seals."""
-_Forwarded = SealDisk | RevertDisk | RepairDisk
+_Forwarded = SealDisk | RevertDisk | RepairDisk | StartScrub
 _CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
 
 
@@ -186,7 +187,7 @@ class VolumeManager(Actor):
                 self.world.send(sender, Performed(message.call_id, False, "the disk is leaving its host"))
             case TakeDisk():
                 perform(self._take_over(message, sender))
-            case SealDisk() | RevertDisk(dry_run=True) | RepairDisk():
+            case SealDisk() | RevertDisk(dry_run=True) | RepairDisk() | StartScrub():
                 perform(self._forward(message, sender))
             case CreateDisks():
                 perform(self._create_disks(message, sender))
@@ -768,6 +769,7 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
         _failing_over(report),
         unfetched_mib,
         {vm: disk.caveat for vm, disk in degraded.items() if disk.caveat},
+        {it.volume: it.scrub for it in report.disks if it.scrub and it.disk in current and not it.left},
     )
 
 

@@ -13,6 +13,7 @@ from lucos.actors.ports import Record
 from lucos.api import requests
 from lucos.api.alerts import AlertKind
 from lucos.api.backups import OF_CLUSTER, TargetAccess
+from lucos.common.errors import UnknownObject
 from lucos.control.queries.data_at_risk import Risk, risk_facts
 from lucos.control.queries.trackers import lineages_of, survey_of
 from lucos.control.roster import NAMES
@@ -425,3 +426,26 @@ def test_the_store_of_a_single_host_is_lost_with_it(hosts, lost, monkeypatch):
     luc = Luc.of(hosts, receiver=False)
     facts = luc.runner.run(risk_facts(luc.agents["h1"], "shop.db", "h1"))
     assert facts["lost with its host"].startswith(lost)
+
+
+def test_all_views_show_what_a_scrub_cannot_repair():
+    luc = Luc.of(3)
+    luc.run_shop('durability = "replicated"')
+    with pytest.raises(UnknownObject, match="bd"):
+        luc.do(requests.ScrubDisk("shop.bd"))
+    (disk,) = (it for disks in luc.fleet.disks.on.values() for it in disks.values())
+    disk.damage = "the copies differ"
+    agent, run = luc.agents[disk.host.name], luc.runner.run
+    luc.do(requests.ScrubDisk("shop.db"))
+    assert "firing degraded data of shop.db" in luc.news(500)
+    (row,) = luc.do(requests.Disks(volumes=True))
+    assert row.scrubbed_s
+    assert row.safety.endswith("damaged: the copies differ")
+    census = census_of(run(survey_of(agent)), Census(), {})
+    for found in (luc.do(requests.Alerts()), run(examine_volumes(agent)), census.degraded):
+        assert [it.text for it in found].count("the disk of shop.db is damaged: the copies differ") == 1
+    disk.damage = ""
+    luc.do(requests.ScrubDisk("shop.db"))
+    assert "resolved degraded data of shop.db" in luc.news(900)
+    kinds = [it.kind for it in luc.simulation.events if it.kind in ("volume.damaged", "volume.scrubbed")]
+    assert kinds == ["volume.damaged", "volume.scrubbed"]

@@ -378,6 +378,11 @@ def tag_disk(draw: Draw) -> Command:
     return Command(requests.TagDisk(name, (TAG,)), lambda state: state.set_disk(name, tags=(TAG,)))
 
 
+@draws(requests.ScrubDisk, 0.5)
+def scrub_disk(draw: Draw) -> Command:
+    return Command(requests.ScrubDisk(draw.vm(RUNNING, STOPPED)), refusals=[Refusal.STATE, Refusal.UNKNOWN])
+
+
 @draws(requests.SnapshotDisk, 2)
 def snapshot_disk(draw: Draw) -> Command:
     return Command(requests.SnapshotDisk(draw.disk()), refusals=[Refusal.STATE])

@@ -32,6 +32,7 @@ class Refusal(Enum):
         "The object is in the wrong state, such as a stopped VM or a drained host.",
         r"a V[ME] that is \w+ cannot",
         r"has no VMs that run",
+        r"no host has the disk|cannot be read on \S+ now",
         r"is not stopped",
         r"has ended already",
         r"h\d is draining",

@@ -24,6 +24,7 @@ from lucos.disks.pools.layout import in_all_pools
 from lucos.disks.pools.mover import PoolMover
 from lucos.disks.replicas import link, primary, secondaries
 from lucos.disks.replication.durability import Durability
+from lucos.disks.scrub.protocol import ScrubServer
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.disk import Disk
@@ -87,6 +88,9 @@ class Host:
             **self.peers.handlers,
         }
         self.mover = PoolMover(self.disks)
+        handlers |= ScrubServer(
+            self.disks.replication.secondaries, self.disks_dir, self.mover.progress
+        ).handlers
         self.durability = Durability(self.disks, self.blobs)
         self.store = Uploads(self.disks, self.blobs).store
         self.seals = stack.enter_context(closing(Seals(self.disks, self.blobs)))

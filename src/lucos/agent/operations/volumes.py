@@ -15,22 +15,24 @@ from lucos.access.orders import managed, placed
 from lucos.access.owners import growth
 from lucos.access.owners.rules import masked, rule
 from lucos.access.owners.scope import Scope
-from lucos.actors.disks import LocalDisk
+from lucos.actors import address
+from lucos.actors.disks import LocalDisk, ScrubStatus, StartScrub
 from lucos.api import requests
 from lucos.api.answers import DeletionRow, DiskRow, Outcome
-from lucos.common.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.compat.disk_operations import unrecorded_rows
+from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.image_checks import update_images
 from lucos.control.orders import with_progress
 from lucos.control.queries.data_at_risk import ClusterRedundancy
-from lucos.control.queries.trackers import documents_of, lineages_of, reports_of, survey_of
+from lucos.control.queries.trackers import REPORT_S, documents_of, lineages_of, reports_of, survey_of
 from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ListLosses, ManageAside, Surveyed, UndoVe
-from lucos.environments.name_lookup import locations, ve_of
+from lucos.environments.name_lookup import locations, unknown, ve_of
 from lucos.environments.ownership import none_tagged
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
@@ -40,6 +42,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
 from lucos.model.tags import has_tags
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, Why
 from lucos.volumes.safety import UNTRACKED, current_risk, safety, trash_reason
 
@@ -75,6 +78,8 @@ class VolumeRows:
         disk = self._disks.get((host, volume.disk))
         size_bytes = disk.size_bytes if disk else self._sizes.get(self._lineages[name].image_of(volume), 0)
         risk = self._redundancy.volume_risk(self._lineages[name].image_of(volume))
+        scrub = disk.scrub if disk and disk.scrub else ScrubStatus()
+        damage = f"; damaged: {scrub.damage}" if scrub.damage else ""
         is_data = name.endswith(OF_DISK)
         return DiskRow(
             name.removesuffix(OF_DISK),
@@ -87,8 +92,11 @@ class VolumeRows:
             state=volume.state,
             hosts=volume.hosts,
             unsaved_mib=(disk or volume).unsaved_bytes / 2**20,
-            safety=safety(volume, disk, self._absent, risk),
+            safety=safety(volume, disk, self._absent, risk) + damage,
             at_risk=UNSET if volume.fresh else current_risk(disk, risk) or UNSET,
+            scrubbed_s=scrub.ended_s or UNSET,
+            scrub=scrub.progress or ("not compared with its replica" if scrub.uncompared else UNSET),
+            damage=scrub.damage or UNSET,
             why=trash_reason(volume),
             fetched=disk.fetched if disk else "",
             replica_fetched=self._replica_fetched(disk) if disk else "",
@@ -229,6 +237,29 @@ async def undo(context: Context, request: requests.Undo) -> list[Outcome]:
 @operation(requests.Store, needs=Permission.OPERATE, recorded=False, owners=rule(image=Scope.image))
 async def store(context: Context, request: requests.Store) -> None:
     await with_progress(context, update_images(context.agent, [request.image]), {request.image})
+
+
+@operation(requests.ScrubDisk, needs=Permission.GOVERN)
+async def scrub_disk(context: Context, request: requests.ScrubDisk) -> Outcome:
+    agent, name = context.agent, request.disk
+    lineages = (await lineages_of(agent)).values()
+    volumes = {it.name.removesuffix(OF_DISK): it.current for it in lineages if it.current}
+    if name not in volumes:
+        raise unknown("disk with data", name, volumes)
+    if not (volume := volumes[name]).hosts:
+        raise Refused(f"no host has the disk {name}", hint="luc image verify reads the image store")
+    host = volume.hosts[-1]
+    if not (report := (await reports_of(agent, [host])).get(host)):
+        raise Unreachable(f"{name} is on {host}, which does not answer", hint="luc host ls shows the hosts")
+    disk = next((it for it in report.disks if it.disk == volume.disk), None)
+    if disk is None or disk.arriving or disk.unavailable:
+        raise Refused(f"{name} cannot be read on {host} now", hint="luc disk ls says why")
+    if disk.shared:
+        raise Refused(f"{name} is in a shared pool", hint="scrub that pool on its file server")
+    if not disk.scrub:
+        raise Refused(f"the disk service of {host} is too old for scrubs", hint="luc cluster upgrade")
+    await call(agent, address(host, VOLUME_MANAGER), partial(StartScrub, disk=disk.disk), REPORT_S)
+    return Outcome(name, True, node=host, note="luc disk ls shows the progress and the result")
 
 
 @operation(requests.Losses, needs=Permission.LOOK)

@@ -134,6 +134,12 @@ class Store(Request[None], frozen=True):
     image: str
 
 
+class ScrubDisk(Request[Outcome], frozen=True):
+    """Start a scrub of a `disk` and its replica: a data disk, or VE.VM. `disks` shows the progress."""
+
+    disk: str
+
+
 class Losses(Request[list[str]], frozen=True):
     """Describe the data that exists only on the host `node`; by default, on the asked host."""
 

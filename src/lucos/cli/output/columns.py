@@ -52,6 +52,10 @@ def size(amount_bytes: int) -> str:
     return mib(amount_bytes / 1024 / 1024)
 
 
+def _scrub(row: DiskRow) -> str:
+    return "; ".join(filter(None, (moment(row.scrubbed_s) if row.scrubbed_s else "", row.scrub or "")))
+
+
 def _stays(row: DiskRow) -> str:
     if row.kept_for:
         return f"for {row.kept_for}"
@@ -193,6 +197,7 @@ DISK_COLUMNS = (
     Column("HOST", lambda r: r.hosts[-1] if r.hosts else r.node),
     Column("POOL", lambda r: r.pool),
     Column("DATA", lambda r: r.safety, keep=True),
+    Column("SCRUB", _scrub),
     Column("FETCHED", lambda r: _fetched(r.fetched, r.replica_fetched)),
     Column("IN STORE", lambda r: mib(r.room_mib) if r.kind == "data" else "", right=True),
     Column("IMAGE", lambda r: r.image),

@@ -18,7 +18,7 @@ from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Surveyed
 from lucos.hypervisors.adapters import Guests
 from lucos.model import VeState, VirtualEnvironment, VmSpec
-from lucos.model.vm.redundancy import UNCOUNTED, Degradation, StoreCopies
+from lucos.model.vm.redundancy import UNCOUNTED, Degradation, StoreCopies, damage_fix
 from lucos.registry import client
 from lucos.resources.messages import Snapshot
 from lucos.volumes.lineage import Lineage, display_name
@@ -70,10 +70,20 @@ class ClusterRedundancy:
 
     def degradations(self, ves: Iterable[VirtualEnvironment] = ()) -> list[Degradation]:
         """Everything that is degraded, except the started VMs of `ves`: their rows say so, or are `lost`."""
-        found = {each.subject: each for report in self._reports[::-1] for each in report.degraded}
         started = (ve for ve in ves if self._volumes and ve.state is VeState.RUNNING)
         names = self._volumes.keys() - volumes_of(vm for ve in started for vm in ve.on)
-        more = [*filter(None, map(self.degraded_volume, sorted(names)))]
+        return [*self.faults(), *filter(None, map(self.degraded_volume, sorted(names)))]
+
+    def faults(self) -> list[Degradation]:
+        """The problems of the registry, the store and the drives."""
+        found = {each.subject: each for report in self._reports[::-1] for each in report.degraded}
+        more = [
+            Degradation(
+                "disk", f"data of {name}", f"{display_name(name)} is damaged: {why}", damage_fix(name)
+            )
+            for report in self._reports
+            for name, why in sorted(report.damaged.items())
+        ]
         if (store := self._store).problem:
             more.insert(0, Degradation("store", "image store", store.problem, store.fix))
         return [*found.values(), *more]

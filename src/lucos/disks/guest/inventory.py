@@ -35,6 +35,7 @@ from lucos.disks.pools.outages import is_awaited
 from lucos.disks.pools.watchdog import SILENT, bounded
 from lucos.disks.replicas.state import read_state
 from lucos.disks.replication.copy_counter import NO_COPY, REPAIR_S, REST_FACTOR, ConfiguredStore, CopyCounter
+from lucos.disks.scrub.state import scrub_status
 from lucos.disks.state.ownership import NotOwned
 from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
@@ -278,6 +279,7 @@ class Inventory:
             size_bytes=content.size_bytes,
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
+            scrub=UNSET if unavailable or is_shared(record.pool) else scrub_status(folder.path),
             fetch_error=_fetch_error(mirror),
         )
         if record.pool:

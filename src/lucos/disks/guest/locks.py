@@ -52,6 +52,22 @@ class DiskLocks:
             self._release(disk)
 
     @contextmanager
+    def if_free(self, disk: str) -> Iterator[bool]:
+        """Take the lock unless other work needs it. The caller lets go as soon as it `is_wanted`."""
+        with self._changed:
+            if free := disk not in self._holders and not self.is_wanted(disk):
+                self._holders[disk] = get_ident()
+        try:
+            yield free
+        finally:
+            if free:
+                self._release(disk)
+
+    def is_wanted(self, disk: str) -> bool:
+        with self._changed:
+            return self._closed or disk in self._wanted or disk in self._aborts.values()
+
+    @contextmanager
     def upload(self, disk: str, unsaved_bytes: int) -> Iterator[Event]:
         """Wait for an upload slot and the disk's lock. The event is set when the upload must abort."""
         abort, mine = Event(), size_class(unsaved_bytes)

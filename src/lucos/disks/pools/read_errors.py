@@ -13,8 +13,8 @@ _SUFFIX = ".read-error"
 
 
 def note_repair(root: Path, disk: Path) -> None:
-    """`root` is the default pool's folder of disks, and `disk` a disk's folder in any pool."""
-    key = "" if disk.parent == root else disk.parent.parent.name
+    """`root` is the default pool's folder of disks, and `disk` that of a disk or replica in any pool."""
+    key = "" if disk.parent.parent == root.parent else disk.parent.parent.name
     with suppress(OSError):  # the log still has it
         (root / f"{name_of(key)}{_SUFFIX}").touch()
 

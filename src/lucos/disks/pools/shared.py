@@ -21,7 +21,7 @@ import msgspec
 from lucos.common.errors import Refused
 from lucos.disks.mirrors.base import FILE, MirrorState
 from lucos.disks.mirrors.local.activity_log import FILE as ACTIVITY
-from lucos.disks.mirrors.local.chain import CHAIN, DISK, FLUSHED, MASKS, MODIFIED
+from lucos.disks.mirrors.local.chain import CHAIN, CHECKSUMS, DISK, FLUSHED, MASKS, MODIFIED
 from lucos.disks.pools.layout import folder_name, shared_pool_of
 from lucos.model.ready import ready
 
@@ -119,7 +119,8 @@ def delete_data(folder: Path) -> None:
 
 
 def is_data(name: str) -> bool:
-    return name == CHAIN or name.partition(".")[0] in (DISK, MASKS, FLUSHED, MODIFIED, ACTIVITY, "states")
+    kinds = DISK, MASKS, FLUSHED, MODIFIED, CHECKSUMS, ACTIVITY, "states"
+    return name == CHAIN or name.partition(".")[0] in kinds
 
 
 def has_moved(names: Iterable[str]) -> bool:

@@ -19,14 +19,13 @@ from pathlib import Path
 import msgspec
 
 from lucos.common.errors import OperationFailed
-from lucos.disks.mirrors.local.chain import DISK, Seal, layer_file
+from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.mirrors.local.masks import ELSEWHERE, LOST
 from lucos.disks.replicas.follower import FAILURES
 from lucos.disks.replicas.primary import Primary
 from lucos.disks.replicas.protocol import After, BlockRead
 from lucos.images.blobs import Version
-from lucos.images.plain_file import write_all
 
 BASES_MAX = 3
 """A commit or a seal may change the base version while it is read."""
@@ -105,7 +104,8 @@ class ReadRepair:
             if len(found[block]) < size_bytes:
                 raise OperationFailed("the replica is shorter than its disk")
             pieces[offset] = found[block][:size_bytes]
-        self._rewrite(layer, pieces)
+        local.rewrite(layer, pieces)
+        self._report(local.folder)
         return None
 
     def _view(self, layer: Layer, chunk: int, seals: Collection[str]) -> tuple[Seal | None, int]:
@@ -121,15 +121,3 @@ class ReadRepair:
         for higher in stack[last:first:-1]:  # top first, as a merge moves blocks down
             hidden |= higher.blocks[chunk]
         return seal, hidden
-
-    def _rewrite(self, layer: Layer, pieces: dict[int, bytes]) -> None:
-        # A descriptor of its own: a sync on the layer's would hide a write-back error from the next flush.
-        path = layer_file(self._local.folder, DISK, layer.number)
-        fd = os.open(path, os.O_WRONLY | os.O_DSYNC)
-        try:
-            for offset, data in pieces.items():
-                write_all(fd, offset, memoryview(data))
-        finally:
-            os.close(fd)
-        log.warning("%s: repaired the unreadable blocks at the offsets %s", path, [*pieces])
-        self._report(self._local.folder)

@@ -6,7 +6,7 @@ import errno
 import re
 import shutil
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from threading import Condition, local
 from time import monotonic
@@ -320,6 +320,17 @@ class Secondaries:
     def let_go(self, name: str) -> None:
         with self.locks.held(name):
             self._close(name)
+
+    @contextmanager
+    def visited(self, replica: str) -> Iterator[tuple[Secondary, Session | None]]:
+        """Lock and open a replica that has data. Its session continues."""
+        with self.locks.held(replica), _failing():
+            self._existing(replica)
+            if self.is_diskless(replica) or monotonic() < self._pinned_s.get(replica, 0.0):
+                raise Refused("it is diskless, or is being promoted")
+            opened = self._mirrors.get(replica)
+            with nullcontext(opened) if opened else self._alone(replica, 0) as mirror:
+                yield mirror, self._sessions.get(replica)
 
     def base(self, replica: str) -> Version:
         return Base(self._existing(replica), self._blobs).snapshot().version

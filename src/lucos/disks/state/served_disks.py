@@ -43,6 +43,7 @@ from lucos.disks.replicas.primary import Primary
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State
 from lucos.disks.replication.roles import HostReplicas, Replication
+from lucos.disks.scrub.comparison import repair_stopped
 from lucos.disks.state.guest_disk import Departure, GuestDisk
 from lucos.disks.state.hydration import Hydrator
 from lucos.disks.state.ownership import NotOwned, Ownership
@@ -278,6 +279,8 @@ class ServedDisks:
     def serve(self, name: str, disk: Mirror | IncomingDisk, seed: bytes = b"") -> None:
         folder = self._known[name] = self.folder(name)
         if isinstance(disk, Mirror):
+            if folder.ended and folder.record.owner and not disk.local.repair:
+                disk.local.repair = partial(repair_stopped, folder, disk, self.replication)
             try:
                 self.apply_replication(folder, disk)
             except BaseException:

@@ -34,6 +34,7 @@ from lucos.actors.disks import (
     RepairDisk,
     RevertDisk,
     SealDisk,
+    StartScrub,
     StoreDisk,
     TakeDisk,
 )
@@ -66,6 +67,7 @@ StorageRequest = (
     | RevertDisk
     | SealDisk
     | TakeDisk
+    | StartScrub
     | LookUpImages
     | ChangeImage
 )
@@ -140,6 +142,8 @@ class Storage:
             case RevertDisk():
                 share = await self._send(protocol.RevertDisk(request.disk, request.seal, request.dry_run))
                 return Performed(call_id, True, space_share=share or 0.0)
+            case StartScrub():
+                await self._ask(protocol.StartScrub(request.disk))
             case DropDisk():
                 await self._change(protocol.Drop(request.disk, request.left))
             case LookUpImages():

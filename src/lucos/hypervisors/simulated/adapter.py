@@ -28,6 +28,7 @@ from lucos.actors.disks import (
     Revert,
     RevertDisk,
     SealDisk,
+    StartScrub,
     StoreDisk,
     TakeDisk,
     Verb,
@@ -233,6 +234,8 @@ class SimulatedHypervisor(Actor):
                 self._attempt(call_id, sender, partial(disks.create_stopped, host, spec, volumes))
             case TakeDisk(call_id=call_id):
                 self._attempt(call_id, sender, partial(disks.take_stopped, host, message))
+            case StartScrub(call_id=call_id, disk=disk):
+                self._attempt(call_id, sender, partial(disks.scrub, host, disk))
             case RelabelDisk(call_id=call_id, disk=disk, volume=volume):
                 self._attempt(call_id, sender, lambda: disks.relabel(host, disk, volume))
             case DropDisk(call_id=call_id, disk=disk, left=left):

@@ -14,7 +14,16 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.disks import Attachment, LocalDisk, ReleaseSeal, RepairDisk, RevertDisk, SealDisk, TakeDisk
+from lucos.actors.disks import (
+    Attachment,
+    LocalDisk,
+    ReleaseSeal,
+    RepairDisk,
+    RevertDisk,
+    ScrubStatus,
+    SealDisk,
+    TakeDisk,
+)
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import (
     AlreadyExists,
@@ -91,6 +100,8 @@ class HostDisk(msgspec.Struct, eq=False):
     attach_s: float = 0.0
     seals: dict[str, Version] = {}
     temporary_seals: frozenset[str] = frozenset()
+    scrub: ScrubStatus = ScrubStatus()
+    damage: str = ""  # what the next scrub finds
     sent: Disk | None = None  # the last uploaded seal, whose chunks the store deduplicates
     repair_turns: tuple[int, int] | None = None  # its `turn` and its host's at the last `RepairDisk`
 
@@ -408,6 +419,7 @@ class Disks:
             whole=disk.source is None,
             fetch_error="its former host is out of reach" if self._missed(disk) else "",
             untold=disk.untold,
+            scrub=disk.scrub,
             replicated=disk.replicated,
             replica=replica.host.name if replica else "",
             size_bytes=max(SIZE_BYTES, disk.data.written << 20),
@@ -460,6 +472,10 @@ class Disks:
         how = Attachment(order.disk, order.former, source=order.source)
         disk = self._begin(host, spec, self._plan(host, spec, order.volume, LEFT, "", {order.volume: how}))
         self._end(disk)
+
+    def scrub(self, host: Host, name: str) -> None:
+        disk = self._find(host, name)
+        disk.scrub = ScrubStatus(self._simulation.now_s, damage=disk.damage)
 
     def relabel(self, host: Host, name: str, volume: str) -> None:
         if disk := self.on.get(host, {}).get(name):

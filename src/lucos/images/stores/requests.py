@@ -16,6 +16,7 @@ _PAYLOAD_BYTES: dict[int, int] = {
     **dict.fromkeys(Op, 0),
     **dict.fromkeys(_OF_REPLICAS, WORDS_BYTES),
     Op.REPLICA_WRITE: READ_BYTES,
+    Op.REPLICA_SCRUB: READ_BYTES,
     Op.DISK_RENAME: WORDS_BYTES,
     Op.PUT: FRAME_BYTES_MAX,
     Op.CREATE: FRAME_BYTES_MAX,

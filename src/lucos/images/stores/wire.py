@@ -72,6 +72,7 @@ class Op(IntEnum):
     REPLICA_COMMIT = 65
     REPLICA_DROP = 66
     REPLICA_READ = 67
+    REPLICA_SCRUB = 70
 
 
 class Answer(IntEnum):

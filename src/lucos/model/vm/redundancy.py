@@ -7,11 +7,19 @@ import msgspec
 from lucos.compat.message_texts import caveat_of
 from lucos.model.caveats import Caveat
 from lucos.model.ready import ready
+from lucos.model.vm.data_disk import OF_DISK
 
 SAFE_COPIES = 2
 PARTS = ("registry", "store", "disk")
 UNCOUNTED = "its copies in the image store are not counted yet"
 UNREPLICATED = "the image store keeps only one copy"
+
+
+def damage_fix(volume: str) -> str:
+    return (
+        "check the drives (smartctl); restore the data (luc backup restore) or delete the damaged checkpoint "
+        f"(luc checkpoint rm); then luc disk scrub {volume.removesuffix(OF_DISK)}"
+    )
 
 
 def is_temporary(risk: str, caveat: Caveat | msgspec.UnsetType) -> bool:
@@ -55,9 +63,11 @@ class Redundancy(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Only one host counts the copies in the image store and sets `store`. The others set `expect_count`.
     `stopped` says by volume why a disk that is still on this host, without a VM, is not safe.
+    `damaged` says by volume what a scrub could not repair.
     """
 
     degraded: tuple[Degradation, ...] = ()
     store: StoreCopies | None = None
     expect_count: bool = False
     stopped: dict[str, str] = {}
+    damaged: dict[str, str] = {}

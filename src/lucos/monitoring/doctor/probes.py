@@ -64,7 +64,7 @@ class RedundancyProbe:
             )
             degraded += (Degradation("store", f"image store on {node}", f"{node}: {damage}", fix),)
         for pool in recent_repairs(disks_dir(self._config)):
-            text = f"{node}: unreadable blocks in the pool {pool} were repaired within the last day"
+            text = f"{node}: damaged blocks in the pool {pool} were repaired within the last day"
             fix = f"check the drive of {node} (smartctl); journalctl -u luc-disks there lists the blocks"
             degraded += (Degradation("disk", f"pool {pool} on {node}", text, fix),)
         return Redundancy(degraded, store, expect_count=shares_images(self._config) and not alone)

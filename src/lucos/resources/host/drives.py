@@ -67,7 +67,8 @@ class Drive:
         self.probed(self.redundancy or Redundancy())
 
     def probed(self, report: Redundancy) -> None:
-        report = replace(report, stopped=self._measured.stopped_at_risk)
+        damaged = {name: it.damage for name, it in self._measured.scrubs.items() if it.damage}
+        report = replace(report, stopped=self._measured.stopped_at_risk, damaged=damaged)
         self.redundancy = UNSET if report == Redundancy() else report
 
     def arrived(self, vm: str, disk_mib: int, pool_mib: dict[str, int] | None = None) -> None:

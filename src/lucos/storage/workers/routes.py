@@ -80,6 +80,10 @@ class AgentRoutes:
         with _explained(), self._owners.using(disk, renew=False) as stack:
             yield stack.disks
 
+    def scrub(self, disk: str, period_s: float) -> bool:
+        with self._owners.using(disk) as stack:
+            return stack.scrubs.step(disk, period_s)
+
     def _by_disk(self, request: Any) -> object:
         return self._at(request.disk, request)
 

@@ -67,6 +67,12 @@ def disk_show(cli: Cli, name: Name) -> None:
     show_info(cli, "disk", name)
 
 
+@command(disk, "luc disk scrub shop.db", name="scrub")
+def disk_scrub(cli: Cli, name: Annotated[str, "A data disk, or VE.VM for the system disk of a VM."]) -> None:
+    """Verify a disk and its replica in the background, and repair damage."""
+    _do(cli, requests.ScrubDisk(name), f"starting a scrub of {name}", f"queued a scrub of {name}")
+
+
 @command(trash, "luc trash ls", name="ls")
 def trash_ls(cli: Cli, tag: Tagged = None) -> None:
     """List the disks that were deleted or superseded, including the disks of deleted VEs."""

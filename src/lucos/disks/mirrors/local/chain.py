@@ -23,7 +23,7 @@ _SPARE, _SPARE_EXTRA_BYTES = "layers.spare", 256
 """Holds the space for the next `CHAIN`, as a full drive is when seals must be dropped."""
 DISK = "disk"
 """The sparse file of the bottom layer. The process that has the mirror open holds a lock on it."""
-MASKS, FLUSHED, MODIFIED = "masks", "flushed", "modified"
+MASKS, FLUSHED, MODIFIED, CHECKSUMS = "masks", "flushed", "modified", "checksums"
 
 SEALS_MAX, BOOKMARKS_MAX = 32, 4
 LAYERS_MAX = 48

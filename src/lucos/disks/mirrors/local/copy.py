@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import logging
+import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -16,7 +18,7 @@ from blake3 import blake3
 from lucos.disks.mirrors.local.activity_log import ActivityLog
 from lucos.disks.mirrors.local.blocks import block_runs
 from lucos.disks.mirrors.local.chain import DISK as DISK
-from lucos.disks.mirrors.local.chain import allocated_bytes
+from lucos.disks.mirrors.local.chain import allocated_bytes, layer_file
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.mirrors.local.layers import Layers
 from lucos.disks.mirrors.local.masks import (
@@ -39,6 +41,8 @@ ABSENT = bytes(16)
 LOCKS = 64
 """Chunks share locks; they are held for as long as a chunk is written or copied, never while one is
 fetched."""
+
+log = logging.getLogger(__name__)
 
 
 class LocalCopy:
@@ -68,7 +72,7 @@ class LocalCopy:
         self.rewritten: set[int] = set()
         """The `failed` chunks that were rewritten since the last flush."""
         self.repair: Callable[[int, int, Sequence[Layer]], bool] | None = None
-        """`ReadRepair.run`, if the disk is replicated."""
+        """`ReadRepair.run` while the disk replicates, or `repair_stopped`."""
 
     @property
     def folder(self) -> Path:
@@ -166,6 +170,19 @@ class LocalCopy:
             if not self.repaired(error, chunk * self.chunk_bytes, self.size(chunk), stack):
                 raise
         return access()
+
+    def rewrite(self, layer: Layer, pieces: dict[int, bytes]) -> None:
+        """Durably give damaged blocks their content back, by offset. Call with the lock of the layers."""
+        # A descriptor of its own: a sync on the layer's would hide a write-back error from the next flush.
+        path = layer_file(self.folder, DISK, layer.number)
+        fd = os.open(path, os.O_WRONLY | os.O_DSYNC)
+        try:
+            for offset, data in pieces.items():
+                write_all(fd, offset, memoryview(data))
+                self.note_filled(offset // self.chunk_bytes)
+        finally:
+            os.close(fd)
+        log.warning("%s: repaired the blocks at the offsets %s", path, [*pieces])
 
     def copy_up(self, chunk: int, blocks: int) -> None:
         """Copy blocks to the top file, before a write changes a part of them. Call with the chunk's lock."""

@@ -18,6 +18,7 @@ from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.mirrors.local.blocks import BLOCKS, PAGE_CHUNKS, PAGE_SHIFT, WHOLE, Blocks, block_runs
 from lucos.disks.mirrors.local.chain import (
     CHAIN,
+    CHECKSUMS,
     DISK,
     FLUSHED,
     MASKS,
@@ -215,8 +216,9 @@ class Layers:
                 return
             for path in self.folder.glob(f"{MODIFIED}.*.tmp"):
                 path.unlink()
-            for kind in (DISK, MASKS, FLUSHED, MODIFIED):
-                listed = {entry.bitmap if kind == MODIFIED else entry.number for entry in self.chain.entries}
+            for kind in (DISK, MASKS, FLUSHED, MODIFIED, CHECKSUMS):
+                of_seal = kind in (MODIFIED, CHECKSUMS)
+                listed = {entry.bitmap if of_seal else entry.number for entry in self.chain.entries}
                 for number, path in numbered_files(self.folder, kind).items():
                     if number not in listed:
                         path.unlink()

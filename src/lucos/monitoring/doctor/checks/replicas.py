@@ -55,10 +55,10 @@ def judge_store_sites(node: str, vms: Collection[VmSpec], sites: Collection[str]
 def examine_redundancy(
     agent: AgentContext, members: Collection[Member], snapshots: Mapping[str, Snapshot]
 ) -> list[Finding]:
-    """Report a degraded registry or store; blocks. Like `check_registry`, it asks the voters directly."""
+    """Report faults of the registry, store and drives; blocks. It asks the voters directly."""
     found = [("registry", it.text, it.command) for it in missing_members(agent.config, members)]
-    degraded = ClusterRedundancy(snapshots).degradations()
-    found += [("redundancy", it.text, it.fix) for it in degraded if it.part == "store"]
+    degraded = ClusterRedundancy(snapshots).faults()
+    found += [("redundancy", it.text, it.fix) for it in degraded if it.part != "registry"]
     return [Finding(agent.node, check, Status.WARNING, text, fix) for check, text, fix in found]
 
 
