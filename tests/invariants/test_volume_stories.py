@@ -45,6 +45,15 @@ def test_a_removed_host_keeps_the_part_that_a_move_left_on_it() -> None:
     story.end()
 
 
+def test_a_vm_is_degraded_while_a_dead_host_has_a_part_of_its_disk() -> None:
+    story = Story()
+    story.do(requests.Migrate(VM, there := story.others[0]))
+    story.luc.crash_host(story.home)
+    story.pass_time(60.0)
+    assert "incomplete" in story.do(requests.Ps(), host=there)[0].at_risk
+    assert f"still on {story.home}" in story.do(requests.Disks(volumes=True), host=there)[0].at_risk
+
+
 def test_a_vm_starts_from_the_store_beside_a_disk_whose_rest_is_lost() -> None:
     story = Story()
     there = story.others[0]

@@ -14,7 +14,7 @@ from lucos.control.queries.listings import present_row
 from lucos.environments.backups.records import UPKEEP
 from lucos.model import VeState, VirtualEnvironment
 from lucos.model.conditions import ConditionKind
-from lucos.model.vm.redundancy import PARTS
+from lucos.model.vm.redundancy import PARTS, Degradation
 from lucos.monitoring.energy.accounts import EnergyAccount
 from lucos.resources.host.snapshots import LastSample
 from lucos.resources.repair_problem import holding
@@ -68,7 +68,8 @@ class Series(NamedTuple):
     value: float
 
 
-def of_host(sample: LastSample) -> Iterator[Series]:
+def of_host(sample: LastSample, missing: Iterable[Degradation] = ()) -> Iterator[Series]:
+    """`missing` has the copies that only the volume records show to be lost."""
     snapshot = sample.snapshot
     node, load = snapshot.node, holding(snapshot.instances)
     yield Series("host_info", {"host": node.name, "site": node.site, "version": lucos.__version__}, 1)
@@ -97,7 +98,8 @@ def of_host(sample: LastSample) -> Iterator[Series]:
             yield Series("pool_free_bytes", {"pool": pool.name}, pool.free_bytes)
     kinds = {each.kind for each in node.conditions or ()}
     yield from (Series("host_condition", {"kind": kind}, kind in kinds) for kind in ConditionKind)
-    parts = {each.part for each in ClusterRedundancy({node.name: snapshot}, partial=True).degradations()}
+    reported = ClusterRedundancy({node.name: snapshot}, partial=True).degradations()
+    parts = {each.part for each in (*reported, *missing)}
     yield from (Series("degraded", {"part": part}, part in parts) for part in PARTS)
     yield from _of_vms(sample)
 

@@ -747,6 +747,8 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
             earlier = degraded.get(disk.vm)
             if disk.at_risk and not (earlier and is_temporary(earlier.at_risk, earlier.caveat)):
                 degraded[disk.vm] = disk
+            elif disk.fetch_error and not earlier:
+                degraded[disk.vm] = replace(disk, at_risk=f"its disk is incomplete: {disk.fetch_error}")
             if disk.pool != DEFAULT_POOL:
                 pools = pool_mib.setdefault(disk.vm, {})
                 pools[disk.pool] = pools.get(disk.pool, 0) + (disk.moved_bytes >> 20)

@@ -44,6 +44,9 @@ def missing_copy(volume: Volume, reachable: Container[str]) -> tuple[str, str] |
         return why + rest, "luc start VM continues with the replica" if replica else fix
     if volume.hosts and (host := volume.hosts[-1]) not in reachable:
         return f"it is on {host}, which does not answer{rest}", _return_or_remove(host)
+    for host in volume.hosts[:-1]:
+        if host not in reachable:
+            return f"a part of it is still on {host}, which does not answer", _return_or_remove(host)
     if volume.state is VolumeState.CLOSED and replica and replica not in reachable:
         return f"its replica is on {replica}, which does not answer", _return_or_remove(replica)
     return None

@@ -38,6 +38,7 @@ from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.runtime import EPOCH_S
+from lucos.simulator.sleep.power import LiveAgent
 
 GIB = 1 << 30
 URL = "http://127.0.0.1/T0KEN"
@@ -446,6 +447,29 @@ def test_all_views_show_what_a_scrub_cannot_repair():
         assert [it.text for it in found].count("the disk of shop.db is damaged: the copies differ") == 1
     disk.damage = ""
     luc.do(requests.ScrubDisk("shop.db"))
-    assert "resolved degraded data of shop.db" in luc.news(900)
+    assert "over degraded data of shop.db" in luc.news(900)
     kinds = [it.kind for it in luc.simulation.events if it.kind in ("volume.damaged", "volume.scrubbed")]
     assert kinds == ["volume.damaged", "volume.scrubbed"]
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+def test_listings_and_metrics_show_the_disk_of_a_dead_host(stopped, monkeypatch):
+    monkeypatch.setattr(SimulatedAgent, "members", LiveAgent.members)
+    monkeypatch.setattr(SimulatedAgent, "present", LiveAgent.present)
+
+    def metric():
+        text = "".join(luc.runner.run(agent.call(requests.Metrics())) for agent in luc.agents.values())
+        return text.count('luc_degraded{part="disk"} 1')
+
+    luc = Luc.of(3, receiver=False)
+    luc.run_shop('durability = "host"')
+    home = luc.do(requests.Ps())[0].node
+    if stopped:
+        luc.do(requests.Stop("shop"))
+    assert metric() == 0
+    luc.crash_host(home)
+    luc.wait(60)
+    assert metric() == 1
+    why = luc.do(requests.Ps(stopped=stopped))[0].at_risk
+    assert why.startswith(f"it is on {home}, which does not answer")
+    assert luc.do(requests.Disks(volumes=True))[0].at_risk == why

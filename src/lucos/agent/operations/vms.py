@@ -62,8 +62,10 @@ from lucos.sites.spans.routing import on_all_parts
 async def ps(context: Context, request: requests.Ps) -> list[VmRow]:
     ve = request.ve
     survey = await best_effort_survey(context.agent, context.emit, quick=request.quick)
-    stopped = await stopped_redundancy(context.agent, survey, ve) if request.stopped else None
-    rows = vm_rows(survey, ve, stopped=stopped)
+    rows = [] if request.stopped else vm_rows(survey, ve)
+    if request.stopped or (not request.quick and any(row.state == "lost" for row in rows)):
+        shown, health = {row.id for row in rows}, await stopped_redundancy(context.agent, survey, ve)
+        rows = [row for row in vm_rows(survey, ve, stopped=health) if request.stopped or row.id in shown]
     if ve and not rows and not survey.error and find_ve(survey, ve) is None:
         vjobs = await vjobs_of(context)
         if ve not in vjobs:

@@ -102,7 +102,7 @@ class Maintenance:
         at_risk = [
             row
             for row in self._call(requests.Ps())
-            if is_temporary(row.at_risk, row.caveat) and REPLICAS not in self.ignore
+            if is_temporary(row.at_risk, row.caveat) and row.state != "lost" and REPLICAS not in self.ignore
         ]
         for row in at_risk:
             text = f"{row.id} is degraded: {row.at_risk} (--ignore {REPLICAS} does not wait for that)"

@@ -105,15 +105,19 @@ class ClusterRedundancy:
             return self._volumes[image][0]
         return self._store.risk(image) or self._unknown
 
+    def missing_copy(self, vm: VmSpec) -> str:
+        return next((self._volumes[name][0] for name in volumes_of([vm]) if name in self._volumes), "")
+
     def vm_risk(self, vm: VmSpec) -> str:
         kept = (name for name in volumes_of([vm]) if not (vm.fresh and name == vm.id))
         return next(filter(None, map(self.volume_risk, kept)), "")
 
 
 async def stopped_redundancy(agent: AgentContext, survey: Surveyed, ve: str = "") -> ClusterRedundancy:
-    """The health of the stopped VMs, of all VEs or one. Takes one registry request, or none without them."""
-    ves = (each for each in survey.ves if each.off and ve in ("", each.name))
-    keys = [*map(key_of, volumes_of(vm for each in ves for vm in each.vms if vm.id in each.off))]
+    """The health of the VMs that no host reports, in all VEs or one. Takes at most one registry request."""
+    seen = {view.instance.spec.id for each in survey.snapshots.values() for view in each.vms}
+    ves = (each for each in survey.ves if ve in ("", each.name))
+    keys = [*map(key_of, volumes_of(vm for each in ves for vm in each.vms if vm.id not in seen))]
     lineages: list[Lineage] | None = []
     if keys:
         first, *also = keys if len(keys) <= KEYS_AT_ONCE else [VOLUMES.prefix]

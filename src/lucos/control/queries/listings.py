@@ -27,7 +27,7 @@ SSH_PORT = 22
 def vm_rows(survey: Surveyed, ve: str = "", *, stopped: ClusterRedundancy | None = None) -> list[VmRow]:
     """Rows for all VMs, or for one VE. A registered VM that no host runs or expects is `lost`.
 
-    Stopped VMs are included only with their health, from `stopped_redundancy`.
+    Stopped VMs are included only with their health, from `stopped_redundancy`. Lost VMs then get theirs.
     """
     rows: dict[str, VmRow] = {}
     for record in survey.ves:
@@ -49,6 +49,8 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: ClusterRedundancy | None
     if stopped:
         for row in [row for row in rows.values() if row.state == "stopped" and row.id in specs]:
             rows[row.id] = replace(row, at_risk=stopped.vm_risk(specs[row.id]))
+        for row in [row for row in rows.values() if row.state == "lost"]:
+            rows[row.id] = replace(row, at_risk=stopped.missing_copy(specs[row.id]))
     if waits := waits_in(survey):
         down = (row for row in rows.values() if row.ve in waits and row.state != "stopped")
         rows |= {row.id: replace(row, trouble=waits[row.ve]) for row in down}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from lucos.api import requests
 from lucos.api.metrics import ScrapeTarget
@@ -13,10 +14,12 @@ from lucos.control.agent import AgentContext
 from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import power_records
-from lucos.control.queries.trackers import documents_of
+from lucos.control.queries.data_at_risk import ClusterRedundancy
+from lucos.control.queries.trackers import documents_of, lineages_of, survey_of
 from lucos.control.table import operation
 from lucos.environments.records.ves import VES
 from lucos.model.host_port import at_port
+from lucos.model.vm.redundancy import Degradation
 from lucos.monitoring.energy.report import read_accounts
 from lucos.monitoring.metrics import Series, exposition, of_host, of_records, of_sleep
 from lucos.overlay.ring import Ring
@@ -32,8 +35,22 @@ async def metrics(context: Context, _: requests.Metrics) -> str:
     """This host's metrics. Only the first host on the ring adds cluster-wide series, to avoid duplicates."""
     agent = context.agent
     sample = await call(agent, HOST, AskLastSample, SAMPLE_S)
-    first = Ring(agent.present()).names[0] == agent.node
-    return exposition([*of_host(sample), *(await _of_registry(agent) if first else ())])
+    if Ring(agent.present()).names[0] != agent.node:
+        return exposition(of_host(sample))
+    missing, records = await asyncio.gather(_missing_copies(agent), _of_registry(agent))
+    return exposition([*of_host(sample, missing), *records])
+
+
+async def _missing_copies(agent: AgentContext) -> list[Degradation]:
+    """A dead host exports no metrics, so the volume records show what was lost with it."""
+    missing: list[Degradation] = []
+    with suppress(LucError, TimeoutError):  # `registry_up` reports a silent registry
+        async with asyncio.timeout(RECORDS_S):
+            lineages = (await lineages_of(agent)).values()
+            if missing := ClusterRedundancy({}, lineages, reachable={*agent.present()}).degradations():
+                reachable = (await survey_of(agent)).snapshots  # a host may know only a part of the ring
+                missing = ClusterRedundancy({}, lineages, reachable=reachable).degradations()
+    return missing
 
 
 async def _of_registry(agent: AgentContext) -> list[Series]:
