@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.volumes import manager
@@ -90,3 +91,11 @@ def test_a_single_host_copies_nothing() -> None:
     story.pass_time(REST_S + RETRY_S + 4 * QUIET_S)
     assert not story.is_stored
     assert f"only on {story.home}" in story.do(requests.Disks(volumes=True))[0].safety
+
+
+def test_a_running_vm_gets_a_replica_after_its_restore_from_a_backup() -> None:
+    story = Story()
+    restored, report = story.invariants.latest[VM].writes, story.fleet.disks.report
+    story.fleet.disks.report = lambda host: tuple(replace(it, restored=True) for it in report(host))
+    story.pass_time(4 * QUIET_S)
+    assert restored <= story.store.replicas[VM].data.writes

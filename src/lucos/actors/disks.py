@@ -81,6 +81,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `shared`: that pool is shared, so a `replica` on the same export is diskless.
     `awaited`: the unavailable pool may only be slow, or down for all hosts, so the VM does not fail over.
     `scrub`: absent in a shared or unavailable pool, and in release 0.4.0.
+    `restored`: it came from a backup, and the store has none of its data.
     `pool_full`: whether the pool that holds it is nearly full; None for the default pool.
     """
 
@@ -117,6 +118,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     replica_id: str = ""
     caveat: Caveat | msgspec.UnsetType = msgspec.UNSET
     fetch_error: str = ""
+    restored: bool = False
     scrub: ScrubStatus | msgspec.UnsetType = msgspec.UNSET
 
     @property

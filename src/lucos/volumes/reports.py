@@ -162,7 +162,7 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
         return volume.after("open")
     asleep = disk.asleep and (volume.asleep or not disk.unsaved_bytes)
     replicated = disk.replicated and not disk.untold  # else the store would seem to have all of it
-    volume = replace(volume, asynchronous=False) if disk.replicated else volume
+    volume = replace(volume, asynchronous=not disk.replicated and (volume.asynchronous or disk.restored))
     return volume.after("open", leased=disk.leased, replicated=replicated, asleep=asleep)
 
 

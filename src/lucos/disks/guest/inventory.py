@@ -279,6 +279,7 @@ class Inventory:
             size_bytes=content.size_bytes,
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
+            restored=bool(content.base and content.base.data_in == "pool"),
             scrub=UNSET if unavailable or is_shared(record.pool) else scrub_status(folder.path),
             fetch_error=_fetch_error(mirror),
         )
