@@ -20,9 +20,15 @@ from lucos.environments.messages import (
     UndoVe,
 )
 from lucos.model import Constraint, DataDisk, Restart
+from lucos.volumes.lineage import Lineage
 
 LARGE_MIB = 1800
 RULES = Constraint("fence", ("shop.db",), ("h2",)), Constraint("ban", ("shop.web",), ("h1", "h2"))
+
+
+@pytest.fixture(autouse=True)
+def recover_through_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Lineage, "can_recover_in_place", lambda *_: False)
 
 
 def shop(**reliability: float) -> Story:

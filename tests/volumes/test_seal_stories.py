@@ -343,14 +343,41 @@ def test_no_command_leaves_a_checkpoint_with_one_copy(verb: str) -> None:
     assert not single
 
 
-@pytest.mark.slow
-def test_a_removed_ve_uploads_its_checkpoints_only_when_it_is_recovered() -> None:
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("power_cut", [False, True])
+def test_a_removed_ve_is_recovered_where_it_lies(power_cut: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     story = Sealed()
+    before = story.invariants.latest[VM]
+    fill_store(monkeypatch)
     story.do(requests.Delete("a"), VM)
-    story.pass_time(700.0)
     assert story.holders == {story.home}
+
+    def cut_power() -> None:
+        if story.invariants.lineages[VM].current:
+            story.simulation.after_each.remove(cut_power)
+            story.fault(story.home, "off", 40.0)
+
+    if power_cut:
+        story.simulation.after_each.append(cut_power)
+        assert not story.type("undo", requests.Undo("a"), [VM], story.third).ok
+        story.pass_time(60.0)
     story.wait(requests.Undo("a"), VM)
+    assert story.invariants.began[VM] == before.writes
+    story.pass_time(60.0)
+    assert len(story.holders) == 2
     story.roll_back()
+
+
+def test_a_superseded_disk_is_recovered_where_it_lies(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Story("", RESTART)
+    before = story.invariants.latest[VM]
+    fill_store(monkeypatch)
+    story.fault(story.home, "off", 60.0)
+    story.pass_time(90.0)
+    story.write()
+    ((_, old),) = story.trash()
+    story.do(requests.Recover(old.id, restart=True), VM)
+    assert story.invariants.began[VM] == before.writes
     story.end()
 
 

@@ -279,6 +279,13 @@ class StartScrub(Ask[Performed], frozen=True):
     disk: str
 
 
+class ReclaimDisk(Ask[Performed], frozen=True):
+    """Rename the `ended` disk `former`, and make it its volume's writer, without a replica. Idempotent."""
+
+    disk: str
+    former: str
+
+
 class RelabelDisk(Ask[Performed], frozen=True):
     """Record the new name of a disk's `volume`, and abort its `StoreDisk`."""
 

@@ -50,6 +50,7 @@ class DiskStack:
             operation(protocol.Relabel)(inventory.relabel),
             operation(protocol.RepairDisk)(disks.repair),
             operation(protocol.StartScrub)(self.scrubs.request),
+            operation(protocol.ReclaimDisk)(disks.outgoing.reclaim),
             operation(protocol.Health)(server.health),
             operation(protocol.Transfers)(disks.transfers),
             operation(protocol.Save)(durability.save),

@@ -227,6 +227,14 @@ class StartScrub(Request[None]):
     disk: str
 
 
+@request("reclaim_disk")
+class ReclaimDisk(Request[None]):
+    """Bring a disk back from the trash; see `actors.disks.ReclaimDisk`."""
+
+    disk: str
+    former: str
+
+
 @request("revert_disk")
 class RevertDisk(Request[float | None]):
     """Give a stopped VM's disk and its replica the data of a seal. A dry run returns its `space_share`."""

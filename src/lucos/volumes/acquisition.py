@@ -136,7 +136,7 @@ class Acquisition:
         before, spec, name, here = lineage.current, self._spec, lineage.name, self._world.node
         if _holding(before) != _holding(way.seen) or lineage.busy:
             raise _Changed("")
-        if before and before.reverting and way.former:
+        if before and (before.reverting or before.recovering) and way.former:
             hint = "try again when luc disk ls shows that it is done"
             raise Refused(f"{display_name(name)} is still being restored", hint=hint)
         goes_on = source in (LEFT, LAST)

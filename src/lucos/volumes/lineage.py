@@ -76,6 +76,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `seals`: those of its checkpoints, oldest first. They stay here when its disk goes to the trash.
     `backed_up`: a backup has read its disk on a host since that disk was last stored.
     `reverting`: the seal whose data the disk is getting. Until then the disk is inconsistent.
+    `recovering`: its disk has left the trash, and is not yet the writer in the store. Nothing may use it.
 
     In the trash: `why` is the reason, `undo` the key of the undo record, and `kept_s` the time spent there.
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
@@ -116,6 +117,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     reverting: str = ""
     snapshot: str = ""
     other_site: bool = False
+    recovering: bool = False
     asynchronous: bool = False
 
     @property
@@ -159,6 +161,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         gone["replica"] = self.replica if event == "lose" else ""
         gone["heir"] = self.heir if event in ("lose", "untrack") else ""
         gone["reverting"] = self.reverting if event == "lose" else ""
+        gone["recovering"] = self.recovering and event == "lose"
         return self.after(event, **gone | {"spare": ""} | fields)
 
     def is_offered(self, node: str, disk: LocalDisk) -> bool:
@@ -384,6 +387,45 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         back = replace(back, span="")
         others = tuple(each for each in self.trash if each.id != volume.id)
         return replace(self, current=back, trash=others).queue(Verb.RENAME, self.name, volume.image)
+
+    def can_recover_in_place(self, volume: Volume) -> bool:
+        """Whether one host has all of a volume in the trash, and nothing needs its data in the store."""
+        unsure = volume.partial or volume.removed or volume.former or volume.reverting or volume.span
+        if unsure or volume.state is not VolumeState.ASIDE or len(volume.hosts) != 1 or self.handover:
+            return False
+        if self.current is None:
+            return volume.why is Why.RM
+        # A failover from the store would bring the replaced data back.
+        return (
+            volume.why is Why.LOST
+            and not self.current.fresh
+            and not (self.current.leased and (self.current.asynchronous or not self.current.replicated))
+        )
+
+    def recover_in_place(self, volume: Volume, held: Container[str]) -> Lineage:
+        """Like `recover`, but the disk stays on its host, which gives it a name that is not fenced."""
+        if self.current:
+            lineage = self.delete(replace(volume, hosts=())).fork(Why.REPLACED, self.name, held=held)
+        else:
+            lineage = self.recover(volume, Why.REPLACED)
+        assert lineage.current
+        back = lineage.current.off_hosts(
+            "open",
+            disk=lineage.disk_name(),
+            former=volume.disk,
+            hosts=volume.hosts,
+            removed=(),
+            unsaved_bytes=volume.unsaved_bytes,
+            begun=True,
+            asleep=False,
+            replicated=False,  # else a failover would take the store's older data for complete
+            recovering=True,
+            seals=tuple(
+                replace(it, parked=False, abandoned=it.abandoned or bool(self.current))
+                for it in lineage.current.seals
+            ),
+        )
+        return replace(lineage.put(back.after("close")), epoch=lineage.epoch + 1)
 
     def stored(self, volume: Volume, disk: str, version: int) -> Lineage:
         """Record that a volume's disk is fully uploaded. Its hosts may then drop the disk."""

@@ -28,6 +28,7 @@ from lucos.actors.disks import (
     ImageTask,
     ListDisks,
     LocalDisk,
+    ReclaimDisk,
     RelabelDisk,
     RepairDisk,
     RevertDisk,
@@ -567,6 +568,9 @@ class VolumeManager(Actor):
         volume = lineage.of_disk(disk.disk, node)
         state = self._disks[disk.disk]
         state.current = volume is not None and not volume.why
+        if volume and volume.recovering and state.current:
+            await self._reclaim(lineage, volume, disk)
+            return
         if self._releases.revert(lineage, disk):
             self._due.add(name)
             return
@@ -627,6 +631,16 @@ class VolumeManager(Actor):
                     perform(self._store(name, volume, disk.disk, lineage.image_of(volume)))
             case _:
                 pass
+
+    async def _reclaim(self, lineage: Lineage, volume: Volume, disk: LocalDisk) -> None:
+        def done(now: Lineage) -> Lineage:
+            same = now.current and now.current.disk == volume.disk
+            return now.with_current(recovering=False, former="", replicated=disk.replicated) if same else now
+
+        self._due.add(lineage.name)
+        await finish_tasks(self._calls, lineage)
+        await self._order(partial(ReclaimDisk, disk=volume.disk, former=disk.disk))
+        await change(self._calls, lineage.name, done)
 
     async def _order(self, order: Callable[[int], Message]) -> None:
         answer: Performed | None = await self._calls.reply(HYPERVISOR, order, STORE_S)

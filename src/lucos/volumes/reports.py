@@ -150,11 +150,15 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
     # The copies that a migration has left on other hosts keep the former name.
     former = volume.former if volume.former == disk.disk or not disk.whole else ""
     volume = replace(
-        volume, hosts=hosts, partial=partial, former=former, replica="" if volume.why else disk.replica
+        volume,
+        hosts=hosts,
+        partial=partial,
+        former=former,
+        replica="" if volume.why or volume.recovering else disk.replica,
     )
     if volume.why:
         return volume.after("close") if disk.ended and volume.state is VolumeState.STRANDED else volume
-    if disk.ended and disk.replicated and not volume.replicated:
+    if disk.ended and disk.replicated and not (volume.replicated or volume.recovering):
         volume = replace(volume, asynchronous=True, replicated=bool(disk.replica))
     if disk.ended:
         return volume if volume.state is VolumeState.CLOSED else volume.after("open").after("close")

@@ -39,7 +39,10 @@ class Need(NamedTuple):
 async def revert_need(calls: Calls, lineage: Lineage, seal: str, gone: Container[str]) -> Need | None:
     """None unless the volume's host has the seal, and the space to revert its disk. The VM may still run."""
     volume = lineage.current
-    if not (volume and seal in lineage.seals and len(volume.hosts) == 1) or volume.hosts[0] in gone:
+    if (
+        not (volume and not volume.recovering and seal in lineage.seals and len(volume.hosts) == 1)
+        or volume.hosts[0] in gone
+    ):
         return None
     disk = await local_disk(calls, lineage, volume)
     if not (disk and disk.disk == volume.disk and seal in disk.seals):
@@ -102,7 +105,7 @@ async def revert_in_place(world: World, calls: Calls, name: str, seal: str, why:
 async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lineage:
     """Raises `Unreachable` if the disk is, and `OperationFailed` if its host's last try has failed."""
     name, pause_s = lineage.name, 0.0
-    while (volume := lineage.current) and volume.reverting:
+    while (volume := lineage.current) and (volume.reverting or volume.recovering):
         await calls.pause(pause_s)
         pause_s = POLLS.after(pause_s)
         answer = next(iter((await check(calls, [replace(lineage, trash=())])).values()), None)
@@ -112,7 +115,11 @@ async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lin
                 f"{display_name(name)} has become unreachable during its restore", hint="luc disk ls"
             )
         lineage = await change(calls, name, lambda unchanged: unchanged)
-        if lineage.current and lineage.current.reverting and (why := answer.failed.get(name)):
+        if (
+            (now := lineage.current)
+            and (now.reverting or now.recovering)
+            and (why := answer.failed.get(name))
+        ):
             hint = "its host tries again; luc doctor --all says what is wrong"
             raise OperationFailed(f"{display_name(name)} is not restored yet: {why}", hint=hint)
         for disk in disks:

@@ -26,7 +26,7 @@ from lucos.images.blobs.maintenance.reachability import Reach
 from lucos.images.blobs.providers import Providers
 from lucos.images.stores.base import StoreFull, keys_in
 from lucos.images.stores.registry import RegistryStore
-from lucos.model.vm.volume import seal_image, seal_of, sealed
+from lucos.model.vm.volume import Token, seal_image, seal_of, sealed
 from lucos.storage import image_operations
 from lucos.storage.library import Library
 from lucos.volumes.repairs import needs_replica
@@ -370,3 +370,38 @@ def test_a_seal_that_does_not_fit_is_refused_before_its_upload(vm: Vm) -> None:
     with pytest.raises(StoreFull, match="needs about"):
         vm.host.seals.release(vm.names[ROOT], FIRST)
     assert vm.listed().seals == (FIRST,)
+
+
+@pytest.mark.parametrize("then", ["store", "fail over"])
+@pytest.mark.parametrize("why", ["removed", "superseded"])
+def test_a_disk_returns_from_the_trash_with_its_seals(vm: Vm, why: str, then: str) -> None:
+    vm.detach_or_attach()
+    first = vm.take(FIRST)
+    vm.write()
+    vm.flush()
+    host, old, (one, two, disk, heir) = (
+        vm.host,
+        vm.names[ROOT],
+        (Token("0" * 12, n).name(0) for n in range(1, 5)),
+    )
+    data, hosts = read(host.served(old)), {it.name: it for it in vm.hosts}
+    host.disks.shut(old)
+    if why == "removed":
+        host.tasks.change(ImageTask(Verb.RENAME, "x+aside", ROOT, one, held=True))
+        host.tasks.change(ImageTask(Verb.RENAME, ROOT, "x+aside", two))
+    else:
+        other = hosts[host.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence=one))[1][0]]
+        other.disks.opened(one).write(0, memoryview(b"\7" * len(data)))
+        assert other.store(one, ROOT)
+    for _ in range(2):
+        host.disks.outgoing.reclaim(disk, old)
+    vm.names[ROOT] = disk
+    assert not vm.listed().replica
+    if then == "fail over":
+        host.disks.repair(disk)
+        host, disk = hosts[host.replica(disk)], heir
+        host.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence=heir))
+    assert read_seal(host.disks.opened(disk), FIRST) == first
+    host.seals.release(disk, FIRST)
+    assert host.store(disk, ROOT)
+    assert (vm.stored(FIRST), vm.content(ROOT)) == (first, data)

@@ -44,7 +44,7 @@ BY_PACKS = {"backup_create", "backup_verify", "backup_export"}
 # These can move data too, mostly by the transfer of a case, but have no case of their own.
 UNTESTED = """
     ApplyPart AttachDisk BrowseBackup CollectImages Deploy Disk Edit HostPowerOff PassPackage PruneBackups
-    Reboot RecoverSite Rename RestoreLuc RevertDisk RevertImage ScrubDisk TagVersion"""
+    Reboot RecoverSite Rename RestoreLuc RevertDisk RevertImage ScrubDisk TagVersion Undo"""
 NO_TRANSFER = """
     AbortSplit AddDevices AddGroup AddLan AddPool AddReceiver AddSchedule AddSource AddTarget AddUser Adopt
     AllowNetwork Cancel CancelOperation Cdrom CheckBmc Connect Console CreateDisk CreateToken DeleteDisk

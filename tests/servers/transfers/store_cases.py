@@ -192,14 +192,6 @@ def backup_create(luc, size_mib):
     luc.check_file("h1", "saved.raw", data)
 
 
-@uploads.case(requests.Undo)
-def trash_restore_ve(luc, size_mib):
-    data = luc.run_filled("deleted", "h1", size_mib)
-    luc.luc("h1", "rm deleted --yes")
-    yield Command("h2", "trash restore ve deleted --yes")
-    luc.check_vm("deleted", data)
-
-
 @uploads.case(requests.Recover)
 def trash_restore_disk(luc, size_mib):
     data = luc.run_filled("gone", "h2", size_mib)

@@ -17,6 +17,7 @@ from lucos.disks.pools.layout import is_shared
 from lucos.disks.pools.loan import lend, reclaim
 from lucos.disks.pools.shared import locate
 from lucos.disks.replicas.diskless import NOWHERE, make_diskless
+from lucos.disks.replicas.state import forget_state
 from lucos.disks.state.guest_disk import Departure
 from lucos.disks.state.record import DiskState
 from lucos.disks.state.served_disks import ServedDisks
@@ -99,6 +100,19 @@ class MigrationSource:
                     and not folder.state.withdrawn
                 ):
                     self._disks.handovers.record(folder)
+
+    def reclaim(self, disk: str, former: str) -> None:
+        """See `actors.disks.ReclaimDisk`."""
+        folder = self._disks.folder(disk)
+        with self._disks.locks.held(disk), recording():
+            if (label := folder.label or self._disks.folder(former).label) is None:
+                raise Refused(f"the disk {former} belongs to no volume")
+            if not folder.exists:
+                self.rename(former, disk, label)
+            if folder.untold:
+                forget_state(folder.path)
+                self._disks.generations.begin(label.volume, disk)
+                folder.update(unclaimed="")
 
     # --- Requests of the destination ----------------------------------------------------------------------
 

@@ -29,6 +29,7 @@ from lucos.actors.disks import (
     ListDisks,
     LocalDisk,
     LookUpImages,
+    ReclaimDisk,
     RelabelDisk,
     ReleaseSeal,
     RepairDisk,
@@ -68,6 +69,7 @@ StorageRequest = (
     | SealDisk
     | TakeDisk
     | StartScrub
+    | ReclaimDisk
     | LookUpImages
     | ChangeImage
 )
@@ -129,6 +131,8 @@ class Storage:
                 await self._change(protocol.Shut(disk))
             case CreateDisks():
                 await in_thread(partial(self._disks.create_stopped, request.spec, request.volumes))
+            case ReclaimDisk():
+                await self._change(protocol.ReclaimDisk(request.disk, request.former))
             case RelabelDisk():
                 await self._change(protocol.Relabel(request.disk, request.volume))
             case RepairDisk():
@@ -212,6 +216,7 @@ class Storage:
     async def _change(
         self,
         request: protocol.Shut
+        | protocol.ReclaimDisk
         | protocol.Relabel
         | protocol.RepairDisk
         | protocol.SealStopped

@@ -22,6 +22,7 @@ from lucos.actors.disks import (
     ImageTask,
     ListDisks,
     LookUpImages,
+    ReclaimDisk,
     RelabelDisk,
     ReleaseSeal,
     RepairDisk,
@@ -236,6 +237,8 @@ class SimulatedHypervisor(Actor):
                 self._attempt(call_id, sender, partial(disks.take_stopped, host, message))
             case StartScrub(call_id=call_id, disk=disk):
                 self._attempt(call_id, sender, partial(disks.scrub, host, disk))
+            case ReclaimDisk(call_id=call_id):
+                self._attempt(call_id, sender, partial(disks.reclaim, host, message.disk, message.former))
             case RelabelDisk(call_id=call_id, disk=disk, volume=volume):
                 self._attempt(call_id, sender, lambda: disks.relabel(host, disk, volume))
             case DropDisk(call_id=call_id, disk=disk, left=left):

@@ -477,6 +477,20 @@ class Disks:
         disk = self._find(host, name)
         disk.scrub = ScrubStatus(self._simulation.now_s, damage=disk.damage)
 
+    def reclaim(self, host: Host, name: str, former: str) -> None:
+        if name in self.on.get(host, {}):
+            return
+        disk, store = self._find(host, former), self._store
+        store.require(host)
+        if disk.left or not disk.ended or is_later(store.writer(disk.volume), name):
+            raise Refused(f"the disk {former} cannot become that of {disk.volume}")
+        self.on[host][name] = self.on[host].pop(former)
+        disk.name, disk.turn, disk.replica, disk.untold = name, disk.turn + 1, None, False
+        disk.data = copy(disk.data)  # no longer shared with a replica
+        store.writers[disk.volume] = Writer(name, open=True)
+        store.replicas.pop(disk.volume, None)
+        store.changes += 1
+
     def relabel(self, host: Host, name: str, volume: str) -> None:
         if disk := self.on.get(host, {}).get(name):
             disk.volume, disk.turn = volume, disk.turn + 1

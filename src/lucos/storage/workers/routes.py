@@ -60,6 +60,7 @@ class AgentRoutes:
     def operations(self) -> list[Operation]:
         rules: dict[type, Callable[[Any], object]] = {
             protocol.Attach: self._attach,
+            protocol.ReclaimDisk: self._reclaim,
             protocol.Place: self._place,
             protocol.Names: self._names,
             protocol.Health: self._health,
@@ -95,6 +96,10 @@ class AgentRoutes:
         former = request.former if request.again and not request.source else ""
         with _creating(self._owners, request.disk, request.group or request.vm, former) as stack:
             return stack.perform(request)
+
+    def _reclaim(self, request: protocol.ReclaimDisk) -> None:
+        with _creating(self._owners, request.disk, "", request.former) as stack:
+            stack.perform(request)
 
     def _place(self, request: protocol.Place) -> None:
         for disk, pool in request.pools.items():

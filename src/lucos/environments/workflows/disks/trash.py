@@ -32,6 +32,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, seal_image
 from lucos.registry.client import update
+from lucos.registry.releases import all_upgraded
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.records import (
     AT_ONCE,
@@ -43,8 +44,8 @@ from lucos.volumes.records import (
     read_named,
     release_pins,
 )
-from lucos.volumes.reverts import revert_in_place
-from lucos.volumes.transfers import check, notify, wait_stored
+from lucos.volumes.reverts import revert_in_place, wait_reverted
+from lucos.volumes.transfers import check, held_disks, local_disk, notify, wait_stored
 
 RENEW_S = 600.0
 
@@ -154,7 +155,7 @@ async def _recover_as_disk(ctx: TrackerContext, name: str, volume: Volume, disk:
     record = (await read_disks(ctx, disk.name)).get(disk.name)
     if record and disk.kept != name and record.done != "recover":
         raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
-    await fetch(ctx, {name: volume})
+    await fetch(ctx, {name: volume}, in_place=disk.kept == name)
     if record is None and not await create(ctx, disk, "recover"):
         raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
     await mark_busy(ctx, disk.name, "recover")
@@ -174,12 +175,16 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place:
     """
 
     uploads = dict(volumes)
-    for lineage in (await read_named(ctx.calls, volumes)).values():
+    replaced = []  # their seals lose their disks
+    for name, lineage in (await read_named(ctx.calls, volumes)).items():
         await finish_tasks(ctx.calls, lineage)
+        if in_place and await _is_in_pool(ctx, lineage, volumes[name].id):
+            del uploads[name]
+            replaced += [name] if lineage.current else []
     seals = {name: volume.snapshot for name, volume in volumes.items() if in_place and volume.snapshot}
     for name in await revertible(ctx, seals):
         del uploads[name]
-    ids = {volume.id for volume in volumes.values()}
+    ids = {volume.id for volume in uploads.values()}
 
     async def renew() -> None:
         with suppress(LucError):
@@ -187,7 +192,7 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place:
 
     await _want(ctx, volumes)
     with ctx.repeating(RENEW_S, renew):
-        missing = await upload_seals(ctx, uploads)  # also those of the disks that these volumes replace
+        missing = await upload_seals(ctx, [*uploads, *replaced])
         obstacles = await wait_stored(ctx.calls, uploads, ctx.progress, ctx.gone, ids)
     unsealed = filter(None, (missing.get(volume.snapshot) for volume in uploads.values()))
     for why in (*(obstacle.text for obstacle in obstacles.values()), *unsealed):
@@ -195,6 +200,20 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place:
     for name, volume in uploads.items():
         lineage = await change(ctx.calls, name, partial(_with_image, volume.id))
         _stored(await finish_tasks(ctx.calls, lineage) if volume.snapshot else lineage, volume.id)
+
+
+async def _is_in_pool(ctx: TrackerContext, lineage: Lineage, volume_id: str) -> bool:
+    """Whether a volume in the trash can be recovered where its disk lies."""
+    volume = lineage.find(volume_id)
+    if not (volume and volume.hosts and volume.hosts[-1] not in ctx.gone and await all_upgraded(ctx.calls)):
+        return False
+    disk = await local_disk(ctx.calls, lineage, volume)
+    if not (disk and disk.is_at_rest) or (
+        disk.shared and lineage.current
+    ):  # its successor may have its files
+        return False
+    lineage = await change(ctx.calls, lineage.name, lambda unchanged: unchanged)
+    return (volume := lineage.find(volume_id)) is not None and lineage.can_recover_in_place(volume)
 
 
 def _with_image(volume_id: str, lineage: Lineage) -> Lineage:
@@ -237,6 +256,8 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
             raise Refused(
                 f"there is {display_name(name)} again", hint=f"luc trash restore disk {volume_id} replaces it"
             )
+        if in_pool and (volume := lineage.find(volume_id)) and lineage.can_recover_in_place(volume):
+            return lineage.recover_in_place(volume, held)
         return lineage.recover(_stored(lineage, volume_id), Why.REPLACED)
 
     lineage = await change(ctx.calls, name, lambda unchanged: unchanged)
@@ -244,10 +265,13 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
         local = replaces and await revertible(ctx, {name: seal})
         if local and await revert_in_place(ctx.world, ctx.calls, name, seal, Why.REPLACED):
             return
+    in_pool = await _is_in_pool(ctx, lineage, volume_id)
+    if volume and (volume.snapshot or volume.hosts) and not in_pool:
         await fetch(ctx, {name: volume})
+    held = await held_disks(ctx.calls, [lineage], ctx.gone)
     lineage = await change(ctx.calls, name, step)
     notify(ctx.world, lineage)
-    await finish_tasks(ctx.calls, lineage)
+    await wait_reverted(ctx.calls, await finish_tasks(ctx.calls, lineage), ctx.progress)
 
 
 async def delete_volumes(
