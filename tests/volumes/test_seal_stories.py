@@ -428,3 +428,14 @@ def test_a_power_cut_during_a_move_loses_nothing(victim: str, writes: int) -> No
     story.wait(requests.Start("a"))
     story.roll_back()
     story.end()
+
+
+def test_a_drain_moves_an_unreplicated_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Story()
+    fill_store(monkeypatch)
+    story.do(requests.Stop("a"))
+    assert not story.do(requests.Drain(story.home)).stuck
+    story.luc.crash_host(story.home)
+    story.pass_time(30.0)
+    story.do(requests.Start("a"))
+    assert len(story.invariants.latest[VM].writes) >= 20

@@ -1,4 +1,4 @@
-"""Moves a stopped, replicated disk with its seals from pool to pool.
+"""Moves a stopped disk with its seals from pool to pool.
 
 1. The disk's host copies it to a replica on the destination. The former replica stays until that is in sync.
 2. The destination records a takeover, as a start does. So an interrupted move ends like an interrupted start.
@@ -35,7 +35,7 @@ async def replicate(world: World, calls: Calls, name: str, tell: OnProgress, to:
     if not (volume and volume.hosts and await all_upgraded(calls)):
         return False
     host, disk = volume.hosts[-1], await local_disk(calls, lineage, volume)
-    if volume.reverting or not (disk and disk.replicated):
+    if volume.reverting or not (disk and (disk.replicated or (disk.ended and not disk.shared))):
         return False
     # Also if it is reported as in sync: only an open disk notices the loss of its replica.
     order = partial(RepairDisk, disk=disk.disk, host=to, other_site=volume.other_site)

@@ -136,10 +136,15 @@ def test_a_replica_in_sync_gets_the_seal_that_it_has_missed(vm: SealedVm, later:
     vm.fail_over()
 
 
-@pytest.mark.parametrize(("to", "state"), [(1, "shut"), (2, "shut"), (2, "end"), (2, "")])
+@pytest.mark.parametrize(
+    ("to", "state"), [(1, "shut"), (2, "shut"), (2, "end"), (2, ""), (2, "unreplicated")]
+)
 def test_a_stopped_disk_swaps_with_its_replica_on_a_named_host(vm: SealedVm, to: int, state: str) -> None:
     source, target = vm.host, vm.hosts[to]
-    if state:
+    if state == "unreplicated":
+        source.durability.replicate(vm.name, ROOT, "base", False)
+        source.disks.shut(vm.name)
+    elif state:
         getattr(source.disks, state)(vm.name)
     source.disks.repair(vm.name, host=target.name)
     wait_until(lambda: vm.primary.poll() or vm.primary.replica == target.name, 30.0, "the copy")

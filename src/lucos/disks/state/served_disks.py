@@ -341,9 +341,6 @@ class ServedDisks:
         """See `actors.disks.RepairDisk`."""
         folder = self.folder(disk)
         with self.locks.held(disk):
-            if host:
-                self._replicate_to(folder, host)
-                return
             if not (folder.record.owner or folder.left):
                 mirror = self._prepare_copy(folder)
                 if not folder.ended:
@@ -352,6 +349,9 @@ class ServedDisks:
                     return
                 self.replication.detach(disk)
                 folder.update(owner=f"{folder.record.volume}\n{folder.record.origin}")
+            if host:
+                self._replicate_to(folder, host)
+                return
             self.check_over(folder)
             if other_site:
                 folder.update(policy=replace(folder.record.policy, other_site=True))

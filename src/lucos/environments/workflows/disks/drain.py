@@ -1,4 +1,4 @@
-"""Moves the stopped, replicated disks of a drained host to other hosts; see `volumes.moves`."""
+"""Moves the stopped disks of a drained host to other hosts; see `volumes.moves`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Surveyed
 from lucos.model import Node
 from lucos.model.vm.pools import DEFAULT_POOL
-from lucos.volumes.lineage import Lineage, display_name
+from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.moves import refusal, replicate
 from lucos.volumes.records import read_lineages
 from lucos.volumes.repairs import COPIES_MAX
@@ -26,18 +26,14 @@ HOSTS_TRIED = 4
 async def move_disks(ctx: TrackerContext, node: str, tell: OnProgress) -> dict[str, str]:
     """Returns by volume why a move has failed. A disk that no host can take stays, without an error."""
     lineages, failed = (await read_lineages(ctx.calls)).values(), {}
-    if not (
-        here := [
-            it for it in lineages if it.current and it.current.replicated and it.current.hosts[-1:] == (node,)
-        ]
-    ):
+    if not (here := [it for it in lineages if it.current and _may_move(it.current, node)]):
         return {}
     survey = await ctx.survey()
 
     async def move(lineage: Lineage) -> None:
         assert lineage.current
         disk = await local_disk(ctx.calls, lineage, lineage.current)
-        if disk and disk.replicated and disk.is_at_rest and (disk.unsaved_bytes or disk.seals):
+        if disk and disk.is_at_rest and (disk.unsaved_bytes or disk.seals):
             try:
                 await _move(ctx, survey, node, disk, tell)
             except LucError as error:
@@ -50,6 +46,11 @@ async def move_disks(ctx: TrackerContext, node: str, tell: OnProgress) -> dict[s
     if answer is None or answer.error or node not in survey.snapshots:
         raise Unreachable(f"{node} cannot list its disks", hint="try again when it answers")
     return failed
+
+
+def _may_move(volume: Volume, node: str) -> bool:
+    """An unreplicated VM with a lease fails over from the store."""
+    return volume.hosts[-1:] == (node,) and not volume.fresh and (volume.replicated or not volume.leased)
 
 
 async def _move(ctx: TrackerContext, survey: Surveyed, node: str, disk: LocalDisk, tell: OnProgress) -> None:
