@@ -35,6 +35,8 @@ from lucos.storage.repository.target import Damaged
 
 UNUSED_SHARE_MAX = 0.2
 """A pack is repacked once this fraction of it is unused."""
+UNUSED_TOTAL_MAX = 0.06
+"""Fuller packs are repacked too, until the unused data is at most this fraction of the used data."""
 BATCH_PACKS = 64
 REPACK_THREADS = 2
 """Packs repacked in parallel. A full target still has space for these, see `SPARE_BYTES`."""
@@ -134,22 +136,24 @@ class Prune:
         for slots in plans.values():
             add_slots(planned, slots)
         unused, bad = {}, damaged_slots(read_notes(self._objects))
+        used_bytes, candidates = 0, []
         for pack, size_bytes in self._index.sizes.items():
             if session_of(pack) in running:  # else later backups would send all of that again
                 continue
-            bits = 0
             if pack not in self._used:
-                bits = ALL_SLOTS
+                unused[pack] = ALL_SLOTS
             elif index := self._index.of(pack):
                 rows = [row for row in rows_of(index) if not self._used[pack] >> row.slot & 1]
-                bits = sum(1 << row.slot for row in rows)
-                if sum(row.size_bytes for row in rows) < UNUSED_SHARE_MAX * size_bytes and not bits & bad.get(
-                    pack, 0
-                ):
-                    continue
-            if bits & ~planned.get(pack, 0):
+                bits, unused_bytes = sum(1 << row.slot for row in rows), sum(row.size_bytes for row in rows)
+                used_bytes += size_bytes - unused_bytes
+                candidates.append((unused_bytes / size_bytes, unused_bytes, pack, bits))
+        tolerated_bytes = UNUSED_TOTAL_MAX * used_bytes
+        for share, unused_bytes, pack, bits in sorted(candidates):
+            if share >= UNUSED_SHARE_MAX or unused_bytes > tolerated_bytes or bits & bad.get(pack, 0):
                 unused[pack] = bits
-        return unused
+            else:
+                tolerated_bytes -= unused_bytes
+        return {pack: bits for pack, bits in unused.items() if bits & ~planned.get(pack, 0)}
 
     def _delete(self, to_delete: Slots) -> int:
         sizes = self._index.sizes
