@@ -184,7 +184,7 @@ FAULTS = {
                 "await wait_stored(ctx.calls, vms, ctx.progress, ctx.gone, patience_s=patience_s)",
                 "{}",
             ),
-            (Store._publish, "self._check_closed(source)", "pass"),
+            (Store._publish, "self._check_closed(volume)", "pass"),
         ),
         only("delete", PLAIN, faults=False),
     ),

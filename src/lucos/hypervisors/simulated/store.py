@@ -363,7 +363,8 @@ class Store:
         return {each.removeprefix(name): self.memories.pop(each) for each in references}
 
     def _publish(self, source: str) -> tuple[str, ...]:
-        self._check_closed(volume := source.partition("@")[0])
+        volume = source.partition("@")[0]
+        self._check_closed(volume)
         if (version := self.find(source)) is None:
             return ()
         names = published_names(volume)
