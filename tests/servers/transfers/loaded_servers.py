@@ -30,7 +30,7 @@ image = "{image}"
 [[vm]]
 name = "db"
 memory_mib = {memory_mib}
-disk_gib = 2
+disk_gib = {disk_gib}
 {more}
 """
 
@@ -75,9 +75,9 @@ class LoadedServers(Servers):
         self.join(host, f"--site {site} --autonomous")
         wait(f"the login in {site}", lambda: self.sh(host, f"echo {self.token} | luc site login; echo done"))
 
-    def describe(self, name, hosts="", *, image="mini", memory_mib=96, ve="", more="", on="h1"):
+    def describe(self, name, hosts="", *, image="mini", memory_mib=96, disk_gib=2, ve="", more="", on="h1"):
         """Write a VE file, and return its name. The VM may run only on `hosts`, such as "h1 h2"."""
-        text = VE.format(name=name, image=image, memory_mib=memory_mib, ve=ve, more=more)
+        text = VE.format(name=name, image=image, memory_mib=memory_mib, disk_gib=disk_gib, ve=ve, more=more)
         if hosts:
             text += f'[constraints]\nplasma = "fence(db, {{@{", @".join(hosts.split())}}});"\n'
         (self.home(on) / f"{name}.luc").write_text(text)
