@@ -26,6 +26,13 @@ class Stopped(Story):
         assert not self.is_stored
         return self.store.replicas[VM].host.name
 
+    def run_again(self) -> str:
+        replica = self.rest()
+        self.do(requests.Start(VM))
+        self.write()
+        self.pass_time(QUIET_S)
+        return replica
+
     @property
     def is_stored(self) -> bool:
         return VM in self.store.images and self.at_stop <= self.store.get(VM).data.writes
@@ -99,3 +106,13 @@ def test_a_running_vm_gets_a_replica_after_its_restore_from_a_backup() -> None:
     story.fleet.disks.report = lambda host: tuple(replace(it, restored=True) for it in report(host))
     story.pass_time(4 * QUIET_S)
     assert restored <= story.store.replicas[VM].data.writes
+
+
+@pytest.mark.parametrize("lost", [True, False])
+def test_the_trash_gets_the_replica_only_if_the_host_is_lost(lost: bool) -> None:
+    story = Stopped()
+    story.run_again()
+    if lost:
+        story.remove(story.home)
+    story.type("rm", requests.Delete("a"), (VM,))
+    assert any(story.at_stop <= it.latest.data.writes for it in story.store.images.values()) == lost

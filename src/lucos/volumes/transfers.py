@@ -75,8 +75,8 @@ async def local_disk(calls: Calls, lineage: Lineage, volume: Volume) -> LocalDis
 
 
 async def held_disks(calls: Calls, lineages: Iterable[Lineage], gone: Container[str]) -> set[str]:
-    """The disks of replicated volumes that are unused and currently complete on their hosts."""
-    asked = [each for each in lineages if each.current and each.current.replicated and each.current.hosts]
+    """The disks of volumes with replicas that are unused and currently complete on their hosts."""
+    asked = [it for it in lineages if (v := it.current) and (v.replicated or v.asynchronous) and v.hosts]
     answers, held = await check(calls, asked, gone), set()
     for volume in (each.current for each in asked if each.current):
         answer = answers.get(volume.hosts[-1])

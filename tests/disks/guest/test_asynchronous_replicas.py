@@ -15,8 +15,10 @@ from lucos.actors.disks import BEHIND, ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.disks.mirrors.local import activity_log
 from lucos.disks.mirrors.seals import Seals
+from lucos.disks.replicas.primary import Primary
 from lucos.disks.replicas.protocol import After
 from lucos.disks.replicas.resync import Resync
+from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import StoreAway
 from lucos.lab.processes import wait_until
 from support.images.disk_hosts import CHUNK, ROOT, Host, VmHistory
@@ -64,6 +66,12 @@ class Vm(VmHistory):
         self.host.disks.repair(self.name)
         wait_until(lambda: self.name not in self.host.disks.replication.primaries, 30.0, "the update")
         self._note_copy()
+
+    def begin_update(self) -> None:
+        flush, sent = Resync._flush, Event()
+        self.patch.setattr(Resync, "_flush", lambda resync, _: flush(resync, After.FLUSH) and sent.set())
+        self.host.disks.repair(self.name)
+        assert sent.wait(30.0)
 
     def promoted(self, how: str = BEHIND) -> bytes:
         self.second.tasks.change(ImageTask(Verb.PROMOTE, ROOT, how, "heir"))
@@ -129,12 +137,9 @@ def test_a_failover_undoes_an_interrupted_update(vm: Vm, running: bool) -> None:
     vm.rest()
     vm.work()
     assert read(vm.host.served(vm.name)) != vm.copied
-    flush, sent = Resync._flush, Event()
-    vm.patch.setattr(Resync, "_flush", lambda resync, _: flush(resync, After.FLUSH) and sent.set())
     if not running:
         vm.host.disks.shut(vm.name)
-    vm.host.disks.repair(vm.name)
-    assert sent.wait(30.0)
+    vm.begin_update()
     vm.burn(vm.host)
     vm.cut_power(vm.second)
     vm.second.start()
@@ -154,3 +159,35 @@ def test_an_update_after_any_history_gives_the_replica_the_whole_disk(vm: Vm, se
     vm.work()
     vm.burn(vm.host)
     assert vm.promoted() == vm.copied
+
+
+@pytest.mark.parametrize("verb", [Verb.RENAME, Verb.COPY])
+@pytest.mark.parametrize("event", ["work", "begin_update", "checkpoint"])
+def test_the_trash_of_a_lost_disk_has_the_newer_of_replica_and_store(vm: Vm, verb: Verb, event: str) -> None:
+    vm.rest()
+    vm.work()
+    getattr(vm, event)()
+    blobs = vm.second.disks.blobs
+
+    def stored(image: str) -> bytes:
+        version = Catalogue(blobs).resolve(image).version
+        return bytes(blobs.snapshot(version).read(0, version.size_bytes))
+
+    expected = stored(ROOT) if event == "checkpoint" else vm.copied
+    vm.burn(vm.host)
+    vm.second.tasks.change(ImageTask(verb, "0123456789ab+aside", ROOT, "fence"))
+    assert stored("0123456789ab+aside") == expected
+
+
+def test_a_replicated_start_withdraws_the_replica_of_a_start_without_the_registry(vm: Vm) -> None:
+    vm.stop()
+    with patch.object(vm.host.disks, "check_latest", side_effect=StoreAway("it is away")):
+        vm.attach(ROOT, former=vm.name)
+    vm.work()
+    vm.host.disks.shut(vm.name)
+    vm.patch.setattr(Primary, "poll", lambda _: None)  # the host fails before the resync
+    vm.patch.setattr(vm, "protect", lambda: None)
+    vm.replicated = True
+    vm.attach(ROOT, former=vm.name)
+    with pytest.raises(Refused, match="no replica was in sync"):
+        vm.promoted("")

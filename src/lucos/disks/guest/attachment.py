@@ -13,7 +13,7 @@ from lucos.disks.migration.disk_transfer import RemoteDisk
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
 from lucos.disks.replicas.choice import Policy
-from lucos.disks.replicas.state import write_state
+from lucos.disks.replicas.state import State, read_state, write_state
 from lucos.disks.service.control import Request, request
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.disks.state.served_disks import ServedDisks
@@ -103,7 +103,8 @@ class Attacher:
         try:
             if stored:
                 self._disks.generations.begin(vm, folder.name, fresh=label.fresh, same=True)
-                if alone:  # a replicated disk replaces the records of its replicas by itself
+                # A start without the registry has left its replica on record as in sync.
+                if alone or (read_state(folder.path) or State()).is_asynchronous:
                     self._disks.creator.leave_replica_behind(folder, vm)
                 folder.update(unclaimed="")
         except StoreAway:

@@ -122,6 +122,8 @@ class ImageTasks:
         if (found := self._find(source)) is None:
             return
         named, version = found
+        if not (at or held or journals):  # after the version is chosen, which must not be the newer one
+            journals = self._recovery.sealed(name, behind=True)
         copy = self._clone(named, version)
         if journals:
             copy = self._recovery.replay(copy, journals)
@@ -148,8 +150,8 @@ class ImageTasks:
                 raise AlreadyExists(f"there is an image {image} already", hint=f"luc image rm {image}")
             if late:
                 return
-        if old and not (new or held) and source in volumes and self._recovery.sealed(source):
-            self._recovery.recover(source, fence)
+        if old and not (new or held) and source in volumes and self._recovery.sealed(source, behind=True):
+            self._recovery.recover(source, fence, behind=True)
         for name in volumes:
             self._generations.fence(name, fence)
             self._generations.drop_journals(name, fence)

@@ -55,21 +55,21 @@ class Recovery:
             replica.promote(Promotion(fence, Label(vm, vm), self._fence_image(vm, fence)))
         return records[0].node
 
-    def recover(self, vm: str, fence: str) -> None:
+    def recover(self, vm: str, fence: str, *, behind: bool = False) -> None:
         """Commit what the VM flushed on a lost host, which can flush and commit nothing from then on.
 
         `fence` is the writer afterwards, and has ended. Raises `Superseded` if the writer is later.
         """
-        records = self._take(vm, fence)
+        records = self._take(vm, fence, behind=behind)
         self._commit(vm, fence, [record for record in records if record.replica])
 
-    def sealed(self, vm: str) -> list[Journal]:
+    def sealed(self, vm: str, *, behind: bool = False) -> list[Journal]:
         """The records of the replica or journals with all flushed writes; empty if they are unreadable.
 
-        The journals accept no more writes afterwards.
+        The journals accept no more writes afterwards. `behind` is as for `promote`.
         """
         try:
-            return self._readable(vm, self._generations.journals(vm))
+            return self._readable(vm, self._generations.journals(vm), behind=behind)
         except Refused as error:
             log.warning("%s", error.message)
             return []
@@ -134,6 +134,8 @@ class Recovery:
             version = self._fence_image(vm, fence)
             records = self._generations.journals(vm)
             self._generations.check(vm, fence)  # so these are not the records of a later disk
+            if replica:  # a commit may have overtaken a stale one before the fence
+                self._readable(vm, replica, behind=True)
             if found := replica or [record for record in records if not record.replica]:
                 self.replay(version, found)
             self._generations.drop(records)

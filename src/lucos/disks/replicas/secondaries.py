@@ -354,10 +354,8 @@ class Secondaries:
         A `failover` first undoes an unfinished update.
         """
         with self._with_data(replica, base.size_bytes) as mirror:
-            if failover and (undo := _undo_seal(mirror.local.folder)):
-                mirror.revert(undo.id)
-                (mirror.local.folder / PARTIAL).unlink()
-                sync_folder(mirror.local.folder)
+            if failover:
+                _undo_update(mirror)
             for seal in mirror.local.layers.chain.temporary:
                 mirror.seals.drop(seal)
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
@@ -651,6 +649,7 @@ class Secondaries:
     def _commit(self, frame: Frame, payload: bytearray) -> bytes:
         latest = msgspec.msgpack.decode(payload, type=Version)
         with self._with_data(frame.key, latest.size_bytes) as mirror:
+            _undo_update(mirror)
             mirror.flush()
             write_durably(mirror.local.folder / FENCED, b"")
             changes = mirror.changes(self._blobs.snapshot(latest))
@@ -719,6 +718,13 @@ def _undo_seal(folder: Path) -> Seal | None:
         if name := (folder / PARTIAL).read_bytes():
             return next((seal for seal in read_chain(folder).seals if seal.id.encode() == name), None)
     return None
+
+
+def _undo_update(mirror: Secondary) -> None:
+    if undo := _undo_seal(mirror.local.folder):
+        mirror.revert(undo.id)
+        (mirror.local.folder / PARTIAL).unlink()
+        sync_folder(mirror.local.folder)
 
 
 def _resumable_s(folder: Path) -> float:

@@ -93,6 +93,9 @@ class Replica(msgspec.Struct, eq=False):
     overtaken: bool = False
     seals: dict[str, Version] = {}
 
+    def is_usable(self, *, behind: bool) -> bool:
+        return not self.overtaken and (self.in_sync or (behind and self.consistent))
+
 
 class Store:
     """The simulated image store. It answers the hosts that reach its `registry` and are not `away`.
@@ -295,7 +298,7 @@ class Store:
             if name == task.source and task.image in self.images and self.writer(name) == task.fence:
                 return  # it was done, and the name may be another image's by now
             if not task.held:
-                self._commit_replica(host, task.source)
+                self._commit_replica(host, task.source, behind=True)
             self._rename(task.source, task.image)
         elif not self._commit_replica(host, name) and self.is_open(name):
             raise Refused(f"{name} has no replica in sync that answers")
@@ -317,11 +320,7 @@ class Store:
         if writer.disk == task.fence or is_later(writer.disk, task.fence):
             return (writer.promoted,) if writer.disk == task.fence else ()
         replica = self.replicas.get(name)
-        if (
-            replica is None
-            or replica.overtaken
-            or not (replica.in_sync or (task.source == BEHIND and replica.consistent))
-        ):
+        if not (replica and replica.is_usable(behind=task.source == BEHIND)):
             raise Refused(f"{name} has no replica in sync")
         if not self.connects(host, replica.host):
             raise Unreachable(f"{replica.host.name} has the replica of {name}, and does not answer")
@@ -330,9 +329,9 @@ class Store:
         self.promoted(name, replica, task.fence)
         return (replica.host.name,)
 
-    def _commit_replica(self, host: Host, name: str) -> bool:
+    def _commit_replica(self, host: Host, name: str, *, behind: bool = False) -> bool:
         replica = self.replicas.get(name)
-        if replica is None or not (replica.in_sync and self.connects(host, replica.host)):
+        if replica is None or not (replica.is_usable(behind=behind) and self.connects(host, replica.host)):
             return False
         self.commit(name, replica.data, passing=True)
         return True
@@ -341,7 +340,7 @@ class Store:
         if task.image in self.images:
             return
         if not task.held:
-            self._commit_replica(host, task.source.partition("@")[0])
+            self._commit_replica(host, task.source.partition("@")[0], behind="@" not in task.source)
         source, unless = self.find(task.source), self.find(task.unless)
         if source and not (task.unless and source.data.same(unless.data if unless else Disk(task.unless))):
             self.add(task.image, source.data)
