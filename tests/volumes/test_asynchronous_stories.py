@@ -8,6 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.api import requests
+from lucos.common.errors import Refused
+from lucos.hosts.replica_handover import hand_replicas_over
+from lucos.simulator.agent import SimulatedAgent
 from lucos.volumes import manager
 from lucos.volumes.manager import QUIET_S, REREAD_S, REST_S
 from lucos.volumes.repairs import RETRY_S
@@ -116,3 +119,69 @@ def test_the_trash_gets_the_replica_only_if_the_host_is_lost(lost: bool) -> None
         story.remove(story.home)
     story.type("rm", requests.Delete("a"), (VM,))
     assert any(story.at_stop <= it.latest.data.writes for it in story.store.images.values()) == lost
+
+
+@pytest.mark.parametrize("case", ["running", "stopped", "no taker"])
+def test_a_host_leaves_only_when_the_last_stop_has_another_copy(case: str) -> None:
+    story = Stopped()
+    replica = story.run_again()
+    if case == "stopped":
+        story.do(requests.Stop(VM))
+    elif case == "no taker":
+        story.fleet.disks.leaving.update(story.others)
+    agent = SimulatedAgent(story.luc, replica)
+    agent.run(hand_replicas_over(agent, AsyncMock()))
+    assert story.is_stored == (case == "no taker")
+    assert story.is_stored or story.store.replicas[VM].host.name != replica
+
+
+def test_the_replica_of_an_unreachable_disk_keeps_its_host_in_the_cluster() -> None:
+    story = Stopped()
+    replica = story.run_again()
+    story.luc.crash_host(story.home)
+    story.pass_time(QUIET_S)
+    assert f"{replica} has its replica" in story.do(requests.Losses(replica))[0]
+    agent = SimulatedAgent(story.luc, replica)
+    with pytest.raises(Refused, match="the only replica"):
+        agent.run(hand_replicas_over(agent, AsyncMock()))
+
+
+@pytest.mark.parametrize("cure", ["new replica", "checkpoint"])
+def test_a_vm_is_degraded_after_the_removal_of_its_replicas_host(cure: str) -> None:
+    story = Stopped()
+    replica = story.run_again()
+    assert not story.do(requests.Ps())[0].at_risk
+    story.fleet.disks.leaving.update(story.others)
+    story.remove(replica)
+    story.pass_time(2 * QUIET_S)
+    assert "replica is missing" in story.do(requests.Ps())[0].at_risk
+    if cure == "checkpoint":
+        story.do(requests.Checkpoint("a"))
+        story.write()
+    else:
+        story.fleet.disks.leaving.clear()
+    story.pass_time(3 * QUIET_S)
+    assert not story.do(requests.Ps())[0].at_risk
+    assert (VM in story.store.replicas) == (cure == "new replica")
+
+
+@pytest.mark.parametrize("command", [requests.Store(VM), requests.Checkpoint("a")])
+def test_the_image_of_a_running_vm_gets_its_last_stop_and_replaces_the_replica(command) -> None:
+    story = Stopped()
+    story.run_again()
+    story.do(command)
+    assert story.is_stored
+    version = story.store.get(VM)
+    story.write()
+    story.do(requests.Store(VM))
+    story.pass_time(REREAD_S)
+    assert story.store.get(VM) is version
+    assert VM not in story.store.replicas
+
+
+def test_an_image_that_lacks_the_last_stop_is_refused() -> None:
+    story = Stopped()
+    story.run_again()
+    story.luc.crash_host(story.home)
+    story.pass_time(QUIET_S)
+    assert "last stop" in story.type("store", requests.Store(VM)).error

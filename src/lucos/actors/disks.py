@@ -358,8 +358,9 @@ class Verb(StrEnum):
     the replica is out of sync or its host is unreachable. With `source` = `BEHIND`, an out-of-sync replica is
     accepted if it is consistent and newer than the store. For a journal of an earlier release, this acts as
     `recover`.
-    `probe`: change nothing. The reply's `images` names the host that has confirmed a replica in sync of the
-    disk `fence`, if any. With `source` = `BEHIND`, any consistent replica counts.
+    `probe`: the reply's `images` names the host that has confirmed a replica in sync of the
+    disk `fence`, if any. With `source` = `BEHIND`, it names those with a usable stale replica instead.
+    A replica that a commit has overtaken is then dropped, and the reply has the latest `version`.
     `snapshot`: add a version with the same data to `image`, for one checkpoint.
     `publish`: create a user-visible image from `source`: `shop.db` becomes `shop-db`, or `shop-db-2`. The
     reply's `images` has its name, if `source` exists. `publish` and `snapshot` are refused while a host has

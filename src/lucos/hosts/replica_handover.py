@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
@@ -26,9 +27,11 @@ from lucos.resources.messages import HOST, VOLUME_MANAGER, TakeSnapshot
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.messages import CheckVolumes
 from lucos.volumes.records import STORE_S
+from lucos.volumes.transfers import commit_order
 
 POLL_S = 5.0
 UNANSWERED_MAX = 6
+ORDERS_MAX = 12
 FORCE = "luc cluster leave --force leaves anyway"
 
 
@@ -52,21 +55,28 @@ async def stay_if_undrained(agent: AgentComponents) -> None:
 
 
 async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
-    """Wait until this drained host holds no in-sync replica for another host. Raises `Refused`."""
+    """Wait until this drained host holds no needed replica for another host. Raises `Refused`."""
     agent.mark_leaving(True)
     me, seen, unanswered, thorough = agent.node, set[str](), 0, True
+    ordered = Counter[str]()
     while True:
         survey, lineages = await survey_of(agent), await lineages_of(agent)
         check_primaries(me, survey, lineages)
-        volumes = [v for each in lineages.values() if (v := each.current) and v.replicated and v.hosts]
+        volumes = [v for each in lineages.values() if (v := each.current) and v.hosts]
+        stale = {v.disk for v in volumes if v.stale_replica == me}
+        volumes = [v for v in volumes if v.replicated or v.disk in stale]
         # A record may be a minute old. So the first and the last round ask every host that may have one here.
-        asked = {v.hosts[-1] for v in volumes if thorough or v.replica == me} & survey.snapshots.keys() - {me}
+        asked = {v.hosts[-1] for v in volumes if thorough or me in (v.replica, v.stale_replica)}
+        asked &= survey.snapshots.keys() - {me}
         reports = await reports_of(agent, asked)
         for host, report in reports.items():
             for disk in report.disks:
                 _check_readable(me, host, disk, lineages.get(disk.volume))
         kept = [
-            (host, disk) for host, report in reports.items() for disk in report.disks if disk.replica == me
+            (host, disk)
+            for host, report in reports.items()
+            for disk in report.disks
+            if disk.replica == me or (disk.disk in stale and not (disk.left or disk.arriving))
         ]
         silent = asked - reports.keys()
         unanswered = unanswered + 1 if silent else 0
@@ -77,7 +87,9 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
             return
         for host, disk in kept:
             name = disk.volume
-            if disk.vm:
+            if disk.vm and not disk.replicated:
+                await _replace_asynchronous(agent, survey, host, disk, ordered)
+            elif disk.vm:
                 # Check free space only once: the new replica uses it up while it is copied.
                 _check_successor(me, survey, host, disk, 0 if name in seen else disk.moved_bytes)
             elif why := reports[host].failed.get(name):
@@ -104,10 +116,25 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
             await asyncio.sleep(POLL_S)
 
 
+async def _replace_asynchronous(
+    agent: AgentComponents, survey: Surveyed, host: str, disk: LocalDisk, ordered: Counter[str]
+) -> None:
+    """If no host takes the replica of a running unreplicated disk, a commit makes it unnecessary."""
+    size_bytes = 0 if ordered[disk.disk] else disk.moved_bytes
+    ordered[disk.disk] += not disk.resyncing
+    may_copy = ordered[disk.disk] <= ORDERS_MAX and not disk.shared
+    if may_copy and await _replace_replica(agent, survey, host, disk, size_bytes):
+        return
+    answer = await try_call(agent, address(host, HOST), commit_order(disk), STORE_S)
+    if answer and not answer.ok:
+        text = f"{agent.node} has the replica of {display_name(disk.volume)}, which {host} cannot store"
+        raise Refused(f"{text}: {answer.error}", hint=FORCE)
+
+
 async def _replace_replica(
     agent: AgentComponents, survey: Surveyed, host: str, disk: LocalDisk, size_bytes: int
 ) -> bool:
-    """Have `host` give a stopped disk another replica. Returns False if it cannot."""
+    """Have `host` give a stopped or unreplicated disk another replica. Returns False if it cannot."""
     if disk.resyncing:
         return True
     try:
@@ -126,7 +153,7 @@ def check_primaries(me: str, survey: Surveyed, lineages: Mapping[str, Lineage]) 
     """Raise `Refused` if a disk needs this host's replica, and its own host cannot make another."""
     for name, lineage in lineages.items():
         volume = lineage.current
-        if volume is None or not volume.replicated or volume.fresh:
+        if volume is None or not (volume.replicated or volume.stale_replica == me) or volume.fresh:
             continue
         away = any(host not in survey.snapshots for host in volume.hosts)
         if away or volume.state is VolumeState.LOST:
@@ -141,7 +168,8 @@ def _check_readable(me: str, host: str, disk: LocalDisk, lineage: Lineage | None
     """Raise `Refused` for a replicated disk that its host cannot read. Its report may omit the replica."""
     volume = lineage.current if lineage else None
     is_current = volume and host in volume.hosts and disk.disk in (volume.disk, volume.former)
-    if is_current and disk.replicated and disk.unavailable and disk.replica in ("", me):
+    is_here = (disk.replicated and disk.replica in ("", me)) or (volume and volume.stale_replica == me)
+    if is_current and disk.unavailable and is_here:
         raise Refused(
             f"{me} may have the only replica of {display_name(disk.volume)}: on {host}, {disk.unavailable}",
             hint=f"repair that, or start its VM on another host; {FORCE}",

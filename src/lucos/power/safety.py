@@ -142,7 +142,11 @@ def remaining_data(facts: Facts, host: str) -> Iterator[str]:
         for volume in lineage.volumes:
             if host in volume.hosts:
                 yield f"has {display_name(name)}"
-            elif volume.replica == host and (volume.hosts or volume.removed) and not volume.why:
+            elif (
+                host in (volume.replica, volume.stale_replica)
+                and (volume.hosts or volume.removed)
+                and not volume.why
+            ):
                 yield f"has a replica of {display_name(name)}"
         if any(host in seal.hosts for seal in lineage.seals.values()):
             yield f"has a checkpoint of {display_name(name)}"

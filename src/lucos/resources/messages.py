@@ -289,9 +289,13 @@ class VolumesPrepared(Answer, frozen=True):
 
 
 class VolumesChanged(Message, frozen=True):
-    """The spec of a VM on this host has changed, or any of the `records` may have."""
+    """The spec of a VM on this host has changed, or any of the `records` may have.
+
+    `committed` names the volumes whose running disks the store has just got.
+    """
 
     records: bool = False
+    committed: tuple[str, ...] = ()
 
 
 class VolumesDone(Message, frozen=True):

@@ -104,14 +104,22 @@ class ImageOperations:
             Client().call(request, on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
         fill_number(self.images.blobs, seal)  # its host may not have got that far
 
-    def _runs_with_seals(self, name: str) -> bool:
-        """Whether a VM uses the volume, and its last checkpoint has a number already."""
+    def _lists_without_upload(self, name: str) -> bool:
+        """Whether a VM uses the volume, and its last checkpoint has a number already or is stored."""
         catalogue = self.images.catalogue
-        if not catalogue.has(name) or catalogue.listed(name).version.placeholder is msgspec.UNSET:
+        if not catalogue.has(name):
+            return False
+        if catalogue.listed(name).version.placeholder is msgspec.UNSET and not self._has_stale_replica(name):
             return False
         with suppress(LucError):
             disks = Client().call(requests.Disks(volumes=True))
             return any(it.name == name.removesuffix(OF_DISK) and it.state == VolumeState.OPEN for it in disks)
+        return False
+
+    def _has_stale_replica(self, name: str) -> bool:
+        generations = Generations(self.images.blobs)
+        with suppress(LucError):
+            return may_be_volume(name) and generations.has_journal(name) and not generations.replica(name)
         return False
 
     def reporter(self, subject: str) -> Callable[[str], None]:
@@ -246,7 +254,7 @@ class ImageOperations:
 
     @_answer.register
     def _versions(self, request: requests.ImageVersions) -> list[answers.VersionRow]:
-        if not self._runs_with_seals(request.image):
+        if not self._lists_without_upload(request.image):
             self.bring_up_to_date(request.image, older_will_do=True)
         image = self.images.catalogue.get(request.image)
         tags = self.images.catalogue.tags(image)

@@ -175,6 +175,7 @@ class Acquisition:
             leased=spec.leased,
             replicated=replicated,
             asynchronous=bool(kept) and not replicated and (volume.asynchronous or volume.replicated),
+            stale_replica=(volume.replica or volume.stale_replica) if kept and not replicated else "",
             asleep=False,
             other_site=False,
             seals=volume.seals if way.former else tuple(replace(it, abandoned=True) for it in volume.seals),

@@ -66,6 +66,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `fresh`, `leased`, `replicated`: the settings of its VM.
     `asynchronous`: its VM is unreplicated, and a replica instead of the store keeps the state of a stop.
     It is also `replicated` from that replica's sync until the next start.
+    `stale_replica`: after that start, the host that was last known to have that replica.
     `asleep`: the VM is suspended, and the store has all of the data.
     `replica`: the host whose copy was in sync at the writer's last report. Kept if the writer is removed.
     `heir`: the disk name reserved for the replica, once a host has tried to promote it.
@@ -119,6 +120,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     other_site: bool = False
     recovering: bool = False
     asynchronous: bool = False
+    stale_replica: str = ""
 
     @property
     def image(self) -> str:
@@ -159,6 +161,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         gone: dict[str, Any] = {"disk": "", "former": "", "hosts": (), "partial": False, "unsaved_bytes": 0}
         # A replica outlasts a host that is lost, and may have been promoted meanwhile.
         gone["replica"] = self.replica if event == "lose" else ""
+        gone["stale_replica"] = self.stale_replica if event == "lose" else ""
         gone["heir"] = self.heir if event in ("lose", "untrack") else ""
         gone["reverting"] = self.reverting if event == "lose" else ""
         gone["recovering"] = self.recovering and event == "lose"
@@ -363,6 +366,13 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Change fields of the current volume, unless that is missing or fresh."""
         return self.put(replace(self.current, **fields)) if self.current and not self.current.fresh else self
 
+    def with_stale_replica(self, disk: str, host: str) -> Lineage:
+        """Record where a running disk's asynchronous replica is. Without a `host`, a commit replaces it."""
+        volume = self.current
+        if not (volume and volume.asynchronous and (volume.disk, volume.state) == (disk, VolumeState.OPEN)):
+            return self
+        return self.with_current(asynchronous=bool(host), stale_replica=host)
+
     def without_version(self) -> Lineage:
         """Invalidate cached copies before the image changes, so that none is used during a store outage."""
         return self.put(replace(self.current, version=0, spare="")) if self.current else self
@@ -454,6 +464,8 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         lineage = self
         if self.current and self.current.replica == node:
             lineage = self.put(replace(self.current, replica=""))
+        if self.current and self.current.stale_replica == node:
+            lineage = lineage.with_current(stale_replica="")
         for volume in lineage.volumes:
             if node in volume.hosts:
                 counts = not (volume.fresh or volume.state is VolumeState.DELETED)

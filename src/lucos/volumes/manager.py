@@ -110,7 +110,11 @@ class _DiskState:
     evacuating: bool = False  # an evacuation must upload it
     upload_s: float = inf  # when to upload it; 0: due; inf: a VM uses it
     retry_s: float = 0.0  # when to repeat its failed upload; 0: none has failed
-    probe_s: float = 0.0  # when to probe its asynchronous replica
+    probe_s: float = inf  # when to probe its asynchronous replica; inf: as soon as it should have one
+    stale_replica: str = ""  # as on record at that probe
+    unprotected: bool = False  # that probe found none
+    alone: bool = False  # no other host answered for a new one
+    committed: bool = False  # the store has newer data than its last stop
     uploading: bool = False
     aborted: bool = False  # this actor has aborted the running upload
 
@@ -121,6 +125,10 @@ class _DiskState:
             self.doubted_s = now_s
         self.upload_s = inf if disk.vm else min(self.upload_s, now_s + REST_S)
         self.listed = disk
+
+    def probe_soon(self) -> None:
+        if self.probe_s < inf:
+            self.probe_s = 0.0
 
     @property
     def stays(self) -> bool:
@@ -177,6 +185,10 @@ class VolumeManager(Actor):
             case StopKeeping():
                 self._stopped = True
             case VolumesChanged(records=records):
+                for state in self._disks.values():
+                    if state.listed and state.listed.vm and state.listed.volume in message.committed:
+                        state.committed = True
+                        state.probe_soon()
                 self._due.update(self._seen if records else ())
                 self._poll_in(0.0)
             case CheckVolumes():
@@ -206,6 +218,8 @@ class VolumeManager(Actor):
     async def _forward(self, request: _Forwarded, sender: str) -> None:
         if answer := await self._calls.reply(HYPERVISOR, lambda id_: replace(request, call_id=id_), STORE_S):
             self.world.send(sender, replace(answer, call_id=request.call_id))
+        if isinstance(request, RepairDisk) and (state := self._disks.get(request.disk)):
+            state.probe_soon()
 
     def _keep_waiting(self, asker: _StillAtWork) -> None:
         self._at_work[asker] = self.world.after(UNDER_WAY_S, asker)
@@ -314,6 +328,8 @@ class VolumeManager(Actor):
         self._touched.clear()
         report: DisksListed | None = await self._calls.reply(HYPERVISOR, ListDisks, STORE_S)
         error = report.error if report else "its disk service does not answer"
+        if report:
+            report = replace(report, disks=tuple(map(self._with_risk, report.disks)))
         disks = report.disks if report and not error else ()
         questions = [question for _, question in asking]
         for question in questions:
@@ -367,7 +383,11 @@ class VolumeManager(Actor):
             state = self._disks.setdefault(name, _DiskState())
             state.update(disk, self.world.now_s())
             crowded = report.full if disk.pool_full is None else disk.pool_full
-            if evacuate or (crowded and not state.crowded and not disk.vm):
+            if (
+                evacuate
+                or self.world.now_s() >= state.probe_s
+                or (crowded and not state.crowded and not disk.vm)
+            ):
                 self._due.add(disk.volume)
             state.crowded = crowded
             state.evacuating |= evacuate
@@ -421,11 +441,43 @@ class VolumeManager(Actor):
 
     async def _probe_asynchronous(self, disk: LocalDisk) -> None:
         """The replica may be lost, or have become this disk, or the VM may have migrated to its host."""
-        self._disks[disk.disk].probe_s = self.world.now_s() + REST_S
-        with suppress(LucError):
-            task = ImageTask(Verb.PROBE, disk.volume, BEHIND, disk.disk)
-            if not {*(await change_image(self._calls, task)).images} - {self.world.node}:
+        state, now_s = self._disks[disk.disk], self.world.now_s()
+        state.probe_s, committed = (
+            now_s + REST_S,
+            state.committed or not (disk.unsaved_bytes or disk.restored),
+        )
+        try:
+            found = await change_image(self._calls, ImageTask(Verb.PROBE, disk.volume, BEHIND, disk.disk))
+            host = min({*found.images} - {self.world.node}, default="")
+            missing = not (host or committed or found.version)
+            state.unprotected = missing and _may_copy(disk)
+            if state.unprotected:
                 self._repairs.requested.add(disk.disk)
+                state.probe_s = min(state.probe_s, now_s + QUIET_S)
+            elif not missing:
+                state.stale_replica, state.alone = host, False
+                self._repairs.requested.discard(disk.disk)
+                step = partial(Lineage.with_stale_replica, disk=disk.disk, host=host)
+                await change(self._calls, disk.volume, step)
+        except LucError:
+            state.probe_s = 0.0
+
+    def _watch_asynchronous(self, volume: Volume | None, disk: LocalDisk) -> None:
+        state = self._disks[disk.disk]
+        if not (volume and volume.asynchronous and state.current and disk.vm and _is_copyable(disk)):
+            state.probe_s, state.unprotected = inf, False
+        elif disk.resyncing:
+            state.probe_s = inf
+        elif not self.world.now_s() < state.probe_s < inf or state.stale_replica != volume.stale_replica:
+            state.stale_replica = volume.stale_replica
+            perform(self._probe_asynchronous(disk))
+
+    def _with_risk(self, disk: LocalDisk) -> LocalDisk:
+        """A cluster of one host is not degraded."""
+        state = self._disks.get(disk.disk)
+        if not (state and state.unprotected and disk.vm) or (state.alone and not state.stale_replica):
+            return disk
+        return replace(disk, at_risk=disk.at_risk or "its asynchronous replica is missing")
 
     async def _copy(self, disk: LocalDisk) -> None:
         """Give an unreplicated disk a replica. If it has stopped and cannot get one, upload it."""
@@ -435,6 +487,7 @@ class VolumeManager(Actor):
             if not upload:
                 await self._order(partial(RepairDisk, disk=disk.disk))
         except LucError as error:
+            self._disks[disk.disk].alone = isinstance(error, Unreachable)
             upload = not isinstance(error, Unreachable)
         if upload and disk.ended:
             self._end_rest(disk)
@@ -591,8 +644,7 @@ class VolumeManager(Actor):
             task = Duty.NOTHING if leaves else task
         plain = volume and state.current and not (volume.replicated and disk.replicated)
         is_owed = volume and volume.asynchronous and disk.vm and _may_copy(disk)
-        if plain and is_owed and self.world.now_s() >= state.probe_s:
-            perform(self._probe_asynchronous(disk))
+        self._watch_asynchronous(volume, disk)
         if disk.disk in self._repairs.due and plain and (is_owed or task is Duty.REST) and not lineage.busy:
             await self._copy(disk)
         elif disk.disk in self._repairs.due:
@@ -733,8 +785,11 @@ def _state(disk: LocalDisk) -> object:
 
 def _may_copy(disk: LocalDisk) -> bool:
     """Whether a replica would add a copy to an unreplicated disk."""
-    unfit = disk.replicated or disk.fresh or disk.shared or disk.left or disk.unavailable
-    return disk.whole and bool(disk.unsaved_bytes) and not unfit
+    return _is_copyable(disk) and bool(disk.unsaved_bytes) and not disk.shared
+
+
+def _is_copyable(disk: LocalDisk) -> bool:
+    return disk.whole and not (disk.replicated or disk.fresh or disk.left or disk.unavailable)
 
 
 def _needs_first_upload(disk: LocalDisk) -> bool:

@@ -155,6 +155,7 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
         partial=partial,
         former=former,
         replica="" if volume.why or volume.recovering else disk.replica,
+        stale_replica="" if volume.why or disk.replica else volume.stale_replica,
     )
     if volume.why:
         return volume.after("close") if disk.ended and volume.state is VolumeState.STRANDED else volume

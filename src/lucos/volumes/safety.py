@@ -49,6 +49,8 @@ def missing_copy(volume: Volume, reachable: Container[str]) -> tuple[str, str] |
             return f"a part of it is still on {host}, which does not answer", _return_or_remove(host)
     if volume.state is VolumeState.CLOSED and replica and replica not in reachable:
         return f"its replica is on {replica}, which does not answer", _return_or_remove(replica)
+    if (stale := volume.stale_replica) and stale not in reachable:
+        return f"its asynchronous replica is on {stale}, which does not answer", _return_or_remove(stale)
     return None
 
 
@@ -157,7 +159,8 @@ def losses(lineages: Iterable[Lineage], node: str, absent: Container[str] = ()) 
             about = f" (about {amount(volume.unsaved_bytes)})" if volume.unsaved_bytes else ""
             unsaved = f"{name}: what was written since it was last stored{about}"
             if node not in volume.hosts:
-                if volume.replica == node and not volume.why and all(host in absent for host in volume.hosts):
+                has_replica = node in (volume.replica, volume.stale_replica)
+                if has_replica and not volume.why and all(host in absent for host in volume.hosts):
                     away = listed(volume.hosts or volume.removed) or "its host"
                     found[volume.id] = f"{unsaved}; {node} has its replica, and {away} is unreachable"
             elif volume.why:

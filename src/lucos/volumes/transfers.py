@@ -8,17 +8,19 @@ from math import inf
 from typing import NamedTuple
 
 from lucos.actors import Calls, World, address
-from lucos.actors.disks import LocalDisk
+from lucos.actors.disks import BEHIND, ImageTask, LocalDisk, Verb
+from lucos.actors.ports import Checkpoint
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import may_be_volume
-from lucos.resources.messages import VOLUME_MANAGER
+from lucos.resources.messages import HOST, VOLUME_MANAGER, Executed
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.outages import UploadWatch
-from lucos.volumes.records import read_named
+from lucos.volumes.records import STORE_S, change, change_image, read_named
 from lucos.volumes.seals import find_seals, store_seals
 
 POLLS = Backoff(0.05, 1.0, factor=1.5)
@@ -138,7 +140,8 @@ async def store_images(
 ) -> None:
     """Update each image that is a seal or the disk of a stopped VM, before the image is read.
 
-    Raises `Refused` if that is impossible. A running VM's image gets its last checkpoint.
+    Raises `Refused` if that is impossible. A running VM's image gets its last checkpoint, and is never
+    older than its asynchronous replica.
     """
     if seals := await find_seals(calls, images):
         for why in (await store_seals(calls, {*seals.values()}, tell, gone, seals)).values():
@@ -157,6 +160,32 @@ async def store_images(
         if volume and (seal := volume.last_seal):
             for why in (await store_seals(calls, [name], tell, gone, [seal])).values():
                 raise Refused(why, hint=f"fix that, or make a new one with luc checkpoint create; {older}")
+        lacks_stop = volume and volume.asynchronous and volume.state is VolumeState.OPEN and not volume.asleep
+        if volume and lacks_stop and (why := await _commit_running(calls, lineage, volume, tell)):
+            text = f"the image {name} lacks the data of its VM's last stop: {why}"
+            raise Refused(text, hint=f"try again when that is fixed; {older}")
+
+
+def commit_order(disk: LocalDisk) -> Callable[[int], Checkpoint]:
+    """For the host actor of a running disk."""
+    data_disk = disk.volume.removesuffix(OF_DISK) if disk.volume.endswith(OF_DISK) else ""
+    return partial(Checkpoint, vm=disk.vm, disk=data_disk)
+
+
+async def _commit_running(calls: Calls, lineage: Lineage, volume: Volume, tell: OnProgress) -> str:
+    """Returns why it has failed, or ""."""
+    silent = f"{volume.hosts[-1]} does not answer"
+    if not (disk := await local_disk(calls, lineage, volume)):
+        return silent
+    if disk.restored or not (disk.unsaved_bytes or disk.unavailable):  # a restore's empty version is refused
+        return ""
+    tell(lineage.name, "storing its disk")
+    answer: Executed | None = await calls.reply(address(volume.hosts[-1], HOST), commit_order(disk), STORE_S)
+    if not (answer and answer.ok):
+        return answer.error if answer else silent
+    await change_image(calls, ImageTask(Verb.PROBE, lineage.name, BEHIND, disk.disk))  # frees the replica
+    await change(calls, lineage.name, partial(Lineage.with_stale_replica, disk=disk.disk, host=""))
+    return ""
 
 
 def _obstacle(

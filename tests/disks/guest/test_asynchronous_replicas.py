@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from random import Random
 from threading import Event
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.actors.disks import BEHIND, ImageTask, Verb
 from lucos.common.errors import Refused
@@ -45,9 +47,9 @@ class Vm(VmHistory):
         for _ in range(3):  # the regions cool
             self.flush()
 
-    def _note_copy(self) -> None:
+    def _note_copy(self, how: str = "") -> None:
         self.copied = read(self.host.served(self.name))
-        (node,) = self.host.tasks.change(ImageTask(Verb.PROBE, ROOT, BEHIND, self.name))[1]
+        (node,) = self.host.tasks.change(ImageTask(Verb.PROBE, ROOT, how, self.name))[1]
         self.second = next(host for host in self.hosts if host.name == node)
         assert self.second is not self.host
 
@@ -65,7 +67,7 @@ class Vm(VmHistory):
     def update(self) -> None:
         self.host.disks.repair(self.name)
         wait_until(lambda: self.name not in self.host.disks.replication.primaries, 30.0, "the update")
-        self._note_copy()
+        self._note_copy(BEHIND)
 
     def begin_update(self) -> None:
         flush, sent = Resync._flush, Event()
@@ -191,3 +193,38 @@ def test_a_replicated_start_withdraws_the_replica_of_a_start_without_the_registr
     vm.attach(ROOT, former=vm.name)
     with pytest.raises(Refused, match="no replica was in sync"):
         vm.promoted("")
+
+
+def test_a_probe_frees_the_replica_once_the_store_has_overtaken_it(vm: Vm) -> None:
+    vm.rest()
+    vm.work()
+    probe = partial(vm.host.tasks.change, ImageTask(Verb.PROBE, ROOT, BEHIND, vm.name))
+    assert probe() == (0, (vm.second.name,))
+    vm.checkpoint()
+    assert probe()[0]
+    assert not vm.replicas
+    vm.work()
+    vm.stop()
+    assert vm.promoted("") == vm.copied
+
+
+def test_an_update_takes_the_replica_off_a_leaving_host(vm: Vm) -> None:
+    vm.rest()
+    vm.work()
+    leaver, run = vm.second, Resync.run
+    peers = [replace(it.peer, leaves=it is leaver) for it in vm.hosts if it is not vm.host]
+    vm.host.peers.know(peers)
+
+    def after_the_leaver(resync: Resync) -> None:
+        if resync._follower.node != leaver.name:
+            primaries = vm.host.disks.replication.primaries
+            wait_until(lambda: vm.name in primaries, 10.0, "the update")
+            primary = primaries[vm.name]
+            wait_until(lambda: any(it.in_sync for it in primary._replicas), 10.0, "the old replica")
+            primary.poll()
+        run(resync)
+
+    vm.patch.setattr(Resync, "run", after_the_leaver)
+    vm.update()
+    assert vm.second is not leaver
+    assert vm.promoted() == vm.copied

@@ -7,7 +7,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from lucos.actors.disks import ImageTask, Verb
+from lucos.actors.disks import BEHIND, ImageTask, Verb
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.peer import Peer
@@ -148,25 +148,24 @@ class ReplicatedYear:
 
 
 class UnreplicatedYear(ReplicatedYear):
-    """It needs its disk, its checkpoints twice, and a replica of what was not stored at any of its stops."""
+    """It needs its disk, and its checkpoints twice."""
 
-    replicated, on_replica = False, frozenset()
+    replicated = False
 
     def _needed_bytes(self) -> int:
-        return (CHUNKS + len(self.on_replica)) * CHUNK + 2 * distinct_bytes(
-            state for _, state in self.checkpoints
-        )
+        return CHUNKS * CHUNK + 2 * distinct_bytes(state for _, state in self.checkpoints)
 
     def _keep(self) -> str:
         self.host.ask(protocol.Prepare(self.disk, VM, "empty"))
         self.host.ask(protocol.Mark(self.disk))
-        return f"{VM}@{self.host.ask(protocol.Kept(self.disk))}"
+        number = self.host.ask(protocol.Kept(self.disk))
+        if self._change(Verb.PROBE, VM, BEHIND, self.disk):
+            for _ in range(3):  # the sweeps that delete the replica
+                self.cluster.tick(120)
+        return f"{VM}@{number}"
 
     def _stop(self) -> None:
         super()._stop()
-        self.on_replica |= {
-            at for at, stored in enumerate(self.checkpoints[-1][1]) if stored != self.chunks[at]
-        }
         self.host.ask(protocol.RepairDisk(self.disk))
         self.cluster.tick()
         wait_until(lambda: self.host.ask(protocol.ListDisks())[0][0].replica, PATIENCE_S, "the replica", 0.02)

@@ -154,7 +154,7 @@ class MigrationDestination:
 
     def probe(self, replica: str, probe: Probe) -> None:
         if not (probe.disk and self._disks.folder(probe.disk).exists):
-            self._disks.replication.secondaries.probe(replica, probe.over, consistent=probe.consistent)
+            self._disks.replication.secondaries.probe(replica, probe.over)
         if probe.pool:
             self._disks.replication.secondaries.place(replica, probe.pool)
 

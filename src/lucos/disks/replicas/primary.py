@@ -513,11 +513,12 @@ class Primary:
         if best > Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
             self._search(holder, best, {follower.node for follower in live})
         self._save()
-        if self._finished and (self._updated or all(map(self._is_overdue, self._replicas))):
+        useful = (it for it in self._replicas if self._rank(it.node) < Rank.LEAVING or not it.in_sync)
+        if self._finished and (self._updated or all(map(self._is_overdue, useful))):
             self._finished()
 
     def _settle_behind(self, holder: Holder, best: Follower) -> None:
-        if self._updated or not best.confirm(After.COUNTED):
+        if self._updated or self._rank(best.node) is Rank.LEAVING or not best.confirm(After.COUNTED):
             return
         holder.prepare(self.mirror)
         holder.note_behind(best.remote.id, best.node, best.address)

@@ -105,18 +105,21 @@ class Rebase(msgspec.Struct, frozen=True):
     modified: bytes
 
 
+OVERTAKEN = "the store has newer data"
+"""A refusal of a `Probe`. Other hosts recognise this text."""
+
+
 @ready
 class Probe(msgspec.Struct, frozen=True):
     """Asks whether the replica exists, or was promoted to `disk`.
 
-    With `consistent`, also whether it has a crash-consistent state. With `over`, that must be newer, too.
+    With `over`, also whether it has a crash-consistent state that is newer than that version.
     With `pool`, the replica moves there. A host without that pool raises `NoObject`.
     """
 
     disk: str = ""
     over: Version | None = None
     pool: str = ""
-    consistent: bool = False
 
 
 @ready

@@ -18,7 +18,7 @@ from lucos.compat.disk_journals import read_journal, replay
 from lucos.disks.guest.folders import Label
 from lucos.disks.guest.generations import Generations, Journal, display_name
 from lucos.disks.mirrors import Mirror, MirrorSettings
-from lucos.disks.replicas.protocol import RECOVERED_NOTE, Probe, Promotion, RemoteReplica
+from lucos.disks.replicas.protocol import OVERTAKEN, RECOVERED_NOTE, Probe, Promotion, RemoteReplica
 from lucos.disks.replicas.records import taken
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
@@ -74,14 +74,23 @@ class Recovery:
             log.warning("%s", error.message)
             return []
 
-    def consistent(self, vm: str) -> Iterator[Journal]:
-        """The records of the replicas that answer, and have the disk as it was at some time."""
-        for record in (it for it in self._generations.journals(vm) if it.replica):
-            latest = Catalogue(self._blobs).resolve(vm).version
-            over = latest if latest.data_in == "pool" else None  # a restore's last version has no data
-            with suppress(Refused), self._reading(record) as replica:
-                replica.probe(Probe(over=over, consistent=True))
-                yield record
+    def probe_stale(self, vm: str, disk: str) -> tuple[int, tuple[str, ...]]:
+        """See `Verb.PROBE` with `BEHIND`."""
+        generations, number, hosts = self._generations, 0, []
+        for record in (it for it in generations.journals(vm) if generations.verdict(it.name) == BEHIND):
+            with self._blobs.records.surely():
+                latest = Catalogue(self._blobs).resolve(vm).version
+            try:
+                with self._reading(record) as replica:
+                    replica.probe(Probe(over=latest))
+                hosts.append(record.node)
+            except Refused as error:
+                # A restore's versions have no data, and a seal may be older than the replica.
+                is_commit = not (latest.data_in or latest.seal)
+                if OVERTAKEN in error.message and is_commit and generations.writer(vm) == disk:
+                    generations.drop([record])
+                    number = latest.number
+        return number, tuple(hosts)
 
     def replay(self, latest: Version, records: list[Journal]) -> Version:
         """Commit a replica, or journals, on top of the latest version of a blob."""

@@ -44,6 +44,7 @@ from lucos.disks.replicas.diskless import (
 from lucos.disks.replicas.protocol import (
     CHANGE,
     OPENED,
+    OVERTAKEN,
     RECOVERED_NOTE,
     RESUME_MAX_S,
     RESUME_MIN_S,
@@ -239,7 +240,7 @@ class Secondaries:
             Op.REPLICA_DROP: handler(lambda frame, _: self.drop(frame.key)),
         }
 
-    def probe(self, replica: str, over: Version | None, *, consistent: bool = False) -> None:
+    def probe(self, replica: str, over: Version | None) -> None:
         """See `Probe`."""
         folder = self._existing(replica)
         if self.is_diskless(replica):
@@ -249,7 +250,7 @@ class Secondaries:
                     check_fits(source, folder)  # before a failover fences the disk's host
         state = Base(folder, self._blobs).state
         undo = _undo_seal(folder)
-        if state.elsewhere or ((over or consistent) and (folder / PARTIAL).exists() and not undo):
+        if state.elsewhere or (over and (folder / PARTIAL).exists() and not undo):
             raise Refused("it was catching up, so it is not the disk as it was at any one time")
         has_seal = over and over.seal and over.seal in read_chain(folder).lasting
         base = undo.base if undo else state.version
@@ -258,7 +259,7 @@ class Secondaries:
             and not has_seal
             and not (base and (base.root == over.root or self._has_only_grown(base, over)))
         ):
-            raise Refused("the store has newer data")
+            raise Refused(OVERTAKEN)
 
     def _has_only_grown(self, base: Version, latest: Version) -> bool:
         old, new = self._blobs.snapshot(base), self._blobs.snapshot(latest)

@@ -246,7 +246,10 @@ class Store:
             return 0, tuple(sorted(self.pinned))
         if task.verb is Verb.PROBE:
             replica = self.replicas.get(task.image) if self.writer(task.image) == task.fence else None
-            usable = replica and (replica.in_sync or (task.source == BEHIND and replica.consistent))
+            if replica and replica.overtaken and task.source == BEHIND and self.connects(host, replica.host):
+                del self.replicas[task.image]
+                return self.get(task.image).number, ()
+            usable = replica and replica.is_usable(behind=task.source == BEHIND)
             found = replica and usable and self.connects(host, replica.host)
             return 0, (replica.host.name,) if replica and found else ()
         self.changes += 1

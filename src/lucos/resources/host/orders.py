@@ -26,12 +26,20 @@ from lucos.model.events import EventKind
 from lucos.model.vm.counted import has_devices
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.nics import nics_of, with_nics_of
+from lucos.model.vm.volume import seal_of
 from lucos.networks.messages import NETWORKS, Described, SampleAgain
 from lucos.resources.host.actions_in_flight import Flight, Flights
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.preparations import Preparations
 from lucos.resources.leases import Leases
-from lucos.resources.messages import Execute, Executed, Purpose, VolumesPrepared
+from lucos.resources.messages import (
+    VOLUME_MANAGER,
+    Execute,
+    Executed,
+    Purpose,
+    VolumesChanged,
+    VolumesPrepared,
+)
 
 SILENCE_S = 330.0
 """Timeout for a host's answer or progress report."""
@@ -194,6 +202,9 @@ class Orders:
                 on_behalf(self._world, order.by).emit(EventKind.VM_WORKLOAD, vm, f"workload {workload}")
             case Checkpoint(vm=vm, disk=disk):
                 image = f"{disk}{OF_DISK}" if disk else vm
+                stored = [it.partition("@")[0] for it in answer.images if not seal_of(it)]
+                if committed := (*stored, image) if answer.version else (*stored,):
+                    self._world.send(VOLUME_MANAGER, VolumesChanged(committed=committed))
                 text = f"version {answer.version} of image {image}" if answer.version else "disk sealed"
                 text += answer.note and f", {answer.note}"
                 on_behalf(self._world, order.by).emit(
