@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -439,3 +440,36 @@ def test_a_drain_moves_an_unreplicated_disk(monkeypatch: pytest.MonkeyPatch) -> 
     story.pass_time(30.0)
     story.do(requests.Start("a"))
     assert len(story.invariants.latest[VM].writes) >= 20
+
+
+def test_a_disk_moves_after_a_failed_promotion() -> None:
+    story = Sealed()
+    story.do(requests.Stop("a"))
+    story.pass_time(6.0)
+    for host in (story.home, story.replica):
+        story.fault(host, "off", 100.0)
+    story.pass_time(60.0)
+    assert not story.type("restore", requests.Restore("a", 1)).ok
+    story.pass_time(90.0)
+    story.do(requests.Drain(story.home))
+    story.roll_back()
+
+
+def test_a_disk_is_repaired_after_a_failed_move(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Sealed()
+    story.do(requests.Stop("a"))
+    monkeypatch.setattr(Disks, "take_stopped", Mock(side_effect=StoreFull("too full")))
+    assert "cannot take over" in story.type("drain", requests.Drain(story.home)).error
+    story.fault(story.home, "off", 8.0)  # closes the disk
+    story.lose(story.replica)
+    story.pass_time(1100.0)
+    assert len(story.holders - story.out) == 2
+
+
+def test_a_host_leaves_although_no_other_accepts_its_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Sealed()
+    story.do(requests.Stop("a"))
+    monkeypatch.setattr(Disks, "_replica_host", lambda *_: None)
+    monkeypatch.setattr("support.history.scripted.PATIENCE_S", 600.0)
+    story.do(requests.Depart(), host=story.replica)
+    assert "" in story.holders

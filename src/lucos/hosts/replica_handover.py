@@ -31,7 +31,8 @@ from lucos.volumes.transfers import commit_order
 
 POLL_S = 5.0
 UNANSWERED_MAX = 6
-ORDERS_MAX = 12
+IDLE_ROUNDS_MAX = 12
+"""After so many rounds in which no host takes its replica, a disk is uploaded."""
 FORCE = "luc cluster leave --force leaves anyway"
 
 
@@ -58,7 +59,7 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
     """Wait until this drained host holds no needed replica for another host. Raises `Refused`."""
     agent.mark_leaving(True)
     me, seen, unanswered, thorough = agent.node, set[str](), 0, True
-    ordered = Counter[str]()
+    idle_rounds = Counter[str]()
     while True:
         survey, lineages = await survey_of(agent), await lineages_of(agent)
         check_primaries(me, survey, lineages)
@@ -87,11 +88,17 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
             return
         for host, disk in kept:
             name = disk.volume
-            if disk.vm and not disk.replicated:
-                await _replace_asynchronous(agent, survey, host, disk, ordered)
+            # Check free space only once: the new replica uses it up while it is copied.
+            size_bytes = 0 if name in seen else disk.moved_bytes
+            idle_rounds[name] = 0 if disk.resyncing else idle_rounds[name] + 1
+            may_copy = idle_rounds[name] <= IDLE_ROUNDS_MAX
+            replaced = partial(_replace_replica, agent, survey, host, disk, size_bytes)
+            if disk.vm and disk.replicated:
+                del idle_rounds[name]
+                _check_successor(me, survey, host, disk, size_bytes)
             elif disk.vm:
-                # Check free space only once: the new replica uses it up while it is copied.
-                _check_successor(me, survey, host, disk, 0 if name in seen else disk.moved_bytes)
+                if disk.shared or not (may_copy and await replaced()):
+                    await _commit(agent, host, disk)
             elif why := reports[host].failed.get(name):
                 raise Refused(
                     f"{me} has the replica of {display_name(name)}, which {host} cannot store: {why}",
@@ -100,9 +107,8 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
             elif (
                 name in lineages
                 and (volume := lineages[name].of_disk(disk.disk, host))
-                and not await _replace_replica(
-                    agent, survey, host, disk, 0 if name in seen else disk.moved_bytes
-                )
+                and not volume.recovering
+                and not (may_copy and await replaced())
             ):
                 # A stopped disk needs no replica once it is in the store.
                 agent.runtime.deliver(
@@ -116,15 +122,8 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
             await asyncio.sleep(POLL_S)
 
 
-async def _replace_asynchronous(
-    agent: AgentComponents, survey: Surveyed, host: str, disk: LocalDisk, ordered: Counter[str]
-) -> None:
-    """If no host takes the replica of a running unreplicated disk, a commit makes it unnecessary."""
-    size_bytes = 0 if ordered[disk.disk] else disk.moved_bytes
-    ordered[disk.disk] += not disk.resyncing
-    may_copy = ordered[disk.disk] <= ORDERS_MAX and not disk.shared
-    if may_copy and await _replace_replica(agent, survey, host, disk, size_bytes):
-        return
+async def _commit(agent: AgentComponents, host: str, disk: LocalDisk) -> None:
+    """A commit makes the replica of a running unreplicated disk unnecessary."""
     answer = await try_call(agent, address(host, HOST), commit_order(disk), STORE_S)
     if answer and not answer.ok:
         text = f"{agent.node} has the replica of {display_name(disk.volume)}, which {host} cannot store"

@@ -499,7 +499,7 @@ class VolumeManager(Actor):
             task is Duty.REST
             and volume
             and volume.is_closed
-            and volume.disk == disk.disk
+            and disk.disk in (volume.disk, volume.former)  # a failed takeover leaves the former name
             and not lineage.busy
         ):
             try:

@@ -32,7 +32,7 @@ async def replicate(world: World, calls: Calls, name: str, tell: OnProgress, to:
     """
     read = partial(change, calls, name, lambda unchanged: unchanged)
     volume = (lineage := await read()).current
-    if not (volume and volume.hosts and await all_upgraded(calls)):
+    if not (volume and volume.hosts and not volume.recovering and await all_upgraded(calls)):
         return False
     host, disk = volume.hosts[-1], await local_disk(calls, lineage, volume)
     if volume.reverting or not (disk and (disk.replicated or (disk.ended and not disk.shared))):
@@ -75,7 +75,7 @@ def taken_over(order: TakeDisk, node: str, salt: int, lineage: Lineage) -> Linea
     """The record with which `node` may take a disk over."""
     volume = lineage.current
     seen = volume and (volume.former or volume.disk, volume.hosts, volume.replica)
-    idle = volume and volume.is_closed and not (volume.reverting or volume.heir)
+    idle = volume and volume.is_closed and not volume.reverting
     if (
         not (volume and idle)
         or seen != (order.former, (order.source,), node)
@@ -83,7 +83,8 @@ def taken_over(order: TakeDisk, node: str, salt: int, lineage: Lineage) -> Linea
         or lineage.handover
     ):
         raise Refused(f"{display_name(lineage.name)} has changed meanwhile", hint="try again")
+    # The new name fences the `heir` of a failed promotion.
     volume = volume.after(
-        "open", disk=lineage.disk_name(salt), former=order.former, hosts=(order.source, node)
+        "open", disk=lineage.disk_name(salt), former=order.former, hosts=(order.source, node), heir=""
     )
     return replace(lineage.put(volume), epoch=lineage.epoch + 1)
