@@ -20,6 +20,7 @@ from lucos.disks.mirrors.seals import Seals
 from lucos.disks.replicas.primary import Primary
 from lucos.disks.replicas.protocol import After
 from lucos.disks.replicas.resync import Resync
+from lucos.disks.scrub.scrubber import Scrubs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import StoreAway
 from lucos.lab.processes import wait_until
@@ -203,6 +204,10 @@ def test_a_probe_frees_the_replica_once_the_store_has_overtaken_it(vm: Vm) -> No
     vm.checkpoint()
     assert probe()[0]
     assert not vm.replicas
+    vm.second.sweep()
+    assert not vm.second.disks.replication.secondaries.ids()
+    (scrubs := Scrubs(vm.host.disks)).request(vm.name)
+    assert scrubs.step(vm.name, 0.0)
     vm.work()
     vm.stop()
     assert vm.promoted("") == vm.copied
