@@ -635,8 +635,11 @@ def test_one_witness_joins_and_no_host_that_skips_a_release(tmp_path, monkeypatc
             with pytest.raises(Refused, match="on h5 is too old"):
                 await h1.enter(tmp_path / "h5", token, "h5", "127.0.0.5")
             monkeypatch.setattr(client, "Application", lambda *fields: application(*fields[:8]))  # as 0.4.0
+            with pytest.raises(Refused, match=r"on h5 is too old .* needs 0\.5\.0"):
+                await h1.enter(tmp_path / "h5", token, "h5", "127.0.0.5")
+            await h1.roster.claim("h3", Named("key", "127.0.0.3", witness=False))
             await h1.enter(tmp_path / "h5", token, "h5", "127.0.0.5")
-            assert await h1.roster.older_than("0.5.0") == ["h5"]
+            assert await h1.roster.older_than("0.5.0") == ["h3", "h5"]
             monkeypatch.setattr("lucos.__version__", "0.1.0+20261228")
             with pytest.raises(Refused, match="on h1 is older than"):
                 await h1.enter(tmp_path / "h6", token, "h6", "127.0.0.6")

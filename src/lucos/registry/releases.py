@@ -9,6 +9,7 @@ from lucos.registry.client import Caller, records
 from lucos.registry.encoding import value_of
 
 MEMBER_PREFIX = "member/"
+UPGRADED = "0.5.0"
 
 
 class _Reported(Struct, frozen=True):
@@ -29,5 +30,5 @@ async def hosts_before(caller: Caller, release: str) -> list[str]:
 
 
 async def all_upgraded(caller: Caller) -> bool:
-    """Whether no host of 0.4.0 remains. Do not cache the answer, as such a host may still join."""
-    return not await hosts_before(caller, "0.5.0")
+    """Whether no host of 0.4.0 remains. From then on, none can join."""
+    return not await hosts_before(caller, UPGRADED)

@@ -48,7 +48,7 @@ from lucos.control.roster import Invitation, Roster, named, taken
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.overlay import Member, MembershipSettings
-from lucos.registry.releases import release_of
+from lucos.registry.releases import UPGRADED, release_of
 
 VALID_S = 3600.0
 CONNECTIONS_MAX = 32
@@ -223,9 +223,11 @@ class JoinServer:
         pki.check_name(node)
         public = pki.read_request(application.request.encode())
         _check_addresses(application)
-        if is_before(release_of(application.release, application.witness), PREVIOUS_RELEASE):
+        # Once all hosts are upgraded, the store has versions that the previous release would misread.
+        oldest = PREVIOUS_RELEASE if await self._roster.older_than(UPGRADED) else UPGRADED
+        if is_before(release_of(application.release, application.witness), oldest):
             raise Refused(
-                f"LUC OS on {node} is too old for this cluster",
+                f"LUC OS on {node} is too old for this cluster, whose data needs {oldest} or later",
                 hint=f"install luc {lucos.__version__} on {node}, then join again",
             )
         self._check_members(application)
