@@ -312,6 +312,7 @@ class StoredImage(msgspec.Struct, frozen=True):
     `age_s` is the age of the last version that changed data.
     `writer` is the most recently attached disk. It is `open` until all its writes are in the image.
     `replica` is the host whose replica of that disk is in sync, or "".
+    `empty`: the disk was restored to a pool, and the latest version has none of its data.
     """
 
     version: int = 0
@@ -319,6 +320,7 @@ class StoredImage(msgspec.Struct, frozen=True):
     writer: str = ""
     open: bool = False
     replica: str = ""
+    empty: bool = False
 
 
 class LookUpImages(Ask["ImagesFound"], frozen=True):

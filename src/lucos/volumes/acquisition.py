@@ -11,7 +11,16 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls, World
 from lucos.actors.conversation import together
-from lucos.actors.disks import BEHIND, Attachment, DisksListed, ImageTask, ListDisks, LocalDisk, Verb
+from lucos.actors.disks import (
+    BEHIND,
+    Attachment,
+    DisksListed,
+    ImageTask,
+    ListDisks,
+    LocalDisk,
+    StoredImage,
+    Verb,
+)
 from lucos.actors.ports import HYPERVISOR, LAST, LEFT
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import amount, lasted, listed
@@ -41,6 +50,7 @@ class _OpenPlan(NamedTuple):
     behind: bool = False  # the volume lacks something that its guest had flushed
     found: bool = False  # the store has an image that no record names
     source: str = ""  # the host that has the `former` disk, unless that is this one
+    image: StoredImage | None = None  # what a volume that is `behind` goes back to, if the store answers
 
 
 class _Changed(Refused):
@@ -125,7 +135,7 @@ class Acquisition:
             assert volume
             if way.seen and way.seen.asleep:
                 self.slept[name] = volume.disk
-            await self._report(lineage, source, way)
+            self._report(lineage, source, way)
             if lineage.busy:
                 await finish_tasks(self._calls, lineage)
             return Attachment(volume.disk, way.former, way.force, volume.version, way.source)
@@ -328,7 +338,16 @@ class Acquisition:
             raise Refused(
                 (why or lost) + newer_copies(volume, self._spec.ve), hint=from_store_hint(name, self._spec.id)
             )
-        return _OpenPlan(volume, force=True, behind=not untracked)
+        image = None
+        if source == LAST and not untracked:
+            with suppress(Unreachable):
+                image = (await look_up(self._calls, [name])).images[name]
+        if image and image.empty:  # before its only copy goes to the trash
+            raise Refused(
+                f"{display_name(name)} was restored to its pool, and the image store has none of its data",
+                hint="bring back its host; if that is lost, repeat luc backup restore",
+            )
+        return _OpenPlan(volume, force=True, behind=not untracked, image=image)
 
     async def _promoted(
         self, name: str, volume: Volume, hosts: tuple[str, ...], *, behind: bool
@@ -364,9 +383,9 @@ class Acquisition:
             raise Unreachable(report.error if report else "the disk service does not answer")
         return next((disk for disk in report.disks if disk.disk in (volume.disk, volume.former)), None)
 
-    async def _report(self, lineage: Lineage, source: str, way: _OpenPlan) -> None:
+    def _report(self, lineage: Lineage, source: str, way: _OpenPlan) -> None:
         """Emit an event if the volume was rolled back: which writes it lacks, and where they are."""
-        before, name = way.seen, lineage.name
+        before = way.seen
         if before is None or not way.behind:
             return
         lacks = "its newest writes"
@@ -374,11 +393,9 @@ class Acquisition:
             lacks = f"all that was written since {source}"
         elif before.came_from:
             lacks = f"the data that came from {before.came_from}, and all later writes"
-        else:
-            with suppress(Unreachable):
-                image = (await look_up(self._calls, [name])).images[name]
-                since = f"in the last {lasted(image.age_s)}" if image.version else "since its creation"
-                lacks = f"all that was written {since}"
+        elif image := way.image:
+            since = f"in the last {lasted(image.age_s)}" if image.version else "since its creation"
+            lacks = f"all that was written {since}"
         if before.unsaved_bytes:
             lacks += f", about {amount(before.unsaved_bytes)}"
         self._report_rollback(lineage, before, lacks)

@@ -66,7 +66,8 @@ class ImageTasks:
                 latest = self._latest(name)
                 age_s = max(time.time() - self._changed_s(latest), 0.0) if latest else 0.0
                 replica = self._generations.replica(name) if is_open else ""
-                found[name] = StoredImage(latest.number if latest else 0, age_s, writer, is_open, replica)
+                number, empty = (latest.number, latest.data_in == "pool") if latest else (0, False)
+                found[name] = StoredImage(number, age_s, writer, is_open, replica, empty)
         return found, self._is_full()
 
     def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:

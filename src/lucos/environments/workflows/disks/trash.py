@@ -199,7 +199,9 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place:
         raise Refused(why, hint="try again when luc doctor finds nothing wrong with that host")
     for name, volume in uploads.items():
         lineage = await change(ctx.calls, name, partial(_with_image, volume.id))
-        _stored(await finish_tasks(ctx.calls, lineage) if volume.snapshot else lineage, volume.id)
+        found = _stored(await finish_tasks(ctx.calls, lineage) if volume.snapshot else lineage, volume.id)
+        if (await look_up(ctx.calls, [found.image])).images[found.image].empty:
+            raise _lost(lineage, volume.id)
 
 
 async def _is_in_pool(ctx: TrackerContext, lineage: Lineage, volume_id: str) -> bool:
@@ -242,10 +244,15 @@ def _stored(lineage: Lineage, volume_id: str) -> Volume:
     volume = lineage.find(volume_id)
     if volume and volume.why and volume.stored and not volume.hosts:
         return volume
+    raise _lost(lineage, volume_id)
+
+
+def _lost(lineage: Lineage, volume_id: str) -> Refused:
+    volume = lineage.find(volume_id)
     why = (
         f"was only on {listed(volume.removed)}, which was removed" if volume and volume.removed else "is gone"
     )
-    raise Refused(f"{volume_id}, once {display_name(lineage.name)}, {why}", hint="luc trash ls")
+    return Refused(f"{volume_id}, once {display_name(lineage.name)}, {why}", hint="luc trash ls")
 
 
 async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, replaces: bool) -> None:
