@@ -74,6 +74,13 @@ def test_only_what_is_needed_is_kept_and_equal_chunks_once(host: Host) -> None:
         host.read("web")
 
 
+def test_a_disk_whose_data_is_in_a_backup_holds_up_no_other_copy(host: Host) -> None:
+    host.memory.delete([entry.key for entry in host.memory.list("chunks/")])
+    host.blobs.is_in_backup = host.catalogue.resolve("web").version.__eq__
+    host.add("mail", 7, 8)
+    assert host.keep("web", "mail") == 2
+
+
 def test_a_damaged_copy_is_not_used(host: Host) -> None:
     host.keep("db")
     for copy in host.copies.list("chunks/"):

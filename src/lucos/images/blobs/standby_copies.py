@@ -58,7 +58,8 @@ class Copies:
             return
         named = [*self._resolve(images)]
         names = {key: record for found in named for key, record in self._names(found).items()}
-        versions = {each.root: each for each in (*(found.version for found in named), *bases)}
+        candidates = (*(found.version for found in named), *bases)
+        versions = {each.root: each for each in candidates if not self._blobs.is_in_backup(each)}
         versions.pop(NOTHING, None)
         crowded = self._free() < FREE_LOW
         wanted = None if crowded else (names, [*versions])
