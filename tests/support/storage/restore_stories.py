@@ -10,8 +10,10 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from lucos.actors.disks import Attachment, ImageTask, Verb
+from lucos.actors.disks import BEHIND, Attachment, ImageTask, Verb
 from lucos.common.errors import Refused
+from lucos.disks.mirrors import mirror
+from lucos.disks.replicas.recovery import Recovery
 from lucos.disks.state import hydration
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.disk_client import Disks
@@ -19,6 +21,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.verify import verify
+from lucos.images.blobs.tree import NOTHING
 from lucos.images.stores import StoreAway, StoreFailed
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model.vm.volume import Token, seal_image
@@ -67,15 +70,9 @@ class Restored:
 
     def run(self) -> None:
         self.backup = in_process(self._back_up)
-        for number in (1, 2):
-            (host := Host(self.cluster.root, number)).start()
-            host.add_pool()
-            self.cluster.hosts.append(host)
-            self.cluster.introduce()
-            host.ask(protocol.UseTargets([self.target]))
+        self.host, self.other = map(self.add_host, (1, 2))
         self.cluster.tick(660)
         self.cluster.tick(5)
-        self.host, self.other = self.cluster.hosts
         self.free_bytes = self.other.drive.free_bytes
         self.host.ask(
             protocol.RestoreDisk("1", self.target, self.backup, "db", "a+aside", "aside", into="pool")
@@ -88,6 +85,14 @@ class Restored:
         self.wait(lambda it: "no line" in it.error)
         self.write(5 * CHUNK + 100, 50 * CHUNK + 100, 51 * CHUNK, CHUNKS * CHUNK)
         return self.story()
+
+    def add_host(self, number: int) -> Host:
+        (host := Host(self.cluster.root, number)).start()
+        host.add_pool()
+        self.cluster.hosts.append(host)
+        self.cluster.introduce()
+        host.ask(protocol.UseTargets([self.target]))
+        return host
 
     def _back_up(self) -> str:
         blobs = Blobs([MemoryStore()])
@@ -142,6 +147,36 @@ class Restored:
         self.host.ask(protocol.Change(ImageTask(Verb.PROMOTE, VM, "", self.disk)))
         self.start(self.disk)
 
+    def checkpoint(self, seal: str) -> int:
+        self.host.ask(protocol.Change(ImageTask(Verb.SEAL, seal_image(seal), VM)))
+        assert self.host.ask(protocol.Seal(self.disk, seal))
+        return self.host.ask(protocol.Change(ImageTask(Verb.NUMBER, VM, seal)))[0]
+
+    def revert(self, seal: str, data: bytes) -> None:
+        self.stop()
+        self.host.ask(protocol.RevertDisk(self.disk, seal))
+        self.start(self.disk)
+        self.data[:] = data
+        assert self.host.read(self.disk) == data
+
+    def migrate(self) -> None:
+        precopy = protocol.Precopy(self.disk, f"{self.other.settings.listen}:{PORT}")
+        wait_until(lambda: self.host.ask(precopy) is None, PATIENCE_S, "the pre-copy", 0.02)
+        self.host.ask(protocol.Send(self.disk, precopy.address))
+        self.host, self.other = self.other, self.host
+        self.host.ask(protocol.Take(self.disk))
+        self.wait_replica()
+
+    def wait_replica(self) -> None:
+        wait_until(lambda: self.host.ask(protocol.ListDisks())[0][0].replica, PATIENCE_S, "a replica", 0.05)
+
+    def stored(self, reference: str) -> bytes:
+        def read(blobs):
+            (version := Catalogue(blobs).resolve(reference).version).check_has_data(VM)
+            return blobs.snapshot(version).read(0, len(self.data))
+
+        return self.host.with_store(read)
+
     def check(self) -> None:
         assert self.host.read(self.disk) == self.data
         assert self.free_bytes - self.other.drive.free_bytes < len(self.data) // 8
@@ -164,6 +199,7 @@ class BothCopiesOutliveTheBackup(Restored):
         assert not self.host.ask(protocol.ListDisks())[0][0].at_risk
         self.fail_over()
         self.check()
+        assert self.host.ask(protocol.LookUp([VM]))[0][VM].empty
         with pytest.raises(Refused, match="store has none of its data"):
             self.start(former="", force=True)
 
@@ -197,7 +233,7 @@ class CopyFollowsTheDisk(Restored):
         self.host, self.other = self.other, self.host
         self.start(self.disk, source=self.other.name)
         self.finish()
-        wait_until(lambda: self.host.ask(protocol.ListDisks())[0][0].replica, PATIENCE_S, "a replica")
+        self.wait_replica()
         assert not self.needs_backup()
         self.lose_target()
         self.fail_over()
@@ -217,9 +253,7 @@ class DamagedChunkComesLast(Restored):
 
 class CheckpointKeepsTheBackup(Restored):
     def story(self) -> None:
-        self.host.ask(protocol.Change(ImageTask(Verb.SEAL, seal_image(SEAL), VM)))
-        assert self.host.ask(protocol.Seal(self.disk, SEAL))
-        number, _ = self.host.ask(protocol.Change(ImageTask(Verb.NUMBER, VM, SEAL)))
+        number = self.checkpoint(SEAL)
         self.finish()
         assert not self.host.write(self.disk, 60 * CHUNK, b"later")
         assert not self.host.ask(protocol.StoreHealth(fresh=True)).problem
@@ -254,21 +288,103 @@ class VmThatStaysOffIsRestored(Restored):
 
 class EarlyCommitGetsAllData(Restored):
     def story(self) -> None:
-        def read(blobs):
-            (version := Catalogue(blobs).resolve(VM).version).check_has_data(VM)
-            return blobs.snapshot(version).read(0, len(self.data))
-
         self.stop()
         self.host.ask(protocol.Store(self.disk, VM))
         assert not self.needs_backup()
         self.lose_target()
-        assert self.host.with_store(read) == self.data
+        assert self.stored(VM) == self.data
 
 
 class LateCommitGetsAllData(EarlyCommitGetsAllData):
     def story(self) -> None:
         self.finish()
         super().story()
+
+
+class CheckpointsSurviveMigrationsAndReboots(Restored):
+    def story(self) -> None:
+        later = "2" * 16
+        kept = {SEAL: (self.checkpoint(SEAL), bytes(self.data))}
+        self.write(7 * CHUNK, 55 * CHUNK)
+        self.migrate()
+        self.revert(SEAL, kept[SEAL][1])
+        self.write(8 * CHUNK, 56 * CHUNK)
+        self.reboot("during")
+        self.finish()
+        kept[later] = self.checkpoint(later), bytes(self.data)
+        self.write(9 * CHUNK, 57 * CHUNK)
+        self.reboot("after")
+        self.migrate()
+        assert self.needs_backup()
+        self.revert(SEAL, kept[SEAL][1])
+        for seal in kept:
+            self.host.ask(protocol.ReleaseSeal(self.disk, seal))
+        assert not self.needs_backup()
+        self.lose_target()
+        for number, data in kept.values():
+            assert self.stored(f"{VM}@{number}") == data
+        self.fail_over()
+        assert self.host.read(self.disk) == self.data
+
+    def reboot(self, boot_id: str) -> None:
+        self.host.kill()
+        mirror.boot_id = lambda: boot_id
+        self.host.start()
+        self.cluster.introduce()
+        self.stop()
+        self.start(self.disk)
+        self.wait_replica()
+
+
+class NewReplicaGetsAnEarlyCheckpoint(Restored):
+    def story(self) -> None:
+        self.checkpoint(SEAL)
+        sealed = bytes(self.data)
+        self.other.kill()
+        self.write(7 * CHUNK, 55 * CHUNK)
+        self.cluster.remove(self.other)
+        self.finish()
+        self.other = self.add_host(3)
+        self.cluster.tick(660)
+        self.cluster.tick(5)
+        self.wait_replica()
+        assert self.needs_backup()
+        self.fail_over()
+        assert self.host.read(self.disk) == self.data
+        self.revert(SEAL, sealed)
+
+
+class StaleReplicaGetsNoEmptyBase(Restored):
+    def story(self) -> None:
+        fence_image = Recovery._fence_image
+
+        def end_restore_first(recovery, vm, fence):
+            blobs = recovery._blobs
+            latest = Catalogue(blobs).resolve(vm).version
+            blobs.succeed(latest.blob, replace(latest, root=NOTHING, data_in="pool"))
+            return fence_image(recovery, vm, fence)
+
+        self.other.kill()
+        self.write(0)
+        self.host.kill()
+        Recovery._fence_image = end_restore_first
+        self.other.start()
+        self.epoch += 1
+        with pytest.raises(Refused, match="cannot be read from h2"):
+            self.other.ask(protocol.Change(ImageTask(Verb.PROMOTE, VM, BEHIND, self.disk)))
+
+
+class DiskOutlivesItsRecords(Restored):
+    """As after `luc cluster recover` from a time before the restore."""
+
+    def story(self) -> None:
+        self.finish()
+        self.stop()
+        lost = ("names/", "blobs/", "pins/", "restores/")
+        self.host.with_store(lambda it: [it.records.delete(it.records.keys(each)) for each in lost])
+        self.lose_target()
+        self.host.ask(protocol.Store(self.disk, "b+aside"))
+        assert self.stored("b+aside") == self.data
 
 
 STORIES = [*Restored.__subclasses__(), LateCommitGetsAllData]

@@ -247,7 +247,7 @@ class _Files:
         if path == "/":
             return [".", "..", *self._names]
         name = path[1:]
-        versions = [str(it.number) for it in self._blobs.log(self._blob(name)) if not it.awaited_seal]
+        versions = [str(it.number) for it in self._blobs.log(self._blob(name)) if it.has_data]
         return [".", "..", *([DISK] if f"{name}/{DISK}" in self._disks else []), *versions]
 
     @_errnos()
@@ -363,7 +363,7 @@ class _Files:
         _, name, number = path.split("/", 2)
         if not re.fullmatch("[1-9][0-9]{0,7}", number):
             raise UnknownObject(f"{path} is not a version")
-        if (version := self._version(self._blob(name), int(number))).awaited_seal:
+        if not (version := self._version(self._blob(name), int(number))).has_data:
             self._version.cache_clear()
             raise UnknownObject(f"{path} is not in the store")
         return version

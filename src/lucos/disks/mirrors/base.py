@@ -89,11 +89,14 @@ class Base:
             self._snapshot = self._blobs.snapshot(self.state.version)
         return self._snapshot
 
-    def check_stored(self) -> None:
-        """Raise `UnknownObject` if its number means another version, as in a registry from a backup."""
+    def stored(self) -> Version:
+        """Raises `UnknownObject` if its number means another version, as in a registry from a backup."""
+        if (known := self.state.version) and known.data_in == "pool":  # it needs nothing from the store
+            return known
         stored = self._blobs.open(self.state.blob, self.state.number).version
-        if stored.root != (self.state.version or stored).root:
+        if stored.root != (known or stored).root:
             raise UnknownObject("the store has lost the version that this disk began with")
+        return stored
 
     def save(self) -> None:
         write_state(self.folder, self.state)
@@ -159,7 +162,14 @@ class Base:
             return
         with self._blobs.records.surely():
             latest = self._blobs.latest(self.state.blob)
-        if latest.number <= self.state.number or latest.repeats(self.snapshot().version):
+        if latest.placeholder is not msgspec.UNSET:
+            if latest.repeats(self.snapshot().version):
+                return
+            try:
+                self.stored()  # a placeholder may have taken the number of a lost base
+            except UnknownObject as error:
+                raise Refused(error.message, hint=SAVE) from None
+        if latest.number <= self.state.number:
             return
         if latest.root == self.snapshot().version.root:
             self.move(latest)  # past the versions of `insert_seal`

@@ -585,13 +585,11 @@ class Mirror(LazyDisk):
 
     def _clone(self) -> str:
         with self._blobs.protecting():
-            self._base.check_stored()
-            blob = self._blobs.clone(self._base.state.blob, self._base.state.number)
-            version = self._blobs.latest(blob)
+            version = self._blobs.branch(self._base.stored())
             if version.size_bytes < self.size_bytes:  # a replica keeps its base when its disk grows
                 version = self._blobs.enlarge(version, self.size_bytes)
             self._base.move(version)
-            return blob
+            return version.blob
 
     def _while_sound(self, chunks: Iterator[tuple[int, Data]], failures: int) -> Iterator[tuple[int, Data]]:
         for chunk in chunks:

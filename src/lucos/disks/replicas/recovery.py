@@ -52,7 +52,10 @@ class Recovery:
             return ""
         # The record stays: by it a repeated request finds the host.
         with self._reading(records[0]) as replica:
-            replica.promote(Promotion(fence, Label(vm, vm), self._fence_image(vm, fence)))
+            base = self._fence_image(vm, fence)
+            if behind and self._generations.verdict(records[0].name) == BEHIND:
+                replica.probe(Probe(fence, base))  # the former host could publish until now
+            replica.promote(Promotion(fence, Label(vm, vm), base))
         return records[0].node
 
     def recover(self, vm: str, fence: str, *, behind: bool = False) -> None:

@@ -183,6 +183,7 @@ class Catalogue:
         if tag.isdecimal():
             raise InputError(f"tag {tag} would be read as a version", hint="begin it with a letter")
         image, version = self.resolve(reference)
+        version.check_has_data(reference)
         self._records.put(f"tags/{image.blob}/{tag}", str(version.number).encode())
 
     def untag(self, name: str, tag: str) -> None:

@@ -75,6 +75,11 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         same = (self.root, self.size_bytes, self.epoch) == (base.root, base.size_bytes, base.epoch)
         return same and self.blob == base.blob and self.placeholder is not msgspec.UNSET
 
+    @property
+    def has_data(self) -> bool:
+        """Whether a read of this version gives what its number stands for."""
+        return self.data_in != "pool" and not self.awaited_seal
+
     def check_has_data(self, name: str) -> None:
         if self.data_in == "pool":
             raise Refused(
