@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from lucos.actors.disks import BEHIND, Attachment, ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.disks.mirrors import mirror
+from lucos.disks.replicas import primary
 from lucos.disks.replicas.recovery import Recovery
 from lucos.disks.state import hydration
 from lucos.environments.vefile.reader import parse_ve
@@ -41,7 +42,7 @@ AWAY, DAMAGED = 1, 2
 class Restored:
     """A replicated VM on h1. The copy has stalled halfway, and the guest has written on both sides."""
 
-    unattended = False
+    unattended = moves = False
 
     def __init__(self, seed: int, folder: Path) -> None:
         self.steps, self.counts, self.random = [], Counter(), Random(seed)
@@ -61,6 +62,8 @@ class Restored:
 
         hydration.Hydration._read, hydration.POLL_S, hydration.RETRY_S = faulty, 0.05, 0.1
         backup_jobs.RETRY_S = 0.2
+        if self.moves:  # or the old disk may not become the replica, and keep its pin until a sweep
+            primary.PATIENCE_S = PATIENCE_S
         if not self.unattended:
             backup_jobs.BackupJobs._follow = lambda _: False
 
@@ -228,6 +231,8 @@ class FailoverKeepsWritesAndProgress(Restored):
 
 
 class CopyFollowsTheDisk(Restored):
+    moves = True
+
     def story(self) -> None:
         self.stop()
         self.host, self.other = self.other, self.host
@@ -302,6 +307,8 @@ class LateCommitGetsAllData(EarlyCommitGetsAllData):
 
 
 class CheckpointsSurviveMigrationsAndReboots(Restored):
+    moves = True
+
     def story(self) -> None:
         later = "2" * 16
         kept = {SEAL: (self.checkpoint(SEAL), bytes(self.data))}
