@@ -106,12 +106,6 @@ def test_the_vm_stops_and_starts(luc, data):
     check(luc, "shop", data, "new")
 
 
-def test_a_clone_starts(luc, data):
-    timed(luc, "clone shop copy")
-    check(luc, "copy", data, "new")
-    luc.sh("h1", "luc rm copy --yes; luc trash purge --yes")
-
-
 @pytest.mark.parametrize("stopped", [False, True])
 def test_the_vms_host_is_drained(luc, data, stopped):
     host = luc.host_of("shop")
@@ -157,3 +151,8 @@ def test_all_servers_are_lost_and_new_ones_restore_the_backup(luc, data, tmp_pat
     add_pool(luc)
     timed(luc, "backup restore shop")
     check(luc, "shop", data, "saved", samples=data.copies)
+
+
+def test_a_clone_starts(luc, data):
+    timed(luc, "clone shop copy")
+    check(luc, "copy", data, "saved")
