@@ -405,3 +405,26 @@ def test_a_disk_returns_from_the_trash_with_its_seals(vm: Vm, why: str, then: st
     host.seals.release(disk, FIRST)
     assert host.store(disk, ROOT)
     assert (vm.stored(FIRST), vm.content(ROOT)) == (first, data)
+
+
+def test_a_recovered_disk_fails_over_with_its_own_tpm(vm: Vm, tmp_path: Path) -> None:
+    vm.patch.setattr(nvram, "places", lambda disk: {"tpm": tmp_path / "swtpm" / disk / "tpm2/state"})
+    disks, old = vm.host.disks, vm.names[ROOT]
+    newer, recovered, heir = (Token("0" * 12, n).name(0) for n in (1, 2, 3))
+    disks.nvram.write(old, files := {"tpm": zlib.compress(b"old", 1)})
+    disks.shut(old)
+    (node,) = vm.host.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence=newer))[1]
+    other = next(host.disks for host in vm.hosts if host.name == node)
+    other.nvram.write(newer, {"tpm": zlib.compress(b"newer", 1)})
+    other.nvram.save(newer, ROOT, lambda: None)
+    disks.outgoing.reclaim(recovered, old)
+    other.nvram.restore(heir, "base", "bios", ROOT)
+    assert other.nvram.read(heir) == disks.nvram.read(recovered) == files
+
+
+def test_a_disk_that_was_renamed_for_a_failed_takeover_is_repaired(vm: Vm) -> None:
+    disks, old, new = vm.host.disks, vm.names[ROOT], Token("0" * 12, 1).name(0)
+    disks.shut(old)
+    disks.outgoing.rename(old, new, disks.folder(old).label)
+    disks.repair(new)
+    assert vm.host.replica(new)

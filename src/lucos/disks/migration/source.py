@@ -113,6 +113,12 @@ class MigrationSource:
                 forget_state(folder.path)
                 self._disks.generations.begin(label.volume, disk)
                 folder.update(unclaimed="")
+            # A failover takes these files from the store, which may have those of the replaced disk.
+            self._disks.nvram.save(
+                disk,
+                label.volume,
+                lambda: self._disks.prepare(disk, label.volume, label.origin, self._disks.opened(disk)),
+            )
 
     # --- Requests of the destination ----------------------------------------------------------------------
 

@@ -349,6 +349,9 @@ class ServedDisks:
                     return
                 self.replication.detach(disk)
                 folder.update(owner=f"{folder.record.volume}\n{folder.record.origin}")
+            elif folder.untold and folder.ended and not folder.left:  # renamed for a takeover that failed
+                self.generations.claim(folder.record.volume, disk, untold=True, fresh=False, same=True)
+                folder.update(unclaimed="")
             if host:
                 self._replicate_to(folder, host)
                 return
