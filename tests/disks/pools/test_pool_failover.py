@@ -7,6 +7,7 @@ from lucos.actors import address
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.errors import LucError
+from lucos.images.stores.base import StoreFull
 from lucos.model.ve.edits import Edits
 from lucos.model.vefile import VeFile
 from lucos.model.vm.pools import NO_FAILOVER_SPACE, PoolRow
@@ -111,7 +112,9 @@ def test_a_vm_without_a_replica_waits_for_its_pool(shop, returns):
     assert len(shop.call(requests.Disks(set_aside=True))) == (not returns)
 
 
-def test_a_checkpoint_is_restored_from_its_replica(shop):
+def test_a_checkpoint_is_restored_from_its_replica(shop, monkeypatch):
+    disks = shop.agent.luc.fleet.disks
+    monkeypatch.setattr(disks, "upload", lambda some, _, then: then(StoreFull("full") if some else None))
     host, written = shop.run('durability = "replicated"')
     shop.call(requests.Checkpoint("shop"))
     shop.disk.written += 1

@@ -36,7 +36,6 @@ from lucos.images.blobs.maintenance.lost_nodes import has_lost_nodes, rebuild
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.stores.base import Data, NoObject, StoreFailed
 from lucos.images.stores.outages import patient_progress
-from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
 
 CHECKPOINTS_MAX = SEALS_MAX - 4
@@ -120,13 +119,10 @@ class Seals:
 
     def _check_revert(self, disk: str, seal: str) -> float:
         folder, mirror = self._disks.folder(disk), self._disks.opened(disk)
-        grown = mirror.seals.open(seal).size_bytes < mirror.size_bytes
-        if grown and not folder.record.volume.endswith(OF_DISK):  # data disks keep their size
-            raise Refused(f"the disk {disk} has grown since the checkpoint")
         if len(folder.seals) > SEALS_MAX - 2:
             raise Refused(f"the disk {disk} has too many seals")
         with recording():
-            return mirror.check_revert(seal).check_fits(new_top=True)
+            return mirror.plan_revert(seal).space_share(new_top=True)
 
     def _replicate(self, disk: str) -> Primary | None:
         """Reconnect a stopped disk to its replica, unless another disk has become the volume's writer."""

@@ -298,13 +298,11 @@ class Mirror(LazyDisk):
                 self._unflushed.require_whole()
                 self.seals.add(Seal(seal, self.base, temporary), self._modified_bitmap, sealed)
 
-    def check_revert(self, seal: str) -> Revert:
-        """Changes nothing. Raises `LucError`: `Refused` if the drive lacks the space for `revert`."""
+    def plan_revert(self, seal: str) -> Revert:
+        """Changes nothing. Raises `LucError`."""
         self.gather()
         with self._changing, recording():
-            sealed = self.seals.open(seal)
-            (plan := Revert(self, self._local, self._base.snapshot(), sealed)).check_fits()
-            return plan
+            return Revert(self, self._local, self._base.snapshot(), self.seals.open(seal))
 
     def revert(self, seal: str, progress: Callable[[int, int], object] = lambda *_: None) -> None:
         """Durably give the disk a seal's content, with zeros where it has grown since. All seals stay.
@@ -318,7 +316,7 @@ class Mirror(LazyDisk):
             progress(done_bytes, all_bytes)
 
         with recording():
-            self.check_revert(seal).run(report)
+            self.plan_revert(seal).run(report)
 
     def _modified_bitmap(self) -> bytes:
         return pack(self._states[:].ljust(self.base.chunks, b"\0"))  # the blob may have grown

@@ -41,8 +41,8 @@ class Revert:
             if local.masks.states_map[chunk] == CLEAN and not (modified[chunk] or committed[chunk]):
                 blocks[chunk] = 0  # only fetched
 
-    def check_fits(self, *, new_top: bool = False) -> float:
-        """Returns the share of the drive's free space that `run` needs at most.
+    def space_share(self, *, new_top: bool = False) -> float:
+        """The share of the drive's free space that `run` needs at most.
 
         `new_top`: the disk will be sealed first, so no block is overwritten in place.
         """
@@ -56,17 +56,14 @@ class Revert:
             for at, mask in self._blocks.present()
             if not self._sealed.is_hole(at)
         )
-        if (needed_bytes := sum(map(int.bit_count, masks)) * local.block_bytes) > free_bytes:
-            raise Refused(
-                f"restoring the disk needs up to {amount(needed_bytes)}, "
-                f"and its drive has {amount(free_bytes)} free",
-                hint="luc checkpoint rm and luc trash purge free space",
-            )
-        return needed_bytes / max(free_bytes, 1)
+        return sum(map(int.bit_count, masks)) * local.block_bytes / max(free_bytes, 1)
 
     def run(self, progress: Callable[[int, int], object]) -> None:
         local, done_bytes, flushed_bytes = self._local, 0, 0
         all_bytes = self._blocks.count() * local.block_bytes
+        if self.space_share() > 1:
+            why = f"restoring the disk needs up to {amount(all_bytes)}, and its drive has less free"
+            raise Refused(why, hint="luc checkpoint rm and luc trash purge free space")
         for chunk, mask in self._blocks.present():
             progress(done_bytes, all_bytes)
             data = bytearray(local.chunk_bytes)

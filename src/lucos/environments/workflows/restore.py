@@ -7,13 +7,14 @@ restore, then, once no VM runs, that the VE waits to start. After a failure the 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import compress
 
 from msgspec.structs import replace
 
 from lucos.actors.conversation import together
-from lucos.common.errors import LucError, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.environments.addresses.lans import check_still_free
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.cluster_rules.followers import renewed
@@ -39,7 +40,7 @@ from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks,
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import VES, amend, create, overwrite
-from lucos.environments.waiting.obstacles import check_still
+from lucos.environments.waiting.obstacles import check_disks_arrived, check_still
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.sealing import revertible, upload_seals
 from lucos.environments.workflows.remove import retire
@@ -71,7 +72,7 @@ from lucos.volumes.moves import replicate
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
 from lucos.volumes.reverts import revert_in_place
 from lucos.volumes.seals import local_seals, promote_replica
-from lucos.volumes.transfers import held_disks, notify
+from lucos.volumes.transfers import held_disks, local_disk, notify
 
 
 async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...]:
@@ -83,8 +84,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         # More checkpoints may be made during the upload.
         while not (seals := _all_seals(found := await read(ctx.calls, name))).keys() <= stored:
             chosen = choose(found, name, request.number)
-            await _promote_lost(ctx, asked_of, chosen)
-            local = await revertible(ctx, seals_of(chosen.disks))
+            local = await _in_place(ctx, asked_of, chosen)
             await lock.during_copy(_upload(ctx, chosen, {*seals.values()} - local.keys()))
             stored |= seals.keys()
         survey = await ctx.survey()
@@ -100,6 +100,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         versions = await _versions(ctx, checkpoint, before)
         disks = await read_disks(ctx) if has_disks(checkpoint.ve) else {}
         ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=ctx.calls.number()))
+        ve = _with_sizes(ve, before or ve, local)
         # Saved memory can resume only with the volume that it was saved with.
         same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
         woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same
@@ -221,13 +222,35 @@ async def _revert_in_place(ctx: TrackerContext, versions: Mapping[str, str], und
     return {*compress(seals, await together(work, AT_ONCE))}
 
 
-async def _promote_lost(ctx: TrackerContext, ve: VirtualEnvironment | None, chosen: VeCheckpoint) -> None:
-    """A disk whose host is lost is reverted on its replica's host."""
-    if ve and ve.state is not VeState.RESTORING:
+async def _in_place(
+    ctx: TrackerContext, ve: VirtualEnvironment | None, chosen: VeCheckpoint
+) -> dict[str, str]:
+    """The host that will revert each sealed disk: its replica's, if its own host or pool is lost."""
+    seals, begun = seals_of(chosen.disks), ve and ve.state is VeState.RESTORING
+    if ve and not begun:
         check_unprotected(ve, None, "be rolled back")
-    if await all_upgraded(ctx.calls):
-        for lineage in (await read_named(ctx.calls, seals_of(chosen.disks))).values():
-            await promote_replica(ctx.calls, lineage, ctx.gone)
+    if not await all_upgraded(ctx.calls):
+        return await revertible(ctx, seals)
+    lineages = (await read_named(ctx.calls, seals)).values()
+    with suppress(OperationFailed):  # a restore is the way out of a failed copy
+        await check_disks_arrived(ctx, lineages)
+    await together([partial(_promote_lost, ctx, each) for each in lineages], AT_ONCE)
+    return await revertible(ctx, seals, must_fit=not begun)
+
+
+async def _promote_lost(ctx: TrackerContext, lineage: Lineage) -> None:
+    volume, lost = lineage.current, {*ctx.gone}
+    if volume and volume.is_closed and volume.hosts[0] not in lost:
+        disk = await local_disk(ctx.calls, lineage, volume)
+        lost.update(volume.hosts if disk and disk.unavailable else ())
+    await promote_replica(ctx.calls, lineage, lost)
+
+
+def _with_sizes(ve: VirtualEnvironment, now: VirtualEnvironment, local: Container[str]) -> VirtualEnvironment:
+    """A disk that is reverted in place keeps its size."""
+    sizes = {vm.id: vm.disk_gib for vm in now.vms if vm.id in local}
+    vms = (replace(vm, disk_gib=max(vm.disk_gib, sizes.get(vm.id, 0))) for vm in ve.vms)
+    return replace(ve, vms=tuple(vms))
 
 
 async def _uncopied(ctx: TrackerContext, chosen: VeCheckpoint, hosts: Mapping[str, str]) -> dict[str, str]:
@@ -255,7 +278,8 @@ async def _upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) 
     ve = await VES.get(ctx.calls, chosen.ve.name)
     if ve and ve.state is not VeState.RESTORING:
         check_unprotected(ve, None, "be rolled back")
-    missing = await upload_seals(ctx, volumes)
+    detached = {name for name in volumes if name.endswith(OF_DISK)} - chosen.disks.keys()
+    missing = await upload_seals(ctx, volumes - detached)
     for why in filter(None, map(missing.get, seals_of(chosen.disks).values())):
         hint = f"bring that host back, or luc host rm it; luc checkpoint ls {chosen.ve.name} shows the others"
         raise Refused(f"checkpoint {chosen.number} cannot be restored now: {why}", hint=hint)

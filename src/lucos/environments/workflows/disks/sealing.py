@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lucos.actors.conversation import together
 from lucos.actors.ports import Checkpoint
-from lucos.common.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.environments.context import TrackerContext, check_answers
 from lucos.environments.durability import has_kept_disks, may_roll_back, volumes_of
 from lucos.environments.name_lookup import instances_of, locations
@@ -72,7 +72,9 @@ async def upload_for_unreplicated(
     return True
 
 
-async def revertible(ctx: TrackerContext, seals: Mapping[str, str]) -> dict[str, str]:
+async def revertible(
+    ctx: TrackerContext, seals: Mapping[str, str], *, must_fit: bool = False
+) -> dict[str, str]:
     """The volumes that can all be reverted in place to their `seals`, with their hosts."""
     needs, hosts = {}, {}
 
@@ -84,6 +86,10 @@ async def revertible(ctx: TrackerContext, seals: Mapping[str, str]) -> dict[str,
     # The record of a disk that has just moved still names both hosts.
     await check(ctx.calls, (it for it in lineages if it.current and it.current.hosts[1:]), ctx.gone)
     await together([partial(ask, *each) for each in (await read_named(ctx.calls, seals)).items()], AT_ONCE)
+    for name in sorted(needs.keys() - fitting(needs)) if must_fit else ():
+        why = f"the pool {needs[name].pool} on {hosts[name]} lacks the space to restore {display_name(name)}"
+        hint = "luc trash purge and luc checkpoint rm free space; luc migrate and luc set --pool move a VM"
+        raise Refused(why, hint=hint)
     return {name: hosts[name] for name in fitting(needs)}
 
 
