@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from itertools import count
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -123,7 +123,7 @@ def test_an_undo_waits_for_a_removed_host_that_has_the_newest_data() -> None:
 
 
 def test_a_drain_says_why_a_disk_stays_whose_upload_fails_again_and_again() -> None:
-    story = Story()
+    story = Story('durability = "every 10 s"')
     story.store.away.add(story.home)
     story.type("kill", requests.Kill(VM))
     answer = story.type("drain", requests.Drain(story.home))
@@ -514,8 +514,9 @@ def test_a_stored_disk_is_not_used_again_after_its_image_has_changed() -> None:
     assert len(story.fleet.disks.on[story.fleet.host(story.home)]) == 1
 
 
-def test_a_disk_that_cannot_be_taken_over_goes_through_the_store() -> None:
+def test_a_disk_that_cannot_be_taken_over_goes_through_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
     story = stopped()
+    monkeypatch.setattr("lucos.volumes.manager.all_upgraded", AsyncMock(return_value=False))
     story.do(requests.Drain(story.home, wait=False))
     begin = story.fleet.disks.begin
 
@@ -530,11 +531,13 @@ def test_a_disk_that_cannot_be_taken_over_goes_through_the_store() -> None:
     assert VM in story.fleet.running()
 
 
-def test_a_disk_does_not_rest_on_a_full_drive() -> None:
+def test_a_full_drive_drops_a_stored_disk_but_uploads_none() -> None:
     story = stopped()
     story.fleet.disks.full.add(story.home)
     story.pass_time(2 * QUIET_S)
-    assert is_stored(story)
+    assert not is_stored(story)
+    story.do(requests.Stop(VM, store=True))
+    story.pass_time(2 * QUIET_S)
     assert not story.fleet.disks.on[story.fleet.host(story.home)]
 
 

@@ -84,7 +84,7 @@ def test_a_running_vm_loses_no_more_than_the_writes_since_its_last_stop(event: s
 
 
 @pytest.mark.parametrize("cause", ["old host", "no taker"])
-def test_a_disk_that_gets_no_replica_is_uploaded(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_an_old_host_causes_an_upload(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
     story = Stopped()
     if cause == "old host":
         monkeypatch.setattr(manager, "all_upgraded", AsyncMock(return_value=False))
@@ -92,7 +92,8 @@ def test_a_disk_that_gets_no_replica_is_uploaded(cause: str, monkeypatch: pytest
         story.fleet.disks.leaving.update(story.others)
         story.pass_time(RETRY_S)
     story.pass_time(REST_S + 4 * QUIET_S)
-    assert story.is_stored
+    assert story.is_stored == (cause == "old host")
+    assert bool(story.do(requests.Disks(volumes=True))[0].at_risk) == (cause == "no taker")
 
 
 def test_a_single_host_copies_nothing() -> None:
@@ -127,9 +128,12 @@ def test_a_host_leaves_only_when_the_last_stop_has_another_copy(case: str) -> No
     replica = story.run_again()
     if case == "stopped":
         story.do(requests.Stop(VM))
-    elif case == "no taker":
-        story.fleet.disks.leaving.update(story.others)
     agent = SimulatedAgent(story.luc, replica)
+    if case == "no taker":
+        story.fleet.disks.leaving.update(story.others)
+        with pytest.raises(Refused, match="no other host takes it"):
+            agent.run(hand_replicas_over(agent, AsyncMock()))
+        story.do(requests.Stop(VM, store=True))
     agent.run(hand_replicas_over(agent, AsyncMock()))
     assert story.is_stored == (case == "no taker")
     assert story.is_stored or story.store.replicas[VM].host.name != replica

@@ -466,10 +466,13 @@ def test_a_disk_is_repaired_after_a_failed_move(monkeypatch: pytest.MonkeyPatch)
     assert len(story.holders - story.out) == 2
 
 
-def test_a_host_leaves_although_no_other_accepts_its_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_stays_while_no_other_accepts_its_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     story = Sealed()
     story.do(requests.Stop("a"))
     monkeypatch.setattr(Disks, "_replica_host", lambda *_: None)
     monkeypatch.setattr("support.history.scripted.PATIENCE_S", 600.0)
+    assert "luc stop --store a.x" in story.type("leave", requests.Depart(), (), story.replica).error
+    assert "" not in story.holders
+    story.do(requests.Stop(VM, store=True))
     story.do(requests.Depart(), host=story.replica)
     assert "" in story.holders

@@ -132,6 +132,15 @@ class LocalDisk(msgspec.Struct, frozen=True):
         return self.ended and self.whole and not (self.left or self.unavailable)
 
     @property
+    def stays_in_pools(self) -> bool:
+        """Whether it has data that only a request by name may upload, unless a host runs 0.4.0.
+
+        A diskless replica could not keep the state of a stop, as an unreplicated disk needs.
+        """
+        has_data = bool(self.unsaved_bytes or self.seals or self.unavailable)
+        return has_data and (self.replicated or not self.shared)
+
+    @property
     def moved_bytes(self) -> int:
         """The bytes that a migration copies: all unsaved data, and other data that the guest has used."""
         return 0 if self.shared else max(self.unsaved_bytes, self.local_bytes)

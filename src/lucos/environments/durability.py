@@ -33,11 +33,7 @@ def with_durability(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironm
     """Default to replication for VMs whose VE file sets no durability, if there are enough hosts."""
     record = find_ve(survey, ve.name)
     already = {vm.id for vm in record.vms if vm.durability == REPLICATED} if record else set()
-    hosts = len(
-        {*survey.snapshots, *survey.silent, *survey.lost, *(node for node, _ in survey.away.values())}
-        - {member.node for member in survey.members if member.witness}
-    )
-    enough = survey.partial or hosts >= REPLICATING_HOSTS
+    enough = survey.partial or len(survey.hosts) >= REPLICATING_HOSTS
     mounts = Counter(pool for it in survey.snapshots.values() for pool in it.node.shared_pools or ())
 
     def is_shared(vm: VmSpec) -> bool:

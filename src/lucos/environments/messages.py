@@ -264,11 +264,13 @@ class UndoVe(Ask["Managed"], frozen=True):
 class EmptyHost(Ask["Managed"], frozen=True):
     """Wait until a host has handed over the disks that none of its VMs uses.
 
-    Each disk that must stay gets an outcome. `evacuate` includes the disks in the trash.
+    Each disk that must stay gets an outcome. Without `evacuate`, a second copy is enough, and the trash
+    needs none. If the host `stays` in the cluster, that is also enough for a disk that no other host takes.
     """
 
     node: str
     evacuate: bool = False
+    stays: bool = False
 
 
 class ForgetHost(Ask["Managed"], frozen=True):
@@ -392,6 +394,12 @@ class Surveyed(Answer, frozen=True):
     asleep: dict[str, Node] = {}
     waking: tuple[str, ...] = ()
     off: tuple[str, ...] = ()
+
+    @property
+    def hosts(self) -> set[str]:
+        """All hosts that can have disks, reachable or not, unless the survey is `partial`."""
+        known = {*self.snapshots, *self.silent, *self.lost, *(node for node, _ in self.away.values())}
+        return known - {member.node for member in self.members if member.witness}
 
 
 class LookAgain(Message, frozen=True):

@@ -10,7 +10,7 @@ from functools import partial
 
 from lucos.actors import address
 from lucos.actors.disks import LocalDisk, RepairDisk
-from lucos.cluster.disk_service import LEAVES_TAG
+from lucos.cluster.disk_service import LEAVES_TAG, shares_images
 from lucos.common.errors import Refused
 from lucos.common.plain import amount, listed
 from lucos.control.calls import call, try_call
@@ -22,17 +22,18 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.pools import DEFAULT_POOL
-from lucos.registry.releases import all_upgraded
+from lucos.registry.releases import all_upgraded, count_hosts
 from lucos.resources.messages import HOST, VOLUME_MANAGER, TakeSnapshot
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.messages import CheckVolumes
 from lucos.volumes.records import STORE_S
+from lucos.volumes.safety import store_hint
 from lucos.volumes.transfers import commit_order
 
 POLL_S = 5.0
 UNANSWERED_MAX = 6
 IDLE_ROUNDS_MAX = 12
-"""After so many rounds in which no host takes its replica, a disk is uploaded."""
+"""After so many rounds in which no host takes its replica, a disk keeps this host in the cluster."""
 FORCE = "luc cluster leave --force leaves anyway"
 
 
@@ -64,6 +65,7 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
         survey, lineages = await survey_of(agent), await lineages_of(agent)
         check_primaries(me, survey, lineages)
         volumes = [v for each in lineages.values() if (v := each.current) and v.hosts]
+        trashed = {v.disk for each in lineages.values() for v in each.trash} - {v.disk for v in volumes}
         stale = {v.disk for v in volumes if v.stale_replica == me}
         volumes = [v for v in volumes if v.replicated or v.disk in stale]
         # A record may be a minute old. So the first and the last round ask every host that may have one here.
@@ -77,6 +79,7 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
             (host, disk)
             for host, report in reports.items()
             for disk in report.disks
+            if disk.disk not in trashed
             if disk.replica == me or (disk.disk in stale and not (disk.left or disk.arriving))
         ]
         silent = asked - reports.keys()
@@ -84,6 +87,8 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
         if unanswered > UNANSWERED_MAX:
             text = f"{me} may have replicas for {listed(sorted(silent))}, whose disks cannot be listed"
             raise Refused(text, hint=f"luc doctor --all says why; {FORCE}")
+        if shares_images(agent.config) and await count_hosts(agent, survey.hosts) == 2:
+            kept = [it for it in kept if it[1].vm and it[1].replicated]  # an upload would add no copy
         if thorough and not (kept or silent):
             return
         for host, disk in kept:
@@ -91,13 +96,12 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
             # Check free space only once: the new replica uses it up while it is copied.
             size_bytes = 0 if name in seen else disk.moved_bytes
             idle_rounds[name] = 0 if disk.resyncing else idle_rounds[name] + 1
-            may_copy = idle_rounds[name] <= IDLE_ROUNDS_MAX
-            replaced = partial(_replace_replica, agent, survey, host, disk, size_bytes)
+            replaced = partial(_replace_replica, agent, survey, host, disk, size_bytes, idle_rounds[name])
             if disk.vm and disk.replicated:
                 del idle_rounds[name]
                 _check_successor(me, survey, host, disk, size_bytes)
             elif disk.vm:
-                if disk.shared or not (may_copy and await replaced()):
+                if not await replaced():
                     await _commit(agent, host, disk)
             elif why := reports[host].failed.get(name):
                 raise Refused(
@@ -108,7 +112,7 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
                 name in lineages
                 and (volume := lineages[name].of_disk(disk.disk, host))
                 and not volume.recovering
-                and not (may_copy and await replaced())
+                and not await replaced()
             ):
                 # A stopped disk needs no replica once it is in the store.
                 agent.runtime.deliver(
@@ -131,21 +135,22 @@ async def _commit(agent: AgentComponents, host: str, disk: LocalDisk) -> None:
 
 
 async def _replace_replica(
-    agent: AgentComponents, survey: Surveyed, host: str, disk: LocalDisk, size_bytes: int
+    agent: AgentComponents, survey: Surveyed, host: str, disk: LocalDisk, size_bytes: int, idle_rounds: int
 ) -> bool:
-    """Have `host` give a stopped or unreplicated disk another replica. Returns False if it cannot."""
-    if disk.resyncing:
-        return True
-    try:
+    """Have `host` give a stopped or unreplicated disk another replica. Returns False for an upload."""
+    if await count_hosts(agent, survey.hosts) == 2:  # only an external store can keep a second copy
+        return False
+    if not (disk.stays_in_pools and await all_upgraded(agent)):
+        return False
+    if not (disk.resyncing or disk.progress):
         _check_successor(agent.node, survey, host, disk, size_bytes)
-    except Refused:
-        return False
-    if not await all_upgraded(agent):
-        return False
-    answer = await try_call(
-        agent, address(host, VOLUME_MANAGER), partial(RepairDisk, disk=disk.disk), STORE_S
-    )
-    return answer is None or answer.ok
+        order = partial(RepairDisk, disk=disk.disk)
+        answer = await try_call(agent, address(host, VOLUME_MANAGER), order, STORE_S)
+        if idle_rounds > IDLE_ROUNDS_MAX:
+            why = (answer and answer.error) or disk.at_risk or "no other host takes it"
+            text = f"{agent.node} has the replica of {display_name(disk.volume)}: {why}"
+            raise Refused(text, hint=f"{store_hint(disk.volume)}; {FORCE}")
+    return True
 
 
 def check_primaries(me: str, survey: Surveyed, lineages: Mapping[str, Lineage]) -> None:
@@ -196,5 +201,6 @@ def _check_successor(me: str, survey: Surveyed, host: str, disk: LocalDisk, size
         others = [node for node in others if node.drive_room_mib >= size_bytes >> 20]
         which = f"no other host has free space for {amount(size_bytes)}"
     if not others:
-        hint = f"add a host, or write {setting} into the file of {disk.vm} and luc apply that; {FORCE}"
+        edit = f"write {setting} into the file of {disk.vm} and luc apply that"
+        hint = f"add a host, or {edit if disk.vm and disk.replicated else store_hint(disk.volume)}; {FORCE}"
         raise Refused(f"{me} has the replica of {display_name(disk.volume)}, and {which}", hint=hint)

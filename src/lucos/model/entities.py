@@ -18,7 +18,7 @@ from lucos.model.ve.network import Interface, LanLink, Network, Publish
 from lucos.model.ve.span import SpanRef
 from lucos.model.vm.counted import NO_COUNTS, Counts, Devices, device_resource, total
 from lucos.model.vm.data_disk import DataDisk
-from lucos.model.vm.durability import HOST, Standby
+from lucos.model.vm.durability import HOST, REPLICATED, Standby
 from lucos.model.vm.hardware import Hardware
 from lucos.model.vm.limits import NO_LIMITS, Limits
 from lucos.model.vm.pools import DEFAULT_POOL, PoolName
@@ -197,6 +197,12 @@ class VmSpec(msgspec.Struct, frozen=True):
     def pool_of(self, disk: DataDisk | None = None) -> str:
         """The pool of the boot disk, or of a data disk."""
         return (disk.pool if disk else "") or self.pool or DEFAULT_POOL
+
+    @property
+    def needs_store(self) -> bool:
+        """Whether its `durability` names the image store: by an interval, or as the source of a failover."""
+        fails_over = self.leased and not self.waits_for_host
+        return self.durability != REPLICATED and (fails_over or self.durability != HOST)
 
     @property
     def pools(self) -> tuple[str, ...]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sized
+
 from msgspec import UNSET, Struct, UnsetType
 
 from lucos.common.releases import is_before
@@ -27,6 +29,12 @@ async def hosts_before(caller: Caller, release: str) -> list[str]:
     hosts = {record.key: value_of(record, _Reported) for record in await records(caller, MEMBER_PREFIX)}
     older = (key for key, host in hosts.items() if is_before(release_of(host.release, host.witness), release))
     return sorted(key.removeprefix(MEMBER_PREFIX) for key in older)
+
+
+async def count_hosts(caller: Caller, seen: Sized) -> int:
+    """The number of hosts, running or not, without witnesses. A cluster without records has those `seen`."""
+    found = await records(caller, MEMBER_PREFIX)
+    return sum(not value_of(record, _Reported).witness for record in found) or len(seen)
 
 
 async def all_upgraded(caller: Caller) -> bool:

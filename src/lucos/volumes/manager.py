@@ -65,7 +65,7 @@ from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, Volum
 from lucos.volumes.moves import taken_over
 from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_lineages
 from lucos.volumes.renaming import name_of
-from lucos.volumes.repairs import Repairs, needs_replica
+from lucos.volumes.repairs import Repairs
 from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
 from lucos.volumes.seal_releases import SealReleases
 from lucos.volumes.transfers import POLLS
@@ -159,7 +159,7 @@ class VolumeManager(Actor):
         self._undoable: set[str] = set()  # volumes whose local trash may be purged for space
         self._failed: dict[str, str] = {}
         self._asking: list[tuple[str, CheckVolumes]] = []
-        self._polling = self._stopped = False
+        self._polling = self._stopped = self._emptying = False
         self._drive = DriveMeasured({})
         self._poll_s = inf
         self._timer: Timer | None = None
@@ -197,7 +197,8 @@ class VolumeManager(Actor):
                     self._keep_waiting(_StillAtWork(sender, message.call_id))
                 self._poll_in(0.0)
             case RepairDisk(disk=disk) if disk not in self._disks or not self._disks[disk].stays:
-                self.world.send(sender, Performed(message.call_id, False, "the disk is leaving its host"))
+                kind = ErrorKind.REFUSED if disk in self._disks else ErrorKind.NONE
+                self.world.send(sender, Performed(message.call_id, False, "it is leaving its host", kind))
             case TakeDisk():
                 perform(self._take_over(message, sender))
             case SealDisk() | RevertDisk(dry_run=True) | RepairDisk() | StartScrub():
@@ -303,8 +304,10 @@ class VolumeManager(Actor):
         if not failed:
             return
         self._due |= names
-        for name, giver in givers.items():  # fall back to the store
-            self.world.send(address(giver, VOLUME_MANAGER), CheckVolumes(0, (name,), store=(name,)))
+        for name, giver in givers.items():
+            with suppress(LucError):  # the giver also reads the record by itself
+                store = () if await all_upgraded(self._calls) else (name,)
+                self.world.send(address(giver, VOLUME_MANAGER), CheckVolumes(0, (name,), store))
         for name, disk in slept.items():
             with suppress(LucError):  # then its VM boots
                 await change(self._calls, name, partial(_still_asleep, disk))
@@ -338,7 +341,7 @@ class VolumeManager(Actor):
         if report and not error:
             self._drive = _measured(report, {name for name, state in self._disks.items() if state.current})
             self.world.send(HOST, self._drive)
-            self._track(report, evacuate=any(question.evacuate for question in questions))
+            self._track(report, [question for question in questions if question.evacuate])
             self._schedule_uploads(disks, questions)
             self._schedule_repairs(disks)
             self._releases.listed(disks)
@@ -374,8 +377,8 @@ class VolumeManager(Actor):
             failed[seal] = failed[disk.volume] = unreleased[seal]
         return failed
 
-    def _track(self, report: DisksListed, *, evacuate: bool) -> None:
-        listed = {disk.disk: disk for disk in report.disks}
+    def _track(self, report: DisksListed, evacuations: list[CheckVolumes]) -> None:
+        listed, self._emptying = {disk.disk: disk for disk in report.disks}, bool(evacuations)
         for name in self._disks.keys() - listed.keys():
             if (gone := self._disks.pop(name)).uploading:
                 self._disks[name] = _DiskState(uploading=True, aborted=gone.aborted)
@@ -384,33 +387,28 @@ class VolumeManager(Actor):
             state.update(disk, self.world.now_s())
             crowded = report.full if disk.pool_full is None else disk.pool_full
             if (
-                evacuate
+                evacuations
                 or self.world.now_s() >= state.probe_s
                 or (crowded and not state.crowded and not disk.vm)
             ):
                 self._due.add(disk.volume)
             state.crowded = crowded
-            state.evacuating |= evacuate
+            state.evacuating |= any(_uploads(it, disk) for it in evacuations)
 
     def _schedule_uploads(self, disks: Iterable[LocalDisk], questions: list[CheckVolumes]) -> None:
         now_s = self.world.now_s()
-        everything = any(question.stopped for question in questions)
         named = {name for question in questions for name in question.store}
         for disk in disks:
             state = self._disks[disk.disk]
             if disk.vm or not state.upload_s:
                 continue
-            urgent = (
-                state.evacuating
-                or (everything and not disk.is_redundant)
-                or self._must_leave(disk)
-                or disk.volume in named
-            )
+            asked = any(it.stopped and _uploads(it, disk) for it in questions) and not disk.is_redundant
+            urgent = state.evacuating or asked or disk.volume in named
             rested = now_s >= state.upload_s
             if rested and not urgent and _may_copy(disk):
                 state.upload_s = now_s + REST_S
                 self._repairs.requested.add(disk.disk)
-            elif urgent or (rested and not (disk.is_redundant or needs_replica(disk))):
+            elif urgent or (rested and not (disk.is_redundant or disk.stays_in_pools)):
                 self._end_rest(disk)
             elif rested:
                 state.upload_s = now_s + REST_S
@@ -420,10 +418,6 @@ class VolumeManager(Actor):
         resting = [it for it in disks if self._disks[it.disk].current and self._disks[it.disk].upload_s]
         self._repairs.listed(resting, self.world.now_s())
         self._due.update(it.volume for it in resting if it.disk in self._repairs.due)
-
-    def _must_leave(self, disk: LocalDisk) -> bool:
-        """Another pool is not relieved by uploads: its data would fill the hosts' default pools."""
-        return self._disks[disk.disk].crowded and disk.pool_full is None and not disk.replicated
 
     def _end_rest(self, disk: LocalDisk) -> None:
         if state := self._disks.get(disk.disk):
@@ -480,15 +474,15 @@ class VolumeManager(Actor):
         return replace(disk, at_risk=disk.at_risk or "its asynchronous replica is missing")
 
     async def _copy(self, disk: LocalDisk) -> None:
-        """Give an unreplicated disk a replica. If it has stopped and cannot get one, upload it."""
-        upload = self._repairs.has_failed(disk.disk) or not await all_upgraded(self._calls)
+        """Give an unreplicated disk a replica; see `moves.secure`."""
+        upload = not await all_upgraded(self._calls)
         self._repairs.ordered(disk.disk, self.world.now_s())
         try:
             if not upload:
                 await self._order(partial(RepairDisk, disk=disk.disk))
         except LucError as error:
             self._disks[disk.disk].alone = isinstance(error, Unreachable)
-            upload = not isinstance(error, Unreachable)
+            upload = isinstance(error, Refused)
         if upload and disk.ended:
             self._end_rest(disk)
 
@@ -629,7 +623,7 @@ class VolumeManager(Actor):
             return
         wanted = state.evacuating or (volume is not None and volume.id in self._wanted)
         if volume and volume is lineage.spare:
-            wanted |= state.crowded
+            wanted |= state.crowded or self._emptying
         elif state.current:
             wanted |= state.upload_s == 0.0
         if volume and volume.came_from and not volume.why and _needs_first_upload(disk):
@@ -781,6 +775,11 @@ def _state(disk: LocalDisk) -> object:
         local_bytes=0,
         sealed_bytes=0,
     )
+
+
+def _uploads(question: CheckVolumes, disk: LocalDisk) -> bool:
+    """Whether a request to empty this host uploads the disk."""
+    return not question.pooled or (disk.ended and not disk.stays_in_pools)
 
 
 def _may_copy(disk: LocalDisk) -> bool:

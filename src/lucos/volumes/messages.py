@@ -13,7 +13,8 @@ class CheckVolumes(Ask["VolumesChecked"], frozen=True):
 
     With `everything`, the answer lists all disks of the host. The host uploads the closed disks of the
     volumes in `store`, given by name, or by id if they are in the trash. `stopped` uploads all closed disks
-    without a replica, except the trash. `evacuate` uploads all. `seals` are the ids of seals to upload.
+    without a replica, except the trash. `evacuate` uploads all. With `pooled`, both spare each disk that
+    `stays_in_pools`. `seals` are the ids of seals to upload.
     """
 
     names: tuple[str, ...] = ()
@@ -22,6 +23,7 @@ class CheckVolumes(Ask["VolumesChecked"], frozen=True):
     stopped: bool = False
     evacuate: bool = False
     seals: tuple[str, ...] = ()
+    pooled: bool = False
 
 
 class StopKeeping(Message, frozen=True):

@@ -1,4 +1,4 @@
-"""Moves a stopped disk with its seals from pool to pool.
+"""Gives a stopped disk a second copy, or moves it with its seals from pool to pool. A move has three steps:
 
 1. The disk's host copies it to a replica on the destination. The former replica stays until that is in sync.
 2. The destination records a takeover, as a start does. So an interrupted move ends like an interrupted start.
@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from msgspec.structs import replace
@@ -15,13 +15,45 @@ from msgspec.structs import replace
 from lucos.actors import Calls, Message, World, address
 from lucos.actors.disks import LocalDisk, RepairDisk, TakeDisk
 from lucos.actors.ports import Performed
-from lucos.common.errors import OperationFailed, Refused
+from lucos.common.errors import ErrorKind, OperationFailed, Refused
 from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import STORE_S, change
-from lucos.volumes.transfers import OUTAGE_S, POLLS, OnProgress, local_disk
+from lucos.volumes.transfers import OUTAGE_S, POLLS, OnProgress, local_disk, wait_stored
+
+
+async def secure(
+    world: World, calls: Calls, name: str, tell: OnProgress, gone: Iterable[str], *, in_store: bool = False
+) -> bool:
+    """Wait until a stopped volume survives the loss of its host. Returns False if no other host answers.
+
+    The second copy is a replica in another pool. It is in the store only if `durability` asks for that
+    (`in_store`), a host runs 0.4.0, or the disk's host refuses a replica in favour of an upload.
+    """
+    if not in_store and await all_upgraded(calls):
+        for obstacle in (await wait_stored(calls, [name], tell, gone, or_closed=True)).values():
+            raise OperationFailed(obstacle.text)
+        volume = (lineage := await change(calls, name, lambda unchanged: unchanged)).current
+        if not (volume and volume.hosts):
+            return True
+        host, disk = volume.hosts[-1], await local_disk(calls, lineage, volume)
+        if not (disk and disk.ended) or volume.reverting or volume.recovering:
+            raise OperationFailed(f"{display_name(name)} is busy on {host}")
+        if disk.stays_in_pools:
+            order = partial(RepairDisk, disk=disk.disk, other_site=volume.other_site)
+            answer: Performed | None = await calls.reply(address(host, VOLUME_MANAGER), order, STORE_S)
+            if answer and answer.kind is ErrorKind.UNREACHABLE:
+                return False
+            if answer and answer.ok and await replicate(world, calls, name, tell):
+                return True
+            if not (answer and answer.kind is ErrorKind.REFUSED):
+                why = (answer and answer.error) or "its copy does not start"
+                raise OperationFailed(f"{display_name(name)} is only on {host}: {why}")
+    for obstacle in (await wait_stored(calls, [name], tell, gone)).values():
+        raise OperationFailed(obstacle.text)
+    return True
 
 
 async def replicate(world: World, calls: Calls, name: str, tell: OnProgress, to: str = "") -> bool:

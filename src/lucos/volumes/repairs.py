@@ -72,10 +72,6 @@ class Repairs:
         self.unconfirmed.discard(disk)
         self.requested.discard(disk)
 
-    def has_failed(self, disk: str) -> bool:
-        """Whether an earlier order has not given this `due` disk a replica."""
-        return disk in self._repairs and not self.is_waiting(disk)
-
     def is_waiting(self, disk: str) -> bool:
         """Whether the disk is degraded, and its repair has not been tried yet."""
         return disk in self._repairs and self._repairs[disk].ordered_s == -inf

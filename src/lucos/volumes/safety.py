@@ -7,6 +7,7 @@ from collections.abc import Container, Iterable
 from lucos.actors.disks import LocalDisk
 from lucos.common.plain import amount, counted, listed
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import sealed
 from lucos.volumes.lineage import Lineage, Seal, Volume, Why, display_name
 
@@ -56,6 +57,13 @@ def missing_copy(volume: Volume, reachable: Container[str]) -> tuple[str, str] |
 
 def _return_or_remove(host: str) -> str:
     return f"bring {host} back; if it is permanently lost: luc host rm {host}"
+
+
+def store_hint(name: str) -> str:
+    """The alternative for a volume that gets no replica."""
+    disk = name.removesuffix(OF_DISK)
+    command = f"luc stop --store {name}" if disk == name else f"luc disk snapshot {disk}"
+    return f"{command} uploads it to the image store"
 
 
 def current_risk(disk: LocalDisk | None, last_known: str) -> str:

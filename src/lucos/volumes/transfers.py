@@ -16,11 +16,13 @@ from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import may_be_volume
+from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import HOST, VOLUME_MANAGER, Executed
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import STORE_S, change, change_image, read_named
+from lucos.volumes.reports import Duty, duty
 from lucos.volumes.seals import find_seals, store_seals
 
 POLLS = Backoff(0.05, 1.0, factor=1.5)
@@ -29,6 +31,9 @@ OUTAGE_S = 30.0
 
 OnProgress = Callable[[str, str], None]
 """Progress callback: receives a volume's name and a progress text."""
+
+
+Resting = tuple[Volume, LocalDisk]
 
 
 class Obstacle(NamedTuple):
@@ -130,9 +135,16 @@ async def wait_stored(
             raise StillCopying(f"{display_name(waiting[0].name)} is being uploaded", hint="try again later")
         await calls.pause(pause_s)
         pause_s = POLLS.after(pause_s)
-        wanted_now = trashed or [each.name for each in waiting if answers or not or_closed]
+        closing = or_closed and (not answers or any(map(_is_closing, answers.values())))
+        wanted_now = () if closing else trashed or [each.name for each in waiting]
         answers = await check(calls, waiting, silent, wanted_now)
         silent |= watch.silent(answers)
+
+
+def _is_closing(answer: VolumesChecked | None) -> bool:
+    """Whether a disk is about to be complete and closed, without an upload."""
+    disks = (it for it in (answer.disks if answer else ()) if it.served and not (it.left or it.unavailable))
+    return any(not (it.is_at_rest or it.fetch_error) for it in disks)
 
 
 async def store_images(
@@ -225,9 +237,10 @@ def _disk_of(volume: Volume, disks: Iterable[LocalDisk]) -> LocalDisk | None:
 
 async def wait_empty(
     world: World, calls: Calls, node: str, tell: OnProgress, *, evacuate: bool
-) -> dict[str, str]:
-    """Wait until `node` has handed over its unused disks. Returns, by volume, why a disk remains.
+) -> tuple[dict[str, str], list[Resting]]:
+    """Wait until `node` has handed over its unused disks, except those that the caller must secure or move.
 
+    Returns by volume why a disk is stuck, and those exceptions.
     Disks in the trash or with a replica in sync remain and are not reported, unless `evacuate` is set.
     """
     pause_s, until_s = 0.0, world.now_s() + OUTAGE_S
@@ -237,7 +250,7 @@ async def wait_empty(
         await calls.pause(pause_s)
         pause_s = POLLS.after(pause_s)
         try:
-            waits, stuck = await _on_their_way(calls, node, tell, hopeless, evacuate=evacuate)
+            waits, stuck, resting = await _on_their_way(calls, node, tell, hopeless, evacuate=evacuate)
         except LucError:
             if world.now_s() >= until_s:
                 raise
@@ -246,15 +259,15 @@ async def wait_empty(
         until_s = now_s + OUTAGE_S
         hopeless = {n: why for n, why in stuck.items() if now_s >= since_s.setdefault(n, now_s) + OUTAGE_S}
         if not waits and hopeless == stuck:
-            return stuck
+            return stuck, resting
 
 
 async def _on_their_way(
     calls: Calls, node: str, tell: OnProgress, hopeless: Mapping[str, str], *, evacuate: bool
-) -> tuple[bool, dict[str, str]]:
+) -> tuple[bool, dict[str, str], list[Resting]]:
     """Whether a disk is leaving `node` now, and by volume why others are not."""
-    stuck = dict[str, str]()
-    question = partial(CheckVolumes, everything=True, stopped=True, evacuate=evacuate)
+    stuck, resting, pooled = dict[str, str](), [], await all_upgraded(calls)
+    question = partial(CheckVolumes, everything=True, stopped=True, evacuate=evacuate, pooled=pooled)
     answer: VolumesChecked | None = await calls.reply(address(node, VOLUME_MANAGER), question, ANSWER_S)
     if answer is None or answer.error:
         raise Unreachable(f"{node} cannot list its disks: {answer.error if answer else 'no answer'}")
@@ -274,6 +287,10 @@ async def _on_their_way(
             and not (evacuate or disk.left)
         ):
             continue
+        stays = pooled and disk.stays_in_pools
+        if stays and volume and duty(lineages[name], node, disk, lasting=False, wanted=True) is Duty.STORE:
+            resting.append((volume, disk))
+            continue
         host = volume.hosts[-1] if volume and volume.hosts and disk in leaving else node
         there = others.get(host, answer)
         if why := answer.failed.get(name):
@@ -287,4 +304,4 @@ async def _on_their_way(
             moving = f"{host if host != node else 'its new host'} copies it"
             tell(name, copy.progress or (moving if disk.left else "on its way to the store"))
             waits = True
-    return waits, stuck
+    return waits, stuck, resting

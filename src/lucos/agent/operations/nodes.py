@@ -323,7 +323,9 @@ async def _drain(context: Context, request: requests.Drain, snapshot: Snapshot) 
 async def _disks_gone(context: Context, node: str, limit_s: float | None) -> dict[str, str]:
     """Wait until a drained host has only the disks of its VMs. Returns why others are still there."""
     try:
-        stuck = await managed(context, partial(EmptyHost, node=node, evacuate=True), {node}, limit_s)
+        stuck = await managed(
+            context, partial(EmptyHost, node=node, evacuate=True, stays=True), {node}, limit_s
+        )
     except Unreachable as error:
         return {"disks": error.message}
     return {outcome.vm: outcome.error for outcome in stuck}

@@ -40,7 +40,7 @@ from lucos.environments.rename.specs import likely_renames
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.vefile.diff import Difference, difference
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still
-from lucos.environments.workflows.disks.origins import origins_of, store_origins
+from lucos.environments.workflows.disks.origins import origins_of, store_new_disks, store_origins
 from lucos.environments.workflows.disks.sealing import upload_for_unreplicated
 from lucos.environments.workflows.power import end_moves, moves_of
 from lucos.environments.workflows.remove import finish_endings, gather_disks
@@ -192,6 +192,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
     await store_origins(
         ctx, {name: image for name, image in origins if name in booting or name.endswith(OF_DISK)}
     )
+    await store_new_disks(ctx, request.ve.vms)
     # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
     foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
     await ctx.check_unlocked(request.ve.name)

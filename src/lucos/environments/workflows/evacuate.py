@@ -15,7 +15,7 @@ from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext, outcome
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLosses, Surveyed
 from lucos.environments.records.locks import PATIENCE_S
 from lucos.environments.records.ves import VES, amend
-from lucos.environments.workflows.disks.drain import move_disks
+from lucos.environments.workflows.disks.drain import hand_over_disks
 from lucos.environments.workflows.reboot import boot_again
 from lucos.model import (
     Instance,
@@ -44,7 +44,7 @@ from lucos.volumes.messages import StopKeeping
 from lucos.volumes.records import change, read_lineages, with_replicas
 from lucos.volumes.safety import losses, seal_losses
 from lucos.volumes.seals import local_seals
-from lucos.volumes.transfers import notify, wait_empty
+from lucos.volumes.transfers import notify
 
 POLL_S = 2.0
 # Each occupies one of the 20 workers of libvirtd, and all share a disk.
@@ -55,8 +55,7 @@ async def empty_host(ctx: TrackerContext, request: EmptyHost) -> tuple[Outcome, 
     def tell(name: str, progress: str) -> None:
         ctx.progress(request.node, f"{display_name(name)}: {progress}")
 
-    stuck = await move_disks(ctx, request.node, tell) if request.evacuate else {}
-    stuck = stuck or await wait_empty(ctx.world, ctx.calls, request.node, tell, evacuate=request.evacuate)
+    stuck = await hand_over_disks(ctx, request, tell)
     return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())
 
 

@@ -32,7 +32,7 @@ from lucos.environments.publishing.ports import publish, unpublish
 from lucos.environments.records.disk_claims import claim, has_disks, let_go
 from lucos.environments.records.ves import VES, amend, check_not_renaming, check_same_vms, overwrite
 from lucos.environments.vefile.diff import check_disks
-from lucos.environments.workflows.disks.origins import origins_of, store_origins
+from lucos.environments.workflows.disks.origins import origins_of, store_new_disks, store_origins
 from lucos.environments.workflows.make_space import make_space
 from lucos.environments.workflows.remove import only, retire
 from lucos.environments.workflows.suspend_resume import switch
@@ -48,6 +48,7 @@ PLACEMENTS_MAX = 3
 
 async def run(ctx: TrackerContext, request: RunVe) -> tuple[Outcome, ...]:
     await store_origins(ctx, origins_of(request.ve.vms))
+    await store_new_disks(ctx, request.ve.vms)
     survey = await _look_for(ctx, request.ve)
     ve = replace(with_rules(request.ve), life=ctx.calls.number())
     ve = with_boards(survey, with_durability(survey, keep_sizes(survey, ve)), ve.life)

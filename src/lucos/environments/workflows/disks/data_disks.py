@@ -47,17 +47,20 @@ from lucos.environments.records.disk_claims import (
 )
 from lucos.environments.records.ves import amend
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
-from lucos.environments.workflows.disks.origins import store_origins
+from lucos.environments.workflows.disks.origins import store_new_disks, store_origins
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import DISKS_MAX
+from lucos.registry.releases import count_hosts
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import Executed
 from lucos.volumes.lineage import Lineage, Why
+from lucos.volumes.moves import secure
 from lucos.volumes.records import change, finish_tasks, read_named
 from lucos.volumes.records import look_up as look_up_images
+from lucos.volumes.safety import store_hint
 from lucos.volumes.transfers import store_images, wait_stored
 
 SET_SPEC_S = 40.0
@@ -108,6 +111,8 @@ async def _attach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
     check_own(ctx, find_ve(survey, ve_of(vm)), request.vm)
     if vm in locations(survey):
         await store_origins(ctx, {record.disk.kept: record.disk.image})
+    takers = [replace(it, disks=(record.disk,)) for ve in survey.ves for it in ve.vms if it.id == vm]
+    await store_new_disks(ctx, [] if record.vm else takers)
     async with ctx.lock(ve_of(vm)):
         survey, ve, spec = await look_up(ctx, vm)
         if spec.adopted:
@@ -156,11 +161,20 @@ async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
         await let_go(ctx, ve_of(vm), (*others, *([spec] if spec else [])))
     ctx.world.emit(EventKind.VM_DISK, vm, f"gave up the disk {name}")
     try:
-        await _check_stored(ctx, record.disk)
-    except Refused as error:
-        hint = "its host stores it as soon as it can; luc disk ls shows where it is"
+        await _secure(ctx, record.disk, in_store=spec is not None and spec.needs_store)
+    except (Refused, OperationFailed) as error:
+        hint = f"its host keeps trying, as luc disk ls shows; {store_hint(record.disk.kept)}"
         raise OperationFailed(f"{vm} gave the disk up, but {error.message}", hint=hint) from None
     return Outcome(name, True, node=node, note=f"{vm} gave it up")
+
+
+async def _secure(ctx: TrackerContext, disk: DataDisk, *, in_store: bool) -> None:
+    def tell(_name: str, progress: str) -> None:
+        ctx.progress(disk.name, progress)
+
+    is_secured = await secure(ctx.world, ctx.calls, disk.kept, tell, ctx.gone, in_store=in_store)
+    if not is_secured and await count_hosts(ctx.calls, (await ctx.survey()).hosts) > 1:
+        raise OperationFailed("it has only one copy: no other host answers")
 
 
 async def _resize(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:

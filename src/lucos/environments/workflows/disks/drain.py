@@ -1,4 +1,4 @@
-"""Moves the stopped disks of a drained host to other hosts; see `volumes.moves`."""
+"""Secures the stopped disks of a host that shuts down, and moves those of a drained host."""
 
 from __future__ import annotations
 
@@ -9,58 +9,85 @@ from math import inf
 from lucos.actors.conversation import together
 from lucos.actors.disks import LocalDisk, TakeDisk
 from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.common.plain import amount
 from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
-from lucos.environments.messages import Surveyed
-from lucos.model import Node
+from lucos.environments.messages import EmptyHost, Surveyed
+from lucos.model import Node, VmSpec
 from lucos.model.vm.pools import DEFAULT_POOL
-from lucos.volumes.lineage import Lineage, Volume, display_name
-from lucos.volumes.moves import refusal, replicate
-from lucos.volumes.records import read_lineages
+from lucos.registry.releases import count_hosts
+from lucos.volumes.lineage import Volume, display_name
+from lucos.volumes.moves import refusal, replicate, secure
 from lucos.volumes.repairs import COPIES_MAX
-from lucos.volumes.transfers import OnProgress, check, local_disk
+from lucos.volumes.safety import store_hint
+from lucos.volumes.transfers import OnProgress, Resting, wait_empty, wait_stored
 
 HOSTS_TRIED = 4
 
 
-async def move_disks(ctx: TrackerContext, node: str, tell: OnProgress) -> dict[str, str]:
-    """Returns by volume why a move has failed. A disk that no host can take stays, without an error."""
-    lineages, failed = (await read_lineages(ctx.calls)).values(), {}
-    if not (here := [it for it in lineages if it.current and _may_move(it.current, node)]):
-        return {}
-    survey = await ctx.survey()
+async def hand_over_disks(ctx: TrackerContext, request: EmptyHost, tell: OnProgress) -> dict[str, str]:
+    """Returns by volume why a disk must stay."""
+    node, tried, failed = request.node, set[str](), dict[str, str]()
 
-    async def move(lineage: Lineage) -> None:
-        assert lineage.current
-        disk = await local_disk(ctx.calls, lineage, lineage.current)
-        if disk and disk.is_at_rest and (disk.unsaved_bytes or disk.seals):
-            try:
-                await _move(ctx, survey, node, disk, tell)
-            except LucError as error:
-                failed[lineage.name] = error.message
+    async def hand_over(survey: Surveyed, volume: Volume, disk: LocalDisk) -> None:
+        tried.add(volume.id)
+        try:
+            await _hand_over(ctx, survey, request, (volume, disk), tell)
+        except LucError as error:
+            failed[disk.volume] = error.message + ("" if volume.why else f"; {store_hint(disk.volume)}")
 
-    if node in survey.snapshots:
-        await together([partial(move, each) for each in here], COPIES_MAX)
-    # A disk that was skipped during an outage must not be uploaded after it.
-    answer = (await check(ctx.calls, here, survey.snapshots.keys() - {node} | {*ctx.gone})).get(node)
-    if answer is None or answer.error or node not in survey.snapshots:
-        raise Unreachable(f"{node} cannot list its disks", hint="try again when it answers")
-    return failed
+    while True:
+        stuck, resting = await wait_empty(ctx.world, ctx.calls, node, tell, evacuate=request.evacuate)
+        if not resting:
+            return failed | stuck
+        if node not in (survey := await ctx.survey()).snapshots:
+            raise Unreachable(f"{node} does not answer", hint="try again")
+        if not (new := [it for it in resting if it[0].id not in tried]):
+            unmoved = resting if request.evacuate and not request.stays else []
+            return {disk.volume: _no_taker(disk) for _, disk in unmoved} | failed | stuck
+        await together([partial(hand_over, survey, *each) for each in new], COPIES_MAX)
 
 
-def _may_move(volume: Volume, node: str) -> bool:
-    """An unreplicated VM with a lease fails over from the store."""
-    return volume.hosts[-1:] == (node,) and not volume.fresh and (volume.replicated or not volume.leased)
+def _no_taker(disk: LocalDisk) -> str:
+    needs = f"{amount(disk.moved_bytes)} in the pool {disk.pool}"
+    return f"no other host takes {display_name(disk.volume)}, which needs {needs}; {store_hint(disk.volume)}"
 
 
-async def _move(ctx: TrackerContext, survey: Surveyed, node: str, disk: LocalDisk, tell: OnProgress) -> None:
+async def _hand_over(
+    ctx: TrackerContext, survey: Surveyed, request: EmptyHost, resting: Resting, tell: OnProgress
+) -> None:
+    (volume, disk), calls = resting, ctx.calls
+    name, node = disk.volume, request.node
+    is_alone = await count_hosts(calls, survey.hosts) == 1
+    is_last = request.evacuate and not request.stays and is_alone  # only images outlast a cluster
+    if volume.why:
+        for obstacle in (await wait_stored(calls, [name], tell, ctx.gone, [volume.id])).values():
+            raise OperationFailed(obstacle.text)
+        return
+    vm = next((vm for ve in survey.ves for vm in ve.vms if name in volumes_of([vm])), None)
+    in_store = is_last or (vm is not None and vm.needs_store)
+    if request.evacuate and not in_store:
+        await wait_stored(calls, [name], tell, ctx.gone, or_closed=True)
+        if await _move(ctx, survey, node, vm, disk, tell):
+            return
+    if disk.replicated and len(survey.snapshots) == 1 and not in_store:  # all hosts may be shutting down
+        is_secured = bool(disk.replica)
+    else:
+        is_secured = await secure(ctx.world, calls, name, tell, ctx.gone, in_store=in_store)
+    if not (is_secured or is_alone):
+        raise OperationFailed(f"{display_name(name)} is only on {node}: no other host answers")
+
+
+async def _move(
+    ctx: TrackerContext, survey: Surveyed, node: str, vm: VmSpec | None, disk: LocalDisk, tell: OnProgress
+) -> bool:
+    """Returns False if no host takes the disk."""
     name, source = disk.volume, survey.snapshots[node].node
     for target in _targets(survey, source, disk)[:HOSTS_TRIED]:
         if await replicate(ctx.world, ctx.calls, name, tell, target.name):
             break
     else:
-        return
-    vm = next((vm for ve in survey.ves for vm in ve.vms if name in volumes_of([vm])), None)
+        return False
     order = partial(
         TakeDisk,
         volume=name,
@@ -75,6 +102,7 @@ async def _move(ctx: TrackerContext, survey: Surveyed, node: str, disk: LocalDis
             raise OperationFailed(f"{target.name} cannot take over {display_name(name)}: {why}")
     if not await replicate(ctx.world, ctx.calls, name, tell):
         raise OperationFailed(f"{display_name(name)} is on {target.name}, and has no replica yet")
+    return True
 
 
 def _targets(survey: Surveyed, source: Node, disk: LocalDisk) -> list[Node]:

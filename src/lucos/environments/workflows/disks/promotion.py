@@ -1,4 +1,4 @@
-"""Promotes the replica of a stopped VM's disk whose host is lost. Its new host then makes another replica.
+"""Promotes the replica of a stopped disk whose host is lost. Its new host then makes another replica.
 
 The steps are those of a start: reserve the disk's name, have the store promote the replica, and record that.
 """
@@ -6,12 +6,13 @@ The steps are those of a start: reserve the disk's name, have the store promote 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import LucError, Refused
 from lucos.environments.context import TrackerContext
+from lucos.environments.records.disk_claims import read_disks
 from lucos.model import VmSpec
 from lucos.model.entities import pools_of
 from lucos.model.lifecycle import VolumeState
@@ -59,13 +60,17 @@ class Promoter:
         lost = {host for host in absent if now_s >= self._absent_s[host] + LOST_S and len(nodes) > 1}
         # A shared pool loses no copy with a host, and a promotion there may copy the whole disk.
         shared = {pool for node in nodes for pool in node.shared_pools or ()}
-        for vm in (vm for ve in survey.ves for vm in ve.vms if vm.id in ve.off):
-            for name, pool in pools_of([vm]).items():
+        owners: list[tuple[VmSpec | None, Mapping[str, object]]] = [
+            (None, {it.disk.kept: it.disk.pool for it in (await read_disks(ctx)).values() if not it.vm}),
+            *((vm, pools_of([vm])) for ve in survey.ves for vm in ve.vms if vm.id in ve.off),
+        ]
+        for vm, pools in owners:
+            for name, pool in pools.items():
                 if name in volumes and pool not in shared:
                     with suppress(LucError):  # the volume stays degraded, and the next pass retries
                         await self._promote(vm, lineages[name], is_lost=lost.issuperset(volumes[name].hosts))
 
-    async def _promote(self, vm: VmSpec, seen: Lineage, *, is_lost: bool) -> None:
+    async def _promote(self, vm: VmSpec | None, seen: Lineage, *, is_lost: bool) -> None:
         calls, name, volume = self._ctx.calls, seen.name, seen.current
         if not (volume and (is_lost or volume.heir)):
             return
@@ -77,9 +82,9 @@ class Promoter:
         def reserve(lineage: Lineage) -> Lineage:
             if lineage.current != volume or lineage.busy or lineage.handover:
                 raise Refused(f"{display_name(name)} has changed meanwhile")
-            return lineage.with_heir().with_current(other_site=vm.other_site)
+            return lineage.with_heir().with_current(other_site=bool(vm and vm.other_site))
 
-        async with self._ctx.lock(vm.ve):
+        async with self._ctx.lock(vm.ve) if vm else nullcontext():
             reserved = (await change(calls, name, reserve)).current
             assert reserved
             for host in (

@@ -1,0 +1,107 @@
+"""Detached, stopped and trashed disks stay out of the image store."""
+
+from __future__ import annotations
+
+import pytest
+
+from lucos.api import requests
+from lucos.volumes.manager import QUIET_S
+from support.history.draws import KINDS, RESTART
+from support.history.scripted import described
+from support.storage.volume_story import VM, Story
+
+DISK = "d+disk"
+
+
+class Pooled(Story):
+    def __init__(self, reliability: str = "") -> None:
+        super().__init__("", reliability, disk="d")
+        self.written = {name: self.invariants.latest[name].writes for name in (VM, DISK)}
+
+    @property
+    def uploaded(self) -> set[str]:
+        images = self.store.images.values()
+        return {name for name, it in self.written.items() if any(it & i.latest.data.writes for i in images)}
+
+    def remove(self, host: str) -> None:
+        self.luc.crash_host(host)
+        self.out.add(host)
+        self.pass_time(QUIET_S)
+        self.do(requests.Remove(host))
+        self.take_out(host)
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("reliability", ["", RESTART])
+@pytest.mark.parametrize("place", ["home", "replica", "third", "home is lost", "both are lost"])
+def test_a_detached_disk_goes_to_a_vm_on_any_host(place: str, reliability: str) -> None:
+    story = Pooled(reliability)
+    story.do(requests.DetachDisk("d"))
+    replica = story.store.replicas[DISK].host.name
+    host = {"home": story.home, "replica": replica}.get(place, min({*story.others} - {replica}))
+    if host != story.home:
+        story.do(requests.Migrate(VM, host))
+        story.pass_time(QUIET_S)
+    if "lost" in place:
+        story.remove(story.home)
+    if "both" in place:
+        story.pass_time(4 * QUIET_S)
+        story.remove(replica)
+    for request in (requests.AttachDisk("d", VM), requests.DetachDisk("d")):
+        story.do(request)
+    assert story.invariants.latest[DISK].writes >= story.written[DISK]
+    assert story.store.replicas[DISK].in_sync
+    assert not story.uploaded
+
+
+def test_a_vm_that_fails_over_from_the_store_gets_a_stored_disk() -> None:
+    story = Pooled()
+    story.do(requests.DetachDisk("d"))
+    story.do(requests.Run(described("b", "x", KINDS.index(('durability = "host"', RESTART)), "")))
+    story.do(requests.AttachDisk("d", "b.x"))
+    assert story.uploaded == {DISK}
+
+
+def test_a_detach_reports_a_single_copy() -> None:
+    story = Pooled()
+    story.fleet.disks.leaving.update(story.others)
+    assert "luc disk snapshot d" in story.type("detach", requests.DetachDisk("d")).error
+    assert not story.uploaded
+    story.do(requests.SnapshotDisk("d"))
+    assert story.uploaded == {DISK}
+
+
+def test_stopped_disks_survive_a_host_that_never_returns_from_its_reboot() -> None:
+    story = Pooled()
+    story.do(requests.Stop(VM))
+    story.do(requests.Evacuate(), host=story.home)
+    story.remove(story.home)
+    story.do(requests.Start(VM))
+    assert all(story.invariants.began[name] >= writes for name, writes in story.written.items())
+    assert not story.uploaded
+
+
+def test_a_host_keeps_the_disks_that_no_other_takes() -> None:
+    story = Pooled()
+    story.do(requests.Stop(VM))
+    for host in story.others:
+        story.do(requests.Drain(host))
+    story.do(requests.Drain(story.home))
+    assert story.store.replicas[VM].in_sync
+    assert "no other host takes" in story.type("leave", requests.Depart(), (), story.home).error
+    assert not story.uploaded
+
+
+def test_only_the_last_host_to_leave_uploads() -> None:
+    story = Pooled()
+    story.do(requests.Stop(VM))
+    for host in story.others:
+        story.do(requests.Depart(), host=host)
+        story.luc.oracle.left(host)
+        story.pass_time(1.0)
+        story.take_out(host)
+    story.do(requests.Drain(story.home))
+    story.do(requests.DetachDisk("d"))
+    assert not story.uploaded
+    story.do(requests.Depart(), host=story.home)
+    assert story.uploaded == {VM, DISK}
