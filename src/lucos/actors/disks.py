@@ -30,7 +30,7 @@ class Attachment(msgspec.Struct, frozen=True):
 
     With a `source`, `former` is a detached and complete disk on that host, which renames it. This host takes
     the disk over as after a migration. If `source` cannot hand it over, the port raises `Refused` and changes
-    nothing.
+    nothing. `replicated` is set only for a memory volume.
     """
 
     disk: str
@@ -38,6 +38,7 @@ class Attachment(msgspec.Struct, frozen=True):
     force: bool = False
     least: int = 0
     source: str = ""
+    replicated: bool = False
 
 
 class ScrubStatus(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -226,7 +226,8 @@ class Checkpoint(Ask[Performed], frozen=True, tag="TakeCheckpoint"):
 
     Data disks are stored too, and the answer's `images` are their versions. `disk` selects one data disk
     alone. Memory is stored for a suspended VM, or with `memory`. With a `hold`, the VM must have stayed
-    paused under that number, and is released.
+    paused under that number, and is released. If the boot disk gets a seal, the memory goes to the
+    `memory_volume` instead, which the host actor adds to `volumes`.
 
     `seals` has a seal's id by volume. Such a disk is sealed instead, if its replica confirms the seal or that
     is `temporary`. `images` then has its reference, and `version` is 0 for a sealed boot disk.
@@ -239,6 +240,8 @@ class Checkpoint(Ask[Performed], frozen=True, tag="TakeCheckpoint"):
     disk: str = ""
     by: By = msgspec.UNSET
     seals: dict[str, str] = {}
+    memory_volume: str = ""
+    volumes: dict[str, Attachment] = {}
     temporary: bool = False
 
 

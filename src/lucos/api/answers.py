@@ -218,7 +218,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     `room_mib`: the space that it uses in the image store.
     `size_mib`: its size as a guest sees it.
     `id`: its volume's id; a data disk has none until it is first attached.
-    `kind`: `data` or `vm`.
+    `kind`: `data`, `vm` or `memory`.
     `state`: its volume's state.
     `hosts`: the hosts that may have data (`unsaved_mib`) that is not in the store yet.
     `safety`: where its newest data is, in words.

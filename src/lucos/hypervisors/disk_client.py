@@ -14,14 +14,16 @@ import msgspec
 
 from lucos.actors.disks import Attachment, TakeDisk
 from lucos.actors.ports import LAST, LEFT
-from lucos.common.errors import LucError, Unreachable
+from lucos.common.errors import LucError, UnknownObject, Unreachable
 from lucos.disks.guest.folders import Label
+from lucos.disks.guest.memory_disks import HEAD_BYTES
 from lucos.disks.migration.tunnel import Way
 from lucos.disks.service import control
 from lucos.hypervisors.timeouts import Step
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.volume import seal_of
+from lucos.model.vm.pools import DEFAULT_POOL
+from lucos.model.vm.volume import memory_volume, seal_of
 from lucos.storage import protocol
 
 T = TypeVar("T")
@@ -181,6 +183,28 @@ class Disks:
         with self.promise(spec, volumes):
             _, equipped = self.equip(volumes, spec, LEFT, None)
             self.follow(volumes[spec.id].disk, "stopped", equipped)
+
+    def pool_key(self, spec: VmSpec) -> str:
+        """The pool for the VM's memory files: its own, unless that is unavailable."""
+        with suppress(control.Unsupported, UnknownObject):
+            return "" if spec.pool_of() == DEFAULT_POOL else self.ask(protocol.ChoosePool(spec.pool_of()))
+        return ""
+
+    def copy_memory(self, spec: VmSpec, image: str, volumes: Volumes, path: Path, *, save: bool) -> None:
+        """Save or fetch the memory that belongs to `image`. Without its volume, that is in the store."""
+        if not (how := volumes.get(name := memory_volume(image))):
+            self.ask((protocol.Remember if save else protocol.Recall)(image, str(path)))
+            return
+        holder = spec.for_memory(name, replicated=how.replicated)
+        with self.promise(holder, volumes):
+            if save:
+                self.ask(protocol.Make(name, (path.stat().st_size // HEAD_BYTES + 2) * HEAD_BYTES))
+            attach = protocol.Attach(how.disk, name, name, pool=spec.pool_of())
+            self.attach(_as_durable_as(holder, _again(attach, how)))
+            try:
+                self.ask(protocol.CopyMemory(how.disk, spec.id, str(path), to_disk=save))
+            finally:
+                self._follow(how.disk, "stopped", name, name)
 
     def cd(self, image: str) -> str:
         """`NAME@NUMBER` of a CD; "" for none, or for one that was removed."""

@@ -194,6 +194,11 @@ class VmSpec(msgspec.Struct, frozen=True):
         smt = offered.get(THREADS, 0) // (offered.get(CORES) or 1)
         return 100.0 * max(self.cpu, self.counted[CORES] * smt)
 
+    def for_memory(self, volume: str, *, replicated: bool) -> VmSpec:
+        """A stand-in for the VM, whose only disk is this memory volume."""
+        spec = VmSpec(volume, self.ve, "", leased=self.leased, other_site=self.other_site, pool=self.pool)
+        return msgspec.structs.replace(spec, durability=REPLICATED if replicated else HOST)
+
     def pool_of(self, disk: DataDisk | None = None) -> str:
         """The pool of the boot disk, or of a data disk."""
         return (disk.pool if disk else "") or self.pool or DEFAULT_POOL

@@ -280,6 +280,13 @@ class PrepareVolumes(Ask["VolumesPrepared"], frozen=True):
     image: str = ""
     only: tuple[str, ...] = ()
     source: str = ""
+    memory: str = ""
+    """A memory volume to open too. If it is the `only` volume, it is new."""
+
+    @property
+    def action(self) -> str:
+        """The name for `VolumesDone`. The VM may have other actions while its memory is copied."""
+        return self.memory if self.memory in self.only else self.spec.id
 
 
 class VolumesPrepared(Answer, frozen=True):

@@ -234,7 +234,7 @@ def serve(
             operation(protocol.Share)(server.shares.set),
             operation(protocol.Remember)(disks.images.remember),
             operation(protocol.Recall)(disks.images.recall),
-            operation(protocol.AbortTransfer)(disks.images.abort_transfer),
+            operation(protocol.ChoosePool)(disks.pools.choose),
             operation(protocol.RecallShared)(memories.copy),
             operation(protocol.Forget)(disks.images.forget),
             operation(protocol.Describe)(disks.describe),

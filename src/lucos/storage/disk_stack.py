@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TypeVar, cast
 
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.locks import DiskLocks
+from lucos.disks.guest.memory_disks import copy_memory
 from lucos.disks.guest.seals import Seals
 from lucos.disks.guest.uploads import Uploads
 from lucos.disks.migration.crossing import DiskCrossings
@@ -63,6 +65,8 @@ class DiskStack:
             operation(protocol.SealStopped)(seals.seal_stopped),
             operation(protocol.ReleaseSeal)(seals.release),
             operation(protocol.RevertDisk)(seals.revert),
+            operation(protocol.CopyMemory)(partial(copy_memory, disks)),
+            operation(protocol.AbortTransfer)(disks.images.abort_transfer),
             operation(protocol.Kept)(disks.kept),
             operation(protocol.SaveNvram)(disks.save_nvram),
             operation(protocol.RestoreNvram)(disks.images.nvram.restore),

@@ -282,9 +282,26 @@ class RecallShared(Recall):
     """Like `Recall`, but the host caches the memory for a while and serves it to others."""
 
 
+@request("copy_memory")
+class CopyMemory(Request[None]):
+    """Copy a VM's memory file to the attached disk of a memory volume, or back."""
+
+    disk: str
+    vm: str
+    path: str
+    to_disk: bool
+
+
+@request("choose_pool")
+class ChoosePool(Request[str]):
+    """The key of the pool that takes new files for the pool `name`."""
+
+    name: str
+
+
 @request("abort_transfer")
 class AbortTransfer(Request[None]):
-    """Make a `Recall` or `Remember` of the VM's memory fail, if one is in progress."""
+    """Make a copy of the VM's memory fail, if one is in progress."""
 
     vm: str
 

@@ -93,6 +93,20 @@ class Acquisition:
         await store_images(self._calls, bases - sources.keys(), self._tell)
         return {name: await self._open(name, source, ways[name]) for name, source in sources.items()}
 
+    async def open_memory(self, name: str, *, new: bool) -> dict[str, Attachment]:
+        """Acquire a memory volume. Returns nothing if the memory was saved to the store instead."""
+        volume = None if new else (await change(self._calls, name, lambda unchanged: unchanged)).current
+        if not (new or volume):
+            return {}
+        replicated = volume.replicated if volume else self._spec.durability == REPLICATED
+        own = Acquisition(
+            self._world, self._calls, self._spec.for_memory(name, replicated=replicated), self._tell
+        )
+        own._silent = self._silent
+        if (way := await own._plan_open(name, LEFT)).source and replicated:  # so it keeps two copies
+            await replicate(self._world, self._calls, name, self._tell, self._world.node)
+        return {name: replace(await own._open(name, LEFT, way), replicated=replicated)}
+
     async def _reverted(self, sources: Mapping[str, str]) -> list[str]:
         """The volumes whose disks were reverted in place to their `sources`, and not used since."""
         lineages = await read_named(self._calls, [name for name in sources if seal_of(sources[name])])

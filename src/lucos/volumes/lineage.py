@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from lucos.actors.disks import ImageTask, LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState, after_volume_event
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import TRASH_SUFFIX, Token, seal_image, sealed
+from lucos.model.vm.volume import TRASH_SUFFIX, Token, memory_seal, seal_image, sealed
 from lucos.volumes.handover import Handover, check_not_given
 
 
@@ -502,4 +502,6 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def display_name(name: str) -> str:
     """Format a volume's name for a message."""
+    if memory_seal(name):
+        return f"the saved memory {name}"
     return f"the disk {name.removesuffix(OF_DISK)}" if name.endswith(OF_DISK) else f"the disk of {name}"

@@ -44,7 +44,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.redundancy import is_temporary
-from lucos.model.vm.volume import token_of
+from lucos.model.vm.volume import memory_seal, token_of
 from lucos.registry.releases import all_upgraded
 from lucos.resources.leases import end_here
 from lucos.resources.messages import (
@@ -256,11 +256,12 @@ class VolumeManager(Actor):
         spec = request.spec
         every = sources_of(spec, request.image)
         sources = {name: source for name, source in every.items() if name in (request.only or every)}
-        self._pinned.setdefault(spec.id, set()).update(sources)
-        self._touched.update(sources)
+        names = {*sources, request.memory} - {""}
+        self._pinned.setdefault(request.action, set()).update(names)
+        self._touched.update(names)
         self._keep_waiting(_StillAtWork(sender, request.call_id))
         volumes: dict[str, Attachment] = {}
-        while any(_move_of(name) in self._pinned for name in sources):
+        while any(_move_of(name) in self._pinned for name in names):
             await self._calls.pause(POLLS.after(0.0))
         try:
             if request.purpose is Purpose.OPEN:
@@ -270,9 +271,13 @@ class VolumeManager(Actor):
                     spec,
                     lambda _, how: self.world.send(sender, UnderWay(request.call_id, how)),
                 )
-                self._slept[spec.id] = opening.slept
-                volumes = await opening.open(sources)
-                self._givers[spec.id] = {name: how.source for name, how in volumes.items() if how.source}
+                self._slept[request.action] = opening.slept
+                if request.memory:
+                    volumes = await opening.open_memory(request.memory, new=not sources)
+                volumes |= await opening.open(sources)
+                self._givers[request.action] = {
+                    it: volumes[it].source for it in sources if volumes[it].source
+                }
             else:
                 for name in sources:
                     await change(self._calls, name, partial(_prepared, request, self.world.node))
@@ -807,7 +812,7 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
     unfetched_mib: dict[str, int] = {}
     pool_mib: dict[str, dict[str, int]] = {}
     for disk in report.disks:
-        if disk.vm and not (disk.arriving or disk.left):
+        if disk.vm and not (disk.arriving or disk.left or memory_seal(disk.volume)):
             disk_mib[disk.vm] = disk_mib.get(disk.vm, 0) + (disk.moved_bytes >> 20)
             if disk.replica:
                 there = replica_mib.setdefault(disk.vm, {})

@@ -119,7 +119,11 @@ async def delete_seals(calls: Calls, names: Iterable[str], ids: Collection[str])
     lineages = await change_seals(calls, names, lambda seal: None if seal.id in ids else seal)
     unused = [it.name for it in lineages if it.seals and it.current and all(s.head for s in it.current.seals)]
     await change_seals(calls, unused, lambda seal: None if seal.head else seal)
-    # The answers do not matter: a host that misses this reads the record later.
+    nudge(calls, *lineages)
+
+
+def nudge(calls: Calls, *lineages: Lineage) -> None:
+    """The answers do not matter: a host that misses this reads the record later."""
     for lineage in lineages:
         for host in sorted(_hosts(lineage)):
             question = partial(CheckVolumes, names=(lineage.name,))

@@ -20,9 +20,11 @@ from lucos.disks.pools import folder_copy, table, watchdog
 from lucos.disks.pools.folder_copy import FolderCopy
 from lucos.disks.pools.table import PoolChange
 from lucos.disks.replicas import primary
+from lucos.hypervisors.common.memory_files import MemoryFiles, PooledMemory, memory_folder
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.lab.processes import wait_until
+from lucos.model import VmSpec
 from lucos.resources.host.symptoms import judge_pools
 from support.images.disk_hosts import Host, hurry
 from support.images.memory_store import MemoryStore
@@ -110,6 +112,11 @@ def test_a_pool_needs_a_mounted_file_system_of_its_own(cluster, tmp_path):
     ):
         with pytest.raises(LucError, match=why):
             host.mover.pools(PoolChange("add", name, str(path)))
+    files = MemoryFiles(memory_folder(host.disks.root.with_name("saved"), ""))
+    files.place(PooledMemory(host.disks.pools.choose("fast"), "d", VmSpec("shop.db", "shop", ""))).touch()
+    with pytest.raises(Refused, match="holds the memory of shop"):
+        host.mover.pools(PoolChange("remove", "fast"))
+    files.delete("shop.db")
     host.mover.pools(PoolChange("remove", "fast"))
     assert os.listdir(host.drive.path) == ["lost+found"]
 

@@ -23,7 +23,7 @@ from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObjec
 from lucos.common.jsonlines import encode_line
 from lucos.disks.migration.tunnel import Way
 from lucos.disks.service.qemu_user import QemuUser
-from lucos.hypervisors.command import driver
+from lucos.hypervisors.command import driver, saved_memory
 from lucos.hypervisors.command.adapter import CommandHypervisor
 from lucos.hypervisors.command.handover import Arrivals
 from lucos.hypervisors.command.machines import Processes
@@ -280,6 +280,22 @@ def test_a_vm_takes_orders_while_its_checkpoint_is_uploaded(
             host.agent()  # which ends the VM
 
     asyncio.run(story())
+
+
+def test_a_suspended_vm_waits_for_the_pool_of_its_memory(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(saved_memory, "write", lambda _, head, path, __: path.write_bytes(encode_line(head)))
+    monkeypatch.setattr(saved_memory, "feed", lambda *_: None)
+    (pool := host.folder / "pools/fast.1").mkdir(parents=True)
+    (pool / "pool").touch()
+    host.booted().suspend(VM, pool.name)
+    away = pool.rename(host.folder / "away")
+    machines = host.agent()
+    assert machines.state(VM) is VmState.SLEEPING
+    with pytest.raises(OperationFailed, match="cannot be resumed"):
+        machines.resume(VM, "tcg")
+    away.rename(pool)
+    machines.resume(VM, "tcg")
+    assert (machines.uuid(VM), [*host.folder.glob("**/saved/*")]) == (DISK, [])
 
 
 def test_the_log_of_a_talkative_guest_stays_short(host: Host) -> None:

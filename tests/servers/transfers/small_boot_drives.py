@@ -100,6 +100,20 @@ def test_a_checkpoint_is_restored_and_the_restore_is_undone(luc, data):
     check(luc, "shop", data, "new")
 
 
+def test_memory_is_saved_in_the_pool_and_resumed_on_another_host(luc, data):
+    boot_id = luc.in_guest("shop", read := "cat /proc/sys/kernel/random/boot_id")
+    timed(luc, "checkpoint create shop --memory --note memory")
+    timed(luc, "checkpoint restore shop --yes")
+    host = luc.host_of("shop")
+    timed(luc, "suspend shop")
+    assert [*(luc.machines[host].root / POOL).glob("luc-*/saved/*.save")]
+    timed(luc, f"host drain {host}")
+    timed(luc, "resume shop")
+    luc.luc("h1", f"host undrain {host}")
+    check(luc, "shop", data, "new")
+    assert luc.in_guest("shop", read) == boot_id
+
+
 def test_the_vm_stops_and_starts(luc, data):
     timed(luc, "stop shop")
     timed(luc, "start shop")

@@ -21,7 +21,7 @@ from lucos.model.names import spelled
 from lucos.model.tags import checked_tags
 from lucos.model.ve.owners import SHARED
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import may_be_volume
+from lucos.model.vm.volume import may_be_volume, memory_seal
 
 
 @dataclass
@@ -108,7 +108,11 @@ class Scope:
         """Resolve an image that the owner may change. Saved VM memory is excluded, because hosts load it."""
         reference = await self.image(reference)
         name = reference.partition("@")[0]
-        if name in (await self.stock()).shared or not (is_plain(name) or may_be_volume(name)):
+        if (
+            name in (await self.stock()).shared
+            or memory_seal(name)
+            or not (is_plain(name) or may_be_volume(name))
+        ):
             raise Forbidden(f"an owner cannot change {name}", hint="luc image clone makes a copy of your own")
         return reference
 

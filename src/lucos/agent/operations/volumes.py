@@ -42,6 +42,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
 from lucos.model.tags import has_tags
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import memory_seal
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, Why
 from lucos.volumes.safety import UNTRACKED, current_risk, safety, trash_reason
@@ -88,7 +89,7 @@ class VolumeRows:
             host,
             size_mib=size_bytes / 2**20,
             id=volume.id,
-            kind="data" if is_data else "vm",
+            kind="data" if is_data else "memory" if memory_seal(name) else "vm",
             state=volume.state,
             hosts=volume.hosts,
             unsaved_mib=(disk or volume).unsaved_bytes / 2**20,

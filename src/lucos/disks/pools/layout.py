@@ -13,7 +13,7 @@ from pathlib import Path
 from lucos.disks.pools.watchdog import bounded
 from lucos.model.vm.pools import DEFAULT_POOL
 
-POOLS, REPLICAS = "pools", "replicas"
+POOLS, REPLICAS, MEMORY_FILES = "pools", "replicas", "saved"
 """Folders beside that of the disks."""
 MARKER = "pool"
 """A file in the pool's folder, which contains the pool's key."""

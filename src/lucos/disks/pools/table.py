@@ -22,7 +22,16 @@ from lucos.common.cephfs import is_on_cephfs
 from lucos.common.child_processes import avoid_vfork
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import counted
-from lucos.disks.pools.layout import MARKER, POOLS, REPLICAS, SHARED, folder_name, is_mounted, name_of
+from lucos.disks.pools.layout import (
+    MARKER,
+    MEMORY_FILES,
+    POOLS,
+    REPLICAS,
+    SHARED,
+    folder_name,
+    is_mounted,
+    name_of,
+)
 from lucos.disks.pools.shared import PROOF, check_share
 from lucos.disks.pools.watchdog import SILENT, bounded, is_silent
 from lucos.images.mounts import file_system, mount_options, unmounted
@@ -284,6 +293,11 @@ class PoolTable:
                 raise Refused(f"the pool {name} holds {counted(count, 'disk')}, counting replicas", hint=hint)
 
         check_empty()
+        for file in () if problem else pool.link.glob(f"{MEMORY_FILES}/*.sav*"):
+            if any(self._disks.with_name(MEMORY_FILES).glob(f"{file.stem}.sav*")):
+                raise Refused(
+                    f"the pool {name} holds the memory of {file.stem}", hint="resume or kill that VM"
+                )
         if change.dry_run:
             return
         # A new disk gets its record, then checks its pool. So it either counts below, or fails.
@@ -300,6 +314,7 @@ class PoolTable:
             if not problem:
                 (folder / self._disks.name).rmdir()
                 (folder / REPLICAS).rmdir()
+                shutil.rmtree(folder / MEMORY_FILES, ignore_errors=True)
                 (folder / MARKER).unlink()
                 folder.rmdir()
         sync_folder(self._folder)

@@ -15,10 +15,11 @@ from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import LucError, OperationFailed, UnknownObject, Unreachable
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
-from lucos.model.vm.volume import seal_of
+from lucos.model.vm.volume import memory_volume, seal_of
 from lucos.registry.client import Caller, put, retry_conflicts, update
 from lucos.registry.table import Owner, Secret, Table
 from lucos.volumes.lineage import Lineage
+from lucos.volumes.memories import delete_memories
 from lucos.volumes.records import finish_tasks, read_named
 from lucos.volumes.seals import delete_seals
 
@@ -98,6 +99,18 @@ async def located(calls: Calls, checkpoint: VeCheckpoint) -> dict[str, str]:
 def seals_of(disks: Mapping[str, str]) -> dict[str, str]:
     """The ids of the seals among a checkpoint's `disks`, by volume."""
     return {name: seal for name, version in disks.items() if (seal := seal_of(version))}
+
+
+def memories_of(checkpoint: VeCheckpoint) -> list[str]:
+    """The volumes that may have its memory."""
+    saved = checkpoint.memory or checkpoint.ve.state is VeState.SLEEPING
+    return [*filter(None, map(memory_volume, checkpoint.disks.values()))] if saved else []
+
+
+async def forget_sleep(calls: Calls, ve: VirtualEnvironment) -> None:
+    """Delete the memory of a suspension that has ended."""
+    slept = (it for it in await read(calls, ve.name) if of_sleep(it, ve) and not it.memory)
+    await delete_memories(calls, [name for it in slept for name in memories_of(it)])
 
 
 def is_garbage(checkpoint: VeCheckpoint) -> bool:
@@ -243,6 +256,7 @@ async def forget_at(calls: Calls, key: str, checkpoint: VeCheckpoint) -> None:
     checkpoint = await update(calls, key, VeCheckpoint, _void) or replace(checkpoint, disks={})
     seals = seals_of(checkpoint.disks)
     await delete_seals(calls, seals, seals.values())
+    await delete_memories(calls, memories_of(checkpoint))
     versions = (await located(calls, checkpoint)).values()
     if images := tuple(each for each in versions if checkpoint.memory or not seal_of(each)):
         answer = await calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)

@@ -52,6 +52,8 @@ async def move_records(ctx: TrackerContext, intent: Intent, ve: VirtualEnvironme
     if names.of_ve:
         volumes = {names.reversed().vm(vm.id) for vm in ve.vms}
         volumes.update(await read_lineages(calls, f"{names.old_ve}."))
+        for parked in await PARKED.values(calls):  # these keep their VE's name
+            volumes.difference_update(checkpoints.memories_of(parked))
         undos = (
             *(await read_undos(calls, names.old_ve)).values(),
             *(await read_undos(calls, ve.name)).values(),

@@ -47,6 +47,7 @@ from lucos.environments.waiting.obstacles import (
     hosts_return,
 )
 from lucos.environments.waiting.queue import Occupied
+from lucos.environments.workflows.disks.memory_space import check_memory_fits
 from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing, keeps_seals
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
@@ -159,6 +160,8 @@ async def _make(
             if vm.id not in where:
                 hint = "luc host ls shows which hosts are alive"
                 raise OperationFailed(f"{vm.id} is on no host that answers", hint=hint)
+        if request.memory and ve.state is not VeState.SLEEPING:
+            check_memory_fits(survey, running.vms, where)
         vms = tuple(vm for vm in ve.vms if vm in running.vms or vm in off)
         ve = replace(running, vms=vms, off=tuple(vm.id for vm in off))
         # Before the upload, during which stopped VMs may start and names may pass to other volumes.
@@ -174,9 +177,12 @@ async def _make(
         )
         if request.seal:
             await sealing.prepare(running, where)
+        if request.memory or ve.state is VeState.SLEEPING:
+            await sealing.prepare_memory()
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))
         disks = uploaded | disks
         shown = await sealing.number(disks)
+        await lock.during_copy(sealing.copy_memory(disks))
         ids = {volume: ids[volume] for volume in disks if volume in ids}
         time_s = max(times_s) or request.time_s + (ctx.ticket.waited_s if ctx.ticket else 0.0)
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
@@ -258,7 +264,8 @@ async def _keep(
         return {vm: answer for vm, answer in answers.items() if answer}
 
     def take(call_id: int, vm: str) -> Checkpoint:
-        order = Checkpoint(call_id, vm, request.note, hold, request.memory, by=ctx.by)
+        volume = sealing.memories.get(vm, "")
+        order = Checkpoint(call_id, vm, request.note, hold, request.memory, by=ctx.by, memory_volume=volume)
         return replace(order, seals=sealing.ready.get(vm, {}), temporary=sealing.temporary)
 
     async def stand_still() -> dict[str, Executed]:

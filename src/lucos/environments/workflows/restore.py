@@ -19,7 +19,7 @@ from lucos.environments.addresses.lans import check_still_free
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import TrackerContext
-from lucos.environments.durability import volumes_of
+from lucos.environments.durability import out_of_reach, volumes_of
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_boards
 from lucos.environments.messages import RestoreVe, Surveyed
 from lucos.environments.name_lookup import doing, find_ve, locations, ve_of, without
@@ -31,6 +31,7 @@ from lucos.environments.records.checkpoints import (
     can_resume,
     choose,
     located,
+    memories_of,
     next_number,
     read,
     seals_of,
@@ -42,6 +43,7 @@ from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import VES, amend, create, overwrite
 from lucos.environments.waiting.obstacles import check_disks_arrived, check_still
 from lucos.environments.waiting.queue import Occupied
+from lucos.environments.workflows.disks.memory_space import check_memory_fits
 from lucos.environments.workflows.disks.sealing import revertible, upload_seals
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.restart import (
@@ -59,17 +61,19 @@ from lucos.model import (
     VeCheckpoint,
     VeState,
     VirtualEnvironment,
+    VmSpec,
     VmState,
     after_ve_event,
 )
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import memory_volume
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.registry.releases import all_upgraded
 from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.moves import replicate
-from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
+from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named, with_replicas
 from lucos.volumes.reverts import revert_in_place
 from lucos.volumes.seals import local_seals, promote_replica
 from lucos.volumes.transfers import held_disks, local_disk, notify
@@ -117,6 +121,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         posed = await _place(ctx, without(survey, ending), placed, local)
         starts = starts_of(solution_of(*posed, f"{name} cannot be placed").plan, woken)
         hosts = {each.vm: each.node for each in starts}
+        if not (before and before.state is VeState.RESTORING):
+            await _check_memory(ctx, survey, checkpoint, [vm for vm in ve.on if vm.id in woken], hosts)
         moved = {n: hosts[vm.id] for vm in ve.on if vm.id in hosts for n in volumes_of([vm]) if n in local}
         # A start on another host needs a copy, which may fail.
         if ending and ctx.ticket and (moved := await _uncopied(ctx, checkpoint, moved)):
@@ -176,6 +182,19 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         if has_disks(before):
             await let_go(ctx, name, ve.vms)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
+
+
+async def _check_memory(
+    ctx: TrackerContext, survey: Surveyed, chosen: VeCheckpoint, vms: list[VmSpec], hosts: Mapping[str, str]
+) -> None:
+    check_memory_fits(survey, vms, hosts, copies=1)
+    absent = ctx.absent(survey)
+    lineages = await with_replicas(ctx.calls, await read_named(ctx.calls, memories_of(chosen)), absent)
+    for vm in vms:
+        holder = vm.for_memory(memory_volume(chosen.disks[vm.id]), replicated=True)
+        if why := out_of_reach(holder, lineages, absent):
+            hint = f"luc checkpoint ls {vm.ve} shows the others"
+            raise Refused(f"checkpoint {chosen.number} cannot be restored now: {why}", hint=hint)
 
 
 def _check_same_life(

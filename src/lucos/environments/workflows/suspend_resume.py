@@ -27,8 +27,10 @@ from lucos.environments.name_lookup import (
     doing,
     find_ve,
     instances_of,
+    locations,
     resolve_ve,
 )
+from lucos.environments.records.checkpoints import forget_sleep
 from lucos.environments.records.disk_claims import claim_unowned
 from lucos.environments.records.locks import COPY_S
 from lucos.environments.records.spans import SPANS, check_not_moving
@@ -37,6 +39,7 @@ from lucos.environments.sleepers import with_wakes
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still
 from lucos.environments.workflows.boot_order import held_back
 from lucos.environments.workflows.checkpoint import make_checkpoint
+from lucos.environments.workflows.disks.memory_space import check_memory_fits
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.remove import finish_endings
 from lucos.environments.workflows.restart import WAITING, Restarter, resume_plan, with_hardware_of
@@ -233,6 +236,9 @@ async def _record_goal(
     if ve.is_part and goal is not VeState.RUNNING and (span := await SPANS.get(ctx.calls, ve.name)):
         check_not_moving(span.moving)
     _check_whole(ve, here, survey, waking=goal is VeState.RUNNING)
+    if goal is VeState.SLEEPING:
+        awake = (it.spec for it in here.values() if it.state is not VmState.SLEEPING)
+        check_memory_fits(survey, awake, locations(survey))
     sleep = ctx.calls.number() if goal is VeState.SLEEPING else ve.sleep
     ve = replace(ve, state=goal, settled=False, sleep=sleep)
     await overwrite(ctx.calls, ve)
@@ -290,6 +296,9 @@ async def execute_plan(
         return replace(record, vms=ve.vms, state=state, settled=done, sleep=sleep, life=ve.life)
 
     await amend(ctx.calls, ve.name, after, f"{ve.name}: done on its hosts, but ")
+    if done and ve.sleep and wanted is VmState.RUNNING:
+        with suppress(LucError):  # it then goes with its checkpoint
+            await forget_sleep(ctx.calls, ve)
     if whole is not None and (done or outcomes):  # a reconciler's retry may have changed nothing
         failures = (outcome.error for outcome in outcomes if not outcome.ok)
         text = counted(len(outcomes), "VM") if done else next(failures, "not all of its hosts answer")
@@ -337,7 +346,7 @@ async def _keep(ctx: TrackerContext, name: str, outcomes: tuple[Outcome, ...]) -
     except LucError as error:
         with suppress(RegistryFailed):
             if (ve := await VES.get(ctx.calls, name)) is None or ve.state is not VeState.SLEEPING:
-                text = f"{name} was resumed or stopped before its memory was in the store"
+                text = f"{name} was resumed or stopped before its memory was copied"
                 raise OperationFailed(text, hint="luc ve ls shows its state") from None
         text = f"{name} is suspended, and can resume only on its present hosts: {error.message}"
         raise OperationFailed(text, hint=f"luc checkpoint create {name} tries again") from None

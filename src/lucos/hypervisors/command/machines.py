@@ -25,7 +25,11 @@ from lucos.hypervisors.command.protocol import Described, Progress
 from lucos.hypervisors.command.saved_memory import DRAFT, Head
 from lucos.hypervisors.common.counters import kernel_mib, run_delay_s, usage
 from lucos.hypervisors.common.guest.identity import shown
-from lucos.hypervisors.common.machines import ENDS, SAVING, Machines, Reading
+from lucos.hypervisors.common.machines import ENDS, Machines, Reading
+from lucos.hypervisors.common.memory_files import (
+    SAVED,
+    SAVING,
+)
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
@@ -96,7 +100,7 @@ class Processes(Machines):
         folder = self._settings.saved_dir
         for draft in folder.glob(f"*{DRAFT}"):
             draft.unlink()
-        for file in [*folder.glob(f"*{SAVING}"), *folder.glob("*.save")]:
+        for file in [*self._files.find(SAVING), *self._files.find(SAVED)]:
             try:
                 record = saved_memory.head_of(file).record
             except LucError as error:
@@ -107,7 +111,7 @@ class Processes(Machines):
                 file.rename(self._saved(vm))
                 self.sleeping[vm], self._saved_disks[vm] = record.spec, record.disk
             elif self._processes[vm].record.disk == record.disk:  # the VM still runs: the file is stale
-                file.unlink()
+                self._files.delete(vm)
 
     def release(self) -> None:
         for process in [*self._processes.values()]:

@@ -67,6 +67,9 @@ from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.common.guest.commands import Commands
 from lucos.hypervisors.common.guest.pings import ping
 from lucos.hypervisors.common.machines import Machines, Reading
+from lucos.hypervisors.common.memory_files import (
+    MemoryFiles,
+)
 from lucos.hypervisors.common.migration import Migrations
 from lucos.hypervisors.common.pauses import DiskPauses, ask_health
 from lucos.hypervisors.common.power import PowerControl
@@ -254,6 +257,7 @@ class Adapter(ABC, Generic[M]):
                 raise EnvironmentMissing(
                     f"{folder} cannot be made: {error}", hint="run the agent as root"
                 ) from None
+        await self._in(self._actions, MemoryFiles(self._config.saved_dir).sweep)
         await self._open()
         self._checkpoints.start()
         here = await self._call("disks", lambda d: d.machines())
@@ -460,7 +464,9 @@ class Adapter(ABC, Generic[M]):
             case Unpause():
                 await self._call(vm, lambda d: d.unpause(vm))
             case Suspend():
-                await self._call(vm, lambda d: d.suspend(vm), self._savers)
+                await self._call(
+                    vm, lambda d: d.suspend(vm, self.disks.pool_key(d.spec_of(vm))), self._savers
+                )
             case Resume() if request.clones and request.spec:
                 await self._clone(request.spec, request)
             case Resume() if request.image:

@@ -20,12 +20,15 @@ import msgspec
 from lucos.actors.disks import Forget
 from lucos.actors.ports import Checkpoint, Hold
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
-from lucos.common.tasks import Tasks, cancel_and_wait
+from lucos.common.tasks import Tasks, cancel_and_wait, in_thread
 from lucos.hypervisors.common.guest.agent import Guests
 from lucos.hypervisors.common.guest.fsfreeze import Freezes
 from lucos.hypervisors.common.machines import Call, Machines
+from lucos.hypervisors.common.memory_files import (
+    memory_folder,
+)
 from lucos.hypervisors.disk_client import Disks, names_of
-from lucos.model import Pause, Unpause, VmState
+from lucos.model import Pause, Unpause, VmSpec, VmState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import sealed
 from lucos.storage import protocol
@@ -33,7 +36,7 @@ from lucos.storage import protocol
 MARK = ".held"
 """Suffix of the marker file of a VM that must be resumed."""
 COPY = ".memory"
-"""Suffix of the file that holds a VM's memory until the store has it."""
+"""Suffix of the file that holds a VM's memory until its checkpoint has it."""
 _FROZEN = "frozen"
 """Content of the marker file when the guest's file systems must be thawed, too."""
 _ALONE = -1  # the hold number of a checkpoint of a single VM. It needs no timer: this host ends it
@@ -228,7 +231,9 @@ class Checkpoints:
     async def _keep(self, request: Checkpoint) -> Kept:
         """Save the disks as new versions and return these. The VM resumes even on failure."""
         vm, number = request.vm, request.hold or _ALONE
-        disks = await self._call(vm, lambda d: _disks_of(d, vm, request.disk), self._quick)
+        spec, disks = await self._call(
+            vm, lambda d: (d.spec_of(vm), _disks_of(d, vm, request.disk)), self._quick
+        )
         if not request.hold:
             await self._hold(Hold(0, vm, number, inf))
             if len(disks) > 1:  # snapshot all disks at the same instant
@@ -240,7 +245,8 @@ class Checkpoints:
         copy = self._folder / f"{vm}{COPY}"
         try:
             try:
-                self._deletions.reuse(copy)
+                if request.memory:
+                    copy = await self._call(vm, lambda d: self._copy_path(d, vm), self._steps)
                 if not held.prepared:  # otherwise the versions would belong to no image
                     await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
                 memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
@@ -249,10 +255,18 @@ class Checkpoints:
             finally:
                 await self.let_go(vm, number)
             threads = self._steps if len(done) == len(disks) and not memory else self._uploads
-            kept = await self._call(vm, lambda _: self._finish(vm, disks, done, memory), threads)
+            kept = await self._call(vm, lambda _: self._finish(request, spec, disks, done, memory), threads)
             return Kept(*kept, held.unfrozen and f"not frozen: {held.unfrozen}")
         finally:
-            self._deletions.delete(copy)
+            if copy.parent == self._folder:
+                self._deletions.delete(copy)
+            else:  # a pool may hang, which must not block the event loop
+                with suppress(OSError):
+                    await in_thread(copy.unlink)
+
+    def _copy_path(self, machines: Machines, vm: str) -> Path:
+        folder = memory_folder(self._folder, self._disks.pool_key(machines.spec_of(vm)))
+        return self._deletions.reuse(folder / f"{vm}{COPY}")
 
     def _mark_disks(
         self, disks: dict[str, str], seals: dict[str, str], request: Checkpoint
@@ -267,12 +281,18 @@ class Checkpoints:
         return done
 
     def _finish(
-        self, vm: str, disks: dict[str, str], done: dict[str, str], memory: Path | None
+        self,
+        request: Checkpoint,
+        spec: VmSpec,
+        disks: dict[str, str],
+        done: dict[str, str],
+        memory: Path | None,
     ) -> tuple[int, tuple[str, ...]]:
         first, *others = disks
         version = 0 if first in done else self._disks.ask(protocol.Kept(first))
         if memory:
-            self._disks.ask(protocol.Remember(done.get(first, f"{vm}@{version}"), str(memory)))
+            image = done.get(first, f"{spec.id}@{version}")
+            self._disks.copy_memory(spec, image, request.volumes, memory, save=True)
         uploaded = (
             f"{disks[disk]}@{self._disks.ask(protocol.Kept(disk))}" for disk in others if disk not in done
         )

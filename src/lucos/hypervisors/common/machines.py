@@ -6,6 +6,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -17,6 +18,13 @@ from lucos.disks.migration.tunnel import Way
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Ledger, Left
+from lucos.hypervisors.common.memory_files import (
+    FETCHED,
+    SAVING,
+    MemoryFiles,
+    PooledMemory,
+    memory_folder,
+)
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
@@ -25,8 +33,6 @@ from lucos.model.numa import NumaNode
 from lucos.model.vm.nics import kept_leases, with_nics_of
 from lucos.storage import protocol
 
-SAVING, FETCHED = ".saving", ".partial"
-"""Suffixes of a memory file that a suspend is writing, and of one that was fetched from the store."""
 ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed")
 """The changes after which a VM has no process on this host."""
 _FROM_BOOT = (
@@ -75,6 +81,8 @@ class Machines(ABC):
         self._ledger = Ledger(settings.ledger_dir, settings.boot_file)
         self.sleeping: dict[str, VmSpec] = {}
         self._saved_disks: dict[str, str] = {}  # of VMs that are suspended, or about to be
+        self._files = MemoryFiles(settings.saved_dir)
+        self._fetched: dict[str, Path] = {}  # the memory files of VMs that resume from a checkpoint
         self._cold: dict[str, Left] = {}
         self._saving: dict[str, VmSpec] = {}  # VMs in the middle of a save or restore
 
@@ -172,6 +180,9 @@ class Machines(ABC):
     def _take_stock(self, running: Mapping[str, VmSpec]) -> None:
         """Find the VMs that went down with the host. `running` is by disk."""
         cold = self._ledger.take_stock(running)
+        found = {*cold, *self.sleeping, *(spec.id for spec in running.values())}
+        for it in (it for it in self._files.recorded() if it.spec.id not in found):
+            self.sleeping[it.spec.id], self._saved_disks[it.spec.id] = it.spec, it.disk
         # Prefer saved memory: it restores more than the disk alone.
         self._cold = {vm: left for vm, left in cold.items() if vm not in self.sleeping}
         self.sleeping |= {vm: left.spec for vm, left in self._cold.items()}
@@ -302,9 +313,14 @@ class Machines(ABC):
 
     # --- Suspended VMs ------------------------------------------------------------------------------
 
-    def suspend(self, vm: str) -> None:
-        """Save the VM's memory to disk. The file appears complete or not at all."""
-        (disk, spec), path = self._lookup(vm), self._saved(vm)
+    def suspend(self, vm: str, pool: str = "") -> None:
+        """Save the VM's memory to a pool. The file appears complete or not at all."""
+        disk, spec = self._lookup(vm)
+        try:
+            path = self._files.place(PooledMemory(pool, disk, spec))
+        except OSError as error:
+            why = f"the memory of {vm} cannot be saved: {error}"
+            raise OperationFailed(why, hint="luc doctor says what is wrong with this host") from None
         self._saved_disks[vm], self._saving[vm] = disk, spec
         try:
             self._save(vm, path.with_suffix(SAVING))
@@ -314,6 +330,9 @@ class Machines(ABC):
             del self._saving[vm]
             if vm not in self.sleeping:
                 del self._saved_disks[vm]
+                with suppress(OSError):
+                    if self._files.is_available(vm) and not path.with_suffix(SAVING).exists():
+                        self._files.delete(vm)
 
     def resume(self, vm: str, accel: str) -> None:
         """Resume a VM from its saved memory. If a power cut lost that, boot it from its disk."""
@@ -346,10 +365,10 @@ class Machines(ABC):
         if spec is None or spec.id != vm:
             raise InputError(f"resume of {vm} from {request.image} without its specification")
         self.check_new(vm)
-        memory = self._saved(vm).with_suffix(FETCHED)
-        self._saving[vm] = spec
+        memory = memory_folder(self._settings.saved_dir, disks.pool_key(spec)) / f"{vm}{FETCHED}"
+        self._saving[vm], self._fetched[vm] = spec, memory
         try:
-            disks.ask(protocol.Recall(request.image, str(memory)))
+            disks.copy_memory(spec, request.image, request.volumes, memory, save=False)
             with disks.promise(spec, request.volumes) as volumes:
                 _, spec = disks.equip(volumes, spec, request.image, seed_files(spec))
                 try:
@@ -359,7 +378,7 @@ class Machines(ABC):
                     disks.follow(volumes[vm].disk, "stopped", spec)
                     raise
         finally:
-            del self._saving[vm]
+            del self._saving[vm], self._fetched[vm]
             memory.unlink(missing_ok=True)
 
     def abort_resume(self, vm: str, disks: Disks) -> None:
@@ -370,13 +389,15 @@ class Machines(ABC):
             disks.ask(protocol.AbortTransfer(vm))
 
     def _saved(self, vm: str) -> Path:
-        return self._settings.saved_dir / f"{vm}.save"
+        return self._files.path(vm)
 
     def _drop_saved(self, vm: str) -> None:
         if left := self._cold.pop(vm, None):
             self._ledger.over(left)
+            with suppress(OSError):  # of a suspend that the power cut interrupted
+                self._files.delete(vm)
         else:
-            self._saved(vm).unlink()
+            self._files.delete(vm)
         del self.sleeping[vm]
         self._saved_disks.pop(vm, None)
 

@@ -23,7 +23,11 @@ from lucos.common.errors import AlreadyExists, ErrorKind, InputError, Refused, U
 from lucos.disks.migration.tunnel import Way
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Left
-from lucos.hypervisors.common.machines import FETCHED, SAVING, Caller, Machine, Machines, Reading
+from lucos.hypervisors.common.machines import Caller, Machine, Machines, Reading
+from lucos.hypervisors.common.memory_files import (
+    SAVED,
+    SAVING,
+)
 from lucos.hypervisors.devices.assignment import HostDevices
 from lucos.hypervisors.devices.survey import Holder
 from lucos.hypervisors.libvirt.capabilities import offers_cores, platform
@@ -72,7 +76,7 @@ class Domains(Machines):
         self._balloon_due_s = 0.0
         self.outgoing: set[str] = set()  # migrations that a previous agent began
         self.sleeping = self._read_saved()
-        for file in [*settings.saved_dir.glob(f"*{SAVING}"), *settings.saved_dir.glob("*.save")]:
+        for file in [*self._files.find(SAVING), *self._files.find(SAVED)]:
             self._catch_up(file.stem)
         ours = [domain for domain in self._raw.listAllDomains() if self.specs.of(domain)]
         self.found = {domain.name() for domain in self._raw.listAllDomains() if domain.isActive()}
@@ -118,7 +122,7 @@ class Domains(Machines):
 
     def holders(self) -> list[Machine]:
         found = super().holders()
-        for file in self._settings.saved_dir.glob(f"*{SAVING}"):
+        for file in self._files.find(SAVING):
             self._catch_up(file.stem)
         return [*found, *self._dormant()]
 
@@ -258,13 +262,11 @@ class Domains(Machines):
 
     def loading(self, vm: str) -> tuple[int, int] | None:
         """Estimate restore progress from QEMU's resident size, as libvirt has no statistics for restores."""
-        here, saved = self._settings.seen_from_here, self._saved(vm)
+        here, saved = self._settings.seen_from_here, self._fetched.get(vm) or self._saved(vm)
         with suppress(OSError, ValueError):  # QEMU has not started
             pid = int(here(f"{LIBVIRT}/{vm}.pid").read_text())
             pages = int(here(f"/proc/{pid}/statm").read_text().split()[1])
-            for file in (saved, saved.with_suffix(FETCHED)):
-                if file.exists():
-                    return pages * os.sysconf("SC_PAGE_SIZE"), file.stat().st_size
+            return pages * os.sysconf("SC_PAGE_SIZE"), saved.stat().st_size
         return None
 
     def copy_memory(self, vm: str, path: Path) -> None:
@@ -466,7 +468,7 @@ class Domains(Machines):
 
     def _read_saved(self) -> dict[str, VmSpec]:
         found: dict[str, VmSpec] = {}
-        for path in self._settings.saved_dir.glob("*.save"):
+        for path in self._files.find(SAVED):
             # Skip an unreadable file, so that the other suspended VMs are still found.
             with suppress(self._lv.libvirtError, InputError):
                 if spec := spec_of_domain(xml := self._saved_xml(path)):

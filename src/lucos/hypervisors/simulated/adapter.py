@@ -349,6 +349,7 @@ class SimulatedHypervisor(Actor):
                 kept,
                 memory=request.memory,
                 only=request.disk,
+                volumes=request.volumes,
                 seals=request.seals,
                 temporary=request.temporary,
                 tell=tell,

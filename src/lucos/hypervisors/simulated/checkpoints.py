@@ -7,6 +7,7 @@ from copy import copy
 
 import msgspec
 
+from lucos.actors.disks import Attachment
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.simulated.disks import Disks
 from lucos.hypervisors.simulated.guests import Guests
@@ -14,7 +15,7 @@ from lucos.hypervisors.simulated.host import Domain, Host
 from lucos.hypervisors.simulated.progress import LongActions, OnProgress
 from lucos.hypervisors.simulated.store import Instant, Store
 from lucos.model import VmState
-from lucos.model.vm.volume import seal_of, sealed
+from lucos.model.vm.volume import memory_volume, seal_of, sealed
 
 HELD = "held"
 
@@ -39,6 +40,7 @@ class Checkpoints:
         self._upload_s = upload_s
         self._holds: dict[Domain, _Hold] = {}
         self.memories = store.memories
+        self._pooled: dict[str, Domain] = {}  # what the memory volumes stand for, by seal
 
     @property
     def versions(self) -> dict[str, dict[int, Instant]]:
@@ -87,6 +89,7 @@ class Checkpoints:
         only: str = "",
         seals: Mapping[str, str] | None = None,
         temporary: bool = False,
+        volumes: Mapping[str, Attachment] = {},
         tell: OnProgress = lambda _: None,
     ) -> None:
         """Publish the disks as they are now, or `only` that data disk. Raises like `hold`.
@@ -150,11 +153,15 @@ class Checkpoints:
                     if disk.vm != vm:  # as `Mirror.close` does, so that versions keep their order
                         raise OperationFailed("the upload was aborted")
                     self._disks.check(disk)
+                if how := volumes.get(pooled := memory_volume(images.get(vm, ""))):
+                    self._disks.copy_memory(host, domain.spec, pooled, how, save=True)
             except LucError as error:
                 done(0, (), error)
                 return
             version, *others = (0 if name in images else publish(name) for name in names)
-            if saved:
+            if saved and how:
+                self._pooled[seal_of(images[vm])] = saved
+            elif saved:
                 self.memories[images.get(vm, f"{vm}@{version}")] = saved
             uploaded = (f"{name}@{n}" for name, n in zip(names[1:], others, strict=True) if n)
             done(version, (*images.values(), *uploaded), None)
@@ -170,9 +177,13 @@ class Checkpoints:
         """Raise `UnknownObject` unless the version is in the store."""
         self._store.get(image)
 
-    def wake(self, image: str, host: Host) -> Domain:
+    def wake(self, image: str, host: Host, volumes: Mapping[str, Attachment]) -> Domain:
         """The VM saved in that version, suspended on `host`. Raises `UnknownObject` without its memory."""
         self._store.require(host)
+        if how := volumes.get(name := memory_volume(image)):
+            saved = self._pooled[seal_of(image)]
+            self._disks.copy_memory(host, saved.spec, name, how, save=False)
+            return saved.saved(host)
         if not seal_of(image):
             self.check(image)
         if image not in self.memories:

@@ -243,6 +243,17 @@ class Disks:
         for plan in (first, *(self._plan_data(host, spec, disk, volumes) for disk in spec.disks)):
             self._end(self._begin(host, spec, plan))
 
+    def copy_memory(self, host: Host, spec: VmSpec, name: str, how: Attachment, *, save: bool) -> None:
+        holder = spec.for_memory(name, replicated=how.replicated)
+        disk = self._begin(host, holder, self._plan(host, holder, name, LEFT, "", {name: how}))
+        try:
+            if save:  # the time of the copy has passed already
+                self.overwrite(disk, replace(disk.data, written=1))
+            elif not disk.data.written:
+                raise OperationFailed("the saved memory is incomplete")
+        finally:
+            self._end(disk)
+
     def change(self, domain: Domain, spec: VmSpec, volumes: Mapping[str, Attachment]) -> VmSpec:
         """Attach and detach data disks to match `spec`. Returns it with the names of their disks."""
         host, had = domain.host, {disk.name: disk.life for disk in domain.spec.disks}

@@ -423,7 +423,7 @@ class SimulatedFleet:
             domain = Domain(host, request.spec, request.spec.workload)
             attach_s = storage.disks.begin(domain, request.spec, request.image, request.volumes)
         elif isinstance(action, Resume) and request.image:
-            domain = storage.checkpoints.wake(request.image, host)
+            domain = storage.checkpoints.wake(request.image, host, request.volumes)
             if request.spec:
                 domain.spec = request.spec if request.clones else domain.spec.named_as(request.spec)
             attach_s = storage.disks.begin(

@@ -16,7 +16,8 @@ EMPTY_SEAL_VERSION = 1
 NAMELESS = "lost+found"
 """The volume name of a disk whose VM is unknown."""
 
-_VOLUME = re.compile(r"[\w-]+((\.[\w-]+)+|\+disk)")
+_VOLUME = re.compile(r"[\w-]+((\.[\w-]+)+|\+disk|\.[0-9a-f]{16}\+memory)")
+_MEMORY = re.compile(r"[^.]+\.([0-9a-f]{16})\+memory")
 _SEALED = re.compile(r"[^@]+@seal-([0-9a-f]{16})")
 _TOKEN = re.compile(r"([0-9a-f]{8})-[0-9a-f]{4}-8[0-9a-f]{3}-8[0-9a-f]{3}-([0-9a-f]{12})")
 
@@ -53,6 +54,17 @@ def seal_of(reference: str) -> str:
 
 def seal_image(seal: str) -> str:
     return seal + SEAL_SUFFIX
+
+
+def memory_volume(reference: str) -> str:
+    """The volume for the memory that belongs to a sealed boot disk; "" for any other reference."""
+    seal = seal_of(reference) if "." in reference else ""
+    return seal and f"{reference.partition('.')[0]}.{seal}+memory"
+
+
+def memory_seal(volume: str) -> str:
+    """The id of a `memory_volume`'s seal, or ""."""
+    return found[1] if (found := _MEMORY.fullmatch(volume)) else ""
 
 
 def may_be_seal(reference: str) -> bool:

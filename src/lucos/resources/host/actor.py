@@ -52,6 +52,7 @@ from lucos.model import (
 )
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import copied_by_pool, move_cost
+from lucos.model.vm.volume import memory_volume
 from lucos.networks.messages import NETWORKS, MigratedAway
 from lucos.resources.cpu_models import Platforms
 from lucos.resources.host.actions_in_flight import Flight, Flights
@@ -473,7 +474,8 @@ class Host(Actor):
                 prepared(VolumesPrepared(0, error=why, kind=kind))
             else:
                 purpose = Purpose.OPEN if order.brings else Purpose.RESUME
-                self._preparations.prepare_volumes(purpose, spec, prepared, image=order.image)
+                memory = memory_volume(order.image) if isinstance(order.action, Resume) else ""
+                self._preparations.prepare_volumes(purpose, spec, prepared, image=order.image, memory=memory)
 
         def connected(why: str) -> None:
             if why or not spec.leased:

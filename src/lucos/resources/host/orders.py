@@ -143,6 +143,8 @@ class Orders:
             if isinstance(order, SetSpec):
                 self._preparations.done(vm, failed=not answer.ok)
                 self._preparations.volumes_changed()
+            if memory:
+                self._preparations.done(memory, failed=not answer.ok)
             executed = replace(Executed(*astuple(answer)), call_id=order.call_id, duration_s=0.0)
             self._world.send(sender, executed)
 
@@ -151,7 +153,11 @@ class Orders:
             if answer.error:
                 done(Performed(order.call_id, False, answer.error, ErrorKind.REFUSED))
             else:
-                ready = replace(order, volumes=answer.volumes) if isinstance(order, SetSpec) else order
+                ready = (
+                    replace(order, volumes=answer.volumes)
+                    if isinstance(order, SetSpec | Checkpoint)
+                    else order
+                )
                 call_id = self._calls.ask(
                     HYPERVISOR, lambda c: replace(ready, call_id=c), timeout_s, done, told=on_progress
                 )
@@ -166,14 +172,16 @@ class Orders:
         def connected(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
             had = {disk.name for disk in sample.spec.disks}
             new = tuple(disk.kept for disk in spec.disks if disk.name not in had)
+            new = (memory,) if memory else new
             if why or not new or (isinstance(order, SetSpec) and order.only and "disks" not in order.only):
                 prepared(VolumesPrepared(0, error=why, kind=kind))
             else:
                 self._preparations.prepare_volumes(
-                    Purpose.OPEN, spec, prepared, only=new, asker=(sender, order.call_id)
+                    Purpose.OPEN, spec, prepared, only=new, memory=memory, asker=(sender, order.call_id)
                 )
 
         timeout_s = _timeout_s(order)
+        memory = order.memory_volume if isinstance(order, Checkpoint) else ""
         spec = order.spec if isinstance(order, SetSpec) else sample.spec
         replugs = nics_of(spec) != nics_of(sample.spec)
         gets_lease = spec.leased and not sample.spec.leased

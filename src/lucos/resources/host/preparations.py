@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 from functools import partial
 
+from msgspec.structs import replace
+
 from lucos.actors import Calls, UnderWay, World
 from lucos.model import VmSpec
 from lucos.model.events import EventKind
@@ -67,6 +69,7 @@ class Preparations:
         image: str = "",
         only: tuple[str, ...] = (),
         source: str = "",
+        memory: str = "",
         asker: tuple[str, int] | None = None,
     ) -> None:
         """Prepare a VM's volumes for an action. `asker` gets progress reports."""
@@ -83,11 +86,15 @@ class Preparations:
             if progress:
                 self._world.emit(EventKind.VM_PROGRESS, spec.id, f"waiting for its former host: {progress}")
 
-        self._prepared.add(spec.id)
+        question = PrepareVolumes(
+            0, purpose=purpose, spec=spec, image=image, only=only, source=source, memory=memory
+        )
+        self._prepared.add(question.action)
         if purpose is Purpose.EXPECT:
             self._expected.add(spec.id)
-        question = partial(PrepareVolumes, purpose=purpose, spec=spec, image=image, only=only, source=source)
-        self._calls.ask(VOLUME_MANAGER, question, SILENCE_S, answered, told=on_progress)
+        self._calls.ask(
+            VOLUME_MANAGER, lambda id_: replace(question, call_id=id_), SILENCE_S, answered, told=on_progress
+        )
 
     def done(self, vm: str, *, failed: bool) -> None:
         self._expected.discard(vm)

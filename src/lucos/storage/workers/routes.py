@@ -65,6 +65,7 @@ class AgentRoutes:
             protocol.Names: self._names,
             protocol.Health: self._health,
             protocol.Transfers: self._transfers,
+            protocol.AbortTransfer: self._abort_transfer,
             protocol.Unsaved: self._unsaved,
             protocol.Replicas: self._replicas,
             protocol.ElsewhereBytes: self._elsewhere_bytes,
@@ -128,6 +129,9 @@ class AgentRoutes:
 
     def _transfers(self, request: protocol.Transfers) -> dict[str, tuple[str, int, int]]:
         return _merged(self._everywhere(request)[0])
+
+    def _abort_transfer(self, request: protocol.AbortTransfer) -> None:
+        self._everywhere(request)
 
     def _by_owner(self, kind: Callable[[list[str]], Request[T]], disks: list[str]) -> list[T]:
         parts: dict[object, list[str]] = {}

@@ -24,6 +24,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.registry.client import update
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
+from lucos.volumes.memories import delete_orphans
 from lucos.volumes.records import change, finish_tasks, look_up, read_lineages, release_pins
 from lucos.volumes.settings import VolumeSettings
 from lucos.volumes.transfers import notify
@@ -60,6 +61,8 @@ class Expiry:
         lineages, undos = await read_lineages(calls), await read_undos(calls)
         if not full:
             perform(self._promoter.tend(lineages))
+        with suppress(LucError):
+            await delete_orphans(calls, lineages)
         trashed = [
             (name, v) for name, each in lineages.items() for v in each.trash if v.state is VolumeState.ASIDE
         ]

@@ -20,10 +20,12 @@ from lucos.environments.records.undo_log import PARKED
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.volume import sealed
+from lucos.model.vm.volume import memory_volume, seal_of, sealed
 from lucos.registry.releases import all_upgraded
 from lucos.resources.host.orders import SILENCE_S
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
+from lucos.volumes.memories import delete_memories
+from lucos.volumes.moves import replicate
 from lucos.volumes.records import AT_ONCE, read_named
 from lucos.volumes.reverts import fitting, revert_need
 from lucos.volumes.seals import (
@@ -36,7 +38,7 @@ from lucos.volumes.seals import (
     store_seals,
     with_numbers,
 )
-from lucos.volumes.transfers import check, notify
+from lucos.volumes.transfers import check, notify, wait_stored
 
 
 async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[str, str]:
@@ -107,6 +109,7 @@ class Sealing:
 
     def __init__(self, ctx: TrackerContext, note: str, *, temporary: bool) -> None:
         self._note = note
+        self.memories: dict[str, str] = {}  # by VM: the volume for its memory
         self._ctx = ctx
         self._unused: dict[str, str] = {}
         self.temporary = temporary
@@ -119,6 +122,9 @@ class Sealing:
         if error is None or isinstance(error, LucError):
             with suppress(LucError):  # they stay `pending`, for the next checkpoint
                 await delete_seals(self._ctx.calls, self._unused, self._unused.values())
+                await delete_memories(
+                    self._ctx.calls, [it for vm, it in self.memories.items() if vm in self._unused]
+                )
 
     async def prepare(self, ve: VirtualEnvironment, where: Mapping[str, str]) -> None:
         """Record a seal for each disk that may get one."""
@@ -131,6 +137,25 @@ class Sealing:
                 self.ready.setdefault(vm, {})[name] = seal
 
         await together([partial(add, vm.id, name) for vm in vms for name in volumes_of([vm])], AT_ONCE)
+
+    async def prepare_memory(self) -> None:
+        if not self.temporary and await all_upgraded(self._ctx.calls):
+            self.memories = {
+                vm: memory_volume(sealed(vm, it[vm])) for vm, it in self.ready.items() if vm in it
+            }
+
+    async def copy_memory(self, disks: Mapping[str, str]) -> None:
+        """Wait until the memory volumes survive the loss of a host."""
+        ctx = self._ctx
+
+        async def copy(name: str) -> None:
+            if not await replicate(ctx.world, ctx.calls, name, ctx.progress):
+                for obstacle in (await wait_stored(ctx.calls, [name], ctx.progress, ctx.gone)).values():
+                    raise OperationFailed(
+                        f"the checkpoint was not recorded: {obstacle.text}", hint="try again"
+                    )
+
+        await together([partial(copy, it) for vm, it in self.memories.items() if seal_of(disks[vm])], AT_ONCE)
 
     async def seal_stopped(self, names: Sequence[str], lineages: Mapping[str, Lineage]) -> dict[str, str]:
         """Seal those stopped disks that are on hosts, and return their references. Raises `NeedsUpload`."""

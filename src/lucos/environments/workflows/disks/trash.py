@@ -30,7 +30,7 @@ from lucos.model import DataDisk, Outcome, VeState
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, seal_image
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, memory_seal, seal_image
 from lucos.registry.client import update
 from lucos.registry.releases import all_upgraded
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
@@ -85,6 +85,10 @@ async def manage_trash(ctx: TrackerContext, request: ManageAside) -> tuple[Outco
 
 
 async def _check_unused(ctx: TrackerContext, name: str) -> None:
+    if memory_seal(name):
+        raise Refused(
+            f"that is {display_name(name)}", hint="luc checkpoint rm deletes it with its checkpoint"
+        )
     if name.endswith(OF_DISK):
         if disk := await read_disks(ctx, name.removesuffix(OF_DISK)):
             raise Refused(f"that is {display_name(name)}", hint=f"luc disk rm {min(disk)}")

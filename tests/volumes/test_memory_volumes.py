@@ -1,0 +1,76 @@
+"""Saved memory on simulated hosts, whose image store takes no data."""
+
+import pytest
+
+from lucos.api import requests
+from lucos.hypervisors.simulated.disks import Disks
+from lucos.images.stores.base import StoreFull
+from lucos.model.vm.volume import memory_seal
+from support.history.draws import RESTART
+from support.storage.volume_story import VM, Story
+
+
+@pytest.fixture(autouse=True)
+def full_store(monkeypatch):
+    monkeypatch.setattr(Disks, "upload", lambda _, some, __, then: then(StoreFull("full") if some else None))
+
+
+class Saved(Story):
+    def __init__(self, request=None, reliability=RESTART):
+        super().__init__("", reliability)
+        self.fleet.disks.late_share = 0.0
+        self.do(request or requests.Checkpoint("a", memory=True))
+        assert len(self.holders) == 2
+        assert not self.store.memories
+
+    @property
+    def holders(self):
+        disks = (it for each in self.fleet.disks.on.values() for it in each.values())
+        replicas = (it for name, it in self.store.replicas.items() if memory_seal(name))
+        return {it.host.name for it in (*(it for it in disks if memory_seal(it.volume)), *replicas)}
+
+    def lose_home(self):
+        self.luc.crash_host(self.home)
+        self.out.add(self.home)
+        self.pass_time(60.0)
+
+
+def test_memory_is_restored_twice_and_goes_with_its_checkpoint():
+    story = Saved()
+    for _ in range(2):
+        story.do(requests.Restore("a", 1), VM)
+        assert len(story.holders) == 2
+    story.do(requests.Forget("a", 1))
+    story.pass_time(10.0)
+    assert not story.holders
+    assert [*story.invariants.lineages] == [VM]
+
+
+def test_memory_is_restored_without_its_host():
+    story = Saved()
+    story.lose_home()
+    story.do(requests.Restore("a", 1), VM)
+    assert VM in story.fleet.running()
+
+
+@pytest.mark.parametrize(("old", "new", "ve"), [("a", "b", "b"), (VM, "a.z", "a")])
+def test_memory_is_restored_after_a_rename(old, new, ve):
+    story = Saved()
+    story.do(requests.Rename(old, new, restart=True))
+    story.do(requests.Restore(ve, 1), *story.fleet.running())
+
+
+def test_memory_leaves_a_drained_host():
+    story = Saved()
+    story.do(requests.Drain(story.home))
+    assert not any(story.home in it.current.hosts for it in story.invariants.lineages.values())
+    story.do(requests.Restore("a", 1), VM)
+
+
+@pytest.mark.parametrize("request_", [requests.Suspend("a"), requests.Checkpoint("a", memory=True)])
+def test_memory_that_does_not_fit_pauses_no_vm(request_):
+    story = Story("", RESTART)
+    story.fleet.disks.drive_mib[story.home] = 100
+    story.pass_time(70.0)
+    assert "the memory of a needs" in story.type(request_.op, request_, []).error
+    assert story.ves()["a"].state == "running"
