@@ -17,7 +17,7 @@ from test_guests import CHUNK, SIZE, HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
-from lucos.actors.disks import LocalDisk, Verb
+from lucos.actors.disks import LocalDisk, ScrubStatus, Verb
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.generations import Generations
@@ -104,7 +104,9 @@ def test_a_vm_goes_on_with_its_disk_on_another_host(hosts: Pair, blobs: Blobs) -
 def test_an_ended_disk_stays_closed_and_whole_until_it_is_stored(hosts: Pair, blobs: Blobs) -> None:
     h1, _ = hosts
     ended(h1, "a", 2)
-    closed = LocalDisk("a", VM, ended=True, served=False, size_bytes=SIZE, unsaved_bytes=CHUNK)
+    closed = LocalDisk(
+        "a", VM, ended=True, served=False, size_bytes=SIZE, unsaved_bytes=CHUNK, scrub=ScrubStatus()
+    )
     h1.disks.shut("a")
     assert h1.listed() == {"a": closed}
     h1.stop()
@@ -313,7 +315,9 @@ def test_both_copies_of_a_disk_are_served_until_it_has_moved(hosts: Pair, fresh:
     h1.disks.attach(Attach("a", "base", VM, fresh=fresh))
     h1.write("a", 2)
     h1.disks.outgoing.send("a", h2.address)
-    assert h2.listed() == {"a": LocalDisk("a", VM, fresh=fresh, arriving=True, whole=False, size_bytes=SIZE)}
+    assert h2.listed() == {
+        "a": LocalDisk("a", VM, fresh=fresh, arriving=True, whole=False, size_bytes=SIZE, scrub=ScrubStatus())
+    }
     read = h1.handlers.pop(Op.DISK_READ)
     h2.disks.incoming.take("a")
     h1.disks.shut("a")

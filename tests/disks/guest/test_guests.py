@@ -403,7 +403,8 @@ def free_ports(*addresses: str) -> list[int]:
     return ports
 
 
-def test_hosts_keep_images_for_each_other(tmp_path: Path) -> None:
+@pytest.mark.parametrize("commits", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_hosts_keep_images_for_each_other(tmp_path: Path, commits: bool) -> None:
     """No storage server: two hosts offer their folders, each chunk is on both, and one may be lost."""
     addresses = "127.0.0.2", "127.0.0.3"
     stores = [f"luc://{a}:{port}" for a, port in zip(addresses, free_ports(*addresses), strict=True)]
@@ -446,9 +447,10 @@ def test_hosts_keep_images_for_each_other(tmp_path: Path) -> None:
             )
             assert said.returncode == 0
             assert b"verification failed" not in said.stdout
-        service.ask(protocol.Mark("a", ""))
-        with pytest.raises(OperationFailed, match="1 of 2 copies"):
-            service.ask(protocol.Kept("a"))
+        if commits:  # it waits four minutes for the lost host
+            service.ask(protocol.Mark("a", ""))
+            with pytest.raises(OperationFailed, match="1 of 2 copies"):
+                service.ask(protocol.Kept("a"))
     finally:
         for process in processes:
             process.kill()
