@@ -3,6 +3,7 @@
 import pytest
 
 from lucos.api import requests
+from lucos.environments.records import checkpoints
 from lucos.hypervisors.simulated.disks import Disks
 from lucos.images.stores.base import StoreFull
 from lucos.model.vm.volume import memory_seal
@@ -58,6 +59,26 @@ def test_memory_is_restored_after_a_rename(old, new, ve):
     story = Saved()
     story.do(requests.Rename(old, new, restart=True))
     story.do(requests.Restore(ve, 1), *story.fleet.running())
+
+
+@pytest.mark.slow
+def test_memory_regains_its_second_copy():
+    story = Saved()
+    story.lose_home()
+    story.do(requests.Remove(story.home))
+    story.take_out(story.home)
+    story.pass_time(800.0)
+    assert len(story.holders - {story.home}) == 2
+
+
+@pytest.mark.slow
+def test_the_memory_of_a_deleted_seal_is_collected(monkeypatch):
+    story = Saved()
+    monkeypatch.setattr(checkpoints, "memories_of", lambda _: [])
+    story.do(requests.Forget("a", 1))
+    assert story.holders
+    story.pass_time(700.0)
+    assert not story.holders
 
 
 def test_memory_leaves_a_drained_host():

@@ -15,19 +15,21 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from lucos.actors.disks import ImageTask, LocalDisk, Verb
+from lucos.actors.disks import Attachment, ImageTask, LocalDisk, Verb
 from lucos.common.errors import LucError
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors import Mirror
 from lucos.disks.pools.layout import REPLICAS
+from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.peer import Peer
 from lucos.images.salvage import DiskExport
+from lucos.model import VmSpec
 from lucos.model.vm.pools import DEFAULT_POOL
-from lucos.model.vm.volume import TRASH_SUFFIX, Token, seal_image, sealed
+from lucos.model.vm.volume import TRASH_SUFFIX, Token, memory_volume, seal_image, sealed
 from lucos.storage import protocol
 from lucos.storage.library import Library
 from lucos.storage.repository import Repository, Target, new_key
@@ -100,6 +102,7 @@ class StorageHistory:
             self._check()
             if self._renames.random() < 0.1:
                 self.rename()
+        self.save_memory()
         self._recover()
 
     def _weights(self) -> dict[Callable[[], None], float]:
@@ -391,6 +394,25 @@ class StorageHistory:
                 assert not lost, f"a rename has lost the replica: {lost}"
             self._attach(new, guest.host, former=guest.disk)
         self._check()
+
+    def save_memory(self) -> None:
+        """Save a VM's memory to a volume, and read it back. Only a full drive may prevent that."""
+        host, spec, image = self.hosts[-1], VmSpec("mem.vm", "mem", ""), sealed("mem.vm", "0" * 16)
+        name, client, disks = (
+            memory_volume(image),
+            Disks(host.settings.folder, PORT),
+            [self._token(), self._token()],
+        )
+        saved, fetched = (self.cluster.root / each for each in ("saved", "fetched"))
+        saved.write_bytes(data := self._renames.randbytes(CHUNK + 1))
+        self._make_space(host)
+        with self._refusable("save memory", "on", host):
+            client.copy_memory(spec, image, {name: Attachment(disks[0], replicated=True)}, saved, save=True)
+            client.copy_memory(
+                spec, image, {name: Attachment(*disks[::-1], replicated=True)}, fetched, save=False
+            )
+            assert fetched.read_bytes() == data, "saved memory has wrong data"
+        assert fetched.exists() or any(drive.filled for drive in self._drives()), "memory cannot be saved"
 
     def collect(self) -> None:
         with self._background(), self._refusable("collect garbage"):

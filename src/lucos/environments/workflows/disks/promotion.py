@@ -12,10 +12,12 @@ from functools import partial
 from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import LucError, Refused
 from lucos.environments.context import TrackerContext
+from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import read_disks
 from lucos.model import VmSpec
 from lucos.model.entities import pools_of
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.volume import memory_seal, memory_volume
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.records import change, change_image, look_up
 from lucos.volumes.transfers import notify
@@ -64,6 +66,8 @@ class Promoter:
             (None, {it.disk.kept: it.disk.pool for it in (await read_disks(ctx)).values() if not it.vm}),
             *((vm, pools_of([vm])) for ve in survey.ves for vm in ve.vms if vm.id in ve.off),
         ]
+        for it in await CHECKPOINTS.values(ctx.calls) if any(map(memory_seal, volumes)) else ():
+            owners += [(vm, {memory_volume(it.disks.get(vm.id, "")): vm.pool_of()}) for vm in it.ve.vms]
         for vm, pools in owners:
             for name, pool in pools.items():
                 if name in volumes and pool not in shared:
