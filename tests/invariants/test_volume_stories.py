@@ -80,7 +80,7 @@ def test_a_fresh_disk_leaves_nothing_behind_when_its_vm_ends_during_the_copy() -
 
 
 def test_a_checkpoint_is_whole_while_the_store_has_yet_to_rename_its_image() -> None:
-    story = Story(vms="xy")
+    story = Story('durability = "host"', RESTART, vms="xy")
     story.type("checkpoint", requests.Checkpoint("a"))
     story.pass_time(120.0)
     story.store.away.update(story.members)
@@ -541,9 +541,7 @@ def test_a_full_drive_drops_a_stored_disk_but_uploads_none() -> None:
     assert not story.fleet.disks.on[story.fleet.host(story.home)]
 
 
-@pytest.mark.parametrize(
-    "command", [requests.Stop(VM, store=True), requests.Store(VM), requests.Checkpoint("a")]
-)
+@pytest.mark.parametrize("command", [requests.Stop(VM, store=True), requests.Store(VM)])
 def test_commands_that_need_the_image_have_it_stored(command: requests.Request[Any]) -> None:
     story = stopped(vms="xy")
     assert not is_stored(story)

@@ -169,7 +169,7 @@ def test_a_vm_is_degraded_after_the_removal_of_its_replicas_host(cure: str) -> N
     assert (VM in story.store.replicas) == (cure == "new replica")
 
 
-@pytest.mark.parametrize("command", [requests.Store(VM), requests.Checkpoint("a")])
+@pytest.mark.parametrize("command", [requests.Store(VM), requests.Checkpoint(VM)])
 def test_the_image_of_a_running_vm_gets_its_last_stop_and_replaces_the_replica(command) -> None:
     story = Stopped()
     story.run_again()

@@ -11,7 +11,7 @@ from support.storage.volume_story import VM, Story
 class Restored(Story):
     def __init__(self) -> None:
         super().__init__()
-        self.do(requests.Checkpoint("a"))
+        self.do(requests.Checkpoint(VM))
         self.write()
         self.do(requests.Stop(VM))
         look_up = self.store.look_up

@@ -17,7 +17,6 @@ from lucos.environments.workflows import restore
 from lucos.environments.workflows.checkpoint import SnapshotVms
 from lucos.hypervisors.simulated.disks import TORN, Disks
 from lucos.images.stores.base import StoreFull
-from lucos.model.vm.volume import seal_of
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
 from support.storage.volume_story import VM, Story
@@ -286,12 +285,13 @@ def test_a_restore_on_another_host_copies_before_it_stops_the_vm(
     assert story.fleet.where(VM) == (story.third if fits else story.home)
 
 
-def test_a_degraded_vm_uploads_its_checkpoint() -> None:
+def test_a_degraded_vm_has_its_checkpoint_copied_to_the_next_replica() -> None:
     story = Sealed()
     story.luc.crash_host(story.replica)
     story.write()
     story.wait(requests.Checkpoint("a"))
-    assert not seal_of(story.checkpoints()[-1].disks[VM])
+    holders = {*story.invariants.copies_of(story.checkpoints()[-1].disks[VM])}
+    assert len(holders - {"", story.replica}) == 2
 
 
 @pytest.mark.sample(1)
@@ -476,3 +476,58 @@ def test_a_host_stays_while_no_other_accepts_its_replica(monkeypatch: pytest.Mon
     story.do(requests.Stop(VM, store=True))
     story.do(requests.Depart(), host=story.replica)
     assert "" in story.holders
+
+
+@pytest.mark.parametrize("event", ["", "commit", "migration", "stopped", "lost replica", "apply"])
+def test_the_checkpoint_of_an_unreplicated_vm_survives_its_host_without_the_store(event: str) -> None:
+    story = Sealed(REPLICATED if event == "apply" else "", "", "xy" if event == "stopped" else "x")
+    if event == "commit":
+        story.wait(requests.Checkpoint(VM))
+    elif event == "migration":
+        story.wait(requests.Migrate(VM, story.replica))
+    elif event == "stopped":
+        for request in (requests.Stop(VM), requests.Checkpoint("a"), requests.Start(VM)):
+            story.do(request)
+    elif event == "lost replica":
+        story.lose(story.replica)
+        story.pass_time(240.0)
+    elif event == "apply":
+        plain = described("a", "x", KINDS.index(("", "")), "d")
+        story.do(requests.Apply(plain, story.do(requests.Plan(plain)).plan))
+    story.pass_time(70.0)
+    host = story.fleet.where(VM)
+    assert not [it for it in story.do(requests.Losses(host)) if "checkpoint" in it]
+    story.write()
+    story.lose(host)
+    story.roll_back()
+    assert "" not in story.holders
+    story.end()
+
+
+def test_a_command_that_reads_a_seal_does_not_roll_its_lost_disk_back() -> None:
+    story = Sealed("", "")
+    story.lose(story.home)
+    assert "--from-store" in story.type("store", requests.Store(story.first)).error
+    assert "--from-store" in story.type("start", requests.Start(VM)).error
+    story.wait(requests.Start(VM, from_store=True), VM, "d+disk")
+    story.wait(requests.Store(story.first))
+    assert story.store.get(story.first).data.writes == story.writes
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_the_image_of_an_unreplicated_vm_has_its_last_checkpoint_or_stop(stops: bool) -> None:
+    story = Sealed("", "")
+    later = story.invariants.latest[VM].writes
+    if stops:
+        story.do(requests.Stop("a"))
+        story.do(requests.Start("a"))
+    story.wait(requests.Store(VM))
+    assert story.writes < story.store.get(VM).data.writes
+    assert (later <= story.store.get(VM).data.writes) == stops
+
+
+def test_a_seal_that_no_host_takes_is_uploaded() -> None:
+    story = Story()
+    story.fleet.disks.leaving.update(story.others)
+    story.do(requests.Checkpoint("a"))
+    assert "" in story.invariants.copies_of(story.checkpoints()[0].disks[VM])

@@ -203,6 +203,7 @@ class SealDisk(Ask[Performed], frozen=True):
 
     It fails unless the replica confirms the seal, or that is `temporary`. With `degraded`, a replica that
     does not confirm it is marked as behind instead. Hosts of 0.4.0 ignore that.
+    Without a `seal`, it only creates the image of the volume, also for a disk in use.
     """
 
     disk: str
@@ -373,6 +374,7 @@ class Verb(StrEnum):
     `probe`: the reply's `images` names the host that has confirmed a replica in sync of the
     disk `fence`, if any. With `source` = `BEHIND`, it names those with a usable stale replica instead.
     A replica that a commit has overtaken is then dropped, and the reply has the latest `version`.
+    With a seal in `unless`, it names those that have this seal, and drops none.
     `snapshot`: add a version with the same data to `image`, for one checkpoint.
     `publish`: create a user-visible image from `source`: `shop.db` becomes `shop-db`, or `shop-db-2`. The
     reply's `images` has its name, if `source` exists. `publish` and `snapshot` are refused while a host has

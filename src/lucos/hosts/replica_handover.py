@@ -102,7 +102,7 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
                 _check_successor(me, survey, host, disk, size_bytes)
             elif disk.vm:
                 if not await replaced():
-                    await _commit(agent, host, disk)
+                    await _commit(agent, host, disk, lineages[name], reports[host].failed.get(name, ""))
             elif why := reports[host].failed.get(name):
                 raise Refused(
                     f"{me} has the replica of {display_name(name)}, which {host} cannot store: {why}",
@@ -126,12 +126,18 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
             await asyncio.sleep(POLL_S)
 
 
-async def _commit(agent: AgentComponents, host: str, disk: LocalDisk) -> None:
-    """A commit makes the replica of a running unreplicated disk unnecessary."""
-    answer = await try_call(agent, address(host, HOST), commit_order(disk), STORE_S)
-    if answer and not answer.ok:
+async def _commit(agent: AgentComponents, host: str, disk: LocalDisk, lineage: Lineage, why: str) -> None:
+    """Upload a running unreplicated disk's seals, then the disk. `why` is its host's last error."""
+    if seals := tuple(lineage.lasting_seals(disk)):
+        agent.runtime.deliver(
+            address(host, VOLUME_MANAGER), CheckVolumes(0, (disk.volume,), seals=seals), AGENT
+        )
+    else:
+        answer = await try_call(agent, address(host, HOST), commit_order(disk), STORE_S)
+        why = answer.error if answer else ""
+    if why:
         text = f"{agent.node} has the replica of {display_name(disk.volume)}, which {host} cannot store"
-        raise Refused(f"{text}: {answer.error}", hint=FORCE)
+        raise Refused(f"{text}: {why}", hint=FORCE)
 
 
 async def _replace_replica(

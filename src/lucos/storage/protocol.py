@@ -199,6 +199,7 @@ class Seal(Request[bool]):
     disk: str
     seal: str
     temporary: bool = False
+    degraded: bool = False
 
 
 @request("seal_stopped")

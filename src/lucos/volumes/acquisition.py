@@ -117,14 +117,14 @@ class Acquisition:
 
     def _costs_seals_a_copy(self, way: _OpenPlan) -> bool:
         """Whether the start gives up a disk or a replica with seals. A failover has no replica to give up."""
-        if not (way.seen and way.seen.replica and way.seen.seals):
+        if not (way.seen and way.seen.seals and (way.seen.replica or self._spec.durability != REPLICATED)):
             return False
-        return not way.former or bool(way.source) or self._spec.durability != REPLICATED
+        return not way.former or bool(way.source)
 
     async def _fetch_seals(self, name: str, way: _OpenPlan) -> bool:
         """A takeover brings the seals along only if this host has the replica."""
         sealed = way.seen and any(way.source in it.hosts and not it.temporary for it in way.seen.seals)
-        if not (sealed and self._spec.durability == REPLICATED):
+        if not sealed:
             return False
         return await replicate(self._world, self._calls, name, self._tell, self._world.node)
 
@@ -202,7 +202,9 @@ class Acquisition:
             stale_replica=(volume.replica or volume.stale_replica) if kept and not replicated else "",
             asleep=False,
             other_site=False,
-            seals=volume.seals if way.former else tuple(replace(it, abandoned=True) for it in volume.seals),
+            seals=volume.stopped().seals
+            if way.former
+            else tuple(replace(it, abandoned=True) for it in volume.seals),
         )
         return replace(lineage.put(volume), epoch=lineage.epoch + 1)
 

@@ -38,6 +38,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     `abandoned`: the volume has since started from the store.
     `head`: it has no checkpoint, but is the result of a revert. The next checkpoint or revert deletes it.
     `number`: its version number in the volume's image. Seals made beside a host of 0.4.0 have none.
+    `outdated`: its VM has stopped since, and the store may lack the state of that stop.
     """
 
     id: str
@@ -49,6 +50,12 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     abandoned: bool = False
     head: bool = False
     number: int = 0
+    outdated: bool = False
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether its host must keep it at two copies. A checkpoint makes the first copy itself."""
+        return not self.temporary and (bool(self.replica) or not self.pending)
 
     def without_host(self, node: str) -> Seal:
         hosts = tuple(host for host in self.hosts if host != node)
@@ -64,7 +71,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `version`: the latest image version known to contain a complete disk.
     `origin`: the image or version that the volume was last reset to. `begun`: a VM has used it since.
     `fresh`, `leased`, `replicated`: the settings of its VM.
-    `asynchronous`: its VM is unreplicated, and a replica instead of the store keeps the state of a stop.
+    `asynchronous`: its VM is unreplicated, and a replica keeps its last stop and its seals.
     It is also `replicated` from that replica's sync until the next start.
     `stale_replica`: after that start, the host that was last known to have that replica.
     `asleep`: the VM is suspended, and the store has all of the data.
@@ -148,6 +155,27 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         """The id of the newest seal, unless the volume has continued without it."""
         seals = [seal for seal in self.seals if not (seal.temporary or seal.pending or seal.abandoned)]
         return seals[-1].id if seals and self.hosts else ""
+
+    @property
+    def has_local_seals(self) -> bool:
+        return any({*seal.hosts} & {*self.hosts} for seal in self.seals if not seal.temporary)
+
+    @property
+    def has_unsealed_stop(self) -> bool:
+        """Whether its VM runs, and only the asynchronous replica has the state of its last stop."""
+        covered = any(seal.id == self.last_seal and not seal.outdated for seal in self.seals)
+        return self.asynchronous and self.state is VolumeState.OPEN and not (self.asleep or covered)
+
+    def has_stale_copy(self, seal: str) -> bool:
+        """Whether the asynchronous replica had the seal at the last probe, on another host."""
+        is_apart = self.stale_replica not in ("", *self.hosts)
+        return is_apart and any((it.id, it.replica) == (seal, self.stale_replica) for it in self.seals)
+
+    def stopped(self) -> Volume:
+        """The volume once its VM is known to have ended."""
+        if self.state is VolumeState.CLOSED:
+            return self
+        return self.after("open").after("close", seals=tuple(replace(it, outdated=True) for it in self.seals))
 
     def is_among(self, disks: Container[str]) -> bool:
         """A disk that is being reverted always counts, as its replica must not be committed."""
@@ -366,12 +394,27 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Change fields of the current volume, unless that is missing or fresh."""
         return self.put(replace(self.current, **fields)) if self.current and not self.current.fresh else self
 
-    def with_stale_replica(self, disk: str, host: str) -> Lineage:
-        """Record where a running disk's asynchronous replica is. Without a `host`, a commit replaces it."""
+    def with_stale_replica(self, disk: str, host: str, seals: Container[str] = ()) -> Lineage:
+        """Record the `host` and `seals` of a running disk's asynchronous replica."""
         volume = self.current
-        if not (volume and volume.asynchronous and (volume.disk, volume.state) == (disk, VolumeState.OPEN)):
+        if not (volume and not volume.replicated and (volume.disk, volume.state) == (disk, VolumeState.OPEN)):
             return self
-        return self.with_current(asynchronous=bool(host), stale_replica=host)
+        lineage = self.with_seals(lambda it: replace(it, replica=host) if it.id in seals else it)
+        return lineage.with_current(asynchronous=True, stale_replica=host)
+
+    def committed(self, disk: str) -> Lineage:
+        """Record that the store has newer data than a running disk's last stop. Only seals need a replica."""
+        volume = self.current
+        if not (volume and (volume.disk, volume.state) == (disk, VolumeState.OPEN)):
+            return self
+        lineage = self.with_seals(lambda it: replace(it, outdated=False))
+        return (
+            lineage if volume.has_local_seals else lineage.with_current(asynchronous=False, stale_replica="")
+        )
+
+    def lasting_seals(self, disk: LocalDisk) -> list[str]:
+        seals = filter(None, map(self.seals.get, disk.seals))
+        return [it.id for it in seals if it.is_lasting]
 
     def without_version(self) -> Lineage:
         """Invalidate cached copies before the image changes, so that none is used during a store outage."""

@@ -6,7 +6,7 @@ action on it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -112,6 +112,7 @@ class _DiskState:
     retry_s: float = 0.0  # when to repeat its failed upload; 0: none has failed
     probe_s: float = inf  # when to probe its asynchronous replica; inf: as soon as it should have one
     stale_replica: str = ""  # as on record at that probe
+    seals: Sequence[str] = ()  # the lasting ones at that probe
     unprotected: bool = False  # that probe found none
     alone: bool = False  # no other host answered for a new one
     committed: bool = False  # the store has newer data than its last stop
@@ -446,9 +447,13 @@ class VolumeManager(Actor):
             state.committed or not (disk.unsaved_bytes or disk.restored),
         )
         try:
-            found = await change_image(self._calls, ImageTask(Verb.PROBE, disk.volume, BEHIND, disk.disk))
+            seals = state.seals
+            task = ImageTask(Verb.PROBE, disk.volume, BEHIND, disk.disk, seals[-1] if seals else "")
+            found = await change_image(self._calls, task)
+            if state.committed and seals:
+                await change(self._calls, disk.volume, partial(Lineage.committed, disk=disk.disk))
             host = min({*found.images} - {self.world.node}, default="")
-            missing = not (host or committed or found.version)
+            missing = not host and bool(seals or not (committed or found.version))
             state.unprotected = missing and _may_copy(disk)
             if state.unprotected:
                 self._repairs.requested.add(disk.disk)
@@ -456,19 +461,25 @@ class VolumeManager(Actor):
             elif not missing:
                 state.stale_replica, state.alone = host, False
                 self._repairs.requested.discard(disk.disk)
-                step = partial(Lineage.with_stale_replica, disk=disk.disk, host=host)
-                await change(self._calls, disk.volume, step)
+                step = partial(Lineage.with_stale_replica, disk=disk.disk, host=host, seals=seals)
+                await change(
+                    self._calls, disk.volume, step if host else partial(Lineage.committed, disk=disk.disk)
+                )
         except LucError:
             state.probe_s = 0.0
 
-    def _watch_asynchronous(self, volume: Volume | None, disk: LocalDisk) -> None:
+    def _watch_asynchronous(self, volume: Volume | None, disk: LocalDisk, seals: list[str]) -> None:
         state = self._disks[disk.disk]
         if not (volume and volume.asynchronous and state.current and disk.vm and _is_copyable(disk)):
             state.probe_s, state.unprotected = inf, False
         elif disk.resyncing:
             state.probe_s = inf
-        elif not self.world.now_s() < state.probe_s < inf or state.stale_replica != volume.stale_replica:
-            state.stale_replica = volume.stale_replica
+        elif not self.world.now_s() < state.probe_s < inf or (state.stale_replica, state.seals) != (
+            volume.stale_replica,
+            seals,
+        ):
+            state.stale_replica, state.seals = volume.stale_replica, seals
+            state.committed |= not (volume.has_local_seals or volume.has_unsealed_stop)  # as an uploaded seal
             perform(self._probe_asynchronous(disk))
 
     def _with_risk(self, disk: LocalDisk) -> LocalDisk:
@@ -490,6 +501,8 @@ class VolumeManager(Actor):
             upload = isinstance(error, Refused)
         if upload and disk.ended:
             self._end_rest(disk)
+        elif not await all_upgraded(self._calls):
+            self._releases.upload([disk], self._disks[disk.disk].seals)
 
     async def _repair(self, lineage: Lineage, disk: LocalDisk, task: Duty) -> None:
         self._repairs.ordered(disk.disk, self.world.now_s())
@@ -643,7 +656,7 @@ class VolumeManager(Actor):
             task = Duty.NOTHING if leaves else task
         plain = volume and state.current and not (volume.replicated and disk.replicated)
         is_owed = volume and volume.asynchronous and disk.vm and _may_copy(disk)
-        self._watch_asynchronous(volume, disk)
+        self._watch_asynchronous(volume, disk, lineage.lasting_seals(disk))
         if disk.disk in self._repairs.due and plain and (is_owed or task is Duty.REST) and not lineage.busy:
             await self._copy(disk)
         elif disk.disk in self._repairs.due:
@@ -789,7 +802,7 @@ def _uploads(question: CheckVolumes, disk: LocalDisk) -> bool:
 
 def _may_copy(disk: LocalDisk) -> bool:
     """Whether a replica would add a copy to an unreplicated disk."""
-    return _is_copyable(disk) and bool(disk.unsaved_bytes) and not disk.shared
+    return _is_copyable(disk) and bool(disk.unsaved_bytes or disk.seals) and not disk.shared
 
 
 def _is_copyable(disk: LocalDisk) -> bool:

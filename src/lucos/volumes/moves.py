@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 
 from msgspec.structs import replace
@@ -16,12 +16,17 @@ from lucos.actors import Calls, Message, World, address
 from lucos.actors.disks import LocalDisk, RepairDisk, TakeDisk
 from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind, OperationFailed, Refused
+from lucos.model.vm.durability import replica_wait_s
 from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import STORE_S, change
+from lucos.volumes.seals import stale_holder
 from lucos.volumes.transfers import OUTAGE_S, POLLS, OnProgress, local_disk, wait_stored
+
+IDLE_S = 15.0
+"""How long a seal waits while nothing copies it, beyond the wait for a silent replica."""
 
 
 async def secure(
@@ -90,6 +95,42 @@ async def replicate(world: World, calls: Calls, name: str, tell: OnProgress, to:
         if world.now_s() >= until_s:
             text = f"{host} cannot copy {display_name(name)} to {to or 'a replica'}: {why}"
             raise OperationFailed(text, hint="try again when luc doctor --all finds nothing wrong")
+
+
+async def copy_seal(
+    world: World, calls: Calls, name: str, seal: str, tell: OnProgress, gone: Callable[[], Container[str]]
+) -> bool:
+    """Wait until a replica has a new seal, wherever its VM goes meanwhile. Returns False if none takes it."""
+    read = partial(change, calls, name, lambda unchanged: unchanged)
+    watch, pause_s, idle_s = UploadWatch(calls, partial(tell, name)), 0.0, 0.0
+    while (volume := (lineage := await watch.read(read)).current) and seal in lineage.seals:
+        if (
+            not volume.hosts
+            or volume.hosts[-1] in gone()
+            or idle_s > IDLE_S + replica_wait_s(volume.unsaved_bytes)
+        ):
+            break
+        began_s, disk = world.now_s(), await local_disk(calls, lineage, volume)
+        if disk and seal in disk.replicated_seals:
+            return True
+        if disk and disk.resyncing:
+            tell(name, disk.progress or disk.at_risk or "copying a checkpoint to another host")
+        elif disk and not (disk.arriving or disk.left):
+            if seal not in disk.seals or (disk.shared and not disk.replicated):
+                break
+            if host := await watch.read(partial(stale_holder, calls, lineage, seal)):
+                seals = disk.seals[: disk.seals.index(seal) + 1]
+                await change(
+                    calls, name, partial(Lineage.with_stale_replica, disk=disk.disk, host=host, seals=seals)
+                )
+                return True
+            if disk.ended or not disk.replicated:
+                await refusal(
+                    calls, volume.hosts[-1], partial(RepairDisk, disk=disk.disk, other_site=volume.other_site)
+                )
+        await calls.pause(pause_s := POLLS.after(pause_s))
+        idle_s += 0.0 if disk and disk.resyncing else world.now_s() - began_s
+    return False
 
 
 def _is_copied(lineage: Lineage, disk: LocalDisk, to: str) -> bool:

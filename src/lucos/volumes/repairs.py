@@ -21,7 +21,7 @@ COPIES_MAX = 4
 def needs_replica(disk: LocalDisk) -> bool:
     """Whether this is a stopped disk whose second copy is a replica."""
     complete = disk.whole and not (disk.left or disk.unavailable)
-    return disk.replicated and disk.ended and complete and bool(disk.unsaved_bytes)
+    return disk.replicated and disk.ended and complete and bool(disk.unsaved_bytes or disk.seals)
 
 
 @dataclass

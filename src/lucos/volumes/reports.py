@@ -79,10 +79,11 @@ def reported(
     for volume in lineage.trash:  # two may have waited for one disk of a removed host
         if node in volume.removed and not volume.hosts and volume.disk in held:
             lineage = lineage.put(replace(volume, removed=tuple(n for n in volume.removed if n != node)))
-    return lineage.with_seals(partial(_located, node, disks, held))
+    stale = lineage.current.stale_replica if lineage.current else ""
+    return lineage.with_seals(partial(_located, node, disks, held, stale))
 
 
-def _located(node: str, disks: Sequence[LocalDisk], trashed: Container[str], seal: Seal) -> Seal:
+def _located(node: str, disks: Sequence[LocalDisk], trashed: Container[str], stale: str, seal: Seal) -> Seal:
     mine = [disk for disk in disks if seal.id in disk.seals]
     if not mine and any(disk.unavailable for disk in disks):
         return seal
@@ -90,7 +91,7 @@ def _located(node: str, disks: Sequence[LocalDisk], trashed: Container[str], sea
         seal = replace(seal, replica="") if seal.hosts == (node,) else seal
         return replace(seal, hosts=tuple(host for host in seal.hosts if host != node))
     current = [disk for disk in mine if disk.disk not in trashed]
-    known = seal.replica if not current and {*seal.hosts} - {node} else ""
+    known = seal.replica if seal.replica == stale or (not current and {*seal.hosts} - {node}) else ""
     replica = next((disk.replica for disk in current if seal.id in disk.replicated_seals), known)
     return replace(seal, hosts=tuple(sorted({*seal.hosts, node})), replica=replica)
 
@@ -162,12 +163,14 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
     if disk.ended and disk.replicated and not (volume.replicated or volume.recovering):
         volume = replace(volume, asynchronous=True, replicated=bool(disk.replica))
     if disk.ended:
-        return volume if volume.state is VolumeState.CLOSED else volume.after("open").after("close")
+        return volume.stopped()
     if not disk.vm:
         return volume.after("open")
     asleep = disk.asleep and (volume.asleep or not disk.unsaved_bytes)
     replicated = disk.replicated and not disk.untold  # else the store would seem to have all of it
-    volume = replace(volume, asynchronous=not disk.replicated and (volume.asynchronous or disk.restored))
+    sealed = any(seal.id in disk.seals and seal.is_lasting for seal in volume.seals)
+    asynchronous = not disk.replicated and (volume.asynchronous or disk.restored or sealed)
+    volume = replace(volume, asynchronous=asynchronous)
     return volume.after("open", leased=disk.leased, replicated=replicated, asleep=asleep)
 
 

@@ -112,7 +112,7 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
         return disk.progress
     if volume.reverting:
         return f"being restored on {host}"
-    if disk and (single := [s for s in volume.seals if _is_single(s, disk)]):
+    if disk and (single := [s for s in volume.seals if _is_single(s, volume, disk)]):
         risk = f"; {counted(len(single), 'checkpoint')} only on {host}{risk}"
     if disk and disk.shared and disk.replica and not volume.why:
         return f"in a shared pool; {disk.replica} can take it over{risk}"
@@ -134,7 +134,9 @@ def newer_copies(volume: Volume, ve: str) -> str:
     return text
 
 
-def _is_single(seal: Seal, disk: LocalDisk) -> bool:
+def _is_single(seal: Seal, volume: Volume, disk: LocalDisk) -> bool:
+    if volume.has_stale_copy(seal.id):
+        return False
     return seal.id in disk.seals and not (seal.temporary or seal.head or seal.id in disk.replicated_seals)
 
 
@@ -144,7 +146,7 @@ def seal_losses(
     """Like `losses`, for the `local` seals, by their ids."""
     found = {}
     for lineage in lineages:
-        replica = lineage.current.replica if lineage.current else ""
+        replica = (lineage.current.replica or lineage.current.stale_replica) if lineage.current else ""
         for seal in (
             seal for seal in lineage.seals.values() if seal.id in local and not (seal.parked or seal.head)
         ):

@@ -15,6 +15,7 @@ from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.records import STORE_S, change
+from lucos.volumes.seals import stale_holder
 
 RETRY_S = 5.0
 
@@ -80,7 +81,7 @@ class SealReleases:
             seal = recorded.get(name)
             if seal and (seal.temporary or (seal.parked and in_trash and not leaves)):
                 continue
-            if seal is None or leaves or in_trash or leftover or not disk.replicated:
+            if seal is None or leaves or in_trash or leftover:
                 due.append(name)
         successor = lineage.current if in_trash or leftover else None
         self._start(disk, due, partial(self._release, successor=successor))
@@ -127,11 +128,15 @@ class SealReleases:
     async def _release(self, disk: LocalDisk, seal: str, successor: Volume | None = None) -> None:
         """After a failover or a migration, the disk's `successor` may have the same seals."""
         there = await self._disk_with(seal, disk.volume, successor) if successor else None
-        if there and seal not in there.replicated_seals:  # that host makes the second copy
-            await self._calls.pause(RETRY_S)
+        if there and seal not in there.replicated_seals and not await self._has_stale_copy(seal, there):
+            await self._calls.pause(RETRY_S)  # that host makes the second copy
             return
         drop = seal != self._reverting.get(disk.disk)
         await self._order(partial(ReleaseSeal, disk=disk.disk, seal=seal, upload=not there, drop=drop))
+
+    async def _has_stale_copy(self, seal: str, disk: LocalDisk) -> bool:
+        lineage = await change(self._calls, disk.volume, lambda unchanged: unchanged)
+        return not disk.replicated and bool(await stale_holder(self._calls, lineage, seal))
 
     async def _disk_with(self, seal: str, name: str, volume: Volume) -> LocalDisk | None:
         if len(volume.hosts) != 1 or self._world.node in volume.hosts:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls, address
 from lucos.actors.conversation import together
-from lucos.actors.disks import ImageTask, LocalDisk, SealDisk, Verb
+from lucos.actors.disks import BEHIND, ImageTask, LocalDisk, SealDisk, Verb
 from lucos.actors.ports import Performed
 from lucos.actors.world import Random
 from lucos.common.backoff import Backoff
@@ -23,6 +23,7 @@ from lucos.common.errors import LucError, Refused
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, may_be_seal, may_be_volume, seal_image, seal_of
+from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.resources.ownership import HOSTS
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
@@ -51,10 +52,17 @@ async def add_seal(calls: Calls, name: str, seal: Seal, note: str = "") -> bool:
         backed_up = lineage.current.backed_up or seal.temporary
         return lineage.with_current(seals=(*lineage.current.seals, seal), backed_up=backed_up)
 
-    if seal.id not in (await change(calls, name, step)).seals:
+    lineage = await change(calls, name, step)
+    if not (lineage.current and seal.id in lineage.seals):
         return False
     task = ImageTask(Verb.SEAL, seal_image(seal.id), "" if seal.temporary else name, note=note)
-    return bool((await change_image(calls, task)).version)
+    if (await change_image(calls, task)).version:
+        return True
+    # A disk that never had a replica or a commit has no image yet.
+    prepared = (
+        lineage.current.hosts and await all_upgraded(calls) and await seal_stopped(calls, lineage.current, "")
+    )
+    return bool(prepared and (await change_image(calls, task)).version)
 
 
 async def number_seal(calls: Calls, name: str, seal: str, note: str) -> Lineage:
@@ -100,7 +108,7 @@ async def seal_stopped(
 ) -> bool:
     """Have the host of a closed volume make a seal from `add_seal`. Returns whether it confirms that."""
     order = partial(SealDisk, disk=volume.disk, seal=seal, temporary=temporary, degraded=degraded)
-    answer: Performed | None = await calls.reply(address(volume.hosts[0], VOLUME_MANAGER), order, STORE_S)
+    answer: Performed | None = await calls.reply(address(volume.hosts[-1], VOLUME_MANAGER), order, STORE_S)
     return bool(answer and answer.ok)
 
 
@@ -202,18 +210,45 @@ def _hosts(lineage: Lineage) -> set[str]:
 
 
 def _unavailable(lineage: Lineage, seal: str, silent: Collection[str]) -> str:
+    if (volume := lineage.current) and volume.has_stale_copy(seal):
+        return (
+            f"the checkpoint of {display_name(lineage.name)} is only in a replica on {volume.stale_replica}, "
+            "which needs luc checkpoint restore or luc start --from-store"
+        )
     if hosts := [host for host in lineage.seals[seal].hosts if host in silent]:
         return f"the checkpoint of {display_name(lineage.name)} is on {listed(hosts)}, which does not answer"
     return f"no reachable host or drive has the checkpoint of {display_name(lineage.name)}"
 
 
-async def promote_replica(calls: Calls, lineage: Lineage, silent: Collection[str]) -> bool:
-    """Promote the replica of a volume whose host is lost, as only a disk can upload its seals."""
-    volume, name = lineage.current, lineage.name
-    if not (volume and volume.replicated and lineage.seals and all(host in silent for host in volume.hosts)):
+async def stale_holder(calls: Calls, lineage: Lineage, seal: str) -> str:
+    """The other host whose stale or asynchronous replica confirms that it has the seal, or ""."""
+    name, own = lineage.name, lineage.current.hosts[-1:] if lineage.current else ()
+    writer = (await look_up(calls, [name])).images[name].writer
+    hosts = (await change_image(calls, ImageTask(Verb.PROBE, name, BEHIND, writer, seal))).images
+    return min({*hosts} - {*own}, default="")
+
+
+async def is_abandoned(calls: Calls, volume: Volume, silent: Collection[str]) -> bool:
+    """Whether the volume's hosts are lost, and no VM writes to it there."""
+    if not all(host in silent for host in volume.hosts):
         return False
-    unused = volume.state in (VolumeState.LOST, VolumeState.CLOSED)
-    if not (unused or (not volume.former and await is_frozen(calls, volume, volume.hosts))):
+    unused = volume.state in (VolumeState.LOST, VolumeState.CLOSED) or (
+        volume.asynchronous and not volume.hosts
+    )
+    return unused or (not volume.former and await is_frozen(calls, volume, volume.hosts))
+
+
+async def promote_replica(
+    calls: Calls, lineage: Lineage, silent: Collection[str], *, behind: bool = False
+) -> bool:
+    """Promote the replica of a volume whose host is lost, as only a disk can upload its seals.
+
+    `behind` accepts a stale replica, so it is only for commands that discard the volume's present data.
+    """
+    volume, name = lineage.current, lineage.name
+    if not (volume and (volume.replicated or behind) and lineage.seals):
+        return False
+    if not await is_abandoned(calls, volume, silent):
         return False
 
     def reserve(now: Lineage) -> Lineage:
@@ -225,7 +260,8 @@ async def promote_replica(calls: Calls, lineage: Lineage, silent: Collection[str
     assert reserved
     hosts: tuple[str, ...] = ()
     with suppress(LucError):  # no replica in sync answers
-        hosts = (await change_image(calls, ImageTask(Verb.PROMOTE, name, fence=reserved.heir))).images
+        task = ImageTask(Verb.PROMOTE, name, BEHIND if behind else "", reserved.heir)
+        hosts = (await change_image(calls, task)).images
     if hosts:
         await change(calls, name, partial(Lineage.promoted, heir=reserved.heir, node=hosts[0]))
     return bool(hosts)

@@ -172,8 +172,11 @@ async def store_images(
         if volume and (seal := volume.last_seal):
             for why in (await store_seals(calls, [name], tell, gone, [seal])).values():
                 raise Refused(why, hint=f"fix that, or make a new one with luc checkpoint create; {older}")
-        lacks_stop = volume and volume.asynchronous and volume.state is VolumeState.OPEN and not volume.asleep
-        if volume and lacks_stop and (why := await _commit_running(calls, lineage, volume, tell)):
+        if (
+            volume
+            and volume.has_unsealed_stop
+            and (why := await _commit_running(calls, lineage, volume, tell))
+        ):
             text = f"the image {name} lacks the data of its VM's last stop: {why}"
             raise Refused(text, hint=f"try again when that is fixed; {older}")
 
@@ -195,8 +198,9 @@ async def _commit_running(calls: Calls, lineage: Lineage, volume: Volume, tell: 
     answer: Executed | None = await calls.reply(address(volume.hosts[-1], HOST), commit_order(disk), STORE_S)
     if not (answer and answer.ok):
         return answer.error if answer else silent
-    await change_image(calls, ImageTask(Verb.PROBE, lineage.name, BEHIND, disk.disk))  # frees the replica
-    await change(calls, lineage.name, partial(Lineage.with_stale_replica, disk=disk.disk, host=""))
+    if not disk.seals:  # frees the replica
+        await change_image(calls, ImageTask(Verb.PROBE, lineage.name, BEHIND, disk.disk))
+    await change(calls, lineage.name, partial(Lineage.committed, disk=disk.disk))
     return ""
 
 

@@ -15,8 +15,10 @@ from msgspec.structs import replace
 
 from lucos.actors.disks import BEHIND, ImageTask, Verb
 from lucos.common.errors import Refused
+from lucos.disks.guest import seals as guest_seals
 from lucos.disks.mirrors.local import activity_log
 from lucos.disks.mirrors.seals import Seals
+from lucos.disks.replicas import secondaries
 from lucos.disks.replicas.primary import Primary
 from lucos.disks.replicas.protocol import After
 from lucos.disks.replicas.resync import Resync
@@ -24,8 +26,9 @@ from lucos.disks.scrub.scrubber import Scrubs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import StoreAway
 from lucos.lab.processes import wait_until
+from lucos.model.vm.volume import seal_image
 from support.images.disk_hosts import CHUNK, ROOT, Host, VmHistory
-from support.images.mirrors import read
+from support.images.mirrors import read, read_seal
 
 
 class Vm(VmHistory):
@@ -75,6 +78,26 @@ class Vm(VmHistory):
         self.patch.setattr(Resync, "_flush", lambda resync, _: flush(resync, After.FLUSH) and sent.set())
         self.host.disks.repair(self.name)
         assert sent.wait(30.0)
+
+    @property
+    def seals(self) -> guest_seals.Seals:
+        return guest_seals.Seals(self.host.disks, self.host.disks.blobs)
+
+    def seal(self, seal: str) -> bytes:
+        self.work()
+        self.seals.seal_stopped(self.name, "")
+        assert self.host.tasks.change(ImageTask(Verb.SEAL, seal_image(seal), ROOT))[0]
+        assert self.seals.seal(self.name, seal, degraded=True)
+        data = read(self.host.served(self.name))
+        self.work()
+        return data
+
+    def holders(self, seal: str) -> tuple[str, ...]:
+        return self.host.tasks.change(ImageTask(Verb.PROBE, ROOT, BEHIND, self.name, seal))[1]
+
+    def promoted_seals(self) -> dict[str, bytes]:
+        mirror = self.second.disks.opened("heir")
+        return {seal: read_seal(mirror, seal) for seal in mirror.seals.lasting}
 
     def promoted(self, how: str = BEHIND) -> bytes:
         self.second.tasks.change(ImageTask(Verb.PROMOTE, ROOT, how, "heir"))
@@ -233,3 +256,93 @@ def test_an_update_takes_the_replica_off_a_leaving_host(vm: Vm) -> None:
     vm.update()
     assert vm.second is not leaver
     assert vm.promoted() == vm.copied
+
+
+@pytest.mark.parametrize("event", ["work", "crash", "resize", "checkpoint", "rest"])
+def test_each_seal_reaches_the_same_replica(vm: Vm, event: str) -> None:
+    seals = {"one": vm.seal("one")}
+    vm.update()
+    replicas = vm.replicas
+    vm.work()
+    getattr(vm, event)()
+    seals["two"] = vm.seal("two")
+    assert not vm.holders("two")
+    vm.update()
+    assert (vm.holders("two"), vm.replicas) == ((vm.second.name,), replicas)
+    vm.burn(vm.host)
+    assert (vm.promoted(), vm.promoted_seals()) == (vm.copied, seals)
+
+
+def test_a_seal_at_the_end_of_an_update_has_the_writes_that_were_not_sent(vm: Vm) -> None:
+    with patch.object(vm.host.disks, "_end_update_soon"):
+        vm.host.disks.repair(vm.name)
+    wait_until(lambda: vm.replicas, 30.0, "the update")
+    data = vm.seal("one")
+    wait_until(lambda: vm.holders("one"), 30.0, "the seal")
+    vm._note_copy(BEHIND)
+    vm.promoted()
+    assert vm.promoted_seals() == {"one": data}
+
+
+def test_a_replica_that_a_commit_has_overtaken_keeps_its_seals(vm: Vm) -> None:
+    data = vm.seal("one")
+    vm.update()
+    for _ in range(5):
+        vm.work()
+    vm.checkpoint()
+    stored = read(vm.host.served(vm.name))
+    assert vm.holders("one")
+    vm.burn(vm.host)
+    assert (vm.promoted(), vm.promoted_seals()) == (stored, {"one": data})
+
+
+def test_an_update_after_a_revert_has_the_reverted_data(vm: Vm) -> None:
+    data = vm.seal("one")
+    vm.work()
+    vm.update()
+    vm.host.disks.shut(vm.name)
+    vm.seals.revert(vm.name, "one")
+    vm.stop()
+    assert vm.promoted("") == data
+
+
+@pytest.mark.parametrize("live", [True, False])
+def test_a_sealed_disk_that_moves_to_its_replica_leaves_one_behind(vm: Vm, live: bool) -> None:
+    data, first = vm.seal("one"), vm.host
+    if live:
+        vm.update()
+        vm.precopy(vm.name, vm.second)
+        vm.migrate(vm.second)
+    else:
+        vm.stop()
+        vm._stop_and_go_on(vm.second)
+    wait_until(lambda: vm.holders("one") == (first.name,), 30.0, "the replica")
+    vm.work()
+    wait_until(lambda: not vm.host.disks.replication.primaries, 30.0, "the update")
+    vm.update()
+    assert (vm.promoted(), vm.promoted_seals()) == (vm.copied, {"one": data})
+
+
+def test_the_end_of_replication_keeps_a_replica_with_seals(vm: Vm) -> None:
+    vm.change_durability()
+    data, replicas = vm.seal("one"), vm.replicas
+    vm.replicated = False
+    vm.host.durability.replicate(vm.name, ROOT, "base", False)
+    assert vm.holders("one")
+    vm.work()
+    vm.update()
+    assert (vm.replicas, vm.promoted(), vm.promoted_seals()) == (replicas, vm.copied, {"one": data})
+
+
+def test_an_idle_replica_drops_the_seals_of_deleted_checkpoints(vm: Vm) -> None:
+    vm.seal("one")
+    data = vm.seal("two")
+    vm.update()
+    vm.host.tasks.change(ImageTask(Verb.REMOVE, seal_image("one")))
+    vm.patch.setattr(secondaries, "SILENT_S", 0.0)
+    vm.second.disks.replication.sweep()
+    (replica,) = vm.second.disks.replication.secondaries._mirrors.values()
+    replica.seals.merge()
+    vm.second.disks.replication.sweep()
+    assert not vm.second.disks.replication.secondaries._mirrors
+    assert (vm.promoted(), vm.promoted_seals()) == (vm.copied, {"two": data})

@@ -181,7 +181,7 @@ async def _delete(context: Context, request: requests.Delete, target: str) -> li
         survey = await survey_of(context.agent, ve_of(target))
         vms = {*resolve_target(survey, target, request.tags)}
         check_unprotected(find_ve(survey, ve_of(min(vms, default=target))), vms, "be deleted")
-        stopped = await _manage(context, "shutdown", request.tags, target)
+        stopped = await _manage(context, "shutdown", request.tags, target, keep=True)
         if not all(outcome.ok for outcome in stopped):
             return stopped
     return await _manage(context, "remove", request.tags, target, keep=request.keep_disks)

@@ -76,7 +76,7 @@ class ImageTasks:
         if task.verb is Verb.UNPIN:  # needs no intent, which would be a write at each look
             return 0, release_removed(self._blobs, task.source)
         if task.verb is Verb.PROBE:
-            return self._probe(task.image, task.fence, behind=task.source == BEHIND)
+            return self._probe(task.image, task.fence, task.unless, behind=task.source == BEHIND)
         with self._blobs.protecting(), suppress(Superseded):
             match task.verb:
                 case Verb.COPY:
@@ -108,11 +108,11 @@ class ImageTasks:
         latest = self._latest(task.image) if task.image else None
         return latest.number if latest else 0, (published,) if published else ()
 
-    def _probe(self, volume: str, disk: str, *, behind: bool) -> tuple[int, tuple[str, ...]]:
+    def _probe(self, volume: str, disk: str, seal: str, *, behind: bool) -> tuple[int, tuple[str, ...]]:
         if self._generations.writer(volume) != disk:
             return 0, ()
         if behind:
-            return self._recovery.probe_stale(volume, disk)
+            return self._recovery.probe_stale(volume, disk, seal)
         return 0, tuple(record.node for record in self._recovery.sealed(volume) if record.replica)
 
     def _copy(self, source: str, image: str, unless: str, *, held: bool) -> None:

@@ -243,7 +243,12 @@ class Inventory:
             progress = progress or (primary.progress if replica else "")
             if unavailable:  # no resync can read the disk
                 replica = replica or primary.recorded_replica
-        elif not left and replicated and record.state.stopped and content.unsaved_bytes:
+        elif (
+            not left
+            and replicated
+            and record.state.stopped
+            and (content.unsaved_bytes or (state and state.seals))
+        ):
             replica = state.in_sync if state else ""
             at_risk = "" if replica else "it has had no replica since its VM ended"
             peer = next((it for it in self._disks.replication.nearest() if it.name == replica), None)

@@ -63,9 +63,11 @@ class Seals:
         """Seal a disk whose guest is paused. Returns False if it must be uploaded instead."""
         mirror, replication = self._disks.mirror(disk), self._disks.replication
         primary = replication.primaries.get(disk)
-        if not (temporary or (primary and (primary.replica or degraded))):
+        if not (temporary or degraded or (primary and primary.replica)):
             return False
-        if not (temporary or self._disks.folder(disk).ended) and len(mirror.seals.lasting) >= CHECKPOINTS_MAX:
+        # A replica needs one more seal to undo an update.
+        limit = SEALS_MAX - 1 if self._disks.folder(disk).ended else CHECKPOINTS_MAX
+        if not temporary and len(mirror.seals.lasting) >= limit:
             return False
         if files := self._disks.nvram.read(disk) or self._stored_nvram(disk):
             if (image := self._image(seal)) is None:
@@ -84,10 +86,14 @@ class Seals:
         return False
 
     def seal_stopped(self, disk: str, seal: str, temporary: bool = True, degraded: bool = False) -> None:
+        if not seal:
+            record = self._disks.folder(disk).record
+            self._disks.prepare(disk, record.volume, record.origin, self._disks.opened(disk))
+            return
         with self._disks.locks.held(disk):
             self._check_stopped(disk)
-            if not temporary:
-                self._replicate(disk)
+            if not (temporary or self._replicate(disk)):
+                self._disks.creator.claim(folder := self._disks.folder(disk), folder.record.volume)
             self._disks.opened(disk)
             if not self.seal(disk, seal, temporary, degraded):
                 raise Refused(f"the disk {disk} cannot be sealed on this host")
@@ -102,14 +108,14 @@ class Seals:
             if disk not in disks.replication.primaries:
                 disks.stop(disk)  # its mirror may refuse writes
             primary, mirror = self._replicate(disk), disks.opened(disk)
-            if primary is None:
+            if primary is None and folder.record.owner:
                 forget_state(folder.path)  # its replica misses these writes
             with mirror.abortable(abort), self._transfer(disk, "restoring a checkpoint", abort) as progress:
                 mirror.revert(seal, progress)
             if primary and primary.holder and not primary.replica:
                 # A replica that fell behind meanwhile is inconsistent, so `--from-store` must not find it.
                 primary.holder.tidy()
-            self._revert_nvram(disk, seal, current=primary is not None)
+            self._revert_nvram(disk, seal, current=disks.generations.writer(folder.record.volume) == disk)
         return None
 
     def _check_stopped(self, disk: str) -> None:

@@ -14,6 +14,7 @@ from lucos.disks.migration.incoming_disk import IncomingDisk
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.nbd.faults import cause_of
+from lucos.disks.pools.layout import is_shared
 from lucos.disks.replicas.protocol import Probe, Promotion
 from lucos.disks.replicas.state import State
 from lucos.disks.state.guest_disk import GuestDisk
@@ -102,7 +103,11 @@ class MigrationDestination:
         folder.update(source=address, source_host=frozen.node, source_seals=frozen.seals)
         self._disks.follow(there, frozen.node, address)
         inherited, keep_as = self._disks.replication.inherit(frozen, address, folder.record.policy)
-        there.keep_as = keep_as if folder.record.owner else ""
+        has_other = {*frozen.stale_replicas} - {self._disks.replication.node}
+        if folder.record.owner or (frozen.seals and not (has_other or is_shared(folder.record.pool))):
+            there.keep_as = keep_as
+        else:
+            inherited = State()
         here = replica if frozen.in_step else ""
         if not folder.path.exists():  # else a guest has its file open
             here = next(
@@ -154,7 +159,7 @@ class MigrationDestination:
 
     def probe(self, replica: str, probe: Probe) -> None:
         if not (probe.disk and self._disks.folder(probe.disk).exists):
-            self._disks.replication.secondaries.probe(replica, probe.over)
+            self._disks.replication.secondaries.probe(replica, probe)
         if probe.pool:
             self._disks.replication.secondaries.place(replica, probe.pool)
 
@@ -169,7 +174,7 @@ class MigrationDestination:
             try:
                 with self._disks.creating(folder, record):
                     self._disks.replication.secondaries.promote(
-                        replica, folder.path, base, base.epoch, failover=True
+                        replica, folder.path, base, base.epoch, failover=True, salvage=promotion.salvage
                     ).close()
             except OSError as error:
                 raise OperationFailed(f"its drive fails: {error.strerror}") from error

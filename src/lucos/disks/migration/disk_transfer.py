@@ -79,6 +79,8 @@ class Frozen(msgspec.Struct, frozen=True):
     seals: frozenset[str] = frozenset()
     shared: Location | None = None
     """For a stopped disk in a shared pool. Its new name is the proof."""
+    stale_replicas: tuple[str, ...] = ()
+    """The hosts of its asynchronous replicas."""
 
 
 class DiskSource(Protocol):

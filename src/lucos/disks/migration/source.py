@@ -17,7 +17,7 @@ from lucos.disks.pools.layout import is_shared
 from lucos.disks.pools.loan import lend, reclaim
 from lucos.disks.pools.shared import locate
 from lucos.disks.replicas.diskless import NOWHERE, make_diskless
-from lucos.disks.replicas.state import forget_state
+from lucos.disks.replicas.state import State, forget_state, read_state
 from lucos.disks.state.guest_disk import Departure
 from lucos.disks.state.record import DiskState
 from lucos.disks.state.served_disks import ServedDisks
@@ -148,9 +148,10 @@ class MigrationSource:
             self._disks.handovers.record(folder)
             base, begun, node = mirror.known_base, folder.record.unclaimed, self._disks.replication.node
             shared = locate(folder.path, proof=disk) if cloneable and folder.ended else None
-            seals = mirror.seals.lasting
+            seals, state = mirror.seals.lasting, read_state(folder.path) or State()
+            stale = tuple(it.node for it in state.replicas if it.asynchronous and it.worth_keeping)
             return Frozen(
-                handover, mirror.epoch, base, mirror.own, begun, in_sync, replicas, node, seals, shared
+                handover, mirror.epoch, base, mirror.own, begun, in_sync, replicas, node, seals, shared, stale
             )
 
     def lend(self, disk: str, replica: str) -> None:

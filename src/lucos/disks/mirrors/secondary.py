@@ -64,6 +64,18 @@ class Secondary(Mirror):
             if moves == layers.moves:
                 return found
 
+    def reset(self, snapshot: Snapshot) -> None:
+        """Overwrite all its blocks with those of `snapshot`. Its seals stay."""
+        local = self._local
+        for chunk, mask in [*self._blocks.present()]:
+            start, data = chunk * local.chunk_bytes, memoryview(bytearray(local.size(chunk)))
+            if start < snapshot.size_bytes:
+                snapshot.read_chunk(chunk, data)
+            for begin, end in local.runs(chunk, mask):
+                self.read_into(memoryview(present := bytearray(end - begin)), start + begin)
+                if present != data[begin:end]:
+                    self.write(start + begin, data[begin:end])
+
     def promote(
         self, folder: Path, version: Version, epoch: int, *, own: bool = True, lacking: Handover | None = None
     ) -> None:

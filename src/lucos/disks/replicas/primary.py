@@ -302,6 +302,12 @@ class Primary:
             self.policy, self._search_s = policy, -inf
         self._notify()
 
+    def leave_behind(self) -> None:
+        """End replication, but keep the replicas as stale ones. `close` must follow."""
+        with self._polling, self._recording:
+            self._keep_on_record([])
+            self._end()
+
     # --- Seals ------------------------------------------------------------------------------------------
 
     def seal(self, seal: str) -> str:
@@ -310,12 +316,12 @@ class Primary:
 
         def in_sync() -> list[tuple[Follower, Link]]:
             links = ((each, each.link) for each in self._followers)
-            return [(each, link) for each, link in links if link and link.in_sync]
+            return [(each, link) for each, link in links if link and link.in_sync and not link.detached]
 
         def send(made: Seal, modified: bytes) -> None:
             receipts.extend(follower.send_seals(link, made, modified) for follower, link in in_sync())
 
-        if self.holder:
+        if self.holder and not self.is_asynchronous:
             self.wait_in_sync()
         for follower, link in in_sync():  # or the guest's writes would wait for this flush
             follower.request(link, After.FLUSH, patient=True)()

@@ -115,20 +115,27 @@ class Probe(msgspec.Struct, frozen=True):
 
     With `over`, also whether it has a crash-consistent state that is newer than that version.
     With `pool`, the replica moves there. A host without that pool raises `NoObject`.
+    With `seal`, it must have that from a finished update. With `salvage`, a replica with seals may be older.
     """
 
     disk: str = ""
     over: Version | None = None
     pool: str = ""
+    seal: str = ""
+    salvage: bool = False
 
 
 @ready
 class Promotion(msgspec.Struct, frozen=True):
-    """A request to promote the replica, on top of `base`, to the stopped `disk`."""
+    """A request to promote the replica, on top of `base`, to the stopped `disk`.
+
+    With `salvage`, a replica that is inconsistent or older gets the data of `base`, and keeps its seals.
+    """
 
     disk: str
     label: Label
     base: Version
+    salvage: bool = False
 
 
 @ready

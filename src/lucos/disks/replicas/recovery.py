@@ -53,9 +53,9 @@ class Recovery:
         # The record stays: by it a repeated request finds the host.
         with self._reading(records[0]) as replica:
             base = self._fence_image(vm, fence)
-            if behind and self._generations.verdict(records[0].name) == BEHIND:
-                replica.probe(Probe(fence, base))  # the former host could publish until now
-            replica.promote(Promotion(fence, Label(vm, vm), base))
+            if stale := behind and self._generations.verdict(records[0].name) == BEHIND:
+                replica.probe(Probe(fence, base, salvage=True))  # the former host could publish until now
+            replica.promote(Promotion(fence, Label(vm, vm), base, salvage=stale))
         return records[0].node
 
     def recover(self, vm: str, fence: str, *, behind: bool = False) -> None:
@@ -77,7 +77,7 @@ class Recovery:
             log.warning("%s", error.message)
             return []
 
-    def probe_stale(self, vm: str, disk: str) -> tuple[int, tuple[str, ...]]:
+    def probe_stale(self, vm: str, disk: str, seal: str = "") -> tuple[int, tuple[str, ...]]:
         """See `Verb.PROBE` with `BEHIND`."""
         generations, number, hosts = self._generations, 0, []
         for record in (it for it in generations.journals(vm) if generations.verdict(it.name) == BEHIND):
@@ -85,7 +85,7 @@ class Recovery:
                 latest = Catalogue(self._blobs).resolve(vm).version
             try:
                 with self._reading(record) as replica:
-                    replica.probe(Probe(over=latest))
+                    replica.probe(Probe(over=latest, seal=seal, salvage=bool(seal)))
                 hosts.append(record.node)
             except Refused as error:
                 # A restore's versions have no data, and a seal may be older than the replica.
@@ -171,7 +171,7 @@ class Recovery:
         for record, over in (*tries, *((record, latest) for record in stale if latest)):
             try:
                 with self._reading(record) as replica:
-                    replica.probe(Probe(disk, over))
+                    replica.probe(Probe(disk, over, salvage=bool(disk)))
                 return [record]
             except Refused as refused:
                 error = error or refused

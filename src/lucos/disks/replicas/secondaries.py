@@ -7,6 +7,7 @@ import re
 import shutil
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from itertools import takewhile
 from pathlib import Path
 from threading import Condition, local
 from time import monotonic
@@ -23,7 +24,7 @@ from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import Handover, unpack
-from lucos.disks.mirrors.local.chain import Seal, allocated_bytes, read_chain
+from lucos.disks.mirrors.local.chain import Chain, Seal, allocated_bytes, read_chain
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.pools.layout import in_pool, is_shared
@@ -54,6 +55,7 @@ from lucos.disks.replicas.protocol import (
     Kind,
     Opened,
     Opening,
+    Probe,
     Rebase,
     Sealing,
     new_id,
@@ -82,6 +84,7 @@ PAUSED_S = 10.0
 PINNED_S = 60.0
 """How long a replica stays in its pool for a promotion that has been announced."""
 BUFFER_BYTES = 1 << 20
+_CATCHING_UP = "it was catching up, so it is not the disk as it was at any one time"
 _SETTINGS = MirrorSettings(learn=False)
 _ID = re.compile(r"[0-9a-f]{16}")
 _DATA, _HOLE, _REBASE, _SEALS = int(Kind.DATA), int(Kind.HOLE), int(Kind.REBASE), int(Kind.SEALS)
@@ -240,7 +243,7 @@ class Secondaries:
             Op.REPLICA_DROP: handler(lambda frame, _: self.drop(frame.key)),
         }
 
-    def probe(self, replica: str, over: Version | None) -> None:
+    def probe(self, replica: str, probe: Probe) -> None:
         """See `Probe`."""
         folder = self._existing(replica)
         if self.is_diskless(replica):
@@ -248,18 +251,26 @@ class Secondaries:
                 source, entry = find_disk(folder, self._disks_beside(replica)), self._entry(replica)
                 if not (entry.progress or self._pools.row(entry.record.pool).clones):
                     check_fits(source, folder)  # before a failover fences the disk's host
-        state = Base(folder, self._blobs).state
+        if Base(folder, self._blobs).state.elsewhere:
+            raise Refused(_CATCHING_UP)
+        if not (over := probe.over):
+            return
+        chain, undo = read_chain(folder), _undo_seal(folder)
+        if probe.seal and probe.seal not in (it.id for it in takewhile(lambda it: it != undo, chain.seals)):
+            raise Refused("it lacks a checkpoint")
+        unsure = over.data_in or (probe.seal and (folder / PARTIAL).exists())
+        if (unsure or not (probe.salvage and chain.lasting)) and (why := self._flaw(folder, over)):
+            raise Refused(why)
+
+    def _flaw(self, folder: Path, over: Version) -> str:
+        """Why a stale replica cannot be promoted on top of that version, or ""."""
         undo = _undo_seal(folder)
-        if state.elsewhere or (over and (folder / PARTIAL).exists() and not undo):
-            raise Refused("it was catching up, so it is not the disk as it was at any one time")
-        has_seal = over and over.seal and over.seal in read_chain(folder).lasting
-        base = undo.base if undo else state.version
-        if (
-            over
-            and not has_seal
-            and not (base and (base.root == over.root or self._has_only_grown(base, over)))
-        ):
-            raise Refused(OVERTAKEN)
+        if (folder / PARTIAL).exists() and not undo:
+            return _CATCHING_UP
+        if over.seal in read_chain(folder).lasting:
+            return ""
+        base = undo.base if undo else Base(folder, self._blobs).state.version
+        return "" if base and (base.root == over.root or self._has_only_grown(base, over)) else OVERTAKEN
 
     def _has_only_grown(self, base: Version, latest: Version) -> bool:
         old, new = self._blobs.snapshot(base), self._blobs.snapshot(latest)
@@ -349,13 +360,16 @@ class Secondaries:
         own: bool = True,
         lacking: Handover | None = None,
         failover: bool = False,
+        salvage: bool = False,
     ) -> Secondary:
         """Make a replica the mirror in `folder`; see `Secondary.promote`.
 
-        A `failover` first undoes an unfinished update.
+        A `failover` first undoes an unfinished update. For `salvage`, see `Promotion`.
         """
         with self._with_data(replica, base.size_bytes) as mirror:
-            if failover:
+            if salvage and self._flaw(mirror.local.folder, base):
+                mirror.reset(self._blobs.snapshot(base))
+            elif failover:
                 _undo_update(mirror)
             for seal in mirror.local.layers.chain.temporary:
                 mirror.seals.drop(seal)
@@ -403,14 +417,27 @@ class Secondaries:
             if replica not in self._mirrors:
                 self.drop(replica)
 
-    def sweep(self, wanted: Callable[[], Collection[str]]) -> list[str]:
+    def idle_chains(self) -> dict[str, Chain]:
+        """The layers of the replicas that have several, and no primary to tell them of deleted seals."""
+        found = {}
+        for replica in [*self._known]:
+            with suppress(LucError, OSError):
+                if (
+                    self._is_silent(replica)
+                    and self.has(replica)
+                    and (chain := read_chain(self._folder(replica))).entries[1:]
+                ):
+                    found[replica] = chain
+        return found
+
+    def sweep(self, wanted: Callable[[], Collection[str]], merging: Collection[str] = ()) -> list[str]:
         """Find replicas that have neither a session nor a record, and had none at the last sweep.
 
         Deletes those that were never on record, and returns the others.
         """
         now_s = monotonic()
         for replica in self._closable():
-            if self._is_silent(replica):
+            if self._is_silent(replica) and replica not in merging:
                 with self.locks.held(replica):
                     if self._is_silent(replica):
                         self._close(replica)

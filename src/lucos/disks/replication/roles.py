@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from threading import Event, Thread
@@ -16,7 +17,7 @@ from lucos.disks.migration.disk_transfer import Frozen, Hosts
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import UNSURE
 from lucos.disks.mirrors.local.chain import read_chain
-from lucos.disks.pools.layout import REPLICAS
+from lucos.disks.pools.layout import REPLICAS, shared_pool_of
 from lucos.disks.pools.read_errors import note_repair
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.bitmap import Bitmap
@@ -29,9 +30,11 @@ from lucos.disks.replicas.recovery import Recovery
 from lucos.disks.replicas.secondaries import COUNTED, Secondaries
 from lucos.disks.replicas.state import Known, State, forget_state, make_asynchronous, read_state, write_state
 from lucos.images.blobs import Blobs
+from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.peers import Peer, Peers
-from lucos.images.stores.base import NoObject
+from lucos.images.stores.base import NoObject, objects_of
 from lucos.images.stores.wire import Dialler
+from lucos.model.vm.volume import seal_image
 
 JOURNALS = "journals"
 """The folder, beside that of the disks, for the journals of other hosts' disks."""
@@ -77,6 +80,7 @@ class Replication:
         self.node = peers.name if peers else ""
         self.copy_bytes_s = copy_bytes_s
         self._folder = folder
+        self._blobs = blobs
         self._hosts = hosts
         self._address = address
         self._peers = peers
@@ -118,6 +122,13 @@ class Replication:
         self, disk: str, mirror: Mirror, holder: Holder | None, policy: Policy, inherited: State | None = None
     ) -> None:
         """Give a disk replicas from now on, or none without a `holder`."""
+        if holder is None and (primary := self.primaries.get(disk)) and primary.holder:
+            if primary.is_asynchronous:
+                primary.change(primary.holder, policy)
+                return
+            if mirror.seals.lasting and not (primary.is_migrating or shared_pool_of(mirror.local.folder)):
+                primary.leave_behind()
+                self.detach(disk)
         self.end_update(disk)
         if primary := self.primaries.get(disk):
             ends = primary.holder and not holder
@@ -133,13 +144,19 @@ class Replication:
             mirror.local.repair = ReadRepair(self.primaries[disk], partial(note_repair, self._folder)).run
 
     def update(
-        self, disk: str, mirror: Mirror, holder: Holder, policy: Policy, finished: Callable[[], object]
+        self,
+        disk: str,
+        mirror: Mirror,
+        holder: Holder,
+        policy: Policy,
+        finished: Callable[[], object],
+        inherited: State | None = None,
     ) -> None:
         """Give an unreplicated disk's present state to its asynchronous replica, or to a new one."""
         primary = self.primaries.get(disk)
         if not (primary and (primary.holder or primary.is_migrating)):
             self.detach(disk)
-            self.primaries[disk] = Primary(mirror, self, holder, policy, finished=finished)
+            self.primaries[disk] = Primary(mirror, self, holder, policy, inherited, finished)
 
     def end_update(self, disk: str) -> None:
         if (primary := self.primaries.get(disk)) and primary.is_asynchronous:
@@ -239,9 +256,28 @@ class Replication:
                 hint="it goes to the trash within three minutes; then repeat luc cluster leave",
             )
 
+    def _drop_deleted_seals(self) -> set[str]:
+        """Returns the replicas that must stay open, to merge their layers."""
+        chains, merging = self.secondaries.idle_chains(), set()
+        for record in (it for it in (self.lives.journals() if chains else ()) if it.replica in chains):
+            chain, records = chains[record.replica], self._blobs.records
+            with suppress(LucError, NoObject), records.surely():  # the next sweep tries again
+                names = {f"names/{seal_image(seal)}": seal for seal in chain.lasting}
+                deleted = {names[key] for key in names.keys() - objects_of(records.home, [*names])}
+                if deleted:  # the seal that the store ends with proves that the replica is not older
+                    deleted.discard(Catalogue(self._blobs).resolve(record.vm).version.seal)
+                if deleted or not all(it.is_boundary for it in chain.entries[:-1]):
+                    with self.secondaries.visited(record.replica) as (mirror, _):
+                        for seal in deleted:
+                            mirror.seals.drop(seal)
+                    merging.add(record.replica)
+        return merging
+
     def _sweep_replicas(self) -> None:
-        secondaries = self.secondaries
-        for replica in secondaries.sweep(lambda: {record.replica for record in self.lives.journals()}):
+        secondaries, merging = self.secondaries, self._drop_deleted_seals()
+        for replica in secondaries.sweep(
+            lambda: {record.replica for record in self.lives.journals()}, merging
+        ):
             if replica in self.lives.witnesses(self.node):
                 secondaries.drop_idle(replica)
                 continue

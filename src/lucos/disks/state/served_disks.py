@@ -299,6 +299,12 @@ class ServedDisks:
         self.replication.replicate(
             folder.name, mirror, holder if vm else None, folder.record.policy, inherited
         )
+        if inherited and not vm and (left := [it for it in inherited.replicas if it.awaited]):
+            self._update(folder, mirror, State((replace(left[0], asynchronous=True),), closed=True))
+
+    def _update(self, folder: GuestDisk, mirror: Mirror, inherited: State | None = None) -> None:
+        disk, finished = folder.name, partial(self._end_update_soon, folder.name)
+        self.replication.update(disk, mirror, self._holder(disk), folder.record.policy, finished, inherited)
 
     def replicate_stopped(self, disk: str) -> Primary | None:
         """Resume a stopped disk's replication, unless another disk has become the volume's writer."""
@@ -344,8 +350,7 @@ class ServedDisks:
             if not (folder.record.owner or folder.left):
                 mirror = self._prepare_copy(folder)
                 if not folder.ended:
-                    finished = partial(self._end_update_soon, disk)
-                    self.replication.update(disk, mirror, self._holder(disk), folder.record.policy, finished)
+                    self._update(folder, mirror)
                     return
                 self.replication.detach(disk)
                 folder.update(owner=f"{folder.record.volume}\n{folder.record.origin}")

@@ -119,7 +119,7 @@ async def _make(
     ctx: TrackerContext, request: CheckpointVe, only: Sequence[str], *, void: bool, seal_stopped: bool
 ) -> tuple[Outcome, ...]:
     def stays_local(ve: VirtualEnvironment, vm: VmSpec) -> bool:
-        lasting = keeps_seals(ve, vm) and ve.state is not VeState.SLEEPING
+        lasting = keeps_seals(ve, vm, upgraded=sealing.upgraded) and ve.state is not VeState.SLEEPING
         return seal_stopped and (not every_s(vm.durability) if void else lasting)
 
     name = request.ve
@@ -181,6 +181,7 @@ async def _make(
             await sealing.prepare_memory()
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))
         disks = uploaded | disks
+        await lock.during_copy(sealing.copy(disks))
         shown = await sealing.number(disks)
         await lock.during_copy(sealing.copy_memory(disks))
         ids = {volume: ids[volume] for volume in disks if volume in ids}
@@ -266,7 +267,9 @@ async def _keep(
     def take(call_id: int, vm: str) -> Checkpoint:
         volume = sealing.memories.get(vm, "")
         order = Checkpoint(call_id, vm, request.note, hold, request.memory, by=ctx.by, memory_volume=volume)
-        return replace(order, seals=sealing.ready.get(vm, {}), temporary=sealing.temporary)
+        return replace(
+            order, seals=sealing.ready.get(vm, {}), temporary=sealing.temporary, degraded=sealing.upgraded
+        )
 
     async def stand_still() -> dict[str, Executed]:
         if len(ve.vms) > 1:  # no guest is frozen while another VM's disk waits for the store

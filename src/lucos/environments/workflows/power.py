@@ -35,7 +35,7 @@ from lucos.environments.records.ves import VES, Gone, amend
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still, hosts_return
 from lucos.environments.waiting.queue import Occupied
-from lucos.environments.workflows.disks.sealing import upload_seals
+from lucos.environments.workflows.disks.sealing import rescue_seals, upload_seals
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms
 from lucos.environments.workflows.terminate import (
     AGAIN,
@@ -89,15 +89,16 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
     vms = resolve_target(survey, target, request.tags)
     name = ve_of(vms[0]) if vms else target
     check_own(ctx, find_ve(survey, name), target)
-    if verb == "remove":
+    if verb == "remove" or request.keep:  # before `--keep-disks` stops the VMs
         check_unprotected(find_ve(survey, name), {*vms}, "be deleted")
         if (ve := find_ve(survey, name)) and len(vms) < len(ve.vms):  # its checkpoints stay
+            await rescue_seals(ctx, () if request.keep else vms)
             await upload_seals(ctx, vms)
     if _VERBS[verb] is Kill and (cut := await _cut_power(ctx, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
         if verb == "kill" and not left and not ((ve := find_ve(survey, name)) and ve.rebooting):
             return cut  # the workflow that is stopping them holds the lock, and records their end
-    if request.keep:
+    if request.keep and verb == "remove":
         if (ve := find_ve(survey, name)) and {*vms} <= {*ve.off}:
             await gather_disks(ctx, [vm.id for vm in ve.vms if vm.id in vms and not vm.fresh], inf)
     elif verb in ("shutdown", "kill", "remove"):

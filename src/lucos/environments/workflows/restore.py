@@ -44,7 +44,7 @@ from lucos.environments.records.ves import VES, amend, create, overwrite
 from lucos.environments.waiting.obstacles import check_disks_arrived, check_still
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.memory_space import check_memory_fits
-from lucos.environments.workflows.disks.sealing import revertible, upload_seals
+from lucos.environments.workflows.disks.sealing import lost_hosts, rescue_seals, revertible, upload_seals
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.restart import (
     RETRY_HINT,
@@ -75,8 +75,8 @@ from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.moves import replicate
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named, with_replicas
 from lucos.volumes.reverts import revert_in_place
-from lucos.volumes.seals import local_seals, promote_replica
-from lucos.volumes.transfers import held_disks, local_disk, notify
+from lucos.volumes.seals import is_abandoned, local_seals, promote_replica, stale_holder
+from lucos.volumes.transfers import held_disks, notify
 
 
 async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...]:
@@ -84,11 +84,13 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
     async with ctx.lock(name) as lock:
         stored: set[str] = set()
         local: dict[str, str] = {}
+        stale: dict[str, str] = {}
         asked_of = await VES.get(ctx.calls, name)
         # More checkpoints may be made during the upload.
         while not (seals := _all_seals(found := await read(ctx.calls, name))).keys() <= stored:
             chosen = choose(found, name, request.number)
             local = await _in_place(ctx, asked_of, chosen)
+            local |= (stale := await _in_stale_replicas(ctx, chosen))
             await lock.during_copy(_upload(ctx, chosen, {*seals.values()} - local.keys()))
             stored |= seals.keys()
         survey = await ctx.survey()
@@ -124,6 +126,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         if not (before and before.state is VeState.RESTORING):
             await _check_memory(ctx, survey, checkpoint, [vm for vm in ve.on if vm.id in woken], hosts)
         moved = {n: hosts[vm.id] for vm in ve.on if vm.id in hosts for n in volumes_of([vm]) if n in local}
+        moved = {volume: host for volume, host in moved.items() if volume not in stale}
         # A start on another host needs a copy, which may fail.
         if ending and ctx.ticket and (moved := await _uncopied(ctx, checkpoint, moved)):
             await lock.during_copy(_copy_ahead(ctx, checkpoint, moved))
@@ -166,6 +169,9 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             await amend(ctx.calls, name, lambda _: goal)
         ctx.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
         await kill_vms(ctx, ending, "its VE is restored")
+        await rescue_seals(ctx, {*seals.values()} & {*versions, *dropped})
+        for volume in stale.keys() - await revertible(ctx, seals_of({n: checkpoint.disks[n] for n in stale})):
+            del local[volume]
         undo = max((await undo_key_of(ctx.calls, name, versions, Why.RESTORE)).values(), default="")
         reverted = await _revert_in_place(ctx, {n: versions[n] for n in local if n in versions}, undo)
         # Again, as a replica can be promoted only once its VM has ended.
@@ -258,11 +264,7 @@ async def _in_place(
 
 
 async def _promote_lost(ctx: TrackerContext, lineage: Lineage) -> None:
-    volume, lost = lineage.current, {*ctx.gone}
-    if volume and volume.is_closed and volume.hosts[0] not in lost:
-        disk = await local_disk(ctx.calls, lineage, volume)
-        lost.update(volume.hosts if disk and disk.unavailable else ())
-    await promote_replica(ctx.calls, lineage, lost)
+    await promote_replica(ctx.calls, lineage, await lost_hosts(ctx, lineage))
 
 
 def _with_sizes(ve: VirtualEnvironment, now: VirtualEnvironment, local: Container[str]) -> VirtualEnvironment:
@@ -270,6 +272,22 @@ def _with_sizes(ve: VirtualEnvironment, now: VirtualEnvironment, local: Containe
     sizes = {vm.id: vm.disk_gib for vm in now.vms if vm.id in local}
     vms = (replace(vm, disk_gib=max(vm.disk_gib, sizes.get(vm.id, 0))) for vm in ve.vms)
     return replace(ve, vms=tuple(vms))
+
+
+async def _in_stale_replicas(ctx: TrackerContext, chosen: VeCheckpoint) -> dict[str, str]:
+    """By lost volume, the host that has its seal. A promotion loses writes, so all checks come before it."""
+    seals, found = seals_of(chosen.disks), {}
+    for name, lineage in (await read_named(ctx.calls, seals)).items():
+        lost = lineage.current and await is_abandoned(
+            ctx.calls, lineage.current, await lost_hosts(ctx, lineage)
+        )
+        if (
+            lost
+            and await all_upgraded(ctx.calls)
+            and (host := await stale_holder(ctx.calls, lineage, seals[name]))
+        ):
+            found[name] = host
+    return found
 
 
 async def _uncopied(ctx: TrackerContext, chosen: VeCheckpoint, hosts: Mapping[str, str]) -> dict[str, str]:

@@ -274,7 +274,9 @@ class Checkpoints:
         """Seal each disk, or else start its upload. Returns the references of the sealed disks."""
         done = {}
         for disk, volume in disks.items():
-            if volume in seals and self._disks.ask(protocol.Seal(disk, seals[volume], request.temporary)):
+            if volume in seals and self._disks.ask(
+                protocol.Seal(disk, seals[volume], request.temporary, request.degraded)
+            ):
                 done[disk] = sealed(volume, seals[volume])
             else:
                 self._disks.ask(protocol.Mark(disk, request.note))

@@ -352,6 +352,7 @@ class SimulatedHypervisor(Actor):
                 volumes=request.volumes,
                 seals=request.seals,
                 temporary=request.temporary,
+                degraded=request.degraded,
                 tell=tell,
             )
         except LucError as error:

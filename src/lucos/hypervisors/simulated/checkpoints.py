@@ -90,6 +90,7 @@ class Checkpoints:
         seals: Mapping[str, str] | None = None,
         temporary: bool = False,
         volumes: Mapping[str, Attachment] = {},
+        degraded: bool = False,
         tell: OnProgress = lambda _: None,
     ) -> None:
         """Publish the disks as they are now, or `only` that data disk. Raises like `hold`.
@@ -113,7 +114,9 @@ class Checkpoints:
         saved = domain.saved(host) if not only and (memory or domain.state is VmState.SLEEPING) else None
         images = {}
         for name, seal in seals.items() if seals and domain.state is not VmState.SLEEPING else ():
-            if name in disks and self._disks.seal(disks[name], seal, instant, temporary=temporary):
+            if name in disks and self._disks.seal(
+                disks[name], seal, instant, temporary=temporary, degraded=degraded
+            ):
                 images[name] = sealed(name, seal)
                 del disks[name]
         copies = memory and domain.state is not VmState.SLEEPING

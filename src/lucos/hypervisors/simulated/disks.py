@@ -340,7 +340,9 @@ class Disks:
             disk.volume, disk.turn = volume, disk.turn + 1
             if disk.host is not host:
                 self.on[disk.host][disk.name] = disk
-                consumed = spec.durability != REPLICATED and self._has_replica(disk, host)
+                consumed = (
+                    spec.durability != REPLICATED and self._has_replica(disk, host) and not disk.lasting_seals
+                )
                 disk = self._hand_over(disk, host, whole=False)
                 if consumed:
                     disk.replica = None
@@ -377,8 +379,11 @@ class Disks:
             self._replicated[disk] = None
             self._protect(disk)
         elif disk.replica and not disk.replica.asynchronous and self._fall_behind(disk):
-            disk.replica = None
-            self._store.replicas.pop(disk.volume, None)
+            if disk.lasting_seals:
+                self._leave_behind(disk, disk.replica)
+            else:
+                disk.replica = None
+                self._store.replicas.pop(disk.volume, None)
         if disk not in self._timed:
             self._save_later(disk)
 
@@ -560,7 +565,7 @@ class Disks:
             disk.temporary_seals |= {seal}
         elif disk.replica and self._is_in_sync(disk) and self._replica_takes_writes(disk):
             disk.replica.seals[seal] = version
-        elif not (degraded and disk.replicated and self._fall_behind(disk)):
+        elif not (degraded and self._fall_behind(disk)):
             return False
         if disk.volume not in self._store.images:
             self._store.add(disk.volume, disk.saved, passing=True)
@@ -590,7 +595,7 @@ class Disks:
                 return OperationFailed("the revert was interrupted")
             if disk.replica and self._is_in_sync(disk) and self._replica_takes_writes(disk):
                 disk.replica.data = content
-            elif self._may_record(disk):
+            elif disk.replicated and self._may_record(disk):
                 self._store.replicas.pop(disk.volume, None)
                 disk.replica = None
             disk.data = content
@@ -629,7 +634,7 @@ class Disks:
             disk.seals[earlier].overtaken = True
         store.add(disk.volume, version.data, passing=True).seal = seal
         if (replica := store.replicas.get(disk.volume)) and not (replica.in_sync or seal in replica.seals):
-            del store.replicas[disk.volume]
+            replica.overtaken = True
 
     # --- Commits --------------------------------------------------------------------------------------
 
@@ -678,10 +683,8 @@ class Disks:
         version = store.add(volume, data, instant) if instant else store.commit(volume, data, passing=passing)
         if store.writer(volume) != disk.name:
             store.writers[volume] = Writer(disk.name, open=not disk.fresh)
-        if (replica := store.replicas.get(volume)) and replica.asynchronous:
+        if (replica := store.replicas.get(volume)) and replica.data is not disk.data:
             replica.overtaken = True
-        elif replica and replica.data is not disk.data:
-            del store.replicas[volume]
         disk.saved, disk.untold = version.data, False
         for seal in disk.seals.values():
             seal.overtaken = True
@@ -805,9 +808,8 @@ class Disks:
     def _promote(self, volume: str, replica: Replica, name: str) -> None:
         latest = self._store.find(volume)
         saved = latest.data if latest else Disk(replica.data.image)
-        disk = HostDisk(
-            replica.host, name, volume, copy(replica.data), saved, ended=True, seals={**replica.seals}
-        )
+        data = replica.data if replica.is_usable(behind=True) else saved
+        disk = HostDisk(replica.host, name, volume, copy(data), saved, ended=True, seals={**replica.seals})
         disk.durability = REPLICATED
         self.on.setdefault(replica.host, {})[name] = disk
 
@@ -868,6 +870,8 @@ class Disks:
         new = self.on[host][old.name] = replace(old, host=host, source=old, progress="", rebuild=None)
         if old.replica and self._has_replica(old, host) and not old.source:
             old.replica.host, whole = old.host, True
+        elif whole and old.lasting_seals and not old.replicated and old.replica and old.replica.host is host:
+            old.replica.host, old.replica.data = old.host, copy(old.data)
         new.repair_turns = None
         new.seals, old.seals = (old.lasting_seals, {}) if whole else ({}, old.lasting_seals)
         old.data, old.vm, old.left, old.replica = copy(old.data), "", True, None

@@ -246,6 +246,9 @@ class Store:
             return 0, tuple(sorted(self.pinned))
         if task.verb is Verb.PROBE:
             replica = self.replicas.get(task.image) if self.writer(task.image) == task.fence else None
+            if replica and task.unless:
+                has_seal = task.unless in replica.seals and not replica.in_sync
+                return 0, (replica.host.name,) if has_seal and self.connects(host, replica.host) else ()
             if replica and replica.overtaken and task.source == BEHIND and self.connects(host, replica.host):
                 del self.replicas[task.image]
                 return self.get(task.image).number, ()
@@ -323,7 +326,8 @@ class Store:
         if writer.disk == task.fence or is_later(writer.disk, task.fence):
             return (writer.promoted,) if writer.disk == task.fence else ()
         replica = self.replicas.get(name)
-        if not (replica and replica.is_usable(behind=task.source == BEHIND)):
+        behind = task.source == BEHIND
+        if not (replica and (replica.is_usable(behind=behind) or (behind and replica.seals))):
             raise Refused(f"{name} has no replica in sync")
         if not self.connects(host, replica.host):
             raise Unreachable(f"{replica.host.name} has the replica of {name}, and does not answer")

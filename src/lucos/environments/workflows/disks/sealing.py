@@ -9,36 +9,42 @@ from typing import Self
 
 from msgspec.structs import replace
 
+from lucos.actors import address
 from lucos.actors.conversation import together
-from lucos.actors.ports import Checkpoint
-from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.actors.disks import RepairDisk
+from lucos.actors.ports import Checkpoint, Performed
+from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
 from lucos.environments.context import TrackerContext, check_answers
 from lucos.environments.durability import has_kept_disks, may_roll_back, volumes_of
 from lucos.environments.name_lookup import instances_of, locations
 from lucos.environments.records.checkpoints import CHECKPOINTS, seals_of
 from lucos.environments.records.undo_log import PARKED
+from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment, VmSpec, VmState
-from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.model.vm.volume import memory_volume, seal_of, sealed
-from lucos.registry.releases import all_upgraded
+from lucos.registry.releases import all_upgraded, count_hosts
 from lucos.resources.host.orders import SILENCE_S
+from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.memories import delete_memories
-from lucos.volumes.moves import replicate
-from lucos.volumes.records import AT_ONCE, read_named
+from lucos.volumes.moves import copy_seal, replicate
+from lucos.volumes.records import AT_ONCE, STORE_S, change, read_named
 from lucos.volumes.reverts import fitting, revert_need
 from lucos.volumes.seals import (
     add_seal,
     change_seals,
     delete_seals,
+    local_seals,
     new_seal_id,
     number_seal,
+    promote_replica,
     seal_stopped,
     store_seals,
     with_numbers,
 )
-from lucos.volumes.transfers import check, notify, wait_stored
+from lucos.volumes.transfers import check, local_disk, notify, wait_stored
 
 
 async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[str, str]:
@@ -49,14 +55,16 @@ async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[st
 async def upload_for_unreplicated(
     ctx: TrackerContext, before: VirtualEnvironment, after: VirtualEnvironment
 ) -> bool:
-    """Upload the seals and disks of the VMs that lose their replicas, or begin to fail over from the store.
+    """Upload the seals and disks of the VMs that stop keeping seals, or begin to fail over from the store.
 
     A failover will start from the latest version, which neither a seal nor a stop may have updated.
     Returns whether there were such VMs.
     """
     plain = {vm.id: vm for vm in after.vms if vm.durability != REPLICATED}
     kept = [vm for vm in before.vms if vm.id in plain and has_kept_disks(vm)]
-    ending = [vm for vm in kept if vm.durability == REPLICATED]
+    upgraded = bool(kept) and await all_upgraded(ctx.calls)
+    keeps = partial(keeps_seals, upgraded=upgraded)
+    ending = [vm for vm in kept if keeps(before, vm) and not keeps(after, plain[vm.id])]
     names = {name for name, it in (await read_named(ctx.calls, volumes_of(ending))).items() if it.seals}
     vms = [vm for vm in kept if vm.durability == REPLICATED or not may_roll_back(before, vm)]
     vms = [vm for vm in vms if may_roll_back(after, plain[vm.id]) or names.intersection(volumes_of([vm]))]
@@ -95,9 +103,28 @@ async def revertible(
     return {name: hosts[name] for name in fitting(needs)}
 
 
-def keeps_seals(ve: VirtualEnvironment, vm: VmSpec) -> bool:
+def keeps_seals(ve: VirtualEnvironment, vm: VmSpec, *, upgraded: bool) -> bool:
     """Other VMs leave their disks behind at a failover, or when they migrate to another site."""
-    return vm.durability == REPLICATED and not (ve.span or ve.reliability.restart_from is RestartFrom.IMAGE)
+    in_pools = vm.durability == REPLICATED or (
+        upgraded and vm.durability == HOST and not may_roll_back(ve, vm)
+    )
+    return in_pools and not (ve.span or ve.reliability.restart_from is RestartFrom.IMAGE)
+
+
+async def lost_hosts(ctx: TrackerContext, lineage: Lineage) -> set[str]:
+    """Includes the host of a stopped disk whose pool has failed."""
+    volume, lost = lineage.current, {*ctx.gone}
+    if volume and volume.is_closed and volume.hosts[0] not in lost:
+        disk = await local_disk(ctx.calls, lineage, volume)
+        lost.update(volume.hosts if disk and disk.unavailable else ())
+    return lost
+
+
+async def rescue_seals(ctx: TrackerContext, volumes: Collection[str]) -> None:
+    """Promote the stale replicas of lost disks whose data is being discarded, as that would delete them."""
+    for lineage in (await read_named(ctx.calls, volumes)).values():
+        if await local_seals(ctx.calls, [lineage]):
+            await promote_replica(ctx.calls, lineage, await lost_hosts(ctx, lineage), behind=True)
 
 
 class NeedsUpload(OperationFailed):
@@ -112,10 +139,11 @@ class Sealing:
         self.memories: dict[str, str] = {}  # by VM: the volume for its memory
         self._ctx = ctx
         self._unused: dict[str, str] = {}
-        self.temporary = temporary
+        self.temporary, self.upgraded = temporary, False
         self.ready: dict[str, dict[str, str]] = {}
 
     async def __aenter__(self) -> Self:
+        self.upgraded = await all_upgraded(self._ctx.calls)
         return self
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
@@ -130,7 +158,7 @@ class Sealing:
         """Record a seal for each disk that may get one."""
         if ve.state is VeState.SLEEPING:
             return  # a suspended VE must be able to resume without its hosts
-        vms = [vm for vm in ve.vms if self.temporary or keeps_seals(ve, vm)]
+        vms = [vm for vm in ve.vms if self.temporary or keeps_seals(ve, vm, upgraded=self.upgraded)]
 
         async def add(vm: str, name: str) -> None:
             if seal := await self._add(name, where[vm]):
@@ -164,10 +192,15 @@ class Sealing:
         volumes = {name: volume for name, volume in current.items() if volume and volume.hosts}
 
         async def one(name: str, volume: Volume) -> None:
-            if not (volume.is_closed and (volume.replica or self.temporary)) or volume.hosts[0] in ctx.gone:
+            if (
+                not (volume.is_closed and (volume.replica or self.temporary or self.upgraded))
+                or volume.hosts[0] in ctx.gone
+            ):
                 return
             seal = "" if lineages[name].busy or volume.reverting else await self._add(name, volume.hosts[0])
-            if seal and await seal_stopped(ctx.calls, volume, seal, temporary=self.temporary):
+            if seal and await seal_stopped(
+                ctx.calls, volume, seal, temporary=self.temporary, degraded=self.upgraded
+            ):
                 found[name] = sealed(name, seal)
 
         await together([partial(one, *each) for each in volumes.items()], AT_ONCE)
@@ -185,10 +218,40 @@ class Sealing:
                 return seal
         return ""
 
+    async def copy(self, disks: Mapping[str, str]) -> None:
+        """Wait until the seals among `disks` survive the loss of a host."""
+        if self.upgraded and not self.temporary:
+            await together([partial(self._copy, *it) for it in seals_of(disks).items()], AT_ONCE)
+
+    async def _copy(self, name: str, seal: str) -> None:
+        ctx = self._ctx
+        if sum(not member.witness for member in ctx.members) > 1:
+            if await copy_seal(ctx.world, ctx.calls, name, seal, ctx.progress, lambda: ctx.gone):
+                return
+        elif await self._is_only_host(name):
+            return
+        for why in (await store_seals(ctx.calls, [name], ctx.progress, ctx.gone, [seal])).values():
+            raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
+
+    async def _is_only_host(self, name: str) -> bool:
+        """Whether neither another host nor an external store could keep a second copy."""
+        calls = self._ctx.calls
+        volume = (await change(calls, name, lambda unchanged: unchanged)).current
+        if (
+            not (volume and volume.hosts)
+            or await count_hosts(calls, {self._ctx.world.node, *self._ctx.gone}) > 1
+        ):
+            return False
+        order = partial(RepairDisk, disk=volume.disk)
+        answer: Performed | None = await calls.reply(
+            address(volume.hosts[-1], VOLUME_MANAGER), order, STORE_S
+        )
+        return answer is not None and answer.kind is ErrorKind.UNREACHABLE
+
     async def number(self, disks: Mapping[str, str]) -> dict[str, str]:
         """Give the seals among `disks` their version numbers. Returns `disks` with these."""
         calls, seals = self._ctx.calls, seals_of(disks)
-        if self.temporary or not (seals and await all_upgraded(calls)):
+        if self.temporary or not (seals and self.upgraded):
             return dict(disks)
         lineages = await together(
             [partial(number_seal, calls, *it, self._note) for it in seals.items()], AT_ONCE
@@ -200,8 +263,7 @@ class Sealing:
         seals = seals_of(checkpoint.disks)
         for name, lineage in (await read_named(self._ctx.calls, seals)).items():
             if seals[name] not in lineage.seals:
-                why = f"another checkpoint of {display_name(name)} came first"
-                raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
+                raise Occupied(checkpoint.ve.name, f"another checkpoint of {display_name(name)} came first")
         self._unused = {name: seal for name, seal in self._unused.items() if name not in seals}
 
     async def confirm(self, checkpoint: VeCheckpoint, before: Mapping[str, Lineage]) -> None:
