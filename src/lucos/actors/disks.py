@@ -82,7 +82,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `shared`: that pool is shared, so a `replica` on the same export is diskless.
     `awaited`: the unavailable pool may only be slow, or down for all hosts, so the VM does not fail over.
     `scrub`: absent in a shared or unavailable pool, and in release 0.4.0.
-    `restored`: it came from a backup, and the store has none of its data.
+    `restored`: it came from a backup or a clone, and the store has none of its data.
     `pool_full`: whether the pool that holds it is nearly full; None for the default pool.
     """
 
@@ -284,6 +284,23 @@ class TakeDisk(Ask[Performed], frozen=True):
     other_site: bool = False
 
 
+class CloneDisk(Ask[Performed], frozen=True):
+    """Give a new `volume` an `ended` disk with the data of a `seal` of the disk `former`, in the same pool.
+
+    Without a `seal`, it gets the data of that `ended` disk. Other hosts ask the volume manager, which names
+    the `disk`. `original` is the volume of `former`, and `group` the VM of the new volume.
+    """
+
+    volume: str
+    original: str
+    seal: str = ""
+    former: str = ""
+    disk: str = ""
+    group: str = ""
+    replicated: bool = False
+    other_site: bool = False
+
+
 class StartScrub(Ask[Performed], frozen=True):
     """Scrub a disk and its replica in the background. Other hosts ask the volume manager."""
 
@@ -323,7 +340,7 @@ class StoredImage(msgspec.Struct, frozen=True):
     `age_s` is the age of the last version that changed data.
     `writer` is the most recently attached disk. It is `open` until all its writes are in the image.
     `replica` is the host whose replica of that disk is in sync, or "".
-    `empty`: the disk was restored to a pool, and the latest version has none of its data.
+    `empty`: the disk was restored or cloned in a pool, and the latest version has none of its data.
     """
 
     version: int = 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TypeVar, cast
 
+from lucos.disks.guest.clones import Clones
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.locks import DiskLocks
@@ -67,6 +68,7 @@ class DiskStack:
             operation(protocol.RevertDisk)(seals.revert),
             operation(protocol.CopyMemory)(partial(copy_memory, disks)),
             operation(protocol.AbortTransfer)(disks.images.abort_transfer),
+            operation(protocol.Clone)(Clones(disks, seals).clone),
             operation(protocol.Kept)(disks.kept),
             operation(protocol.SaveNvram)(disks.save_nvram),
             operation(protocol.RestoreNvram)(disks.images.nvram.restore),

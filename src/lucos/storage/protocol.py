@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from lucos.actors.disks import FetchReport, ImageTask, LocalDisk, StoredImage
+from lucos.actors.disks import CloneDisk, FetchReport, ImageTask, LocalDisk, StoredImage
 from lucos.disks.guest.attachment import Attach as Attach
 from lucos.disks.guest.folders import Label
 from lucos.disks.migration.crossing import Backlog
@@ -200,6 +200,13 @@ class Seal(Request[bool]):
     seal: str
     temporary: bool = False
     degraded: bool = False
+
+
+@request("clone")
+class Clone(Request[None]):
+    """Create a stopped disk from a seal on this host."""
+
+    order: CloneDisk
 
 
 @request("seal_stopped")

@@ -360,8 +360,8 @@ class Acquisition:
                 image = (await look_up(self._calls, [name])).images[name]
         if image and image.empty:  # before its only copy goes to the trash
             raise Refused(
-                f"{display_name(name)} was restored to its pool, and the image store has none of its data",
-                hint="bring back its host; if that is lost, repeat luc backup restore",
+                f"{display_name(name)} was cloned or restored, and the image store has none of its data",
+                hint="bring back its host; if that is lost, repeat luc clone or luc backup restore",
             )
         return _OpenPlan(volume, force=True, behind=not untracked, image=image)
 

@@ -20,6 +20,7 @@ from lucos.actors.conversation import together
 from lucos.actors.disks import (
     BEHIND,
     Attachment,
+    CloneDisk,
     CloseDisk,
     CreateDisks,
     DisksListed,
@@ -60,6 +61,7 @@ from lucos.resources.messages import (
     VolumesPrepared,
 )
 from lucos.volumes.acquisition import Acquisition, sources_of
+from lucos.volumes.clones import cloned
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
 from lucos.volumes.moves import taken_over
@@ -170,7 +172,7 @@ class VolumeManager(Actor):
     def receive(self, message: Message, sender: str) -> None:
         # An acquisition may send a request to this same actor. Do not mistake that request for its answer.
         if self._stopped or (
-            not isinstance(message, CheckVolumes | CreateDisks | _Forwarded | TakeDisk)
+            not isinstance(message, CheckVolumes | CreateDisks | _Forwarded | TakeDisk | CloneDisk)
             and self._calls.settle(message)
         ):
             return
@@ -200,7 +202,7 @@ class VolumeManager(Actor):
             case RepairDisk(disk=disk) if disk not in self._disks or not self._disks[disk].stays:
                 kind = ErrorKind.REFUSED if disk in self._disks else ErrorKind.NONE
                 self.world.send(sender, Performed(message.call_id, False, "it is leaving its host", kind))
-            case TakeDisk():
+            case TakeDisk() | CloneDisk():
                 perform(self._take_over(message, sender))
             case SealDisk() | RevertDisk(dry_run=True) | RepairDisk() | StartScrub():
                 perform(self._forward(message, sender))
@@ -231,18 +233,22 @@ class VolumeManager(Actor):
             timer.cancel()
         self.world.send(sender, answer)
 
-    async def _take_over(self, request: TakeDisk, sender: str) -> None:
-        """Like a start, an action with the volume pinned; see `volumes.moves`."""
+    async def _take_over(self, request: TakeDisk | CloneDisk, sender: str) -> None:
+        """Like a start, an action with the volume pinned; see `volumes.moves` and `volumes.clones`."""
         name, action = request.volume, _move_of(request.volume)
         if any(name in names for names in self._pinned.values()):
             self.world.send(sender, Performed(request.call_id, False, f"{display_name(name)} is in use"))
             return
-        self._pinned[action] = {name}
-        self._touched.add(name)
+        if isinstance(request, CloneDisk):  # a disk in the trash must stay open, and keep its unrecorded seal
+            names, record = {name} if request.seal else {name, request.original}, partial(cloned, request)
+        else:
+            names, record = {name}, partial(taken_over, request)
+        self._pinned[action] = names
+        self._touched |= names
         self._keep_waiting(_StillAtWork(sender, request.call_id))
         answer = Performed(request.call_id, True)
         try:
-            step = partial(taken_over, request, self.world.node, self.world.random.randrange(2**40))
+            step = partial(record, self.world.node, self.world.random.randrange(2**40))
             volume = (await change(self._calls, name, step)).current
             assert volume
             await self._order(lambda call_id: replace(request, call_id=call_id, disk=volume.disk))

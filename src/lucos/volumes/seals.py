@@ -40,6 +40,8 @@ from lucos.volumes.records import (
     read_named,
 )
 
+FOR_CLONE = "for the copy "
+"""Stored prefix of the note of a void checkpoint whose disks are being cloned."""
 _POLLS = Backoff(0.05, 1.0, factor=1.5)
 
 
@@ -49,7 +51,7 @@ async def add_seal(calls: Calls, name: str, seal: Seal, note: str = "") -> bool:
     def step(lineage: Lineage) -> Lineage:
         if lineage.current is None or seal.id in lineage.seals:
             return lineage
-        backed_up = lineage.current.backed_up or seal.temporary
+        backed_up = lineage.current.backed_up or (seal.temporary and not note.startswith(FOR_CLONE))
         return lineage.with_current(seals=(*lineage.current.seals, seal), backed_up=backed_up)
 
     lineage = await change(calls, name, step)

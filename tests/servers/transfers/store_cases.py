@@ -84,7 +84,7 @@ def stop_to_the_store(luc, size_mib):
 
 @uploads.case(requests.Clone)
 def clone(luc, size_mib):
-    data = luc.run_filled("original", "h1", size_mib)
+    data = luc.run_filled("original", "h1", size_mib, ve='durability = "every 1 h"')
     yield Command("h3", "clone original twin")
     luc.check_vm("twin", data, vm="twin")
 

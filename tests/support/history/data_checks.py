@@ -196,7 +196,12 @@ class DataChecks:
         if vms == self._vms(request.target):
             for name, copy in zip(volumes_of(vms), volumes_of(self._vms(request.name)), strict=True):
                 if not any(vm.fresh and vm.id == name for vm in vms):
-                    self._check_copy(f"the clone {copy}", name, self._stored(copy))
+                    disk = self._writer(copy)
+                    self._check_copy(f"the clone {copy}", name, disk.writes if disk else self._stored(copy))
+
+    def _writer(self, volume: str) -> Disk | None:
+        name = self._store.writer(volume)
+        return next((it[name].data for it in self._cluster.fleet.disks.on.values() if name in it), None)
 
     def _on_runbackup(self, request: requests.RunBackup) -> Check:
         vms = self._vms(request.ve)

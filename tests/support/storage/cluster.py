@@ -23,7 +23,7 @@ from typing import TypeVar
 from lucos.actors.real import sqlite_registry
 from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror, lazy_disk
-from lucos.disks.mirrors.local import merge, merge_pace
+from lucos.disks.mirrors.local import clone, merge, merge_pace
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.pools import mover
 from lucos.disks.pools.table import PoolChange
@@ -58,6 +58,7 @@ SCALED = (
     (target, "SPARE_BYTES", 128 * KIB),
     (sqlite_registry, "LOG_BYTES", 128 * KIB),
     (merge_pace, "STEP_MAX_BYTES", 64 * KIB),
+    (clone, "COPIED_BYTES", 8 * KIB),
     (merge, "PAUSED_BYTES", 8 * KIB),
     (mover.PoolMover, "start", lambda _: None),  # see `Tick`
     # No waiting for a lost host.

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from functools import partial
 
-from lucos.actors.disks import ImageTask, Verb
+from lucos.actors.disks import CloneDisk, ImageTask, Verb
 from lucos.common.errors import LucError
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.mirrors.local.chain import read_chain
@@ -20,7 +21,7 @@ from lucos.storage import protocol
 from support.images.mirrors import read_seal
 from support.storage.cluster import KIB, POOL, Host, Tick
 from support.storage.forks import fork
-from support.storage.history import BLOCK, CHUNK, StorageHistory
+from support.storage.history import BLOCK, CHUNK, VOLUMES_MAX, StorageHistory
 
 CHECKPOINTS_MAX = 5
 WRITE_S = 0.3
@@ -45,6 +46,7 @@ class LayerHistory(StorageHistory):
             self.delete_checkpoint: 10 * local,
             self.upload_checkpoint: 7 * local,
             self.restore_checkpoint: 12 * local,
+            self.clone: 8 * (runs and len(self.volumes) < VOLUMES_MAX),
             self.change_pool: 10 * runs,
             self.damage_target: 0,
         }
@@ -132,6 +134,21 @@ class LayerHistory(StorageHistory):
         return volume in self.guests
 
     # --- Steps ----------------------------------------------------------------------------------------
+
+    def clone(self) -> None:
+        source = self.random.choice([*self.guests, *self._local_checkpoints()])
+        guest, volume, disk = self.guests[_volume(source)], f"ve.vm{next(self._numbers)}", self._token()
+        if self._has_damaged_base(_volume(source)):
+            return
+        self._make_space(guest.host)
+        with self._refusable("clone", source, "as", volume), ExitStack() as held:
+            seal = seal_of(source) or seal_of(held.enter_context(self._sealed_for_backup(source)))
+            order = CloneDisk(0, volume, _volume(source), seal, guest.disk, disk, replicated=True)
+            guest.host.ask(protocol.Clone(order))
+            self.data[volume], self.guests[volume] = self.data[source], replace(guest, disk=disk)
+        if volume in self.guests:
+            self.write(_volume(source))
+            self._attach(volume, guest.host, former=disk)
 
     def discard(self) -> None:
         volume, size_bytes = self.random.choice([*self.guests]), self.random.choice((BLOCK, 3 * CHUNK))

@@ -18,7 +18,7 @@ from lucos.environments.vefile.nics import CardTable, checked_link
 from lucos.environments.vefile.recorded import current_text
 from lucos.environments.vefile.text import VeText, short
 from lucos.hypervisors.ssh_host_keys import with_host_seed
-from lucos.model import LanLink, Network, VirtualEnvironment, VmSpec, lan_mac
+from lucos.model import LanLink, Network, VeCheckpoint, VirtualEnvironment, VmSpec, lan_mac
 from lucos.model.ve.network import port_name
 
 _ANCESTORS_MAX = 8
@@ -31,6 +31,7 @@ class Draft(NamedTuple):
     clone: VirtualEnvironment
     volumes: dict[str, str]
     notes: tuple[str, ...]
+    checkpoint: VeCheckpoint | None = None
 
 
 def only(ve: VirtualEnvironment, vms: Collection[str]) -> VirtualEnvironment:

@@ -1,4 +1,4 @@
-"""Clones and templates. Both begin as a temporary checkpoint, and share its chunks in the image store."""
+"""Clones and templates. Both begin as a temporary checkpoint: seals for a clone, and else an upload."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from lucos.access.owners.stock import amounts_of
 from lucos.access.quotas.amounts import in_pools, of_devices
 from lucos.access.quotas.fields import check_ve
 from lucos.agent.clones.drafts import Draft, draft_of, only
+from lucos.agent.operations.volumes import store
 from lucos.api import requests
 from lucos.common.clock import rng, unix_s
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, Stale, UnknownObject
@@ -30,18 +31,20 @@ from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.control.queries.vjobs import check_name
 from lucos.control.queries.volume_versions import volume_versions
 from lucos.control.table import operation
-from lucos.environments.backups.contents import kept_volumes
+from lucos.environments.backups.contents import kept_volumes, pooled_volumes
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.name_lookup import find_ve, resolve_target, ve_of
-from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_CLONE, key_of
+from lucos.environments.records.checkpoints import CHECKPOINTS, choose
 from lucos.environments.records.disk_claims import DISKS
-from lucos.environments.workflows.checkpoint import SnapshotVms
+from lucos.environments.workflows.checkpoint import ForgetSnapshot, SnapshotVms
 from lucos.environments.workflows.start import check_not_ending
-from lucos.model import DataDisk, VirtualEnvironment, VmSpec
+from lucos.model import DataDisk, VeCheckpoint, VirtualEnvironment, VmSpec
 from lucos.model.caveats import Caveat
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.template import template_of
+from lucos.registry.releases import all_upgraded
 from lucos.sites.spans.routing import check_one_site
+from lucos.volumes.seals import FOR_CLONE
 
 
 async def _clone_within_quota(scope: Scope, request: requests.Clone) -> Any:
@@ -73,7 +76,9 @@ async def _admit(scope: Scope, request: requests.Clone) -> Any:
 @operation(
     requests.Clone,
     needs=Permission.OPERATE,
-    owners=rule("name start", _clone_within_quota, target=Scope.target, address=None, gateway=None),
+    owners=rule(
+        "name start", _clone_within_quota, target=Scope.target, address=None, gateway=None, checkpoint=None
+    ),
 )
 async def clone(context: Context, request: requests.Clone) -> requests.Cloned:
     with suppress(Stale):  # a command that came first has changed the original
@@ -86,14 +91,44 @@ async def _draft(context: Context, request: requests.Clone) -> Draft:
         raise InputError(f"{request.name!r} cannot be the name of a clone", hint=f"use {VE_NAME_RULE}")
     original = await _original(context, request.target)
     taken = [record.disk.name for record in await documents_of(context.whole_agent, DISKS)]
-    return draft_of(original, request, taken, rng())
+    if not request.checkpoint:
+        return draft_of(original, request, taken, rng())
+    checkpoint = await _checkpoint(context, original, request)
+    return draft_of(checkpoint.ve, request, taken, rng())._replace(checkpoint=checkpoint)
+
+
+async def _checkpoint(context: Context, ve: VirtualEnvironment, request: requests.Clone) -> VeCheckpoint:
+    """With only the VMs that the request means."""
+    found = choose(await documents_of(context.agent, CHECKPOINTS, f"{ve.name}/"), ve.name, request.checkpoint)
+    if request.target == ve.name:
+        return found
+    vms = {vm.id for vm in ve.vms}
+    if missing := sorted(vms - {vm.id for vm in found.ve.vms}):
+        why = f"checkpoint {found.number} does not have {listed(missing)}"
+        raise Refused(why, hint=f"luc checkpoint ls {ve.name}")
+    return replace(found, ve=only(found.ve, vms))
+
+
+@asynccontextmanager
+async def _versions(context: Context, draft: Draft) -> AsyncIterator[dict[str, str]]:
+    """The data is uploaded only if the clone's durability needs it in the store, or for a host of 0.4.0."""
+    pooled = pooled_volumes(draft.clone) == kept_volumes(draft.clone)
+    pooled = pooled and await all_upgraded(context.whole_agent)
+    if draft.checkpoint:
+        versions = await volume_versions(context, draft.checkpoint, "copy")
+        for version in () if pooled else versions.values():
+            await store(context, requests.Store(version))
+        yield versions
+    else:
+        async with _snapshot(context, draft.original, seal=pooled) as versions:
+            yield versions
 
 
 async def _create(context: Context, draft: Draft) -> requests.Cloned:
     name, origin = draft.clone.name, draft.original.name
     await check_name(context, name)
     await managed(context, partial(CheckNewVe, ve=draft.clone, clone_of=origin), {name})
-    async with _snapshot(context, draft.original) as versions:
+    async with _versions(context, draft) as versions:
         sources = {draft.volumes[volume]: version for volume, version in versions.items()}
         create = partial(CreateVe, ve=draft.clone, sources=sources, clone_of=origin)
         outcomes = await placed(context, create, {name, f"{name}.*"})
@@ -149,10 +184,12 @@ async def _original(context: Context, target: str) -> VirtualEnvironment:
 
 
 @asynccontextmanager
-async def _snapshot(context: Context, ve: VirtualEnvironment) -> AsyncIterator[dict[str, str]]:
+async def _snapshot(
+    context: Context, ve: VirtualEnvironment, *, seal: bool = False
+) -> AsyncIterator[dict[str, str]]:
     """Yield a version of each volume that has data. All are of one instant."""
     note, vms = f"{FOR_CLONE}{rng().randrange(2**32):08x}", tuple(vm.id for vm in ve.vms)
-    take = partial(SnapshotVms, ve=ve.name, vms=vms, note=note, time_s=unix_s())
+    take = partial(SnapshotVms, ve=ve.name, vms=vms, note=note, time_s=unix_s(), temporary=seal)
     for outcome in await managed(context, take, {*vms}):
         if outcome.caveat is Caveat.NOT_FROZEN:
             await context.warn(outcome.vm, f"the copy of {outcome.vm} is crash-consistent: {outcome.note}")
@@ -164,12 +201,8 @@ async def _snapshot(context: Context, ve: VirtualEnvironment) -> AsyncIterator[d
             raise _changed(ve)
         yield await volume_versions(context, found[0], "copy")
     finally:
-        # The store keeps a disk's latest version, so only the VE's next checkpoint can delete this one.
-        name = CHECKPOINTS.name(key_of(ve.name, found[0].number))
-        with suppress(LucError):
-            await CHECKPOINTS.update(
-                context.agent, name, lambda it: replace(it, note="") if it and it.note == note else it
-            )
+        with suppress(LucError):  # `forget_abandoned` tries again
+            await managed(context, partial(ForgetSnapshot, ve=ve.name, number=found[0].number), set())
 
 
 def _changed(ve: VirtualEnvironment) -> Stale:

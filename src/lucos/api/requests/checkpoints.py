@@ -49,6 +49,7 @@ class Clone(Request[Cloned], frozen=True):
     """Copy a VM or VE as the VE `name`. By default, VMs `start` if their originals run.
 
     `address` and `gateway` replace the first static LAN address of a single VM. Other NICs use DHCP.
+    With a `checkpoint`, the clone has the disks and settings of that time.
     """
 
     target: str
@@ -56,6 +57,7 @@ class Clone(Request[Cloned], frozen=True):
     start: bool | None = None
     address: str = ""
     gateway: str = ""
+    checkpoint: int = 0
 
 
 class CreatedTemplate(msgspec.Struct, frozen=True):

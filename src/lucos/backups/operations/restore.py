@@ -34,7 +34,6 @@ from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.backups.retention import choose, describe, doubts
 from lucos.environments.backups.schedules import schedule_in, with_schedule_of
 from lucos.environments.backups.space import choose_hosts
-from lucos.environments.durability import may_roll_back
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
@@ -45,7 +44,6 @@ from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume
 from lucos.registry.releases import all_upgraded
 from lucos.sites.spans.routing import check_in_no_site
@@ -128,16 +126,6 @@ def _later_ones(row: BackupRow, newest: BackupRow) -> str:
     )
 
 
-def _pooled(ve: VirtualEnvironment) -> list[str]:
-    """The volumes that need nothing in the store: their VMs neither save to it nor fail over from it."""
-    vms = (
-        vm
-        for vm in ve.vms
-        if vm.durability == REPLICATED or (vm.durability == HOST and not may_roll_back(ve, vm))
-    )
-    return contents.kept_volumes(replace(ve, vms=tuple(vms)))
-
-
 async def _check_store(context: Context, name: str, size_bytes: int) -> None:
     available_bytes = await store_free_bytes(context.agent)
     if available_bytes is not None and size_bytes > available_bytes:
@@ -192,7 +180,9 @@ async def restore(
         text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
         await context.warn(name, text)
 
-    pooled = {*_pooled(ve)} & {*volumes} if not lacking and await all_upgraded(agent) else set()
+    pooled = (
+        {*contents.pooled_volumes(ve)} & {*volumes} if not lacking and await all_upgraded(agent) else set()
+    )
     disks_bytes = await in_repository(target.access, partial(_data_bytes, row))
     if not force:
         stored = (*images.values(), *(disk for each, disk in volumes.items() if each not in pooled))

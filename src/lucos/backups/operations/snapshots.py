@@ -17,10 +17,14 @@ from lucos.control.context import Context
 from lucos.control.queries.trackers import documents_of, lineages_of
 from lucos.environments.durability import has_kept_disks, may_roll_back, volumes_of
 from lucos.environments.messages import CheckpointVe, Managed, RemoveCheckpoint
-from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, of_sleep
+from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, of_sleep, seals_of
 from lucos.environments.workflows.checkpoint import ForgetSnapshot, SnapshotVms
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.caveats import Caveat
+from lucos.volumes.seals import FOR_CLONE
+
+CLONE_S = 3600.0
+"""A clone needs its seals for seconds. If they are gone, it takes new ones."""
 
 
 class Snapshot(NamedTuple):
@@ -57,12 +61,16 @@ def needs_checkpoint(ve: VirtualEnvironment) -> bool:
 
 
 async def forget_abandoned(context: Context) -> None:
-    """Release the seals of backups that no host runs any more."""
+    """Release the seals of backups that no host runs any more, and of interrupted clones."""
     # In this order: a backup holds its lease before it seals.
     found = await documents_of(context.agent, CHECKPOINTS)
     running = {(it.name, FOR_BACKUP + it.target) for it, runs in await registry.states(context.agent) if runs}
     sealed = (each for each in found if each.void and each.note.startswith(FOR_BACKUP))
     await _forget(context, (each for each in sealed if (each.ve.name, each.note) not in running))
+    cloned = (
+        each for each in found if each.void and each.note.startswith(FOR_CLONE) and seals_of(each.disks)
+    )
+    await _forget(context, (each for each in cloned if unix_s() > each.time_s + CLONE_S))
 
 
 async def _checkpoints(context: Context, ve: VirtualEnvironment) -> tuple[VeCheckpoint, ...]:

@@ -223,7 +223,7 @@ class DiskCreator:
 
     def _stored(self, base: Version, origin: str) -> Version:
         """`luc cluster recover` may have lost the record of a new disk's base, whose tree is its image's."""
-        if base.data_in == "pool":  # it needs nothing from the store
+        if base.is_empty_base:
             return base
         try:
             return self._blobs.versions.get(base.blob, base.number)

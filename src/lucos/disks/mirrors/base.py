@@ -91,7 +91,7 @@ class Base:
 
     def stored(self) -> Version:
         """Raises `UnknownObject` if its number means another version, as in a registry from a backup."""
-        if (known := self.state.version) and known.data_in == "pool":  # it needs nothing from the store
+        if (known := self.state.version) and known.is_empty_base:
             return known
         stored = self._blobs.open(self.state.blob, self.state.number).version
         if stored.root != (known or stored).root:

@@ -140,13 +140,14 @@ class Mirror(LazyDisk):
         own: bool = True,
         unnamed: bool = False,
         pinned_as: str = "",
+        fill: Callable[[Path], None] = lambda _: None,
     ) -> Self:
         """Create a mirror of a version, which is pinned against garbage collection until `delete`.
 
         Without `own`, the store is not contacted, and the mirror has no blob of its own: see `settle`. With
         `handover`, it continues another host's frozen mirror. `snapshot` then has the content of that
         mirror's base, and modified chunks come from `source`. For `unnamed`, see `Blobs.pin_unnamed`.
-        `pinned_as` is the mirror's id, if the caller has made the pin.
+        `pinned_as` is the mirror's id, if the caller has made the pin. `fill` adds the layers of a clone.
         """
         if not snapshot.size_bytes:
             raise InputError(f"blob {snapshot.blob} is empty: no disk can be made of it")
@@ -160,8 +161,9 @@ class Mirror(LazyDisk):
         folder.mkdir(parents=True, exist_ok=True)
         for path in folder.iterdir():
             # Left by an unfinished mirror. Without these files, the disk file's content is ignored.
-            if path.name != DISK:
+            if path.name != DISK or path.stat().st_nlink > 1:  # a clone may read it
                 path.unlink()
+        fill(folder)
         state = MirrorState(
             id=pinned_as or uuid.uuid4().hex[:16],
             blob=snapshot.blob,
@@ -267,7 +269,7 @@ class Mirror(LazyDisk):
             self._base.catch_up()
             self._unflushed.require_whole()
             unchanged = marked is None and next(self._masks.having(DIRTY), None) is None
-            unchanged &= self.base.data_in != "backup"
+            unchanged &= not self.base.data_in
             if unchanged and (interim or not has_lost_nodes(self._blobs, self.base)):
                 return self.base
             epoch = self.epoch if epoch is None else epoch

@@ -35,20 +35,20 @@ class SealedDisk:
         if index >= self._local.chunks:  # the blob has grown since the disk was opened
             return self.snapshot.read_chunk(index, into)
         layers = self._local.layers
-        local_blocks = sum(mask for _, mask in layers.locate(index, self._stack()))
+        local_blocks = sum(mask for _, mask in layers.locate(index, self.stack()))
         if local_blocks != WHOLE or self._local.size(index) < len(into):
             self.snapshot.read_chunk(index, into)
         while True:
             moves = layers.moves
             try:
                 with self._visitors.writing():
-                    read = partial(layers.gather, stack := self._stack(), into, index * self.chunk_bytes)
+                    read = partial(layers.gather, stack := self.stack(), into, index * self.chunk_bytes)
                     self._local.repairing(index, read, stack)
             except OSError as error:
                 if moves == layers.moves:
                     why = "it was closed" if self._visitors.shut else error.strerror
                     raise OperationFailed(f"cannot read the disk: {why}", hint="try again") from error
-            self._stack()  # a merge may overwrite the layer as soon as its seal is dropped
+            self.stack()  # a merge may overwrite the layer as soon as its seal is dropped
             if moves == layers.moves:
                 return len(into)
 
@@ -78,12 +78,12 @@ class SealedDisk:
         """The blocks that were written, discarded or fetched after the seal."""
         layers = self._local.layers
         with layers.lock:
-            return layers.union(layers.stack[len(self._stack()) :])
+            return layers.union(layers.stack[len(self.stack()) :])
 
     def _size(self, chunk: int) -> int:
         return min(self.chunk_bytes, self.size_bytes - chunk * self.chunk_bytes)
 
-    def _stack(self) -> tuple[Layer, ...]:
+    def stack(self) -> tuple[Layer, ...]:
         chain, stack = self._local.layers.view
         for at, entry in enumerate(chain.entries):
             if entry.bitmap == self._bitmap:

@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 from threading import Event, Lock, Thread
 from time import monotonic
 
@@ -26,6 +27,7 @@ from lucos.disks.mirrors.local.chain import (
     Seal,
     layer_file,
 )
+from lucos.disks.mirrors.local.clone import clone_layers
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.merge import Merge, next_layer
 from lucos.disks.mirrors.local.merge_pace import MergePace, is_nearly_full
@@ -58,6 +60,10 @@ def recording() -> Iterator[None]:
         raise OperationFailed(why, hint="luc doctor shows whether it is full") from error
 
 
+class _Interrupted(Exception):
+    """A merge gives way to a clone."""
+
+
 class Seals:
     """Calls raise `LucError`. Between `resume` and `pause`, a thread merges the layers of dropped seals.
 
@@ -70,7 +76,7 @@ class Seals:
         self._local, self._layers = local, local.layers
         self._unflushed, self._visitors = unflushed, visitors
         self._base, self._blobs = base, blobs
-        self._merging = Lock()
+        self._merging, self._cloning = Lock(), Lock()
         self._merger: Thread | None = None
         self._watcher: Thread | None = None
         self._wake, self._awaited, self._pausing = Event(), Event(), Event()
@@ -114,6 +120,17 @@ class Seals:
         base, fetched = self._blobs.snapshot(entry.seal.base), self._blobs.fetched
         base = fetched.over(self._base.state.id, base) if fetched else base
         return SealedDisk(self._local, self._visitors, entry.bitmap, base, modified)
+
+    def clone(self, seal: str, folder: Path) -> None:
+        """Fill the empty `folder` of a new mirror, whose base has the data of the seal's base."""
+        with self._cloning, self._merging, recording():
+            try:
+                sealed = self.open(seal)
+                clone_layers(self._local, sealed.stack(), folder)
+                write_durably(folder / "states", sealed.modified)
+            finally:
+                with self._layers.lock:
+                    self._merge_soon()
 
     def drop(self, seal: str) -> None:
         """Delete a seal, if it exists. Its space is freed in the background."""
@@ -196,15 +213,18 @@ class Seals:
         return blocks * self._local.block_bytes > limit_bytes
 
     def _merge(self) -> None:
-        with self._merging, recording():
+        with self._merging, recording(), suppress(_Interrupted):
             self._check_running()
             with suppress(LucError, OSError):  # also first, as the merge may fail or take hours
                 self._unpin()
             if not self._base.state.elsewhere:  # else only the top layer tells which chunks have arrived
-                pace = MergePace(self._layers.folder, self._check_running, self._is_urgent)
+                pace = MergePace(self._layers.folder, self._check_merge, self._is_urgent)
                 with closing(pace):
                     Merge(self._local, self._unflushed, pace).run()
             self._layers.sweep()
+            with (layers := self._layers).lock:
+                if layers.chain.linked and not any(map(layers.is_shared, layers.stack)):
+                    layers.save(replace(layers.chain, linked=False))
             self._unpin()
 
     def resume(self) -> None:
@@ -243,6 +263,11 @@ class Seals:
     def _check_running(self) -> None:
         if self._paused:
             raise OperationFailed("the disk was closed meanwhile", hint="try again")
+
+    def _check_merge(self) -> None:
+        self._check_running()
+        if self._cloning.locked():
+            raise _Interrupted
 
     def _check_depth(self) -> None:
         chain = self._layers.chain
@@ -293,7 +318,7 @@ class Seals:
         return (
             self._may_merge
             and not self._paused
-            and bool(chain.released or len(chain.seals) < len(chain.entries) - 1)
+            and bool(chain.released or chain.linked or len(chain.seals) < len(chain.entries) - 1)
         )
 
     def _merge_soon(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Event
@@ -62,6 +63,13 @@ class GuestDisk(DiskFolder):
     def seals(self) -> dict[str, Seal]:
         """By id, oldest first."""
         return {seal.id: seal for seal in self.chain.seals}
+
+    @property
+    def is_linked(self) -> bool:
+        """Such a disk stays open, as only its merges end the sharing."""
+        with suppress(OSError):  # its pool has failed
+            return self.chain.linked
+        return False
 
     def knows_seal(self, seal: str) -> bool:
         """Whether the disk has the seal, or has evicted it."""

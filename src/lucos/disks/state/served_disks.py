@@ -171,7 +171,7 @@ class ServedDisks:
         if folder.known_state not in (DiskState.STOPPED, DiskState.STOPPED_WITHDRAWN) or folder.checkpoint:
             return False
         return not (primary and (primary.risk or primary.seals_under_way)) and (
-            mirror.whole if mirror else not folder.served
+            mirror.whole and not mirror.local.layers.chain.linked if mirror else not folder.served
         )
 
     def all(self) -> list[GuestDisk]:
@@ -486,7 +486,7 @@ class ServedDisks:
         self._delete_if_fresh(folder)
 
     def shut(self, disk: str) -> None:
-        """Mark a disk as stopped and abort its upload. Stop serving it unless it is still migrating."""
+        """Mark a disk as stopped and abort its upload. Stop serving it unless it is still being copied."""
         folder = self.folder(disk)
         with self.locks.held(disk):
             if folder.exists:
@@ -495,6 +495,8 @@ class ServedDisks:
             if mirror and mirror.whole and not folder.left:
                 self.stop(disk)
                 self.release_source(folder)
+                if folder.is_linked:
+                    self.reopen(folder)
 
     def drop(self, disk: str, left: bool = False, *, copied: frozenset[str] = frozenset()) -> None:
         """Delete a stopped, handed-over or incoming disk; with `left`, only a handed-over disk.
@@ -607,7 +609,7 @@ class ServedDisks:
         elif not folder.exists:  # it never came, or is gone
             with suppress(OSError):  # a read-only drive
                 self.forget(folder)
-        elif not folder.ended or folder.left or not self.is_whole(folder):
+        elif not folder.ended or folder.left or not self.is_whole(folder) or folder.is_linked:
             self.reopen(folder)
 
     def reopen(self, folder: GuestDisk) -> None:

@@ -8,6 +8,7 @@ from itertools import chain, count
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from lucos.environments.durability import may_roll_back
 from lucos.environments.machine_state import cold
 from lucos.environments.own_rules import own_rules
 from lucos.model import (
@@ -21,7 +22,7 @@ from lucos.model import (
     VmSpec,
 )
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.durability import HOST
+from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.model.vm.near import USERS
 
 DOCUMENT = "ve"
@@ -35,6 +36,16 @@ def kept_volumes(ve: VirtualEnvironment) -> list[str]:
     """The VE's persistent volumes."""
     own = [vm.id for vm in ve.vms if not vm.fresh]
     return [*own, *(disk.kept for vm in ve.vms for disk in vm.disks)]
+
+
+def pooled_volumes(ve: VirtualEnvironment) -> list[str]:
+    """The volumes that need nothing in the store: their VMs neither save to it nor fail over from it."""
+    vms = (
+        vm
+        for vm in ve.vms
+        if vm.durability == REPLICATED or (vm.durability == HOST and not may_roll_back(ve, vm))
+    )
+    return kept_volumes(replace(ve, vms=tuple(vms)))
 
 
 def needed_images(ve: VirtualEnvironment, volumes: Collection[str]) -> list[str]:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Ask, Reminder, address
 from lucos.actors.conversation import together
-from lucos.actors.disks import CreateDisks
+from lucos.actors.disks import CloneDisk, CreateDisks
 from lucos.actors.performed import Performed
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import counted
@@ -25,6 +25,7 @@ from lucos.environments.addresses.ve_networks import check_range, give_addresses
 from lucos.environments.backups.contents import kept_volumes
 from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import TrackerContext
+from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import with_boards
 from lucos.environments.messages import Managed, ManageVms, Surveyed, SwitchVe
 from lucos.environments.name_lookup import check_placeable, find_ve
@@ -40,9 +41,13 @@ from lucos.environments.workflows.suspend_resume import switch
 from lucos.model import DataDisk, Outcome, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image, seal_of
 from lucos.resources.messages import VOLUME_MANAGER
+from lucos.volumes.clones import clone_volume
 from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up, read_named
+from lucos.volumes.seals import find_seals
 
 _AS_COPY = "--as NAME restores a copy beside it"
 
@@ -59,7 +64,7 @@ class CheckNewVe(Reminder, Ask[Managed], frozen=True):
 
 
 class CreateVe(Reminder, Ask[Managed], frozen=True):
-    """Create and start a VE with volumes based on `sources` (`IMAGE@N`).
+    """Create and start a VE with volumes based on `sources` (`IMAGE@N`, or a seal on a host).
 
     Its stopped VMs get their disks at once if they have `hosts`.
     """
@@ -198,6 +203,14 @@ async def _fill(ctx: TrackerContext, ve: VirtualEnvironment, request: CreateVe, 
         made.append(disk.name)
 
     async def one(name: str, source: str) -> None:
+        seal = seal_of(source)
+        image = seal_image(seal)
+        if seal and (await look_up(ctx.calls, [image])).images[image].version <= EMPTY_SEAL_VERSION:
+            original = (await find_seals(ctx.calls, [source])).get(seal, source.partition("@")[0])
+            vm = next(vm for vm in ve.vms if name in volumes_of([vm]))
+            order = CloneDisk(0, name, original, seal, group=vm.id, other_site=vm.other_site)
+            await clone_volume(ctx.calls, replace(order, replicated=vm.durability == REPLICATED), ctx.gone)
+            return
         step = partial(Lineage.revert, source=source, why=Why.ORPHAN)
         await finish_tasks(ctx.calls, await change(ctx.calls, name, step))
 

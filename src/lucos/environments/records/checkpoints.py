@@ -21,14 +21,12 @@ from lucos.registry.table import Owner, Secret, Table
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.memories import delete_memories
 from lucos.volumes.records import finish_tasks, read_named
-from lucos.volumes.seals import delete_seals
+from lucos.volumes.seals import FOR_CLONE, delete_seals
 
 CHECKPOINTS = Table("checkpoint/", VeCheckpoint, owner=Owner.VE, secrets=(Secret.GUESTS,))
 FORGET_TIMEOUT_S = 60.0
 FOR_BACKUP = "for the backup to "
 """Stored prefix of the note of a checkpoint made by a backup. The backup target's name follows."""
-FOR_CLONE = "for the copy "
-"""Stored prefix of the note of a void checkpoint whose disks are being cloned."""
 _CLONES_MAX = 8
 """So many later checkpoints delete the checkpoint of an interrupted clone."""
 

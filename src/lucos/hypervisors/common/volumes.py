@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from lucos.actors import Message, UnderWay
 from lucos.actors.disks import (
     ChangeImage,
+    CloneDisk,
     CloseDisk,
     CreateDisks,
     DisksListed,
@@ -59,6 +60,7 @@ T = TypeVar("T")
 StorageRequest = (
     ListDisks
     | StoreDisk
+    | CloneDisk
     | CloseDisk
     | CreateDisks
     | DropDisk
@@ -137,6 +139,8 @@ class Storage:
                 await self._change(protocol.Relabel(request.disk, request.volume))
             case RepairDisk():
                 await self._change(protocol.RepairDisk(request.disk, request.other_site, request.host))
+            case CloneDisk():
+                await self._ask(protocol.Clone(request))
             case TakeDisk():
                 await in_thread(lambda: self._disks.take_stopped(request))
             case SealDisk(disk=disk, seal=seal):

@@ -12,6 +12,7 @@ from lucos.actors import Actor, Message, Reminder, UnderWay, World, address
 from lucos.actors.crossing import ContinueVm, DescribeVm, SendVm, VmDescribed
 from lucos.actors.disks import (
     ChangeImage,
+    CloneDisk,
     CloseDisk,
     CreateDisks,
     DisksListed,
@@ -233,6 +234,8 @@ class SimulatedHypervisor(Actor):
                 self._attempt(call_id, sender, partial(disks.repair, host, message))
             case CreateDisks(call_id=call_id, spec=spec, volumes=volumes):
                 self._attempt(call_id, sender, partial(disks.create_stopped, host, spec, volumes))
+            case CloneDisk(call_id=call_id):
+                self._attempt(call_id, sender, partial(disks.clone, host, message))
             case TakeDisk(call_id=call_id):
                 self._attempt(call_id, sender, partial(disks.take_stopped, host, message))
             case StartScrub(call_id=call_id, disk=disk):

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from lucos.actors.disks import (
     Attachment,
+    CloneDisk,
     LocalDisk,
     ReleaseSeal,
     RepairDisk,
@@ -39,7 +40,7 @@ from lucos.hypervisors.simulated import registry_load
 from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Disk, Domain, FleetSettings, Host
 from lucos.hypervisors.simulated.progress import OnProgress, Then
-from lucos.hypervisors.simulated.store import Instant, Replica, Store, Version, Writer
+from lucos.hypervisors.simulated.store import IN_POOL, Instant, Replica, Store, Version, Writer
 from lucos.images.peer import Peer
 from lucos.model import VmSpec, VmState
 from lucos.model.vm.data_disk import DataDisk
@@ -317,6 +318,8 @@ class Disks:
             latest = store.find(volume)
             if latest is None and how.least and not how.force:
                 raise Refused(f"the store has lost the image of {volume}")
+        if latest and latest.data.image == IN_POOL:
+            raise Refused(f"{volume} was cloned, and the image store has none of its data")
         return _AttachPlan(how.disk, volume, copy(latest.data) if latest else self._read(host, bare))
 
     def _attachment(self, host: Host, volume: str) -> Attachment:
@@ -436,6 +439,7 @@ class Disks:
             fetch_error="its former host is out of reach" if self._missed(disk) else "",
             untold=disk.untold,
             scrub=disk.scrub,
+            restored=disk.saved.image == IN_POOL,
             replicated=disk.replicated,
             replica=replica.host.name if replica else "",
             size_bytes=max(SIZE_BYTES, disk.data.written << 20),
@@ -488,6 +492,20 @@ class Disks:
         how = Attachment(order.disk, order.former, source=order.source)
         disk = self._begin(host, spec, self._plan(host, spec, order.volume, LEFT, "", {order.volume: how}))
         self._end(disk)
+
+    def clone(self, host: Host, order: CloneDisk) -> None:
+        source = self._find(host, order.former)
+        self._store.require(host)
+        if not (order.seal in source.seals if order.seal else source.ended):
+            raise UnknownObject(f"the disk {source.name} has no seal {order.seal}")
+        if (free_bytes := self.available_bytes(host)) is not None and source.local_mib << 20 > free_bytes:
+            raise Refused("its pool lacks the space for a copy")
+        data = copy(source.seals[order.seal].data if order.seal else source.data)
+        base = copy(source.saved) if data.same(source.saved) else replace(source.saved, image=IN_POOL)
+        disk = HostDisk(host, order.disk, order.volume, data, base, ended=True, other_site=order.other_site)
+        disk.durability = REPLICATED if order.replicated else HOST
+        self.on[host][disk.name], self._store.writers[disk.volume] = disk, Writer(disk.name, open=True)
+        self._store.add(disk.volume, base)
 
     def scrub(self, host: Host, name: str) -> None:
         disk = self._find(host, name)

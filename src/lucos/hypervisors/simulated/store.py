@@ -24,6 +24,9 @@ from lucos.model.vm.volume import (
     sealed,
 )
 
+IN_POOL = "+pool"
+"""The `Disk.image` of a version that is only the base of a clone."""
+
 
 class Instant(msgspec.Struct, frozen=True):
     """A version holds the disk as it was from `since_s` to `until_s`, while its VM was not running."""
@@ -234,7 +237,8 @@ class Store:
         number, age_s = (latest.number, self._simulation.now_s - latest.changed_s) if latest else (0, 0.0)
         replica = self.replicas.get(name)
         in_sync = replica.host.name if replica and replica.in_sync else ""
-        return StoredImage(number, age_s, self.writer(name), self.is_open(name), in_sync)
+        empty = latest is not None and latest.data.image == IN_POOL
+        return StoredImage(number, age_s, self.writer(name), self.is_open(name), in_sync, empty)
 
     # --- Tasks ----------------------------------------------------------------------------------------
 

@@ -210,7 +210,8 @@ class Blobs:
             if size < before.size_bytes:
                 raise InputError(f"blob {blob} has {before.size_bytes} bytes and cannot shrink to {size}")
             after = msgspec.structs.replace(before, size_bytes=size, epoch=epoch, note=note, seal=seal)
-            if before.data_in == "backup" and size_bytes is None:  # the store is now to have its data
+            # An upload completes a base, even if none of its chunks turns out to differ.
+            if size_bytes is None and (before.data_in == "backup" or chunks != ()):
                 after = msgspec.structs.replace(after, data_in=msgspec.UNSET)
             draft, rest = self._drafted(after, rebuilt or before, chunks)
             draft = draft or rebuilt

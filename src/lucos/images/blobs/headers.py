@@ -54,7 +54,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     restore: str | msgspec.UnsetType = msgspec.UNSET
     """The restore to a pool whose chunks this version may refer to. Derived versions inherit it."""
     data_in: Literal["backup", "pool"] | msgspec.UnsetType = msgspec.UNSET
-    """Set for a restored disk until its first commit. With "pool", the version is only an empty base."""
+    """Set for a restored or cloned disk until its first commit. With "pool", the version is only a base."""
     placeholder: str | msgspec.UnsetType = msgspec.UNSET
     """It was published only to take a number: for this seal, or "" for none. See `seal_numbers`."""
 
@@ -80,11 +80,16 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a read of this version gives what its number stands for."""
         return self.data_in != "pool" and not self.awaited_seal
 
+    @property
+    def is_empty_base(self) -> bool:
+        """Whether a disk on this version needs nothing from the store."""
+        return self.data_in == "pool" and not any(self.root)
+
     def check_has_data(self, name: str) -> None:
         if self.data_in == "pool":
             raise Refused(
-                f"{name} was restored from a backup to its pool, and the image store has none of its data",
-                hint="luc stop --store commits it; if its hosts are lost, repeat luc backup restore",
+                f"{name} was cloned or restored in its pool, and the image store has none of its data",
+                hint="luc stop --store commits it; if its hosts are lost, repeat the clone or the restore",
             )
 
     @property

@@ -160,6 +160,7 @@ class Versions:
             except StoreFailed as error:  # of a part of the tree that this version may not need to read
                 log.warning("the tree of blob %s is not compacted: %s", base.blob, error.message)
         root, nodes = grown or grow(())
+        only_grows = fields.data_in == "pool" and fields.size_bytes > base.size_bytes
         version = msgspec.structs.replace(
             fields,
             number=number,
@@ -171,7 +172,7 @@ class Versions:
             interim=interim,
             placeholder=placeholder,
             restore=(draft or base).restore,
-            data_in=msgspec.UNSET if chunks else (draft or fields).data_in,
+            data_in=msgspec.UNSET if chunks and not only_grows else (draft or fields).data_in,
         )
         if publish:
             assert not nodes

@@ -61,6 +61,7 @@ class AgentRoutes:
         rules: dict[type, Callable[[Any], object]] = {
             protocol.Attach: self._attach,
             protocol.ReclaimDisk: self._reclaim,
+            protocol.Clone: self._clone,
             protocol.Place: self._place,
             protocol.Names: self._names,
             protocol.Health: self._health,
@@ -100,6 +101,10 @@ class AgentRoutes:
 
     def _reclaim(self, request: protocol.ReclaimDisk) -> None:
         with _creating(self._owners, request.disk, "", request.former) as stack:
+            stack.perform(request)
+
+    def _clone(self, request: protocol.Clone) -> None:
+        with _creating(self._owners, request.order.disk, "", request.order.former) as stack:
             stack.perform(request)
 
     def _place(self, request: protocol.Place) -> None:

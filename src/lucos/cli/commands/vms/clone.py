@@ -19,7 +19,7 @@ app = typer.Typer()
     app,
     "luc clone wiki wiki-test",
     "luc clone shop.db db-test --address 192.0.2.51/24",
-    "luc clone shop staging --no-start",
+    "luc clone shop staging --no-start --checkpoint 3",
 )
 def clone(
     cli: Cli,
@@ -30,13 +30,15 @@ def clone(
     ] = None,
     address: Annotated[str, "A static LAN address with prefix length. Default: DHCP."] = "",
     gateway: Annotated[str, "The gateway for --address. Default: the original's."] = "",
+    checkpoint: Annotated[int, "Copy this checkpoint. Default: the present state."] = 0,
     watch: Watch = False,
 ) -> None:
     """Copy a VM or VE with its disks, and give the copy a new identity.
 
     The original keeps running. Its published ports, static addresses and backup schedule are left out.
     """
-    cloned = cli.act(requests.Clone(target, name, start, address, gateway), f"cloning {target}", watch)
+    request = requests.Clone(target, name, start, address, gateway, checkpoint)
+    cloned = cli.act(request, f"cloning {target}", watch)
     for note in cloned.notes:
         say(note)
     cli.report([*cloned.vms])

@@ -66,12 +66,14 @@ class Chain(msgspec.Struct, frozen=True):
     """The layers, bottom first. `released` has the bases of dropped seals until they are unpinned.
 
     `evicted` has the ids of the last temporary seals that were dropped for lack of space.
+    `linked`: a clone and its original may share some of these files.
     """
 
     entries: tuple[Entry, ...] = (Entry(0),)
     last_number: int = 0
     released: frozenset[tuple[str, int]] = frozenset()
     evicted: tuple[str, ...] = ()
+    linked: bool = False
 
     @property
     def seals(self) -> list[Seal]:

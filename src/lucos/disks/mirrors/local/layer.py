@@ -45,7 +45,8 @@ class Layer:
                 return fd
 
             self.fd = opened(disk, 0)
-            if os.fstat(self.fd).st_size != size_bytes:
+            found_bytes = os.fstat(self.fd).st_size
+            if found_bytes < size_bytes or (top and found_bytes > size_bytes):  # a larger clone may share it
                 os.ftruncate(self.fd, size_bytes)
             sync_size(self.fd)
             self._masks, self._flushed = opened(masks, 8 * chunks), opened(flushed, 8 * chunks)

@@ -150,6 +150,10 @@ class Layers:
 
     # --- Changing ---------------------------------------------------------------------------------------
 
+    def is_shared(self, layer: Layer) -> bool:
+        """Whether another disk reads the layer's file, which must then stay as it is."""
+        return self.chain.linked and layer is not self.top and os.fstat(layer.fd).st_nlink > 1
+
     def moved(self) -> None:
         """Call when the masks no longer lead to some data, before its file is punched or closed."""
         self.moves += 1

@@ -23,6 +23,7 @@ from lucos.images.plain_file import drop_cached, write_all, zero_range
 
 PAUSED_BYTES = 2 << 20
 """A top layer up to this size is merged while the guest's writes wait."""
+_RESERVED = "the rest of its drive is reserved for guests"
 
 
 @contextmanager
@@ -94,7 +95,7 @@ class Merge:
         for entry, layer in zip(chain.entries[-2::-1], stack[-2::-1], strict=True):
             if entry.bitmap:
                 hidden.clear()
-            else:
+            elif not self._layers.is_shared(layer):
                 self._trim(layer, hidden)
             hidden.update(layer.blocks)
 
@@ -111,7 +112,8 @@ class Merge:
         with self._layers.lock:
             chain, stack = self._layers.view
         pairs = zip(chain.entries, stack, stack[1:], strict=False)
-        return next(((lower, upper) for entry, lower, upper in pairs if not entry.is_boundary), None)
+        due = ((lower, upper) for entry, lower, upper in pairs if not entry.is_boundary)
+        return next((pair for pair in due if not self._layers.is_shared(pair[0])), None)
 
     def _merge_sealed(self, lower: Layer, upper: Layer) -> None:
         for step in self._steps(upper):
@@ -119,13 +121,16 @@ class Merge:
             if self._freed != self._layers.chain and is_nearly_full(self._layers.folder):
                 self._free_hidden()  # the merge may take hours
                 lower.trimmed.clear()
+            is_shared = self._layers.is_shared(upper)
+            if is_shared and unreserved_bytes(self._layers.folder) < self._pace.step_bytes():
+                raise OSError(errno.ENOSPC, _RESERVED)
             self._copy(lower, upper, step)
             drop_cached(lower.fd)  # or a large merge would fill the page cache
             for chunk, _ in step:
                 upper.remove(chunk)
             upper.record(upper.unrecorded())
             self._layers.moved()
-            for chunk, mask in step:
+            for chunk, mask in () if is_shared else step:
                 self._punch(upper, chunk, mask)
         with self._layers.lock:
             self._layers.pop(upper)
@@ -157,7 +162,7 @@ class Merge:
                     yield step
                     self._pace.next_step()
                 if size_bytes > self._pace.space_bytes():
-                    raise OSError(errno.ENOSPC, "the rest of its drive is reserved for guests")
+                    raise OSError(errno.ENOSPC, _RESERVED)
                 step, left_bytes = [], self._pace.step_bytes()
             step.append((chunk, mask))
             left_bytes -= size_bytes

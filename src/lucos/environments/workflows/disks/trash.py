@@ -10,7 +10,7 @@ from math import inf
 from msgspec.structs import replace
 
 from lucos.actors.conversation import together
-from lucos.actors.disks import ImageTask, Verb
+from lucos.actors.disks import CloneDisk, ImageTask, Verb
 from lucos.common.errors import AlreadyExists, LucError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.environments.context import TrackerContext
@@ -33,7 +33,9 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, memory_seal, seal_image
 from lucos.registry.client import update
 from lucos.registry.releases import all_upgraded
+from lucos.volumes.clones import clone_volume
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
+from lucos.volumes.moves import secure
 from lucos.volumes.records import (
     AT_ONCE,
     change,
@@ -159,17 +161,47 @@ async def _recover_as_disk(ctx: TrackerContext, name: str, volume: Volume, disk:
     record = (await read_disks(ctx, disk.name)).get(disk.name)
     if record and disk.kept != name and record.done != "recover":
         raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
-    await fetch(ctx, {name: volume}, in_place=disk.kept == name)
+    order = None if disk.kept == name else await _clone_order(ctx, name, volume, disk)
+    if order is None:
+        await fetch(ctx, {name: volume}, in_place=disk.kept == name)
     if record is None and not await create(ctx, disk, "recover"):
         raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
     await mark_busy(ctx, disk.name, "recover")
     if disk.kept == name:
         await recover_volume(ctx, name, volume.id, replaces=True)
+    elif order:
+        await _clone(ctx, order, disk)
     else:
         await finish_tasks(
             ctx.calls, await change(ctx.calls, disk.kept, lambda it: it.revert(volume.image, Why.REPLACED))
         )
     await DISKS.update(ctx.calls, disk.name, undone)
+
+
+async def _clone_order(ctx: TrackerContext, name: str, volume: Volume, disk: DataDisk) -> CloneDisk | None:
+    """None unless one host has all data of the volume in the trash."""
+    await _want(ctx, {name: volume})
+    lineage = await change(ctx.calls, name, lambda unchanged: unchanged)
+    holder = lineage.current if volume.snapshot else volume
+    if not (holder and holder.hosts and holder.hosts[-1] not in ctx.gone and await all_upgraded(ctx.calls)):
+        return None
+    found = await local_disk(ctx.calls, lineage, holder)
+    if found and volume.snapshot in found.seals:
+        return CloneDisk(0, disk.kept, name, volume.snapshot)
+    if found and found.is_at_rest and not (volume.snapshot or volume.reverting):
+        return CloneDisk(0, disk.kept, name, former=found.disk)
+    return None
+
+
+async def _clone(ctx: TrackerContext, order: CloneDisk, disk: DataDisk) -> None:
+    await retire(ctx, [disk.kept], Why.REPLACED)  # what an interrupted attempt has left
+    try:
+        await clone_volume(ctx.calls, order, ctx.gone)
+        await secure(ctx.world, ctx.calls, disk.kept, ctx.progress, ctx.gone)  # the original goes next
+    except LucError:
+        await retire(ctx, [disk.kept], Why.RM)
+        await DISKS.update(ctx.calls, disk.name, lambda _: None)
+        raise
 
 
 async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place: bool = False) -> None:

@@ -1,0 +1,84 @@
+"""Clones get their data in their originals' pools, and their second copies from there."""
+
+from __future__ import annotations
+
+import pytest
+
+from lucos.api import requests
+from support.history.draws import KINDS
+from support.storage.volume_story import VM, Story
+
+COPY = "b.b"
+REPLICATED = next(kind for kind in KINDS if "replicated" in "".join(kind))
+
+
+def writes(story: Story, volume: str) -> frozenset[int]:
+    return next(disk.data.writes for _, disk in story.invariants.in_use() if disk.volume == volume)
+
+
+def uploaded(story: Story) -> list[str]:
+    return [name for name, image in story.store.images.items() if image.latest.data.writes]
+
+
+@pytest.mark.parametrize("kind", [("", ""), REPLICATED])
+@pytest.mark.parametrize("stopped", [False, True])
+def test_a_clone_gets_a_replica_without_an_upload(kind: tuple[str, str], stopped: bool) -> None:
+    story = Story(*kind, disk="d")
+    written = writes(story, VM), writes(story, "d+disk")
+    if stopped:
+        story.do(requests.Stop(VM))
+    story.do(requests.Clone("a", "b"))
+    story.do(requests.Delete("a"), VM, "d+disk")
+    story.pass_time(800.0)
+    assert {COPY, "d-b+disk"} <= story.store.replicas.keys()
+    if stopped:
+        story.do(requests.Start("b"))
+    assert written[0] <= writes(story, COPY)
+    assert written[1] <= writes(story, "d-b+disk")
+    assert not uploaded(story)
+
+
+def test_a_clone_outlives_its_checkpoint() -> None:
+    story = Story(*REPLICATED)
+    written = writes(story, VM)
+    story.do(requests.Checkpoint("a"))
+    story.write()
+    assert "no checkpoint 7" in story.type("clone", requests.Clone("a", "b", checkpoint=7)).error
+    story.do(requests.Clone("a", "b", checkpoint=1))
+    assert writes(story, COPY) == written != writes(story, VM)
+    assert not uploaded(story)
+
+
+def test_a_lost_clone_does_not_start_from_the_store() -> None:
+    story = Story()
+    story.do(requests.Clone("a", "b", start=False))
+    assert str(story.do(requests.Disks(volumes=True))).count(f"only on {story.home}") == 2
+    story.luc.crash_host(story.home)
+    story.out.add(story.home)
+    story.pass_time(60.0)
+    story.do(requests.Remove(story.home))
+    assert "none of its data" in story.type("start", requests.Start("b", from_store=True), (COPY,)).error
+
+
+def test_a_clone_that_does_not_fit_leaves_nothing() -> None:
+    story = Story(disk="d")
+    story.fleet.disks.drive_mib[story.home] = 1
+    assert "space" in story.type("clone", requests.Clone("a", "b", start=False)).error
+    story.pass_time(60.0)
+    assert ([*story.ves()], [*story.disks()], story.trash()) == (["a"], ["d"], [])
+    story.fleet.disks.drive_mib.clear()
+    story.do(requests.Clone("a", "b"))
+
+
+@pytest.mark.parametrize("restored", [False, True])
+def test_a_disk_in_the_trash_becomes_a_data_disk_in_its_pool(restored: bool) -> None:
+    story = Story(*REPLICATED, vms="xy")
+    if restored:
+        story.do(requests.Checkpoint("a"))
+        story.write()
+    written = writes(story, VM)
+    story.do(requests.Restore("a") if restored else requests.Delete(VM), VM, "a.y")
+    story.do(requests.Recover(dict(story.trash())[VM].id, "old"))
+    story.do(requests.AttachDisk("old", "a.y"))
+    assert written <= writes(story, "old+disk")
+    assert not uploaded(story)
