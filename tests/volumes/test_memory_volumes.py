@@ -1,13 +1,20 @@
 """Saved memory on simulated hosts, whose image store takes no data."""
 
+from contextlib import closing
+from functools import partial
+
 import pytest
 
 from lucos.api import requests
+from lucos.api.client import Client
 from lucos.environments.records import checkpoints
 from lucos.hypervisors.simulated.disks import Disks
 from lucos.images.stores.base import StoreFull
 from lucos.model.vm.volume import memory_seal
-from support.history.draws import RESTART
+from lucos.resources.schedulers.strategies import SchedulerSettings
+from support.history.draws import KINDS, RESTART
+from support.history.scripted import described
+from support.simulated_agent import SimulatedAgent
 from support.storage.volume_story import VM, Story
 
 
@@ -36,8 +43,19 @@ class Saved(Story):
         self.pass_time(60.0)
 
 
-def test_memory_is_restored_twice_and_goes_with_its_checkpoint():
-    story = Saved()
+def test_a_single_host_keeps_memory_in_its_pool(tmp_path):
+    ve = described("a", "x", KINDS.index(("", "")), "")
+    with closing(SimulatedAgent(tmp_path / "s", SchedulerSettings(), nodes=1)):
+        call = partial(Client(str(tmp_path / "s")).call, answer_timeout_s=None)
+        for request in requests.Run(ve), requests.Checkpoint("a", memory=True), requests.Restore("a", 1):
+            call(request)
+        assert {it.kind for it in call(requests.Disks(volumes=True))} == {"vm", "memory"}
+        assert call(requests.Ps())[0].state == "running"
+
+
+@pytest.mark.parametrize("reliability", ["", RESTART])
+def test_memory_is_restored_twice_and_goes_with_its_checkpoint(reliability):
+    story = Saved(reliability=reliability)
     for _ in range(2):
         story.do(requests.Restore("a", 1), VM)
         assert len(story.holders) == 2

@@ -66,8 +66,8 @@ class Promoter:
             (None, {it.disk.kept: it.disk.pool for it in (await read_disks(ctx)).values() if not it.vm}),
             *((vm, pools_of([vm])) for ve in survey.ves for vm in ve.vms if vm.id in ve.off),
         ]
-        for it in await CHECKPOINTS.values(ctx.calls) if any(map(memory_seal, volumes)) else ():
-            owners += [(vm, {memory_volume(it.disks.get(vm.id, "")): vm.pool_of()}) for vm in it.ve.vms]
+        for each in await CHECKPOINTS.values(ctx.calls) if any(map(memory_seal, volumes)) else ():
+            owners += [(vm, {memory_volume(each.disks.get(vm.id, "")): vm.pool_of()}) for vm in each.ve.vms]
         for vm, pools in owners:
             for name, pool in pools.items():
                 if name in volumes and pool not in shared:

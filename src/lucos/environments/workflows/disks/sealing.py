@@ -29,7 +29,7 @@ from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.memories import delete_memories
-from lucos.volumes.moves import copy_seal, replicate
+from lucos.volumes.moves import copy_seal, secure
 from lucos.volumes.records import AT_ONCE, STORE_S, change, read_named
 from lucos.volumes.reverts import fitting, revert_need
 from lucos.volumes.seals import (
@@ -44,7 +44,7 @@ from lucos.volumes.seals import (
     store_seals,
     with_numbers,
 )
-from lucos.volumes.transfers import check, local_disk, notify, wait_stored
+from lucos.volumes.transfers import check, local_disk, notify
 
 
 async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[str, str]:
@@ -177,11 +177,13 @@ class Sealing:
         ctx = self._ctx
 
         async def copy(name: str) -> None:
-            if not await replicate(ctx.world, ctx.calls, name, ctx.progress):
-                for obstacle in (await wait_stored(ctx.calls, [name], ctx.progress, ctx.gone)).values():
-                    raise OperationFailed(
-                        f"the checkpoint was not recorded: {obstacle.text}", hint="try again"
-                    )
+            wait = partial(secure, ctx.world, ctx.calls, name, ctx.progress, ctx.gone)
+            has_peers = sum(not member.witness for member in ctx.members) > 1
+            if not await (wait() if has_peers else self._is_only_host(name)):
+                await wait(in_store=True)
+            volume = (await change(ctx.calls, name, lambda unchanged: unchanged)).current
+            if not volume or volume.removed:
+                raise OperationFailed(f"{display_name(name)} was lost with its host", hint="try again")
 
         await together([partial(copy, it) for vm, it in self.memories.items() if seal_of(disks[vm])], AT_ONCE)
 
@@ -242,6 +244,7 @@ class Sealing:
             or await count_hosts(calls, {self._ctx.world.node, *self._ctx.gone}) > 1
         ):
             return False
+        await check(calls, (await read_named(calls, [name])).values())  # its host lists a new disk
         order = partial(RepairDisk, disk=volume.disk)
         answer: Performed | None = await calls.reply(
             address(volume.hosts[-1], VOLUME_MANAGER), order, STORE_S
