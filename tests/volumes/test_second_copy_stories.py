@@ -105,3 +105,49 @@ def test_only_the_last_host_to_leave_uploads() -> None:
     assert not story.uploaded
     story.do(requests.Depart(), host=story.home)
     assert story.uploaded == {VM, DISK}
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("writes", range(5))
+@pytest.mark.parametrize("victim", ["home", "others"])
+def test_a_removed_ve_outlasts_its_drained_host(victim: str, writes: int) -> None:
+    story = Pooled(RESTART)
+    story.do(requests.Checkpoint("a"))
+    story.write()
+    last = story.invariants.latest[VM].writes
+    story.do(requests.Delete("a"), VM)
+    story.pass_time(QUIET_S)
+    if writes:
+        hosts = [story.home] if victim == "home" else story.others[:2]
+        story.at_write(2 * writes, lambda: [story.fault(it, "off", 8.0) for it in hosts])
+        story.type("drain", requests.Drain(story.home), (), story.others[2])
+        story.pass_time(3 * QUIET_S)
+    story.do(requests.Drain(story.home))
+    assert not story.fleet.disks.on[story.fleet.host(story.home)]
+    assert len(story.trash()) == 1
+    story.remove(story.home)
+    story.do(requests.Undo("a"), VM)
+    assert story.invariants.latest[VM].writes >= last
+    assert not story.uploaded
+    assert all(map(story.invariants.copies_of, story.checkpoints()[0].disks.values()))
+    story.end()
+
+
+def test_a_host_stays_with_trash_that_no_other_takes() -> None:
+    story = Story()
+    story.do(requests.Delete("a"), VM)
+    story.fleet.disks.leaving.update(story.others)
+    ((_, old),) = story.trash()
+    assert f"luc trash rm {old.id}" in story.type("leave", requests.Depart(), (), story.home).error
+
+
+def test_a_removed_disk_replaces_a_newer_one_where_it_lies() -> None:
+    story = Pooled()
+    story.do(requests.Delete("a"), VM)
+    ((_, old),) = story.trash()
+    story.do(requests.Run(story.ve))
+    story.write()
+    story.do(requests.Recover(old.id, restart=True), VM)
+    assert story.invariants.began[VM] >= story.written[VM]
+    assert not story.uploaded
+    story.end()

@@ -254,12 +254,14 @@ class RepairDisk(Ask[Performed], frozen=True):
     Both fail as `Unreachable` if neither another host nor the store could keep a second copy.
     `other_site` asks for a replica on another site: a promoted disk does not know its VM's settings.
     `host` asks for the replica there, even of a disk in use. That fails if the copy cannot start.
+    With `image`, the disk is in the trash. It becomes the writer of that image, which records its replica.
     Other hosts ask the volume manager.
     """
 
     disk: str
     other_site: bool = False
     host: str = ""
+    image: str = ""
 
 
 class CreateDisks(Ask[Performed], frozen=True):

@@ -226,6 +226,7 @@ class RepairDisk(Request[None]):
     disk: str
     other_site: bool = False
     host: str = ""
+    image: str = ""
 
 
 @request("start_scrub")

@@ -90,6 +90,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
     `wanted`: a command has recently waited to recover it. `departed`: its VM migrated to another site.
     `span`: the id of the spanning VE whose next migration to this site may reuse the volume's blocks.
+    `moving`: the name that its disk gets on another host; see `volumes.moves`.
     `snapshot`: the seal that has its data, on the disk that was reverted, until the volume is `stored`.
     """
 
@@ -128,6 +129,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     recovering: bool = False
     asynchronous: bool = False
     stale_replica: str = ""
+    moving: str = ""
 
     @property
     def image(self) -> str:
@@ -149,6 +151,12 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         return (
             self.state is VolumeState.CLOSED and len(self.hosts) == 1 and not (self.partial or self.removed)
         )
+
+    @property
+    def is_trashed_whole(self) -> bool:
+        """Whether it is in the trash, and one host has all of its disk."""
+        unsure = self.partial or self.removed or self.former or self.reverting
+        return self.state is VolumeState.ASIDE and len(self.hosts) == 1 and not unsure
 
     @property
     def last_seal(self) -> str:
@@ -193,7 +201,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         gone["heir"] = self.heir if event in ("lose", "untrack") else ""
         gone["reverting"] = self.reverting if event == "lose" else ""
         gone["recovering"] = self.recovering and event == "lose"
-        return self.after(event, **gone | {"spare": ""} | fields)
+        return self.after(event, **gone | {"spare": "", "moving": ""} | fields)
 
     def is_offered(self, node: str, disk: LocalDisk) -> bool:
         """Whether another host has recorded a VM start with this disk, but has not taken the disk over yet.
@@ -443,14 +451,13 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def can_recover_in_place(self, volume: Volume) -> bool:
         """Whether one host has all of a volume in the trash, and nothing needs its data in the store."""
-        unsure = volume.partial or volume.removed or volume.former or volume.reverting or volume.span
-        if unsure or volume.state is not VolumeState.ASIDE or len(volume.hosts) != 1 or self.handover:
+        if not volume.is_trashed_whole or volume.span or self.handover:
             return False
         if self.current is None:
             return volume.why is Why.RM
         # A failover from the store would bring the replaced data back.
         return (
-            volume.why is Why.LOST
+            volume.why is not Why.ORPHAN
             and not self.current.fresh
             and not (self.current.leased and (self.current.asynchronous or not self.current.replicated))
         )
@@ -479,6 +486,18 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             ),
         )
         return replace(lineage.put(back.after("close")), epoch=lineage.epoch + 1)
+
+    def with_moving(self, volume_id: str, *, on: bool) -> Lineage:
+        """Begin, continue or give up the move of a volume in the trash."""
+        if not ((volume := self.find(volume_id)) and volume.is_trashed_whole):
+            return self
+        moving = (volume.moving or self.disk_name()) if on else ""
+        return replace(self.put(replace(volume, moving=moving)), epoch=self.epoch + 1)
+
+    def moved(self, volume: Volume, node: str) -> Lineage:
+        """Record that `node` has the copy of a volume in the trash. Its former disk may then be dropped."""
+        lineage = self.put(replace(volume, disk=volume.moving, hosts=(node,), moving=""))
+        return lineage.add(VolumeState.DELETED, disk=volume.disk, hosts=volume.hosts, why=Why.REPLACED)
 
     def stored(self, volume: Volume, disk: str, version: int) -> Lineage:
         """Record that a volume's disk is fully uploaded. Its hosts may then drop the disk."""

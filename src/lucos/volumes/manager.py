@@ -199,7 +199,7 @@ class VolumeManager(Actor):
                 if message.call_id:
                     self._keep_waiting(_StillAtWork(sender, message.call_id))
                 self._poll_in(0.0)
-            case RepairDisk(disk=disk) if disk not in self._disks or not self._disks[disk].stays:
+            case RepairDisk(disk=disk, image="") if disk not in self._disks or not self._disks[disk].stays:
                 kind = ErrorKind.REFUSED if disk in self._disks else ErrorKind.NONE
                 self.world.send(sender, Performed(message.call_id, False, "it is leaving its host", kind))
             case TakeDisk() | CloneDisk():

@@ -3,25 +3,29 @@
 1. The disk's host copies it to a replica on the destination. The former replica stays until that is in sync.
 2. The destination records a takeover, as a start does. So an interrupted move ends like an interrupted start.
 3. The disk and its replica swap their roles, which copies and deletes nothing.
+
+In the trash, the replica is promoted instead. Its host reports the new disk, which frees the former one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
+from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
 
 from lucos.actors import Calls, Message, World, address
-from lucos.actors.disks import LocalDisk, RepairDisk, TakeDisk
+from lucos.actors.disks import ImageTask, LocalDisk, RepairDisk, TakeDisk, Verb
 from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind, OperationFailed, Refused
 from lucos.model.vm.durability import replica_wait_s
 from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import VOLUME_MANAGER
-from lucos.volumes.lineage import Lineage, display_name
+from lucos.volumes.lineage import Lineage, Volume, display_name
+from lucos.volumes.messages import ANSWER_S, CheckVolumes
 from lucos.volumes.outages import UploadWatch
-from lucos.volumes.records import STORE_S, change
+from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
 from lucos.volumes.seals import stale_holder
 from lucos.volumes.transfers import OUTAGE_S, POLLS, OnProgress, local_disk, wait_stored
 
@@ -61,27 +65,30 @@ async def secure(
     return True
 
 
-async def replicate(world: World, calls: Calls, name: str, tell: OnProgress, to: str = "") -> bool:
+async def replicate(
+    world: World, calls: Calls, name: str, tell: OnProgress, to: str = "", trashed: str = ""
+) -> bool:
     """Wait until a volume has a replica in sync with all its seals, on the host `to` or on any.
 
     Returns False if the copy cannot start. Raises `OperationFailed` if it stalls, and `Refused` if the disk
-    is started or moved meanwhile.
+    is started or moved meanwhile. `trashed` selects a volume in the trash by id.
     """
     read = partial(change, calls, name, lambda unchanged: unchanged)
-    volume = (lineage := await read()).current
+    volume = _selected(lineage := await read(), trashed)
     if not (volume and volume.hosts and not volume.recovering and await all_upgraded(calls)):
         return False
     host, disk = volume.hosts[-1], await local_disk(calls, lineage, volume)
     if volume.reverting or not (disk and (disk.replicated or (disk.ended and not disk.shared))):
         return False
     # Also if it is reported as in sync: only an open disk notices the loss of its replica.
-    order = partial(RepairDisk, disk=disk.disk, host=to, other_site=volume.other_site)
+    image = volume.image if trashed else ""
+    order = partial(RepairDisk, disk=disk.disk, host=to, other_site=volume.other_site, image=image)
     if await refusal(calls, host, order):
         return False
     watch, pause_s, until_s = UploadWatch(calls, partial(tell, name)), 0.0, world.now_s() + OUTAGE_S
     while True:
         await calls.pause(pause_s := POLLS.after(pause_s))
-        now = (lineage := await watch.read(read)).current
+        now = _selected(lineage := await watch.read(read), trashed)
         if not (now and (now.disk, now.hosts[-1:]) == (volume.disk, (host,))) or now.reverting:
             raise Refused(f"{display_name(name)} has changed during its copy", hint="try again")
         disk = await local_disk(calls, lineage, now)
@@ -131,6 +138,37 @@ async def copy_seal(
         await calls.pause(pause_s := POLLS.after(pause_s))
         idle_s += 0.0 if disk and disk.resyncing else world.now_s() - began_s
     return False
+
+
+async def move_trashed(
+    world: World, calls: Calls, name: str, volume_id: str, tell: OnProgress, to: str
+) -> bool:
+    """Returns False if the host `to` does not take the disk."""
+    mark = partial(Lineage.with_moving, volume_id=volume_id)
+    lineage = await finish_tasks(calls, await change(calls, name, partial(mark, on=True)))
+    if not (volume := _selected(lineage, volume_id)):
+        return False
+    task = ImageTask(Verb.PROMOTE, volume.image, fence=volume.moving)
+    was_interrupted = (await look_up(calls, [task.image])).images[task.image].writer == task.fence
+    if was_interrupted or await replicate(world, calls, name, tell, to, volume_id):
+        with suppress(Refused):  # the replica's host has failed
+            await promote(calls, name, task)
+    # A copy that is reported later gets its own entry in the trash.
+    now = (await change(calls, name, partial(mark, on=False))).find(volume_id)
+    return now is not None and now.disk != volume.disk
+
+
+async def promote(calls: Calls, name: str, task: ImageTask) -> None:
+    """Promote a replica, and have its host report the new disk."""
+    for host in (await change_image(calls, task)).images:
+        for _ in range(2):  # the first scan may only relabel it
+            await calls.reply(address(host, VOLUME_MANAGER), partial(CheckVolumes, names=(name,)), ANSWER_S)
+
+
+def _selected(lineage: Lineage, trashed: str) -> Volume | None:
+    if not trashed:
+        return lineage.current
+    return next((it for it in lineage.trash if it.id == trashed and it.moving and it.is_trashed_whole), None)
 
 
 def _is_copied(lineage: Lineage, disk: LocalDisk, to: str) -> bool:

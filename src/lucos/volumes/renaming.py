@@ -52,7 +52,7 @@ def name_of(disk: LocalDisk, node: str, lineages: Iterable[Lineage]) -> str:
     """The name of the record that lists the disk, or else has created it. By default, the disk's label."""
     token, name = token_of(disk.disk), disk.volume
     for lineage in lineages:
-        if lineage.of_disk(disk.disk, node):
+        if lineage.of_disk(disk.disk, node) or any(it.moving == disk.disk for it in lineage.trash):
             return lineage.name
         if token and token.seed == lineage.seed:
             name = lineage.name

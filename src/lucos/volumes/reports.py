@@ -55,12 +55,16 @@ def reported(
     names = {disk.disk for disk in disks}
     if lineage.current and lineage.current.heir in names:  # the promotion is not recorded yet
         lineage = lineage.promoted(lineage.current.heir, node)
+    for volume in lineage.trash:
+        if any(disk.disk == volume.moving and disk.is_at_rest for disk in disks):
+            lineage = lineage.moved(volume, node)
     for volume in lineage.volumes:
         if node in volume.hosts and names.isdisjoint((volume.disk, volume.former)):
             lineage = lineage.left_by(volume, node)
     for disk in disks:
         known = lineage.of_disk(disk.disk, node)
-        if disk.arriving or (known and known.is_offered(node, disk)):
+        is_arriving = disk.arriving or any(it.moving == disk.disk for it in lineage.trash)
+        if is_arriving or (known and known.is_offered(node, disk)):
             continue
         if known and disk.left and known.why is Why.LOST and node not in known.hosts:
             known = None  # another link of a chain of moves has this name, and may lack what this copy has
@@ -124,7 +128,7 @@ def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted:
             return Duty.ASK if lasting else Duty.NOTHING
         return Duty.RELEASE if volume.hosts and not volume.partial else Duty.NOTHING
     if volume.why and not wanted:
-        return Duty.CLOSE if disk.served and disk.whole and not disk.left else Duty.NOTHING
+        return Duty.CLOSE if disk.served and disk.whole and not (disk.left or volume.moving) else Duty.NOTHING
     if disk.fresh or (disk.left and not volume.why):
         return Duty.NOTHING
     return Duty.STORE if wanted else Duty.REST

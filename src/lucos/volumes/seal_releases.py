@@ -11,6 +11,7 @@ from lucos.actors.disks import CloseDisk, LocalDisk, ReleaseSeal, RevertDisk
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import LucError, OperationFailed
 from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
@@ -84,7 +85,10 @@ class SealReleases:
             if seal is None or leaves or in_trash or leftover:
                 due.append(name)
         successor = lineage.current if in_trash or leftover else None
-        self._start(disk, due, partial(self._release, successor=successor))
+        work: _Work = partial(self._release, successor=successor)
+        if volume and volume.state is VolumeState.DELETED:
+            work = partial(self._drop_if_moved, lineage, work)
+        self._start(disk, due, work)
         return bool(due)
 
     def is_reading(self, lineage: Lineage, disk: LocalDisk) -> bool:
@@ -145,6 +149,15 @@ class SealReleases:
         answer: VolumesChecked | None = await self._calls.reply(manager, question, ANSWER_S)
         disks = answer.disks if answer else ()
         return next((it for it in disks if it.disk == volume.disk and seal in it.seals and not it.left), None)
+
+    async def _drop_if_moved(self, lineage: Lineage, otherwise: _Work, disk: LocalDisk, seal: str) -> None:
+        """A disk that has moved within the trash takes over the duty to keep the seal."""
+        hosts = {*lineage.seals[seal].hosts} - {self._world.node} if seal in lineage.seals else set()
+        for volume in (it for it in lineage.trash if it.is_trashed_whole and it.hosts[0] in hosts):
+            if await self._disk_with(seal, disk.volume, volume):
+                await self._order(partial(ReleaseSeal, disk=disk.disk, seal=seal, upload=False))
+                return
+        await otherwise(disk, seal)
 
     async def _revert(self, disk: LocalDisk, seal: str) -> None:
         # The caller's record may be from before the last revert has ended.

@@ -18,6 +18,7 @@ from lucos.api import requests
 from lucos.api.answers import CheckpointRow, DiskRow
 from lucos.common.errors import Refused, UnknownObject
 from lucos.disks.guest import nvram
+from lucos.disks.guest.folders import Label
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.vm_images import numbered
 from lucos.images.blobs import Blobs
@@ -373,8 +374,10 @@ def test_a_seal_that_does_not_fit_is_refused_before_its_upload(vm: Vm) -> None:
 
 
 @pytest.mark.parametrize("then", ["store", "fail over"])
-@pytest.mark.parametrize("why", ["removed", "superseded"])
-def test_a_disk_returns_from_the_trash_with_its_seals(vm: Vm, why: str, then: str) -> None:
+@pytest.mark.parametrize("why", ["removed", "superseded", "removed and replaced"])
+@pytest.mark.parametrize("moves", [0, 2])
+@pytest.mark.sample(4)
+def test_a_disk_returns_from_the_trash_with_its_seals(vm: Vm, why: str, then: str, moves: int) -> None:
     vm.detach_or_attach()
     first = vm.take(FIRST)
     vm.write()
@@ -382,17 +385,31 @@ def test_a_disk_returns_from_the_trash_with_its_seals(vm: Vm, why: str, then: st
     host, old, (one, two, disk, heir) = (
         vm.host,
         vm.names[ROOT],
-        (Token("0" * 12, n).name(0) for n in range(1, 5)),
+        (Token("0" * 12, n).name(0) for n in (1, 7, 8, 9)),
     )
     data, hosts = read(host.served(old)), {it.name: it for it in vm.hosts}
     host.disks.shut(old)
-    if why == "removed":
+    if "removed" in why:
         host.tasks.change(ImageTask(Verb.RENAME, "x+aside", ROOT, one, held=True))
-        host.tasks.change(ImageTask(Verb.RENAME, ROOT, "x+aside", two))
     else:
         other = hosts[host.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence=one))[1][0]]
         other.disks.opened(one).write(0, memoryview(b"\7" * len(data)))
         assert other.store(one, ROOT)
+    for new in (Token("0" * 12, 2 + n).name(0) for n in range(moves)):
+        vm.host = next(it for it in vm.hosts if it is not host)
+        for _ in range(2):
+            host.disks.repair(old, host=vm.host.name, image="x+aside")
+        assert host.replica(old) == vm.host.name
+        host.tasks.change(ImageTask(Verb.PROMOTE, "x+aside", fence=new))
+        vm.host.disks.label(new, Label(ROOT, "x+aside"))
+        host.seals.release(old, FIRST, upload=False)
+        host.disks.drop(old)
+        host, old = vm.host, new
+        assert vm.content("x+aside") != data
+    if why != "superseded":
+        host.tasks.change(ImageTask(Verb.RENAME if why == "removed" else Verb.REVERT, ROOT, "x+aside", two))
+    host.tasks.change(ImageTask(Verb.REMOVE, "x+aside"))
+    assert not host.disks.generations.journals("x+aside")
     for _ in range(2):
         host.disks.outgoing.reclaim(disk, old)
     vm.names[ROOT] = disk
@@ -402,9 +419,10 @@ def test_a_disk_returns_from_the_trash_with_its_seals(vm: Vm, why: str, then: st
         host, disk = hosts[host.replica(disk)], heir
         host.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence=heir))
     assert read_seal(host.disks.opened(disk), FIRST) == first
-    host.seals.release(disk, FIRST)
+    host.seals.release(disk, FIRST, upload="replaced" not in why)
     assert host.store(disk, ROOT)
-    assert (vm.stored(FIRST), vm.content(ROOT)) == (first, data)
+    assert vm.content(ROOT) == data
+    assert "replaced" in why or vm.stored(FIRST) == first
 
 
 def test_a_recovered_disk_fails_over_with_its_own_tpm(vm: Vm, tmp_path: Path) -> None:

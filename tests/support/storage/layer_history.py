@@ -16,7 +16,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model.vm.pools import DEFAULT_POOL
-from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image, seal_of, sealed
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, seal_image, seal_of, sealed
 from lucos.storage import protocol
 from support.images.mirrors import read_seal
 from support.storage.cluster import KIB, POOL, Host, Tick
@@ -85,6 +85,8 @@ class LayerHistory(StorageHistory):
     def _recover(self) -> None:
         """Also, each disk must reach its pool, and the layers of deleted checkpoints must be merged."""
         super()._recover()
+        for volume in [*self.guests][:1]:
+            self.move_in_trash(volume)
         self._give_up(self._local_checkpoints())
         self._move_all()
         self._check()
@@ -213,6 +215,28 @@ class LayerHistory(StorageHistory):
         self._interrupt(volume, self._move_all)
         with self._background():
             self._move_all()
+
+    def move_in_trash(self, volume: str) -> None:
+        """Remove a VM, drain its host, and bring the VM back."""
+        guest, image = self.guests[volume], f"{next(self._numbers):012x}{TRASH_SUFFIX}"
+        old, new = guest.host, self.random.choice([it for it in self.hosts if it is not guest.host])
+        self._note("move in the trash", volume, "to", new)
+        old.ask(protocol.End(guest.disk, volume, volume))
+        old.ask(protocol.Change(ImageTask(Verb.RENAME, image, volume, self._token(), held=True)))
+        old.ask(protocol.RepairDisk(guest.disk, host=new.name, image=image))
+        self.wait()
+        disk = self._listed(volume)
+        assert (disk.replica, disk.replicated_seals) == (new.name, disk.seals)
+        old.ask(protocol.Change(ImageTask(Verb.PROMOTE, image, fence=(moved := self._token()))))
+        new.ask(protocol.Relabel(moved, volume))
+        for seal in disk.seals:
+            old.ask(protocol.ReleaseSeal(guest.disk, seal, upload=False))
+        old.ask(protocol.Drop(guest.disk))
+        self.collect()
+        new.ask(protocol.Change(ImageTask(Verb.RENAME, volume, image, self._token())))
+        new.ask(protocol.ReclaimDisk(back := self._token(), moved))
+        self._attach(volume, new, former=back)
+        self._check()
 
     def _move_all(self) -> None:
         for host in self.hosts:

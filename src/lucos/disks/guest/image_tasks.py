@@ -158,6 +158,8 @@ class ImageTasks:
             self._generations.fence(name, fence)
             self._generations.drop_journals(name, fence)
             self._generations.end(name, fence, vacant=name == source)
+        if source.endswith(TRASH_SUFFIX):
+            self._generations.forget(source)
         if old is None and new is None:  # an upload may have made it just before the fence
             old = self._named(source)
         if old:
@@ -253,6 +255,8 @@ class ImageTasks:
     def _remove(self, image: str) -> None:
         if not image.endswith((TRASH_SUFFIX, SEAL_SUFFIX)):
             raise Refused(f"{image} is not in the trash", hint=f"luc image rm {image}")
+        if image.endswith(TRASH_SUFFIX):  # a move between pools has given it a writer
+            self._generations.forget(image)
         for named in (*self._memories(image).values(), found := self._named(image)):
             if named:
                 self._unname(named)

@@ -173,6 +173,8 @@ class MigrationDestination:
             record = self._disks.replication.secondaries.in_place(replica, record)
             try:
                 with self._disks.creating(folder, record):
+                    # In the trash, the disk may outlast the image that has these files.
+                    self._disks.nvram.write(folder.name, self._disks.nvram.of(label.volume, base))
                     self._disks.replication.secondaries.promote(
                         replica, folder.path, base, base.epoch, failover=True, salvage=promotion.salvage
                     ).close()

@@ -38,10 +38,10 @@ from lucos.disks.pools.layout import is_shared, name_of
 from lucos.disks.pools.switch import drop_stray, recover
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.pools.watchdog import SILENT, PoolLocks
-from lucos.disks.replicas.choice import wanted_peer
+from lucos.disks.replicas.choice import Policy, wanted_peer
 from lucos.disks.replicas.primary import Primary
 from lucos.disks.replicas.records import Holder
-from lucos.disks.replicas.state import State
+from lucos.disks.replicas.state import State, forget_state
 from lucos.disks.replication.roles import HostReplicas, Replication
 from lucos.disks.scrub.comparison import repair_stopped
 from lucos.disks.state.guest_disk import Departure, GuestDisk
@@ -52,7 +52,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.peers import Peers
 from lucos.images.stores import StoreAway
 from lucos.images.stores.wire import Dialler
-from lucos.model.vm.volume import NAMELESS, may_commit, token_of
+from lucos.model.vm.volume import NAMELESS, TRASH_SUFFIX, may_commit, token_of
 
 COMMITS_MAX = 1024
 """Limit on concurrent commits. High, because a guest stays paused until its commit has started."""
@@ -343,10 +343,13 @@ class ServedDisks:
         self.prepare(name, record.volume, record.origin, mirror)
         return mirror
 
-    def repair(self, disk: str, other_site: bool = False, host: str = "") -> None:
+    def repair(self, disk: str, other_site: bool = False, host: str = "", image: str = "") -> None:
         """See `actors.disks.RepairDisk`."""
         folder = self.folder(disk)
         with self.locks.held(disk):
+            if image:
+                self._replicate_trashed(folder, image, host)
+                return
             if not (folder.record.owner or folder.left):
                 mirror = self._prepare_copy(folder)
                 if not folder.ended:
@@ -379,6 +382,27 @@ class ServedDisks:
             self.apply_replication(folder, self.mirror(folder.name))
         if primary := self.replication.primaries.get(folder.name):
             primary.replicate_to(peer)
+
+    def _replicate_trashed(self, folder: GuestDisk, image: str, host: str) -> None:
+        disk, policy = folder.name, Policy(pool=folder.record.policy.pool, host=host)
+        if folder.left or not (folder.ended and folder.exists and image.endswith(TRASH_SUFFIX)):
+            raise Refused(f"the disk {disk} is not in the trash of this host")
+        peer = wanted_peer(self.replication.nearest(), self.replication.site, policy)
+        if self.generations.writer(image) != disk:
+            self.stop(disk)
+            with recording():
+                forget_state(folder.path)
+            self.generations.forget(image)
+            self.generations.begin(image, disk)
+        mirror = self.opened(disk)
+        if disk not in self.replication.primaries:
+            self.creator.set_aside(mirror, image, folder.label or Label(image))
+            if files := self.nvram.read(disk):
+                self.nvram.adopt(files, mirror.base)
+        self.replication.replicate(
+            disk, mirror, Holder(self.generations, image, disk, lambda _: None), policy
+        )
+        self.replication.primaries[disk].replicate_to(peer)
 
     def _prepare_copy(self, folder: GuestDisk) -> Mirror:
         disk, volume = folder.name, folder.record.volume

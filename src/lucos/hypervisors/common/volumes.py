@@ -138,7 +138,9 @@ class Storage:
             case RelabelDisk():
                 await self._change(protocol.Relabel(request.disk, request.volume))
             case RepairDisk():
-                await self._change(protocol.RepairDisk(request.disk, request.other_site, request.host))
+                await self._change(
+                    protocol.RepairDisk(request.disk, request.other_site, request.host, request.image)
+                )
             case CloneDisk():
                 await self._ask(protocol.Clone(request))
             case TakeDisk():

@@ -96,6 +96,7 @@ class HostDisk(msgspec.Struct, eq=False):
     replica: Replica | None = None
     rebuild: _Rebuild | None = None
     other_site: bool = False
+    trash_image: str = ""  # see `RepairDisk.image`
     replica_host: str = ""  # see `Policy.host`
     precopied: bool = False
     attach_s: float = 0.0
@@ -105,6 +106,11 @@ class HostDisk(msgspec.Struct, eq=False):
     damage: str = ""  # what the next scrub finds
     sent: Disk | None = None  # the last uploaded seal, whose chunks the store deduplicates
     repair_turns: tuple[int, int] | None = None  # its `turn` and its host's at the last `RepairDisk`
+
+    @property
+    def image(self) -> str:
+        """The name under which the store records its replica."""
+        return self.trash_image or self.volume
 
     @property
     def unsaved_mib(self) -> int:
@@ -471,7 +477,12 @@ class Disks:
     def repair(self, host: Host, order: RepairDisk) -> None:
         disk = self._find(host, order.disk)
         self._store.require(host)
-        if not (disk.replicated or disk.left):
+        if order.image and disk.ended and not disk.left:
+            if self._store.writer(order.image) != disk.name:
+                self._store.commit(order.image, disk.saved)
+                self._store.writers[order.image], disk.replica = Writer(disk.name, open=True), None
+            disk.trash_image, disk.durability, disk.other_site = order.image, REPLICATED, False
+        elif not (disk.replicated or disk.left):
             if not any(self._store.connects(host, it) for it in self.hosts if it is not host):
                 raise Unreachable("no other host answers")
             self.check(disk)
@@ -520,6 +531,7 @@ class Disks:
             raise Refused(f"the disk {former} cannot become that of {disk.volume}")
         self.on[host][name] = self.on[host].pop(former)
         disk.name, disk.turn, disk.replica, disk.untold = name, disk.turn + 1, None, False
+        disk.trash_image = disk.replica_host = ""
         disk.data = copy(disk.data)  # no longer shared with a replica
         store.writers[disk.volume] = Writer(name, open=True)
         store.replicas.pop(disk.volume, None)
@@ -657,7 +669,9 @@ class Disks:
     # --- Commits --------------------------------------------------------------------------------------
 
     def _may_commit(self, disk: HostDisk) -> bool:
-        return may_commit(disk.name, self._store.writer(disk.volume), untold=disk.untold)
+        if disk.trash_image:
+            return self._store.writer(disk.image) == disk.name
+        return may_commit(disk.name, self._store.writer(disk.image), untold=disk.untold)
 
     def check(self, disk: HostDisk) -> None:
         if not self._may_commit(disk):
@@ -738,7 +752,7 @@ class Disks:
 
     def _is_in_sync(self, disk: HostDisk) -> bool:
         replica = disk.replica
-        return replica is not None and replica.in_sync and self._store.replicas.get(disk.volume) is replica
+        return replica is not None and replica.in_sync and self._store.replicas.get(disk.image) is replica
 
     def _replica_takes_writes(self, disk: HostDisk) -> bool:
         """Whether a flush can complete without marking the replica as out of sync in the store."""
@@ -788,7 +802,7 @@ class Disks:
 
     def _protect(self, disk: HostDisk) -> None:
         """Start rebuilding the replica, unless a suitable host already has one in sync."""
-        former = disk.replica if self._store.replicas.get(disk.volume) is disk.replica else None
+        former = disk.replica if self._store.replicas.get(disk.image) is disk.replica else None
         present = [each.host for each in (disk.rebuild, former) if each and each.host is not disk.host]
         host = self._replica_host(disk, present)
         if disk.rebuild and disk.rebuild.host is host:
@@ -814,8 +828,8 @@ class Disks:
             return
         disk.rebuild = None
         if disk.replicating and self._may_record(disk) and store.connects(disk.host, rebuild.host):
-            store.writers[disk.volume], disk.untold = Writer(disk.name, open=True), False
-            disk.replica = store.replicas[disk.volume] = Replica(
+            store.writers[disk.image], disk.untold = Writer(disk.name, open=True), False
+            disk.replica = store.replicas[disk.image] = Replica(
                 rebuild.host, disk.data, seals=disk.lasting_seals
             )
             if not disk.replicated:

@@ -267,6 +267,7 @@ class Store:
             case Verb.REMOVE if not task.image.endswith((TRASH_SUFFIX, SEAL_SUFFIX)):
                 raise Refused(f"{task.image} is not the image of a volume that is in the trash")
             case Verb.REMOVE:
+                self._forget_writer(task.image)
                 self.remove(task.image)
                 if task.image.endswith(SEAL_SUFFIX):
                     self._forget_numbers(task.image.removesuffix(SEAL_SUFFIX))
@@ -299,21 +300,26 @@ class Store:
             return
         if task.verb is Verb.FORGET:
             if name not in self.images:
-                self.writers.pop(name, None)
-                self.replicas.pop(name, None)
+                self._forget_writer(name)
             return
         if task.verb is Verb.REVERT:
             self.commit(name, self.get(task.source).data)
         elif task.verb is Verb.RENAME:
             if name == task.source and task.image in self.images and self.writer(name) == task.fence:
                 return  # it was done, and the name may be another image's by now
-            if not task.held:
+            if name != task.source:
+                self._forget_writer(task.source)
+            elif not task.held:
                 self._commit_replica(host, task.source, behind=True)
             self._rename(task.source, task.image)
         elif not self._commit_replica(host, name) and self.is_open(name):
             raise Refused(f"{name} has no replica in sync that answers")
         self.replicas.pop(name, None)
         self.writers[name] = Writer(task.fence, open=False)
+
+    def _forget_writer(self, name: str) -> None:
+        self.writers.pop(name, None)
+        self.replicas.pop(name, None)
 
     def _move(self, task: ImageTask) -> None:
         old, new, writer = task.source, task.image, self.writer(task.source)

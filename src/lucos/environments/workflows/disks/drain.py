@@ -17,7 +17,7 @@ from lucos.model import Node, VmSpec
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.registry.releases import count_hosts
 from lucos.volumes.lineage import Volume, display_name
-from lucos.volumes.moves import refusal, replicate, secure
+from lucos.volumes.moves import move_trashed, refusal, replicate, secure
 from lucos.volumes.repairs import COPIES_MAX
 from lucos.volumes.safety import store_hint
 from lucos.volumes.transfers import OnProgress, Resting, wait_empty, wait_stored
@@ -27,30 +27,40 @@ HOSTS_TRIED = 4
 
 async def hand_over_disks(ctx: TrackerContext, request: EmptyHost, tell: OnProgress) -> dict[str, str]:
     """Returns by volume why a disk must stay."""
-    node, tried, failed = request.node, set[str](), dict[str, str]()
+    node, tried, errors = request.node, set[str](), list[tuple[Resting, str]]()
 
     async def hand_over(survey: Surveyed, volume: Volume, disk: LocalDisk) -> None:
         tried.add(volume.id)
         try:
             await _hand_over(ctx, survey, request, (volume, disk), tell)
         except LucError as error:
-            failed[disk.volume] = error.message + ("" if volume.why else f"; {store_hint(disk.volume)}")
+            errors.append(((volume, disk), _with_hint(error.message, volume, disk)))
 
     while True:
         stuck, resting = await wait_empty(ctx.world, ctx.calls, node, tell, evacuate=request.evacuate)
+        here = {volume.id for volume, _ in resting}
+        # An earlier, interrupted command may have finished a move in the trash.
+        failed = {disk.volume: why for (it, disk), why in errors if it.id in here or not it.why}
         if not resting:
             return failed | stuck
         if node not in (survey := await ctx.survey()).snapshots:
             raise Unreachable(f"{node} does not answer", hint="try again")
         if not (new := [it for it in resting if it[0].id not in tried]):
             unmoved = resting if request.evacuate and not request.stays else []
-            return {disk.volume: _no_taker(disk) for _, disk in unmoved} | failed | stuck
+            return (
+                {disk.volume: _with_hint(_no_taker(disk), it, disk) for it, disk in unmoved} | failed | stuck
+            )
         await together([partial(hand_over, survey, *each) for each in new], COPIES_MAX)
 
 
 def _no_taker(disk: LocalDisk) -> str:
     needs = f"{amount(disk.moved_bytes)} in the pool {disk.pool}"
-    return f"no other host takes {display_name(disk.volume)}, which needs {needs}; {store_hint(disk.volume)}"
+    return f"no other host takes {display_name(disk.volume)}, which needs {needs}"
+
+
+def _with_hint(why: str, volume: Volume, disk: LocalDisk) -> str:
+    in_trash = f"it is in the trash, and luc trash rm {volume.id} deletes it"
+    return f"{why}; {in_trash if volume.why else store_hint(disk.volume)}"
 
 
 async def _hand_over(
@@ -61,8 +71,8 @@ async def _hand_over(
     is_alone = await count_hosts(calls, survey.hosts) == 1
     is_last = request.evacuate and not request.stays and is_alone  # only images outlast a cluster
     if volume.why:
-        for obstacle in (await wait_stored(calls, [name], tell, ctx.gone, [volume.id])).values():
-            raise OperationFailed(obstacle.text)
+        if not (is_alone and request.stays):
+            await _move_trashed(ctx, survey, node, resting, tell, is_last=is_last)
         return
     vm = next((vm for ve in survey.ves for vm in ve.vms if name in volumes_of([vm])), None)
     in_store = is_last or (vm is not None and vm.needs_store)
@@ -76,6 +86,21 @@ async def _hand_over(
         is_secured = await secure(ctx.world, calls, name, tell, ctx.gone, in_store=in_store)
     if not (is_secured or is_alone):
         raise OperationFailed(f"{display_name(name)} is only on {node}: no other host answers")
+
+
+async def _move_trashed(
+    ctx: TrackerContext, survey: Surveyed, node: str, resting: Resting, tell: OnProgress, *, is_last: bool
+) -> None:
+    """A replica needs a complete disk, whose files no successor in a shared pool has taken."""
+    volume, disk = resting
+    if is_last or disk.shared or not (volume.is_trashed_whole and disk.is_at_rest):
+        for obstacle in (await wait_stored(ctx.calls, [disk.volume], tell, ctx.gone, [volume.id])).values():
+            raise OperationFailed(obstacle.text)
+        return
+    for target in _targets(survey, survey.snapshots[node].node, disk)[:HOSTS_TRIED]:
+        if await move_trashed(ctx.world, ctx.calls, disk.volume, volume.id, tell, target.name):
+            return
+    raise OperationFailed(_no_taker(disk))
 
 
 async def _move(

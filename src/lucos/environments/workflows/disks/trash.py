@@ -113,6 +113,8 @@ async def _recover(ctx: TrackerContext, name: str, volume: Volume, request: Mana
     else:
         await _recover_as_disk(ctx, name, volume, DataDisk(disk))
     await delete_volumes(ctx, {name: [volume.id]}, spare=True)
+    if volume.undo and not (await change(ctx.calls, name, lambda unchanged: unchanged)).find(volume.id):
+        await drop_undo(ctx.calls, volume.undo)
     now = display_name(disk + OF_DISK if disk else name)
     ctx.world.emit(EventKind.VOLUME_RECOVERED, name, f"{volume.id} is {now} now")
     older = f"; it lacks what was only on {listed(volume.removed)}" if volume.removed else ""
@@ -249,6 +251,8 @@ async def _is_in_pool(ctx: TrackerContext, lineage: Lineage, volume_id: str) -> 
     if not (disk and disk.is_at_rest) or (
         disk.shared and lineage.current
     ):  # its successor may have its files
+        return False
+    if lineage.current and volume_id in await checkpoints.needed_volumes(ctx.calls):  # they need its image
         return False
     lineage = await change(ctx.calls, lineage.name, lambda unchanged: unchanged)
     return (volume := lineage.find(volume_id)) is not None and lineage.can_recover_in_place(volume)
