@@ -340,7 +340,7 @@ def test_no_command_leaves_a_checkpoint_with_one_copy(verb: str) -> None:
     for request in commands[verb]:
         story.type(verb, request, [VM, "a.y", "d+disk"], story.replica)
         story.pass_time(590.0)
-    assert ("" in story.holders) == (verb not in ("migrate", "leave", "restore", "start"))
+    assert ("" in story.holders) == (verb not in ("rm", "migrate", "leave", "restore", "start"))
     assert not single
 
 

@@ -151,3 +151,32 @@ def test_a_removed_disk_replaces_a_newer_one_where_it_lies() -> None:
     assert story.invariants.began[VM] >= story.written[VM]
     assert not story.uploaded
     story.end()
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("reliability", ["", RESTART])
+@pytest.mark.parametrize("then", ["drain", "lose home", "lose twin", "undo", "delete"])
+def test_the_checkpoint_of_a_removed_vm_stays_in_two_pools(then: str, reliability: str) -> None:
+    story, counts = Story("", reliability, "xy"), set[int]()
+    story.do(requests.Checkpoint("a"))
+    sealed, laws = story.checkpoints()[0].disks[VM], story.invariants
+    writes = laws.copies_of(sealed)[story.home].writes
+    story.write()
+    story.simulation.after_each.append(lambda: counts.add(len(laws.copies_of(sealed))))
+    story.do(requests.Delete(VM), VM)
+    story.pass_time(2 * QUIET_S)
+    (twin,) = laws.copies_of(sealed).keys() - {story.home}
+    if then == "drain":
+        story.do(requests.Drain(story.home))
+    elif then == "undo":
+        story.do(requests.Undo("a"), VM)
+    story.pass_time(2 * QUIET_S)
+    assert min(counts) == 2
+    if "lose" in then:
+        Pooled.remove(story, twin if "twin" in then else story.home)
+        story.pass_time(2 * QUIET_S)
+        assert all(map(laws.survives_a_loss, laws.sealed_disks()))
+    if then != "delete":
+        story.do(requests.Restore("a", 1), VM, "a.y")
+        assert laws.began[VM] == writes
+    story.end()

@@ -90,6 +90,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
     `wanted`: a command has recently waited to recover it. `departed`: its VM migrated to another site.
     `span`: the id of the spanning VE whose next migration to this site may reuse the volume's blocks.
+    `twin_of`: the id of the volume whose seals it keeps a second copy of; see `volumes.twins`.
     `moving`: the name that its disk gets on another host; see `volumes.moves`.
     `snapshot`: the seal that has its data, on the disk that was reverted, until the volume is `stored`.
     """
@@ -130,6 +131,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     asynchronous: bool = False
     stale_replica: str = ""
     moving: str = ""
+    twin_of: str = ""
 
     @property
     def image(self) -> str:
@@ -265,6 +267,13 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """The volume that a disk on `node` belongs to."""
         mine = (v for v in self.volumes if node in v.hosts and disk in (v.disk, v.former))
         return next(mine, None) or next((v for v in self.volumes if v.disk == disk), None)
+
+    def twin_hosts(self, volume: Volume) -> set[str]:
+        """The other hosts that have the volume's twin, or the volume that it is the twin of."""
+        twins = (it for it in self.volumes if it.twin_of == volume.id or it.id == volume.twin_of)
+        return {host for it in twins if it.state is not VolumeState.DELETED for host in it.hosts} - {
+            *volume.hosts
+        }
 
     def disk_on(self, volume: Volume, node: str) -> str:
         """The disk on `node` in which the volume takes space, or ""."""
@@ -445,7 +454,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.current or volume.removed:  # keep the trash entry for the disk on a removed host
             return self.revert(volume.image, why)
         back = volume.off_hosts("recover", why=None, undo="", stored=False, begun=True, departed=False)
-        back = replace(back, span="")
+        back = replace(back, span="", twin_of="")
         others = tuple(each for each in self.trash if each.id != volume.id)
         return replace(self, current=back, trash=others).queue(Verb.RENAME, self.name, volume.image)
 
@@ -511,6 +520,8 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         lineage = self.put(
             volume.after("delete", stored=False, removed=(), seals=(), snapshot="", reverting="")
         )
+        for twin in (it for it in self.trash if it.twin_of == volume.id):
+            lineage = lineage.delete(twin)
         return lineage.queue(Verb.REMOVE, volume.image)
 
     def left_by(self, volume: Volume, node: str) -> Lineage:

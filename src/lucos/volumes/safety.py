@@ -22,6 +22,8 @@ _REASONS = {
 
 
 def trash_reason(volume: Volume) -> str:
+    if volume.twin_of:
+        return f"a second copy of the checkpoints of {volume.twin_of}"
     if volume.why and volume.span:
         return (
             "its VM migrated to another site"

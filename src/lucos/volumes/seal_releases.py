@@ -77,10 +77,11 @@ class SealReleases:
         volume, recorded = lineage.of_disk(disk.disk, self._world.node), lineage.seals
         in_trash = volume is not None and bool(volume.why)
         leftover = disk.left and not (volume and self._world.node in volume.hosts)
-        due = []
+        due, twins = [], lineage.twin_hosts(volume) if volume else set()
         for name in disk.seals:
             seal = recorded.get(name)
-            if seal and (seal.temporary or (seal.parked and in_trash and not leaves)):
+            may_stay = seal and (seal.parked or not twins.isdisjoint(seal.hosts))
+            if seal and (seal.temporary or (may_stay and in_trash and not leaves)):
                 continue
             if seal is None or leaves or in_trash or leftover:
                 due.append(name)

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lucos.actors.disks import ImageTask, LocalDisk, Verb
+from lucos.actors.disks import BEHIND, ImageTask, LocalDisk, Verb
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.api import requests
 from lucos.api.answers import CheckpointRow, DiskRow
@@ -446,3 +446,17 @@ def test_a_disk_that_was_renamed_for_a_failed_takeover_is_repaired(vm: Vm) -> No
     disks.outgoing.rename(old, new, disks.folder(old).label)
     disks.repair(new)
     assert vm.host.replica(new)
+
+
+def test_a_removed_disk_and_its_twin_each_keep_the_seals(vm: Vm) -> None:
+    vm.detach_or_attach()
+    first = vm.take(FIRST)
+    vm.write()
+    second = vm.take(SECOND)
+    host, disk, (twin, fence) = vm.host, vm.names[ROOT], (Token("0" * 12, n).name(0) for n in (1, 2))
+    host.disks.shut(disk)
+    (node,) = host.tasks.change(ImageTask(Verb.PROMOTE, ROOT, BEHIND, twin))[1]
+    host.tasks.change(ImageTask(Verb.RENAME, "x+aside", ROOT, fence, held=True))
+    next(it for it in vm.hosts if it.name == node).seals.release(twin, FIRST)
+    host.seals.release(disk, SECOND)
+    assert [vm.content(sealed("x+aside", it)) for it in (FIRST, SECOND)] == [first, second]

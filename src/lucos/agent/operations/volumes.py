@@ -179,7 +179,7 @@ async def _trash_rows(context: Context) -> list[DiskRow]:
     needed = checkpoints.naming(await documents_of(context.agent, checkpoints.CHECKPOINTS))
 
     def with_expiry(row: DiskRow, volume: Volume) -> DiskRow:
-        if checkpoint := needed.get(volume.id):
+        if checkpoint := needed.get(volume.twin_of or volume.id):
             return replace(row, kept_for=f"checkpoint {checkpoint.number} of {checkpoint.ve.name}")
         left_s = max(context.agent.config.volumes.limit_s(volume) - volume.kept_s, 0.0)
         never_expires = left_s == inf or volume.state is VolumeState.STRANDED

@@ -18,8 +18,10 @@ from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.registry.releases import count_hosts
 from lucos.volumes.lineage import Volume, display_name
 from lucos.volumes.moves import move_trashed, refusal, replicate, secure
+from lucos.volumes.records import change
 from lucos.volumes.repairs import COPIES_MAX
 from lucos.volumes.safety import store_hint
+from lucos.volumes.seals import store_seals
 from lucos.volumes.transfers import OnProgress, Resting, wait_empty, wait_stored
 
 HOSTS_TRIED = 4
@@ -72,7 +74,7 @@ async def _hand_over(
     is_last = request.evacuate and not request.stays and is_alone  # only images outlast a cluster
     if volume.why:
         if not (is_alone and request.stays):
-            await _move_trashed(ctx, survey, node, resting, tell, is_last=is_last)
+            await _move_trashed(ctx, survey, node, resting, tell, is_last=is_last, stays=request.stays)
         return
     vm = next((vm for ve in survey.ves for vm in ve.vms if name in volumes_of([vm])), None)
     in_store = is_last or (vm is not None and vm.needs_store)
@@ -89,7 +91,14 @@ async def _hand_over(
 
 
 async def _move_trashed(
-    ctx: TrackerContext, survey: Surveyed, node: str, resting: Resting, tell: OnProgress, *, is_last: bool
+    ctx: TrackerContext,
+    survey: Surveyed,
+    node: str,
+    resting: Resting,
+    tell: OnProgress,
+    *,
+    is_last: bool,
+    stays: bool,
 ) -> None:
     """A replica needs a complete disk, whose files no successor in a shared pool has taken."""
     volume, disk = resting
@@ -97,7 +106,13 @@ async def _move_trashed(
         for obstacle in (await wait_stored(ctx.calls, [disk.volume], tell, ctx.gone, [volume.id])).values():
             raise OperationFailed(obstacle.text)
         return
-    for target in _targets(survey, survey.snapshots[node].node, disk)[:HOSTS_TRIED]:
+    twins = (await change(ctx.calls, disk.volume, lambda unchanged: unchanged)).twin_hosts(volume)
+    targets = sorted(_targets(survey, survey.snapshots[node].node, disk), key=lambda it: it.name in twins)
+    for target in targets[:HOSTS_TRIED]:
+        if target.name in twins and disk.seals:  # one host would have both copies
+            if stays:
+                return
+            await store_seals(ctx.calls, [disk.volume], tell, ctx.gone, disk.seals)
         if await move_trashed(ctx.world, ctx.calls, disk.volume, volume.id, tell, target.name):
             return
     raise OperationFailed(_no_taker(disk))

@@ -142,8 +142,8 @@ class Expiry:
 
 def _is_needed(lineage: Lineage, volume: Volume) -> bool:
     """Whether a superseded disk may be the best remaining copy, or hold data that a migrated disk lacks."""
-    if volume.why is not Why.LOST:
-        return False
+    if volume.why is not Why.LOST:  # a twin is deleted with its original, unless that is recovered
+        return bool(volume.hosts) and any(it.id == volume.twin_of and it.seals for it in lineage.trash)
     others = (v for v in lineage.volumes if v.partial and v.hosts and v.state is not VolumeState.DELETED)
     moved_on = (
         bool(volume.hosts)
