@@ -113,3 +113,34 @@ def test_memory_that_does_not_fit_pauses_no_vm(request_):
     story.pass_time(70.0)
     assert "the memory of a needs" in story.type(request_.op, request_, []).error
     assert story.ves()["a"].state == "running"
+
+
+@pytest.mark.parametrize(
+    ("reliability", "event"),
+    [("", "resume"), ("", "drain"), ("", "removal"), (RESTART, "drain"), (RESTART, "loss")],
+)
+def test_a_suspended_vm_keeps_all_its_writes_in_pools(reliability, event):
+    story = Saved(requests.Suspend("a"), reliability)
+    written = story.invariants.latest[VM].writes
+    assert not story.do(requests.Losses(story.home))
+    if event == "drain":
+        assert "luc resume" in story.type("drain", requests.Drain(story.home)).error
+    elif event != "resume":
+        story.lose_home()
+    if event == "removal":
+        story.do(requests.Remove(story.home))
+        story.take_out(story.home)
+        story.type("kill", requests.Kill("a"))
+    (outcome,) = story.do(requests.Start("a") if event == "removal" else requests.Resume("a"))
+    assert (outcome.node == story.home) == (event == "resume")
+    assert bool(outcome.image) == (event in ("drain", "loss"))
+    assert written <= story.invariants.latest[VM].writes
+
+
+def test_the_replica_of_a_resumed_vm_no_longer_counts_as_complete():
+    story = Saved(requests.Suspend("a"), "")
+    story.do(requests.Resume("a"))
+    story.write()
+    story.lose_home()
+    story.do(requests.Remove(story.home))
+    assert "--from-store" in story.type("start", requests.Start(VM)).error

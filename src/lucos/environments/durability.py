@@ -69,7 +69,11 @@ def holder(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) 
     for name in volumes_of([vm]):
         if (volume := lineages[name].current if name in lineages else None) and not volume.fresh:
             spare = lineages[name].spare
-            copies = (*volume.hosts[-1:], volume.replica, *(spare.hosts if spare else ()))
+            copies = (
+                *volume.hosts[-1:],
+                volume.replica or volume.complete_replica,
+                *(spare.hosts if spare else ()),
+            )
             hosts = (host for host in copies if host and host not in absent)
             if host := next(hosts, ""):
                 unsaved_bytes[host] += volume.unsaved_bytes
@@ -80,7 +84,7 @@ def copies_of(vm: VmSpec, lineages: Mapping[str, Lineage]) -> tuple[tuple[str, .
     """For each volume that depends on a host, the hosts with its newest data. One of them must be up."""
     volumes = (lineages[name].current for name in volumes_of([vm]) if name in lineages)
     return tuple(
-        (*volume.hosts, volume.replica) if volume.replicated and volume.replica else tuple(volume.hosts)
+        (*volume.hosts, volume.complete_replica) if volume.complete_replica else tuple(volume.hosts)
         for volume in volumes
         if volume and volume.hosts and not (volume.fresh or volume.asleep)
     )
@@ -95,7 +99,7 @@ def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[
         volume = lineages[name].current if name in lineages else None
         if volume is None or volume.fresh or volume.asleep:
             continue
-        if volume.replicated and volume.replica and volume.replica not in absent:
+        if volume.complete_replica and volume.complete_replica not in absent:
             continue
         risk = "; it had no replica in sync" if volume.replicated else ""
         if volume.replicated and volume.replica:

@@ -34,7 +34,7 @@ from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import replicate
 from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up, read_named
 from lucos.volumes.safety import newer_copies
-from lucos.volumes.seals import is_frozen, store_seals
+from lucos.volumes.seals import is_frozen, local_seals, stale_holder, store_seals
 from lucos.volumes.transfers import OnProgress, check, store_images, wait_stored
 
 TRIES_MAX = 5
@@ -79,11 +79,11 @@ class Acquisition:
         self._spec = spec
         self._tell = tell
         self._silent: set[str] = set()  # hosts that have not answered: one wait is enough for all volumes
-        self.slept: dict[str, str] = {}
-        """The new disks of the volumes that were `asleep`."""
+        self.slept: dict[str, Volume] = {}
+        """The volumes of a suspended VM as they were, with their new disks."""
 
     async def open(self, sources: Mapping[str, str]) -> dict[str, Attachment]:
-        sources = {**sources, **dict.fromkeys(await self._reverted(sources), LEFT)}
+        sources = {**sources, **dict.fromkeys(await self._unchanged(sources), LEFT)}
         # Check all volumes first, so that none is rolled back for a VM that cannot start.
         ways = {name: await self._plan_open(name, source) for name, source in sources.items()}
         for name, way in ways.items():
@@ -107,12 +107,16 @@ class Acquisition:
             await replicate(self._world, self._calls, name, self._tell, self._world.node)
         return {name: replace(await own._open(name, LEFT, way), replicated=replicated)}
 
-    async def _reverted(self, sources: Mapping[str, str]) -> list[str]:
-        """The volumes whose disks were reverted in place to their `sources`, and not used since."""
+    async def _unchanged(self, sources: Mapping[str, str]) -> list[str]:
+        """The volumes whose disks were reverted to their `sources` or suspended there, and not used since."""
         lineages = await read_named(self._calls, [name for name in sources if seal_of(sources[name])])
-        volumes = ((name, lineage.current) for name, lineage in lineages.items())
+        volumes = {name: lineage.current for name, lineage in lineages.items() if lineage.current}
+        local = await local_seals(self._calls, (lineages[name] for name, it in volumes.items() if it.slept))
         return [
-            name for name, it in volumes if it and it.hosts and it.origin == sources[name] and not it.begun
+            name
+            for name, it in volumes.items()
+            if (it.hosts and it.origin == sources[name] and not it.begun)
+            or ((it.hosts or it.removed) and seal_of(sources[name]) in local.intersection(it.slept))
         ]
 
     def _costs_seals_a_copy(self, way: _OpenPlan) -> bool:
@@ -147,8 +151,10 @@ class Acquisition:
                 continue
             volume = lineage.current
             assert volume
-            if way.seen and way.seen.asleep:
-                self.slept[name] = volume.disk
+            if way.seen and (
+                way.seen.asleep or (way.seen.slept and source == LEFT) or seal_of(source) in way.seen.slept
+            ):
+                self.slept[name] = replace(way.seen, disk=volume.disk)
             self._report(lineage, source, way)
             if lineage.busy:
                 await finish_tasks(self._calls, lineage)
@@ -274,7 +280,9 @@ class Acquisition:
         name, here = lineage.name, self._world.node
         others = [host for host in volume.hosts if host != here]
         # With a `former` name the start may have failed, and then its host has no lease although it is well.
-        needs_no_host = (source != LEFT or volume.replicated or volume.asleep) and not volume.former
+        needs_no_host = (
+            source != LEFT or volume.replicated or volume.asleep or volume.slept
+        ) and not volume.former
         if needs_no_host and await is_frozen(self._calls, volume, others):
             return await self._without_hosts(lineage, source)
         takes_over = source in (LEFT, LAST) and not self._is_fresh(name)
@@ -329,6 +337,10 @@ class Acquisition:
         ways: tuple[str, ...] = (BEHIND,) if volume and volume.asynchronous and source == LAST else ()
         if replicated and source in (LEFT, LAST):
             ways = "", BEHIND
+        complete = False
+        if volume and volume.sleep_seals and source in (LEFT, LAST):
+            complete = bool(await stale_holder(self._calls, lineage, volume.sleep_seals[0]))
+            ways = (BEHIND,) if complete else ways
         if ways:
             seen = _holding(volume)
             try:
@@ -345,7 +357,7 @@ class Acquisition:
                         text = f"{why}; {error.message}" if why else error.message
                         raise Refused(text, hint=from_store_hint(name, self._spec.id)) from None
                 else:
-                    return await self._promoted(name, volume, hosts, behind=bool(how))
+                    return await self._promoted(name, volume, hosts, behind=bool(how) and not complete)
         if source == LEFT and volume:
             lost = (
                 f"the newest data of {display_name(name)} "

@@ -75,6 +75,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     It is also `replicated` from that replica's sync until the next start.
     `stale_replica`: after that start, the host that was last known to have that replica.
     `asleep`: the VM is suspended, and the store has all of the data.
+    `slept`: the seals that were made while its VM was suspended, until the disk may change.
     `replica`: the host whose copy was in sync at the writer's last report. Kept if the writer is removed.
     `heir`: the disk name reserved for the replica, once a host has tried to promote it.
     `other_site`: the disk was promoted without a start, and its next replica belongs on another site.
@@ -132,6 +133,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     stale_replica: str = ""
     moving: str = ""
     twin_of: str = ""
+    slept: tuple[str, ...] = ()
 
     @property
     def image(self) -> str:
@@ -176,6 +178,17 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         covered = any(seal.id == self.last_seal and not seal.outdated for seal in self.seals)
         return self.asynchronous and self.state is VolumeState.OPEN and not (self.asleep or covered)
 
+    @property
+    def sleep_seals(self) -> tuple[str, ...]:
+        return tuple(seal.id for seal in self.seals if seal.id in self.slept)
+
+    @property
+    def complete_replica(self) -> str:
+        """The host whose replica has all flushed data. An asynchronous one has that of a suspended VM."""
+        if any(map(self.has_stale_copy, self.slept)):
+            return self.stale_replica
+        return self.replica if self.replicated else ""
+
     def has_stale_copy(self, seal: str) -> bool:
         """Whether the asynchronous replica had the seal at the last probe, on another host."""
         is_apart = self.stale_replica not in ("", *self.hosts)
@@ -200,6 +213,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         # A replica outlasts a host that is lost, and may have been promoted meanwhile.
         gone["replica"] = self.replica if event == "lose" else ""
         gone["stale_replica"] = self.stale_replica if event == "lose" else ""
+        gone["slept"] = self.slept if event in ("lose", "store") else ()
         gone["heir"] = self.heir if event in ("lose", "untrack") else ""
         gone["reverting"] = self.reverting if event == "lose" else ""
         gone["recovering"] = self.recovering and event == "lose"
@@ -403,9 +417,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         if volume is None or volume.heir != heir:
             return self
         lineage = self.fork(Why.LOST) if volume.hosts or volume.removed else self
-        unsaved_bytes, reverting = volume.unsaved_bytes, volume.reverting
+        kept = {field: getattr(volume, field) for field in ("unsaved_bytes", "reverting", "slept")}
         volume = volume.off_hosts("open", disk=heir, hosts=(node,), removed=(), begun=True, asleep=False)
-        return lineage.put(volume.after("close", unsaved_bytes=unsaved_bytes, reverting=reverting))
+        return lineage.put(volume.after("close", **kept))
 
     def with_current(self, **fields: Any) -> Lineage:
         """Change fields of the current volume, unless that is missing or fresh."""

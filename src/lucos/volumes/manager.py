@@ -152,7 +152,7 @@ class VolumeManager(Actor):
         self._repairs = Repairs()
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
-        self._slept: dict[str, dict[str, str]] = {}  # VM -> `Acquisition.slept`
+        self._slept: dict[str, dict[str, Volume]] = {}  # VM -> `Acquisition.slept`
         self._givers: dict[str, dict[str, str]] = {}  # VM -> volume -> the host whose disk it takes over
         self._at_work: dict[_StillAtWork, Timer] = {}
         self._seen: dict[str, tuple[object, float]] = {}  # volume -> its disks, when to read it again
@@ -320,9 +320,9 @@ class VolumeManager(Actor):
             with suppress(LucError):  # the giver also reads the record by itself
                 store = () if await all_upgraded(self._calls) else (name,)
                 self.world.send(address(giver, VOLUME_MANAGER), CheckVolumes(0, (name,), store))
-        for name, disk in slept.items():
+        for name, before in slept.items():
             with suppress(LucError):  # then its VM boots
-                await change(self._calls, name, partial(_still_asleep, disk))
+                await change(self._calls, name, partial(_still_asleep, before))
 
     # --- Comparing disks and records --------------------------------------------------------------------
 
@@ -886,11 +886,13 @@ def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:
     if volume is None or volume.state is not VolumeState.OPEN:
         return lineage
     if request.purpose is Purpose.RESUME:
-        return lineage.put(replace(volume, asleep=False))
+        return lineage.put(replace(volume, asleep=False, slept=()))
     before = dict.fromkeys(host for host in (*volume.hosts, request.source) if host != node)
     return lineage.put(replace(volume, hosts=(*before, node)))
 
 
-def _still_asleep(disk: str, lineage: Lineage) -> Lineage:
+def _still_asleep(before: Volume, lineage: Lineage) -> Lineage:
     volume = lineage.current
-    return lineage.put(replace(volume, asleep=True)) if volume and volume.disk == disk else lineage
+    if not (volume and volume.disk == before.disk):
+        return lineage
+    return lineage.put(replace(volume, asleep=before.asleep, slept=before.slept))

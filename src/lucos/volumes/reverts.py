@@ -87,7 +87,7 @@ async def revert_in_place(world: World, calls: Calls, name: str, seal: str, why:
         if snapshot:
             first = not any(each.undo == undo for each in lineage.trash)
             lineage = lineage.with_snapshot(snapshot, why, undo if first else "")
-        return lineage.with_current(reverting=seal, origin=origin, begun=False, asleep=False)
+        return lineage.with_current(reverting=seal, origin=origin, begun=False, asleep=False, slept=())
 
     lineage = await change(calls, name, begin)
     lineage = await wait_reverted(calls, lineage, partial(world.emit, EventKind.VM_PROGRESS))

@@ -177,8 +177,8 @@ def losses(lineages: Iterable[Lineage], node: str, absent: Container[str] = ()) 
                     found[volume.id] = f"{unsaved}; {node} has its replica, and {away} is unreachable"
             elif volume.why:
                 found[volume.id] = f"{volume.id}, once {name}, which is in the trash{about}"
-            elif not volume.replica:
+            elif not (replica := volume.replica or volume.complete_replica):
                 found[volume.id] = unsaved + ("; it has no replica in sync" if volume.replicated else "")
-            elif volume.replica in absent:
-                found[volume.id] = f"{unsaved}, unless {volume.replica} comes back with its replica"
+            elif replica in absent:
+                found[volume.id] = f"{unsaved}, unless {replica} comes back with its replica"
     return found

@@ -45,14 +45,15 @@ FOR_CLONE = "for the copy "
 _POLLS = Backoff(0.05, 1.0, factor=1.5)
 
 
-async def add_seal(calls: Calls, name: str, seal: Seal, note: str = "") -> bool:
+async def add_seal(calls: Calls, name: str, seal: Seal, note: str = "", *, asleep: bool = False) -> bool:
     """Record a seal and create its image, before a host makes it. Returns whether the host may do that."""
 
     def step(lineage: Lineage) -> Lineage:
         if lineage.current is None or seal.id in lineage.seals:
             return lineage
         backed_up = lineage.current.backed_up or (seal.temporary and not note.startswith(FOR_CLONE))
-        return lineage.with_current(seals=(*lineage.current.seals, seal), backed_up=backed_up)
+        slept = (*lineage.current.sleep_seals, seal.id) if asleep else lineage.current.slept
+        return lineage.with_current(seals=(*lineage.current.seals, seal), backed_up=backed_up, slept=slept)
 
     lineage = await change(calls, name, step)
     if not (lineage.current and seal.id in lineage.seals):

@@ -217,7 +217,11 @@ async def _send(
 ) -> Backup:
     checkpoint, ve = taken.checkpoint, taken.checkpoint.ve
     disks = await volume_versions(context, checkpoint)
-    hosts = {name: await _peer(context, taken, name) for name in disks if seal_of(disks[name])}
+    hosts = {
+        name: await _peer(context, taken, name)
+        for name in disks
+        if seal_of(disks[name]) and name not in taken.stored
+    }
     for image in needed_images(checkpoint.ve, disks):
         try:
             await context.agent.check_image(image)

@@ -28,10 +28,11 @@ CLONE_S = 3600.0
 
 
 class Snapshot(NamedTuple):
-    """`hosts` has the host of each disk, by volume."""
+    """`hosts` has the host of each disk, by volume. The seals of the `stored` volumes have been uploaded."""
 
     checkpoint: VeCheckpoint
     hosts: dict[str, str]
+    stored: frozenset[str] = frozenset()
 
 
 @asynccontextmanager
@@ -41,7 +42,7 @@ async def snapshot(context: Context, ve: VirtualEnvironment, target: str) -> Asy
     await _forget(context, (each for each in found if each.void and each.note == mark))
     # A suspended VE does not change, and another checkpoint would store its memory again.
     if ve.state is VeState.SLEEPING and (same := [it for it in found if not it.void and of_sleep(it, ve)]):
-        yield Snapshot(same[-1], {})
+        yield await _of_sleep(context, same[-1])
     elif needs_checkpoint(ve):
         made = await _take(context, ve, mark, CheckpointVe)
         await _remove_checkpoints(context, ve, mark, found)
@@ -53,6 +54,14 @@ async def snapshot(context: Context, ve: VirtualEnvironment, target: str) -> Asy
         finally:
             await _forget(context, [made.checkpoint])
         await _remove_checkpoints(context, ve, mark, found)
+
+
+async def _of_sleep(context: Context, checkpoint: VeCheckpoint) -> Snapshot:
+    lineages, seals, hosts = await lineages_of(context.whole_agent), seals_of(checkpoint.disks), {}
+    for name in seals.keys() & lineages.keys():
+        if (seal := lineages[name].seals.get(seals[name])) and seal.hosts:
+            hosts[name] = seal.hosts[0]
+    return Snapshot(checkpoint, hosts, frozenset(seals.keys() - hosts.keys()))
 
 
 def needs_checkpoint(ve: VirtualEnvironment) -> bool:

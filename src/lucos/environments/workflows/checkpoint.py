@@ -119,7 +119,9 @@ async def _make(
     ctx: TrackerContext, request: CheckpointVe, only: Sequence[str], *, void: bool, seal_stopped: bool
 ) -> tuple[Outcome, ...]:
     def stays_local(ve: VirtualEnvironment, vm: VmSpec) -> bool:
-        lasting = keeps_seals(ve, vm, upgraded=sealing.upgraded) and ve.state is not VeState.SLEEPING
+        lasting = keeps_seals(ve, vm, upgraded=sealing.upgraded) and (
+            sealing.upgraded or ve.state is not VeState.SLEEPING
+        )
         return seal_stopped and (not every_s(vm.durability) if void else lasting)
 
     name = request.ve
@@ -176,7 +178,7 @@ async def _make(
             ctx, [it for it in unused + _pending_disks(survey, running) if it not in disks]
         )
         if request.seal:
-            await sealing.prepare(running, where)
+            await sealing.prepare(running, survey)
         if request.memory or ve.state is VeState.SLEEPING:
             await sealing.prepare_memory()
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))
@@ -198,7 +200,7 @@ async def _make(
         await _record(ctx, checkpoint)
         with suppress(LucError):  # the next checkpoint does it
             await sealing.confirm(checkpoint, lineages)
-        if ve.state is VeState.SLEEPING:  # its hosts note that the store has all of its disks
+        if ve.state is VeState.SLEEPING:  # its hosts note where its disks are
             await check(ctx.calls, (await read_named(ctx.calls, disks)).values(), ctx.gone)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
         text = f"checkpoint {number}: {counted(len(running.vms), 'VM')}, stopped within {skew_ms:.0f} ms"

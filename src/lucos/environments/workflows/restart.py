@@ -46,6 +46,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.durability import HOST, REPLICATED
+from lucos.model.vm.volume import seal_of
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.resources import ownership
 from lucos.resources.plan_execution import nodes_of
@@ -211,7 +212,7 @@ class Restarter:
 
     async def _find_holders(self, specs: Sequence[VmSpec]) -> None:
         absent = self._ctx.absent(self._survey)
-        own = (vm for vm in specs if self.images.get(vm.id) in (LEFT, LAST))
+        own = (vm for vm in specs if (image := self.images.get(vm.id, "")) in (LEFT, LAST) or seal_of(image))
         near = {vm.id: host for vm in own if (host := holder(vm, self._lineages, absent))}
         if self._survey.partial and (others := {*near.values()} - self._survey.snapshots.keys()):
             self._survey = await self._ctx.survey(
@@ -234,7 +235,7 @@ class Restarter:
         if self._request.event == "resume" and not ended:
             return True
         if volume:
-            return volume.asleep
+            return volume.asleep or bool(volume.sleep_seals)
         return not any(spec.id == vm and spec.durability == REPLICATED for spec in self._ve.vms)
 
     def _has_begun(self, vm: str, image: str) -> bool:
@@ -301,7 +302,7 @@ class Restarter:
         return {vm.id: replace(vm, memory_mib=had_mib[vm.id]) for vm in vms}
 
     async def _let_leave(self) -> None:
-        """Allow suspended VMs whose memory is in the store to resume on other hosts."""
+        """Allow suspended VMs that have a checkpoint to resume on other hosts."""
         origins = await newest(self._ctx.calls, self._ve)
         self._leaving = {vm: node for vm, node in self._suspended.items() if vm in origins.asleep}
         self._with_memory |= self._leaving.keys()

@@ -336,7 +336,7 @@ def _outcomes(
 async def _checkpoint_asleep(ctx: TrackerContext, name: str) -> tuple[Outcome, ...]:
     if (ve := await VES.get(ctx.calls, name)) and ve.state is not VeState.SLEEPING:
         return ()  # a queued command came first
-    return await make_checkpoint(ctx, CheckpointVe(0, name))
+    return await make_checkpoint(ctx, CheckpointVe(0, name, seal=True))
 
 
 async def _keep(ctx: TrackerContext, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:

@@ -250,7 +250,7 @@ class Checkpoints:
                 if not held.prepared:  # otherwise the versions would belong to no image
                     await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
                 memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
-                seals = request.seals if memory in (None, copy) else {}
+                seals = request.seals if memory in (None, copy) or request.volumes else {}
                 done = await self._call(vm, lambda _: self._mark_disks(disks, seals, request), self._steps)
             finally:
                 await self.let_go(vm, number)

@@ -113,7 +113,9 @@ class Checkpoints:
         data = {name: copy(disks[name].data if name in disks else domain.disk) for name in names}
         saved = domain.saved(host) if not only and (memory or domain.state is VmState.SLEEPING) else None
         images = {}
-        for name, seal in seals.items() if seals and domain.state is not VmState.SLEEPING else ():
+        for name, seal in (
+            seals.items() if seals and (volumes or domain.state is not VmState.SLEEPING) else ()
+        ):
             if name in disks and self._disks.seal(
                 disks[name], seal, instant, temporary=temporary, degraded=degraded
             ):

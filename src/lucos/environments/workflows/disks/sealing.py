@@ -16,6 +16,7 @@ from lucos.actors.ports import Checkpoint, Performed
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
 from lucos.environments.context import TrackerContext, check_answers
 from lucos.environments.durability import has_kept_disks, may_roll_back, volumes_of
+from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import instances_of, locations
 from lucos.environments.records.checkpoints import CHECKPOINTS, seals_of
 from lucos.environments.records.undo_log import PARKED
@@ -154,14 +155,16 @@ class Sealing:
                     self._ctx.calls, [it for vm, it in self.memories.items() if vm in self._unused]
                 )
 
-    async def prepare(self, ve: VirtualEnvironment, where: Mapping[str, str]) -> None:
+    async def prepare(self, ve: VirtualEnvironment, survey: Surveyed) -> None:
         """Record a seal for each disk that may get one."""
-        if ve.state is VeState.SLEEPING:
-            return  # a suspended VE must be able to resume without its hosts
+        where, asleep = locations(survey), ve.state is VeState.SLEEPING
+        states = {it.state for it in instances_of(survey, ve.name).values()}
+        if asleep and (self.temporary or not self.upgraded or states != {VmState.SLEEPING}):
+            return
         vms = [vm for vm in ve.vms if self.temporary or keeps_seals(ve, vm, upgraded=self.upgraded)]
 
         async def add(vm: str, name: str) -> None:
-            if seal := await self._add(name, where[vm]):
+            if seal := await self._add(name, where[vm], asleep=asleep):
                 self.ready.setdefault(vm, {})[name] = seal
 
         await together([partial(add, vm.id, name) for vm in vms for name in volumes_of([vm])], AT_ONCE)
@@ -210,12 +213,16 @@ class Sealing:
             raise NeedsUpload(f"{display_name(min(failed))} cannot be sealed")
         return found
 
-    async def _add(self, name: str, host: str) -> str:
+    async def _add(self, name: str, host: str, *, asleep: bool = False) -> str:
         """Record a new seal. Returns its id, or "" if the disk must be uploaded instead."""
         seal = self._unused[name] = new_seal_id(self._ctx.world.random)
         with suppress(LucError):
             if await add_seal(
-                self._ctx.calls, name, Seal(seal, (host,), "", True, self.temporary), self._note
+                self._ctx.calls,
+                name,
+                Seal(seal, (host,), "", True, self.temporary),
+                self._note,
+                asleep=asleep,
             ):
                 return seal
         return ""
