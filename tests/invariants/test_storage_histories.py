@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.storage.layer_history import LayerHistory
+from support.storage.layer_history import LayerHistory, UnreplicatedHistory
 
 
 def test_what_is_called_safe_survives_any_host(storage_seed: int, storage_history, record_property) -> None:
@@ -14,3 +14,8 @@ def test_what_is_called_safe_survives_any_host(storage_seed: int, storage_histor
 @pytest.mark.slow
 def test_checkpoints_survive_merges_and_moves(storage_seed: int, storage_history, record_property) -> None:
     record_property("counts", dict(storage_history(storage_seed, kind=LayerHistory)))
+
+
+@pytest.mark.slow
+def test_asynchronous_replicas_keep_checkpoints(storage_seed: int, storage_history, record_property) -> None:
+    record_property("counts", dict(storage_history(storage_seed, kind=UnreplicatedHistory)))

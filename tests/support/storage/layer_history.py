@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 
-from lucos.actors.disks import CloneDisk, ImageTask, Verb
+from lucos.actors.disks import BEHIND, CloneDisk, ImageTask, Verb
 from lucos.common.errors import LucError
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.mirrors.local.chain import read_chain
@@ -238,6 +238,13 @@ class LayerHistory(StorageHistory):
         self._attach(volume, new, former=back)
         self._check()
 
+    def lose_host(self, host: Host | None = None) -> None:
+        """A promoted replica still has the seals that were given up with the host."""
+        before = self._local_checkpoints()
+        super().lose_host(host)
+        for name in (it for it in before if it not in self.data and _volume(it) in self.guests):
+            self._release(name)
+
     def _move_all(self) -> None:
         for host in self.hosts:
             self.cluster.tick()  # here no flush waits for a moved replica to reconnect
@@ -272,6 +279,49 @@ class LayerHistory(StorageHistory):
             self._make_space(self.guests[volume].host)
             self._release_all(volume)
         super()._give_up(lost)
+
+
+class UnreplicatedHistory(LayerHistory):
+    """Its VMs also run unreplicated for a while, and get a checkpoint meanwhile."""
+
+    def _weights(self) -> dict[Callable[[], None], float]:
+        weights, faults = super()._weights(), (self.fill, self.damage_store, self.lose_host, self.leave)
+        return weights | dict.fromkeys(faults, 0) | {self.seal_alone: 2 * weights[self.checkpoint]}
+
+    def seal_alone(self) -> None:
+        volume, guest = self.random.choice([*self.guests.items()])
+        ask, seal, disk = guest.host.ask, f"{next(self._numbers):016x}", self._token()
+
+        def holders() -> tuple[str, ...]:
+            found = ask(protocol.Change(ImageTask(Verb.PROBE, volume, BEHIND, disk, seal)))[1]
+            if not found:
+                ask(protocol.RepairDisk(disk))
+                self.cluster.tick()
+            return found
+
+        self._note("seal an unreplicated disk", name := sealed(volume, seal))
+        ask(protocol.End(guest.disk, volume, volume))
+        ask(protocol.Attach(disk, volume, volume, again=True, former=guest.disk, pool=guest.pool))
+        guest.disk = disk
+        self.write(volume)
+        ask(protocol.Change(ImageTask(Verb.SEAL, seal_image(seal), volume)))
+        assert ask(protocol.Seal(disk, seal, degraded=True))
+        self.data[name] = self.data[volume]
+        self.write(volume)
+        self._interrupt(volume, holders, paused=True)
+        wait_until(holders, PATIENCE_S, "the seal's copy")
+        (successor,) = (it for it in self.hosts if it.name in holders())
+        if self.random.random() < 0.5:
+            self.write(volume)
+            self._note("commit past the replica", volume)
+            ask(protocol.Save(disk, volume, volume))
+        ask(protocol.End(disk, volume, volume))
+        self._note("promote the asynchronous replica", "on", successor)
+        successor.ask(protocol.Change(ImageTask(Verb.PROMOTE, volume, BEHIND, fence := self._token())))
+        for each in self._listed(volume).seals:
+            ask(protocol.ReleaseSeal(disk, each, upload=False))
+        ask(protocol.Drop(disk))
+        self._attach(volume, successor, former=fence)
 
 
 def _volume(checkpoint: str) -> str:

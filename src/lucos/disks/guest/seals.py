@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import compress, count
+from itertools import compress, count, islice
 from threading import Event
 from time import monotonic, sleep
 
@@ -262,6 +262,7 @@ class Seals:
     def _commit(self, mirror: Mirror, seal: str, progress: Callable[[int, int], None]) -> Version:
         sealed = mirror.seals.open(seal)
         base, flags = self._nearest(mirror, seal, sealed)
+        flags = self._with_lost_chunks(sealed, base, flags)
         total_bytes = flags.count(1) * sealed.chunk_bytes
 
         def read(index: int, done: int = 0) -> Data:
@@ -278,6 +279,20 @@ class Seals:
             source = sealed.snapshot if base == sealed.base else self._blobs.snapshot(base)
             base = rebuild(self._blobs, source, lambda index: None if flags[index] else read(index)) or base
         return self._blobs.commit(self._blobs.clone(base.blob, base.number), chunks(), base=1)
+
+    def _with_lost_chunks(self, sealed: SealedDisk, base: Version, flags: bytes) -> bytes:
+        """Also flag the chunks of `base` of which the seal has the last copy."""
+        if self._blobs.is_in_backup(base):
+            return flags
+        found, snapshot = bytearray(flags), self._blobs.snapshot(base)
+        clean = (chunk for chunk in sealed.local_chunks() if chunk < len(flags) and not flags[chunk])
+        while batch := [*islice(clean, FANOUT)]:
+            with suppress(StoreFailed):  # the caller rebuilds a damaged tree
+                keys = {chunk: ref.key for chunk in batch if (ref := snapshot.refs(chunk, 1)[0])}
+                copies = self._blobs.providers.count_copies([*keys.values()])
+                for chunk, key in keys.items():
+                    found[chunk] = not copies[key]
+        return bytes(found)
 
     def _nearest(self, mirror: Mirror, seal: str, sealed: SealedDisk) -> tuple[Version, bytes]:
         """The stored version from which the seal differs least, and a 1 for each chunk that may differ."""

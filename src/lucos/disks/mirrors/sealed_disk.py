@@ -74,6 +74,12 @@ class SealedDisk:
         """Whether a chunk is known to be zeros without reading it."""
         return chunk >= self.base.chunks or not (self.modified[chunk] or self.snapshot.refs(chunk, 1)[0])
 
+    def local_chunks(self) -> Iterator[int]:
+        """The chunks that are readable without `base`."""
+        with self._local.layers.lock:
+            blocks = self._local.layers.union(self.stack())
+        return (chunk for chunk, mask in blocks.present() if mask == WHOLE)
+
     def written_since(self) -> Blocks:
         """The blocks that were written, discarded or fetched after the seal."""
         layers = self._local.layers
