@@ -531,3 +531,17 @@ def test_a_seal_that_no_host_takes_is_uploaded() -> None:
     story.fleet.disks.leaving.update(story.others)
     story.do(requests.Checkpoint("a"))
     assert "" in story.invariants.copies_of(story.checkpoints()[0].disks[VM])
+
+
+def test_the_only_host_keeps_its_seal_and_is_not_degraded() -> None:
+    story = Story()
+    story.type("join", lambda agent: NAMES.put(agent, story.home, Named("", story.home, release="0.5.0")))
+    for host in story.others:
+        story.luc.crash_host(host)
+        story.out.add(host)
+        story.fleet.disks.hosts.remove(story.fleet.host(host))
+    story.pass_time(60.0)
+    story.do(requests.Checkpoint("a"), host=story.home)
+    story.pass_time(130.0)
+    assert [*story.invariants.copies_of(story.checkpoints()[0].disks[VM])] == [story.home]
+    assert not [line for line in story.lines if "at risk" in line]

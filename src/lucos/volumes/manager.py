@@ -46,7 +46,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.redundancy import is_temporary
 from lucos.model.vm.volume import memory_seal, token_of
-from lucos.registry.releases import all_upgraded
+from lucos.registry.releases import all_upgraded, count_hosts
 from lucos.resources.leases import end_here
 from lucos.resources.messages import (
     ENVIRONMENTS,
@@ -460,6 +460,9 @@ class VolumeManager(Actor):
                 await change(self._calls, disk.volume, partial(Lineage.committed, disk=disk.disk))
             host = min({*found.images} - {self.world.node}, default="")
             missing = not host and bool(seals or not (committed or found.version))
+            if missing and seals and not state.unprotected and _may_copy(disk):
+                state.alone |= await count_hosts(self._calls, ()) == 1
+                self._look_again(disk.volume)
             state.unprotected = missing and _may_copy(disk)
             if state.unprotected:
                 self._repairs.requested.add(disk.disk)

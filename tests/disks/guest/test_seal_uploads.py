@@ -460,3 +460,16 @@ def test_a_removed_disk_and_its_twin_each_keep_the_seals(vm: Vm) -> None:
     next(it for it in vm.hosts if it.name == node).seals.release(twin, FIRST)
     host.seals.release(disk, SECOND)
     assert [vm.content(sealed("x+aside", it)) for it in (FIRST, SECOND)] == [first, second]
+
+
+def test_an_upload_includes_the_chunks_that_the_store_has_lost(vm: Vm) -> None:
+    vm.checkpoint()
+    read(mirror := vm.host.disks.mirror(vm.names[ROOT]))
+    data, blobs = vm.take(FIRST), vm.host.disks.blobs
+    keys = [ref.key for ref in blobs.snapshot(mirror.base).refs(0, mirror.base.chunks) if ref]
+    for provider in blobs.providers.all:
+        provider.store.delete(keys)
+    assert not any(blobs.providers.count_copies(keys).values())
+    vm.host.seals.release(vm.names[ROOT], FIRST)
+    assert all(blobs.providers.count_copies(keys).values())
+    assert vm.content(sealed(ROOT, FIRST)) == data
