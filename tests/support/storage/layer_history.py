@@ -286,7 +286,11 @@ class UnreplicatedHistory(LayerHistory):
 
     def _weights(self) -> dict[Callable[[], None], float]:
         weights, faults = super()._weights(), (self.fill, self.damage_store, self.lose_host, self.leave)
-        return weights | dict.fromkeys(faults, 0) | {self.seal_alone: 2 * weights[self.checkpoint]}
+        return (
+            weights
+            | dict.fromkeys(faults, 0)
+            | {self.seal_alone: 2 * weights[self.checkpoint] * (len(self.hosts) > 1)}
+        )
 
     def seal_alone(self) -> None:
         volume, guest = self.random.choice([*self.guests.items()])
@@ -299,6 +303,7 @@ class UnreplicatedHistory(LayerHistory):
                 self.cluster.tick()
             return found
 
+        self.free()
         self._note("seal an unreplicated disk", name := sealed(volume, seal))
         ask(protocol.End(guest.disk, volume, volume))
         ask(protocol.Attach(disk, volume, volume, again=True, former=guest.disk, pool=guest.pool))
