@@ -35,6 +35,7 @@ from lucos.control.table import OwnerAccess, operation
 from lucos.environments.accounts import ACCOUNTS_MAX, Account, Division, Quota, ports_in, stem_of
 from lucos.environments.messages import ChangeOwner
 from lucos.environments.name_lookup import unknown
+from lucos.environments.records.checkpoints import memories_of
 from lucos.model.ve.owners import NO_LIMIT, QuotaRow, ShareRow
 from lucos.model.vm.counted import device_resource
 from lucos.model.vm.data_disk import OF_DISK
@@ -236,6 +237,7 @@ def _given_names(stock: Stock, request: requests.Give) -> set[str]:
 
 def _left_under(stock: Stock, names: set[str]) -> list[str]:
     current = {*stock.live.disks, *(vm.id for ve in stock.live.ves.values() for vm in ve.vms)}
+    current.update(*map(memories_of, stock.checkpoints))
     left = {of.name for of, volume in stock.volumes if volume.why or of.name not in current}
     left |= {name for name in stock.images.keys() - current if may_be_volume(name)}
     return sorted(name for name in left if stem_of(name) in names)
