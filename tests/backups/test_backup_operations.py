@@ -314,6 +314,24 @@ def test_a_restore_needs_space_where_its_data_goes(host, monkeypatch, into, full
         host.do(requests.RestoreBackup(backup=large, name="test", force=True))
 
 
+def test_a_restore_waits_for_a_slow_copy_and_reports_a_stalled_one(host, following, monkeypatch):
+    monkeypatch.setattr(restore, "OUTAGE_S", 40.0)
+    following.append(Following("a+aside", "1", "/nas", "h1", 0, 9, "its pool is nearly full", "shop", "pool"))
+
+    async def wait(until_bytes, agent):
+        context = Context(agent, caller=runner.SCHEDULER, emit=nobody)
+        waiting = asyncio.ensure_future(restore._wait_in_pools(context, "shop", {"a+aside"}))
+        for done_bytes in range(until_bytes + 1):
+            await asyncio.sleep(10.0)
+            assert not waiting.done()
+            following[0] = replace(following[0], done_bytes=done_bytes)
+        await waiting
+
+    with pytest.raises(OperationFailed, match="stalled: its pool is nearly full"):
+        host.run(partial(wait, 4))
+    host.run(partial(wait, 9))
+
+
 def test_a_target_stays_append_only_and_takes_its_checkpoints_with_it(host):
     host.do(requests.AddTarget("nas", str(host.nas), append_only=True))
     host.do(requests.AddTarget("nas", str(host.nas)))

@@ -16,8 +16,8 @@ from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER, BackupRow
-from lucos.backups.control.service import store_free_bytes
-from lucos.backups.control.targets import hosts_without, in_repository, job, note, probe
+from lucos.backups.control.service import restores, store_free_bytes
+from lucos.backups.control.targets import PROGRESS_S, hosts_without, in_repository, job, note, probe
 from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, quiet, rows_at
 from lucos.backups.rows import target_of
@@ -33,8 +33,9 @@ from lucos.environments.backups.records import TargetRecord
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.backups.retention import choose, describe, doubts
 from lucos.environments.backups.schedules import schedule_in, with_schedule_of
-from lucos.environments.backups.space import choose_hosts
-from lucos.environments.messages import ManageAside
+from lucos.environments.backups.space import able_hosts, choose_hosts
+from lucos.environments.durability import volumes_of
+from lucos.environments.messages import ManageAside, SwitchVe
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.specs import renamed
@@ -180,32 +181,26 @@ async def restore(
         text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
         await context.warn(name, text)
 
-    pooled = (
-        {*contents.pooled_volumes(ve)} & {*volumes} if not lacking and await all_upgraded(agent) else set()
-    )
+    nodes = [it.node for host, it in (await survey_of(agent)).snapshots.items() if host not in lacking]
+    pooled = {*contents.pooled_volumes(ve)} & {*volumes} if await all_upgraded(agent) else set()
+    if lacking:
+        pooled &= {*volumes_of([vm for vm in ve.vms if into == "pool" and able_hosts(nodes, vm)])}
     disks_bytes = await in_repository(target.access, partial(_data_bytes, row))
     if not force:
         stored = (*images.values(), *(disk for each, disk in volumes.items() if each not in pooled))
         await _check_store(context, name, sum(disks_bytes[disk] for disk in stored))
-    nodes = [snapshot.node for snapshot in (await survey_of(agent)).snapshots.values()]
     copied_bytes = {each: disks_bytes[volumes[each]] for each in pooled if into == "pool"}
     hosts = choose_hosts(nodes, ve.vms, copied_bytes, force=force)
 
     async def fetch(disk: str, image: str, of: str, to: Destination = "store") -> int:
+        lazy = to != "store" or not lacking
+
         def request(job_id: str) -> protocol.RestoreDisk:
             return protocol.RestoreDisk(
-                job_id,
-                target_of(target.access),
-                row.id,
-                row.stored_as(disk),
-                image,
-                of,
-                not lacking,
-                name,
-                to,
+                job_id, target_of(target.access), row.id, row.stored_as(disk), image, of, lazy, name, to
             )
 
-        for _ in range(TRIES - 1 if lacking else 0):  # a failure would delete all that has arrived
+        for _ in range(0 if lazy else TRIES - 1):  # a failure would delete all that has arrived
             try:
                 return await job(agent, name, request)
             except (OperationFailed, UnknownObject) as error:
@@ -218,6 +213,7 @@ async def restore(
             await fetch(disk, image, "")
     # Deterministic names, so that a repeated restore reuses the data already copied.
     ids = {each: blake2b(f"{row.id} {each}".encode(), digest_size=6).hexdigest() for each in volumes}
+    start = not (lacking and hosts)
     try:
         sources = {}
         for each, disk in volumes.items():
@@ -226,16 +222,39 @@ async def restore(
             )
             sources[each] = f"{ids[each]}{TRASH_SUFFIX}@{version}"
         outcomes = await managed(
-            quiet(context), partial(CreateVe, ve=ve, sources=sources, hosts=hosts), {name}
+            quiet(context), partial(CreateVe, ve=ve, sources=sources, hosts=hosts, start=start), {name}
         )
     finally:
         for each in ids.values():
             with suppress(LucError):
                 await managed(quiet(context), partial(ManageAside, verb="rm", id=each), {name})
+    if not start:
+        await _wait_in_pools(context, name, {ids[each] + TRASH_SUFFIX for each in pooled})
+        if on := tuple(vm.id for vm in ve.on):
+            order = partial(SwitchVe, ve=name, event="start", restart=on)
+            outcomes[:0] = await managed(quiet(context), order, {name})
     disks = {new: old for new, old in volumes.items() if new != old and new.endswith(OF_DISK)}
     for new, old in ((new.removesuffix(OF_DISK), old.removesuffix(OF_DISK)) for new, old in disks.items()):
         outcomes.append(Outcome(new, True, note=f"a copy of the disk {old}"))
     return outcomes
+
+
+async def _wait_in_pools(context: Context, ve: str, images: set[str]) -> None:
+    """Wait until the disks that began as `images` need no target, and can therefore run on any host."""
+    left_bytes, idle_s, why = 0, 0.0, ""
+    while idle_s < OUTAGE_S:
+        with suppress(LucError):
+            copies = [it for it in await restores(context.agent) if it.image in images and not it.trashed]
+            before_bytes, left_bytes = left_bytes, sum(it.total_bytes - it.done_bytes for it in copies)
+            if not left_bytes:
+                return
+            idle_s = idle_s if left_bytes == before_bytes else 0.0
+            why = next((f": {it.error}" for it in copies if it.error), "")
+            note(context.agent, EventKind.VM_PROGRESS, ve, f"restoring, {amount(left_bytes)} left{why}")
+        await asyncio.sleep(PROGRESS_S)
+        idle_s += PROGRESS_S
+    hint = f"the hosts keep trying; luc start {ve} when luc ps -a no longer names the target"
+    raise OperationFailed(f"the restore of {ve} has stalled{why}", hint=hint)
 
 
 def _data_bytes(row: BackupRow, repository: Repository) -> dict[str, int]:

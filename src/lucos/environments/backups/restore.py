@@ -66,13 +66,14 @@ class CheckNewVe(Reminder, Ask[Managed], frozen=True):
 class CreateVe(Reminder, Ask[Managed], frozen=True):
     """Create and start a VE with volumes based on `sources` (`IMAGE@N`, or a seal on a host).
 
-    Its stopped VMs get their disks at once if they have `hosts`.
+    Its stopped VMs get their disks at once if they have `hosts`. Without `start`, all stay stopped.
     """
 
     ve: VirtualEnvironment
     sources: dict[str, str]
     clone_of: str = ""
     hosts: dict[str, str] = {}
+    start: bool = True
 
 
 class DiscardVe(Reminder, Ask[Managed], frozen=True):
@@ -158,7 +159,8 @@ async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ..
     ve = replace(ve, life=ctx.calls.number(), owner=ve.owner or ctx.owner)
     has_addresses = any(vm.interface for vm in ve.vms)
     ve = await (keep_network if has_addresses else give_addresses)(ctx, survey, ve)
-    ve, on = with_boards(survey, replace(ve, span=UNSET), ve.life), tuple(vm.id for vm in ve.on)
+    ve = with_boards(survey, replace(ve, span=UNSET), ve.life)
+    on = tuple(vm.id for vm in ve.on if request.start)
     stopped = replace(ve, state=VeState.STOPPED, off=tuple(vm.id for vm in ve.vms))
     await create(ctx.calls, replace(stopped, state=VeState.TERMINATED, settled=False))
     ctx.world.emit(
@@ -173,8 +175,10 @@ async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ..
             with suppress(LucError):  # they then stay busy, and luc disk rm removes them
                 await _remove_disks(ctx, disks)
             raise
-        placed = [vm for vm in ve.vms if vm.id in ve.off and vm.id in request.hosts]
+        placed = [vm for vm in ve.vms if vm.id not in on and vm.id in request.hosts]
         failures = {vm.id: await _create_disks(ctx, vm, request.hosts[vm.id]) for vm in placed}
+    if not request.start and any(failures.values()):
+        raise OperationFailed(f"{ve.name} does not run{''.join(failures.values())}")
     try:
         started = await switch(ctx, SwitchVe(0, ve.name, "start", on)) if on else ()
     except LucError as error:

@@ -12,6 +12,10 @@ from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.pools import DEFAULT_POOL
 
 
+def able_hosts(nodes: Iterable[Node], vm: VmSpec) -> list[Node]:
+    return [it for it in nodes if it.online and not (it.draining or it.witness or it.lacked_pool(vm))]
+
+
 def choose_hosts(
     nodes: Sequence[Node], vms: Iterable[VmSpec], data_bytes: Mapping[str, int], *, force: bool
 ) -> dict[str, str]:
@@ -32,7 +36,7 @@ def choose_hosts(
         def left_bytes(node: Node) -> float:
             return min(free_bytes(node, pool) - size_bytes for pool, size_bytes in need.items())
 
-        able = [it for it in nodes if it.online and not (it.draining or it.witness or it.lacked_pool(vm))]
+        able = able_hosts(nodes, vm)
         chosen = sorted(able, key=left_bytes, reverse=True)[: 2 if vm.durability == REPLICATED else 1]
         for node in chosen:
             if left_bytes(node) < 0 and not force:
