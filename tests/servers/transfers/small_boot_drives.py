@@ -107,8 +107,9 @@ def test_memory_is_saved_in_the_pool_and_resumed_on_another_host(luc, data):
     host = luc.host_of("shop")
     timed(luc, "suspend shop")
     assert [*(luc.machines[host].root / POOL).glob("luc-*/saved/*.save")]
-    timed(luc, f"host drain {host}")
+    luc.sh("h1", f"luc host drain {host} 2>&1 | grep 'luc resume'")
     timed(luc, "resume shop")
+    assert luc.host_of("shop") != host
     luc.luc("h1", f"host undrain {host}")
     check(luc, "shop", data, "new")
     assert luc.in_guest("shop", read) == boot_id
