@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
+from lucos.agent.operations import images
 from lucos.api import requests
+from lucos.api.answers import ImageVersion
+from lucos.model.vm.volume import sealed
 from support.history.draws import KINDS
 from support.storage.volume_story import VM, Story
 
@@ -81,4 +86,31 @@ def test_a_disk_in_the_trash_becomes_a_data_disk_in_its_pool(restored: bool) -> 
     story.do(requests.Recover(dict(story.trash())[VM].id, "old"))
     story.do(requests.AttachDisk("old", "a.y"))
     assert written <= writes(story, "old+disk")
+    assert not uploaded(story)
+
+
+@pytest.mark.parametrize("detached", [False, True])
+def test_a_snapshot_of_a_data_disk_stays_in_pools(detached: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Story(disk="d")
+    written = writes(story, "d+disk")
+    if detached:
+        story.do(requests.DetachDisk("d"))
+    number = int(story.do(requests.SnapshotDisk("d")).image.removeprefix("d@"))
+    (seal,) = story.store.replicas["d+disk"].seals
+    if detached:
+        story.do(requests.AttachDisk("d", VM))
+    story.write()
+    story.do(requests.DetachDisk("d"))
+    story.do(requests.RevertDisk("d", number), "d+disk")
+    story.do(requests.AttachDisk("d", VM))
+    assert writes(story, "d+disk") == written
+    assert sum(it.standalone for it in story.invariants.lineages["d+disk"].seals.values()) == 2
+
+    monkeypatch.setattr(images, "in_worker", AsyncMock(return_value=ImageVersion("d+disk", number, 0)))
+    story.do(requests.DeleteImage(f"d+disk@{number}"))
+    story.pass_time(60.0)
+    assert not story.invariants.copies_of(sealed("d+disk", seal))
+    story.do(requests.DetachDisk("d"))
+    story.do(requests.DeleteDisk("d"), "d+disk")
+    story.pass_time(60.0)
     assert not uploaded(story)

@@ -67,7 +67,7 @@ def test_a_detach_reports_a_single_copy() -> None:
     story.fleet.disks.leaving.update(story.others)
     assert "luc disk snapshot d" in story.type("detach", requests.DetachDisk("d")).error
     assert not story.uploaded
-    story.do(requests.SnapshotDisk("d"))
+    story.do(requests.SnapshotDisk("d", store=True))
     assert story.uploaded == {DISK}
 
 

@@ -196,10 +196,10 @@ class ChangeCd(Ask["Managed"], frozen=True):
 
 
 class ManageDisk(Ask["Managed"], frozen=True):
-    """create, attach, detach, resize, snapshot, revert or rm a data disk.
+    """create, attach, detach, resize, snapshot, revert or rm a data disk, or forget its seal `version`.
 
     `disk` gives the name and the wanted size. `from_store` attaches the store's copy, even if a dead host had
-    newer data. A new disk gets the `tags`.
+    newer data. A new disk gets the `tags`. `store` uploads a snapshot.
     """
 
     verb: str
@@ -209,6 +209,7 @@ class ManageDisk(Ask["Managed"], frozen=True):
     note: str = ""
     from_store: bool = False
     tags: tuple[str, ...] = ()
+    store: bool = False
 
 
 class TagVe(Ask["Managed"], frozen=True):

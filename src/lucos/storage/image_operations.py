@@ -250,6 +250,7 @@ class ImageOperations:
             self.images.check_unused(found.image)
         elif request.to_delete and which.isdecimal():
             self._check_in_no_checkpoint(*found)
+            self.images.catalogue.check_untagged(*found)
         return self._version_answer(*found)
 
     @_answer.register

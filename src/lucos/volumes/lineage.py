@@ -38,6 +38,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     `abandoned`: the volume has since started from the store.
     `head`: it has no checkpoint, but is the result of a revert. The next checkpoint or revert deletes it.
     `number`: its version number in the volume's image. Seals made beside a host of 0.4.0 have none.
+    `standalone`: it is a snapshot of a data disk, without a checkpoint.
     `outdated`: its VM has stopped since, and the store may lack the state of that stop.
     """
 
@@ -50,6 +51,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     abandoned: bool = False
     head: bool = False
     number: int = 0
+    standalone: bool = False
     outdated: bool = False
 
     @property

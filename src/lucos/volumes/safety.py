@@ -64,7 +64,7 @@ def _return_or_remove(host: str) -> str:
 def store_hint(name: str) -> str:
     """The alternative for a volume that gets no replica."""
     disk = name.removesuffix(OF_DISK)
-    command = f"luc stop --store {name}" if disk == name else f"luc disk snapshot {disk}"
+    command = f"luc stop --store {name}" if disk == name else f"luc disk snapshot {disk} --store"
     return f"{command} uploads it to the image store"
 
 

@@ -20,6 +20,7 @@ from lucos.model import VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.ve.rename import NameChange
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import sealed
 from lucos.simulator.invariants.volumes import Writes
 from lucos.volumes.lineage import Lineage
 from support.history.backups import BackupService
@@ -214,7 +215,12 @@ class DataChecks:
     def _on_snapshotdisk(self, request: requests.SnapshotDisk) -> Check:
         made = yield
         version = f"{request.disk}{OF_DISK}@{made.image.partition('@')[2]}"
-        self._snapshots[version] = self._stored(version)
+        lineage = self._invariants.lineages.get(request.disk + OF_DISK)
+        seals = (
+            [it.id for it in lineage.seals.values() if version.endswith(f"@{it.number}")] if lineage else []
+        )
+        copies = self._invariants.copies_of(sealed(request.disk + OF_DISK, seals[0])) if seals else {}
+        self._snapshots[version] = copies.popitem()[1].writes if copies else self._stored(version)
         if self._invariants.troubled_s == -inf:
             self._check_copy("the snapshot", request.disk + OF_DISK, self._snapshots[version])
 

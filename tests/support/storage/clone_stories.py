@@ -19,12 +19,14 @@ from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.mirrors import mirror
 from lucos.disks.mirrors.local.chain import Chain, read_chain
 from lucos.disks.mirrors.local.merge import Merge
+from lucos.disks.replicas import primary
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.volume import Token, seal_image
 from lucos.storage import protocol
-from support.storage.cluster import POOL, Cluster, Host
+from support.storage.cluster import POOL, PORT, Cluster, Host, Tick
 
 CHUNK, CHUNKS = 64 << 10, 32
 SIZE_BYTES = CHUNK * CHUNKS
@@ -59,12 +61,14 @@ class Cloned:
                 raise OSError(errno.EIO, "the copy has stalled")
             copy(merge, lower, upper, masks)
 
-        Merge._copy, nvram.LIBVIRT = stalled, folder / "libvirt"
+        Merge._copy = stalled
+        primary.PATIENCE_S = PATIENCE_S  # or a migrated disk may not become the replica
 
     def run(self) -> None:
         self.cluster.hosts += (Host(self.cluster.root, number) for number in (1, 2))
         self.host, self.other = self.cluster.hosts
         for host in self.cluster.hosts:
+            nvram.LIBVIRT = host.state / "libvirt"
             host.start()
             host.add_pool()
         self.cluster.introduce()
@@ -123,6 +127,7 @@ class Cloned:
 class ThreeGenerationsGoTheirOwnWays(Cloned):
     def story(self) -> None:
         assert self.start(self.copy)["firmware"] == "uefi"
+        self.copy.check()
         self.write(self.copy, 100, 3 * CHUNK)
         vms = self.original, self.copy, self.clone(self.copy)
         self.start(vms[2], size_bytes=2 * SIZE_BYTES)
@@ -152,12 +157,14 @@ class CloneOutlivesItsOriginalAndItsHost(Cloned):
 
 class CloneStartsElsewhereWithItsTpm(Cloned):
     def story(self) -> None:
+        nvram.LIBVIRT = self.host.state / "libvirt"
         (state := nvram.places(self.original.disk)["tpm"]).parent.mkdir(parents=True)
         state.write_bytes(b"keys")
         vm = self.clone(self.original)
         vm.host = self.other
         self.start(vm, source=self.host.name)
         vm.check()
+        nvram.LIBVIRT = self.other.state / "libvirt"
         assert nvram.places(vm.disk)["tpm"].read_bytes() == b"keys"
 
 
@@ -212,6 +219,38 @@ class FullPoolKeepsItsSpaceForGuests(Cloned):
         self.finish()
         self.write(self.original, 0, 4 * CHUNK)
         self.start(self.copy)
+
+
+class CloneOnAPoolOfItsOwnFreesTheOriginal(Cloned):
+    def story(self) -> None:
+        self.start(self.copy)
+        self.host.ask(protocol.Place({self.copy.disk: DEFAULT_POOL}))
+        self.host.ask(Tick(upkeep=False, move=True))
+        self.write(self.original, 0, SIZE_BYTES // 2)
+        self.cluster.tick()
+        assert len(self.original.chain.entries) == 1
+        self.copy.check()
+
+
+class OriginalMigratesAndLeavesItsFilesAsAReplica(Cloned):
+    def story(self) -> None:
+        self.host.ask(protocol.Shut((vm := self.original).disk))
+        self.start(vm, replicated=True)
+        for host in (self.other, self.host):
+            wait_until(lambda: vm.listed.replica, PATIENCE_S, "a replica", 0.02)
+            self.write(vm, 0, SIZE_BYTES // 2)
+            self.cluster.tick()
+            self.migrate(vm, host)
+        self.start(self.copy)
+        self.copy.check()
+        vm.check()
+
+    def migrate(self, vm: Vm, host: Host) -> None:
+        precopy = protocol.Precopy(vm.disk, f"{host.settings.listen}:{PORT}")
+        wait_until(lambda: vm.host.ask(precopy) is None, PATIENCE_S, "the pre-copy", 0.02)
+        vm.host.ask(protocol.Send(vm.disk, precopy.address))
+        vm.host = host
+        host.ask(protocol.Take(vm.disk))
 
 
 class TrashedDiskBecomesADataDisk(Cloned):

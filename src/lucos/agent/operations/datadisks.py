@@ -59,9 +59,11 @@ async def resize_disk(context: Context, request: requests.ResizeDisk) -> Outcome
     return await _manage(context, "resize", DataDisk(request.disk, request.size_gib))
 
 
-@operation(requests.SnapshotDisk, needs=Permission.OPERATE, owners=rule("note", growth.keep, disk=Scope.disk))
+@operation(
+    requests.SnapshotDisk, needs=Permission.OPERATE, owners=rule("note store", growth.keep, disk=Scope.disk)
+)
 async def snapshot_disk(context: Context, request: requests.SnapshotDisk) -> Outcome:
-    return await _manage(context, "snapshot", DataDisk(request.disk), note=request.note)
+    return await _manage(context, "snapshot", DataDisk(request.disk), note=request.note, store=request.store)
 
 
 @operation(

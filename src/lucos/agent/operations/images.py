@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
+from lucos.access.orders import managed
 from lucos.access.owners import growth
 from lucos.access.owners.rules import readable_images, rule, unless_in_use
 from lucos.access.owners.scope import Scope
@@ -13,11 +15,14 @@ from lucos.common.errors import Unreachable
 from lucos.control.context import Context, Permission
 from lucos.control.image_worker import in_worker
 from lucos.control.outdated_hosts import hold_collections
-from lucos.control.queries.trackers import documents_of
+from lucos.control.queries.trackers import documents_of, lineages_of
 from lucos.control.table import OwnerAccess, OwnerRule, operation
 from lucos.environments.durability import volumes_of
+from lucos.environments.messages import ManageDisk
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records.ves import VES
+from lucos.model import DataDisk
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import may_be_volume
 
 
@@ -80,6 +85,14 @@ async def revert_image(context: Context, request: requests.RevertImage) -> answe
 )
 async def delete_image(context: Context, request: requests.DeleteImage) -> answers.ImageVersion:
     await _check_unprotected(context, request.reference)
+    name, _, number = request.reference.partition("@")
+    lineage = (await lineages_of(context.whole_agent)).get(name) if name.endswith(OF_DISK) else None
+    for seal in lineage.current.seals if lineage and lineage.current and number.isdecimal() else ():
+        if seal.standalone and seal.number == int(number):
+            found = await in_worker(context, requests.FindImage(request.reference, to_delete=True))
+            disk = DataDisk(name.removesuffix(OF_DISK))
+            await managed(context, partial(ManageDisk, verb="forget", disk=disk, version=seal.id), set())
+            return found
     return await in_worker(context, request)
 
 

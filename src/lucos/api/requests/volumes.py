@@ -60,8 +60,11 @@ class ResizeDisk(Request[Outcome], frozen=True):
 
 
 class SnapshotDisk(Request[Outcome], frozen=True):
+    """`store`: upload it to the image store."""
+
     disk: DiskName
     note: str = ""
+    store: bool = False
 
 
 class RevertDisk(Request[Outcome], frozen=True):

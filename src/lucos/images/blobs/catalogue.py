@@ -218,13 +218,15 @@ class Catalogue:
     def drop(self, reference: str) -> None:
         """Remove one version; its number is not used again."""
         image, version = self.listed(reference)
-        tags = [tag for tag, number in self.tags(image).items() if number == version.number]
-        if tags:
+        self.check_untagged(image, version)
+        self._blobs.drop(image.blob, version.number)
+
+    def check_untagged(self, image: Named, version: Version) -> None:
+        if tags := [tag for tag, number in self.tags(image).items() if number == version.number]:
             raise Refused(
                 f"version {version.number} of {image.name} has the tag {tags[0]}",
                 hint=f"luc image rm {image.name}@{tags[0]} removes that",
             )
-        self._blobs.drop(image.blob, version.number)
 
 
 def unpack_name(key: str, data: bytes) -> Named:

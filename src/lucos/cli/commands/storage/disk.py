@@ -184,10 +184,15 @@ def detach(cli: Cli, name: Name) -> None:
 
 
 @command(disk, "luc disk snapshot data", 'luc disk snapshot data --note "before the upgrade"')
-def snapshot(cli: Cli, name: Name, note: Annotated[str, "A few words, for luc image log."] = "") -> None:
+def snapshot(
+    cli: Cli,
+    name: Name,
+    note: Annotated[str, "A few words, for luc image log."] = "",
+    store: Annotated[bool, "Upload it to the image store."] = False,
+) -> None:
     """Take a snapshot of a data disk, for luc disk restore. luc image log NAME+disk lists snapshots."""
     _check_data_disk(name)
-    _do(cli, requests.SnapshotDisk(name, note), f"saving {name}", "saved")
+    _do(cli, requests.SnapshotDisk(name, note, store), f"saving {name}", "saved")
 
 
 @command(disk, "luc disk restore data@3", name="restore")

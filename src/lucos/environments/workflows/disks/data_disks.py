@@ -48,11 +48,13 @@ from lucos.environments.records.disk_claims import (
 from lucos.environments.records.ves import amend
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.workflows.disks.origins import store_new_disks, store_origins
+from lucos.environments.workflows.disks.sealing import Sealing, keeps_seals, revertible
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import DISKS_MAX
+from lucos.model.vm.volume import sealed
 from lucos.registry.releases import count_hosts
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import Executed
@@ -60,11 +62,15 @@ from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.moves import secure
 from lucos.volumes.records import change, finish_tasks, read_named
 from lucos.volumes.records import look_up as look_up_images
+from lucos.volumes.reverts import revert_in_place
 from lucos.volumes.safety import store_hint
+from lucos.volumes.seals import delete_seals, find_seals, park_seals, seal_stopped
 from lucos.volumes.transfers import store_images, wait_stored
 
 SET_SPEC_S = 40.0
 STORE_S = 60.0
+SNAPSHOTS_MAX = 28
+"""As for a running disk. The other seals are for backups and restores."""
 UNSURE = (ErrorKind.OPERATION_FAILED, ErrorKind.UNREACHABLE)
 """Kinds of error after which the host may still have carried out the order."""
 
@@ -202,9 +208,9 @@ async def _resize(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
 
 
 async def _snapshot(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:
-    """Snapshot the disk on its VM's host, or in the store if no running VM has it."""
+    """Seal the disk where a checkpoint would, and else upload it."""
     disk, vm = record.disk, record.vm
-    node = note = ""
+    node, note, in_pools = "", "", True
     if vm:
         survey = await ctx.survey(ve_of(vm))
         check_still(survey, ve_of(vm), [vm], beside_crossing=True)
@@ -213,16 +219,53 @@ async def _snapshot(ctx: TrackerContext, request: ManageDisk, record: DiskRecord
         if not node and ve and vm not in ve.off and (why := hidden(survey, vm)):
             hint = "try again when luc host ls shows its host as alive"
             raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
-    if node:
-        keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name, by=ctx.by)
-        answer = await ctx.ask_host(vm, node, keep, SILENCE_S)
-        if not answer.ok:
-            raise OperationFailed(f"no snapshot of the disk {disk.name}: {answer.error}")
-        version, note = answer.version, answer.note
-    else:
-        await _check_stored(ctx, disk)
-        version = (await _in_store(ctx, partial(Revert, image=disk.kept))).version
-    return Outcome(disk.name, True, node=node, image=f"{disk.name}@{version}", note=note)
+        specs = [it for it in ve.vms if it.id == vm] if ve else []
+        in_pools = all(ve and keeps_seals(ve, it, upgraded=True) for it in specs)
+    async with Sealing(ctx, request.note, temporary=False) as sealing:
+        pooled = sealing if in_pools and sealing.upgraded and not request.store else None
+        if node:
+            order = Checkpoint(0, vm, request.note, disk=disk.name, by=ctx.by)
+            image, note = await _snapshot_running(ctx, disk, node, order, pooled)
+        elif not (image := await _seal_unused(ctx, disk, pooled) if pooled else ""):
+            await _check_stored(ctx, disk)
+            image = f"{disk.kept}@{(await _in_store(ctx, partial(Revert, image=disk.kept))).version}"
+    return Outcome(disk.name, True, node=node, image=image.replace(disk.kept, disk.name), note=note)
+
+
+async def _snapshot_running(
+    ctx: TrackerContext, disk: DataDisk, node: str, order: Checkpoint, sealing: Sealing | None
+) -> tuple[str, str]:
+    """Returns the version and a note. The host uploads a disk that it does not seal."""
+    answers: list[Executed] = []
+
+    async def make(seal: str) -> bool:
+        keep = replace(order, seals={disk.kept: seal}, degraded=True) if seal else order
+        answers.append(await ctx.ask_host(order.vm, node, lambda id_: replace(keep, call_id=id_), SILENCE_S))
+        if not answers[0].ok:
+            raise OperationFailed(f"no snapshot of the disk {disk.name}: {answers[0].error}")
+        return sealed(disk.kept, seal) in answers[0].images
+
+    image = await sealing.snapshot(disk.kept, node, make) if sealing else ""
+    if not answers:
+        await make("")
+    return image or f"{disk.kept}@{answers[0].version}", answers[0].note
+
+
+async def _seal_unused(ctx: TrackerContext, disk: DataDisk, sealing: Sealing) -> str:
+    """Returns "" if the disk is in the store, or cannot be sealed."""
+    if await wait_stored(ctx.calls, [disk.kept], ctx.progress, ctx.gone, or_closed=True):
+        return ""
+    volume = (lineage := await change(ctx.calls, disk.kept, lambda unchanged: unchanged)).current
+    if not (volume and volume.is_closed) or lineage.busy or len(lineage.seals) >= SNAPSHOTS_MAX:
+        return ""
+    return await sealing.snapshot(
+        disk.kept, volume.hosts[0], partial(seal_stopped, ctx.calls, volume, degraded=True)
+    )
+
+
+async def _forget(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:
+    await delete_seals(ctx.calls, [record.disk.kept], [str(request.version)])
+    return Outcome(record.disk.name, True)
 
 
 async def look_up(ctx: TrackerContext, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSpec]:
@@ -268,10 +311,11 @@ async def _revert(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
     image = f"{disk.kept}@{request.version}"
     await mark_busy(ctx, disk.name, "revert")
     try:
-        await _check_stored(ctx, disk)
-        await store_images(ctx.calls, [image], ctx.progress, ctx.gone)
-        await change(ctx.calls, disk.kept, Lineage.without_version)
-        await _in_store(ctx, partial(Revert, image=image))
+        if not await _revert_in_pool(ctx, disk, image):
+            await _check_stored(ctx, disk)
+            await store_images(ctx.calls, [image], ctx.progress, ctx.gone)
+            await change(ctx.calls, disk.kept, Lineage.without_version)
+            await _in_store(ctx, partial(Revert, image=image))
     except LucError:  # not `finally`: a conversation that is closed with its actor must not await
         await DISKS.update(ctx.calls, disk.name, undone)
         raise
@@ -279,10 +323,21 @@ async def _revert(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
     return Outcome(disk.name, True)
 
 
+async def _revert_in_pool(ctx: TrackerContext, disk: DataDisk, image: str) -> bool:
+    """The replaced data stays a snapshot, as in the store."""
+    seal = min(await find_seals(ctx.calls, [image]), default="")
+    async with Sealing(ctx, "before a restore", temporary=False) as sealing:
+        is_local = seal and sealing.upgraded and await revertible(ctx, {disk.kept: seal}, must_fit=True)
+        if not (is_local and await _seal_unused(ctx, disk, sealing)):
+            return False
+    return await revert_in_place(ctx.world, ctx.calls, disk.kept, seal, Why.RESTORE)
+
+
 async def _remove(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
     disk = record.disk
     await mark_busy(ctx, disk.name, "rm")
     await leave_out(ctx.calls, disk.kept)
+    await park_seals(ctx.calls, [disk.kept])
     await retire(ctx, [disk.kept], Why.RM)
     await DISKS.update(ctx.calls, disk.name, lambda _: None)
     return Outcome(disk.name, True)
@@ -313,6 +368,7 @@ _VERBS: dict[str, Verb] = {
     "detach": _detach,
     "resize": _resize,
     "snapshot": _snapshot,
+    "forget": _forget,
     "revert": _revert,
     "rm": _remove,
 }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Self
@@ -212,6 +212,29 @@ class Sealing:
         if failed := volumes.keys() - found.keys():
             raise NeedsUpload(f"{display_name(min(failed))} cannot be sealed")
         return found
+
+    async def snapshot(self, name: str, host: str, make: Callable[[str], Awaitable[bool]]) -> str:
+        """Have one disk sealed by `make`, without a checkpoint. Returns `NAME@NUMBER`, or "" if it is not."""
+        calls, seal = self._ctx.calls, await self._add(name, host)
+
+        def marked(it: Seal) -> Seal | None:
+            if it.id == seal:
+                return replace(it, standalone=True)
+            return None if it.standalone and it.pending else it  # of an interrupted snapshot
+
+        await change_seals(calls, [name], marked)
+        if not (seal and await make(seal)):
+            return ""
+        await self.copy(disks := {name: sealed(name, seal)})
+        shown = await self.number(disks)
+        (after,) = await change_seals(
+            calls, [name], lambda it: replace(it, pending=False) if it.id == seal else it
+        )
+        if seal not in after.seals:
+            raise Occupied(name, f"another snapshot of {display_name(name)} came first")
+        del self._unused[name]
+        notify(self._ctx.world, after)
+        return shown[name]
 
     async def _add(self, name: str, host: str, *, asleep: bool = False) -> str:
         """Record a new seal. Returns its id, or "" if the disk must be uploaded instead."""
