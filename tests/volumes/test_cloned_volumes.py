@@ -50,7 +50,20 @@ def test_a_clone_outlives_its_checkpoint() -> None:
     story.write()
     assert "no checkpoint 7" in story.type("clone", requests.Clone("a", "b", checkpoint=7)).error
     story.do(requests.Clone("a", "b", checkpoint=1))
-    assert writes(story, COPY) == written != writes(story, VM)
+    story.do(requests.Forget("a", 1))
+    assert story.invariants.began[COPY] == written != writes(story, VM)
+    assert not uploaded(story)
+
+
+def test_a_suspended_vm_is_cloned_from_its_seals() -> None:
+    story = Story()
+    story.do(requests.Suspend("a"))
+    story.do(requests.Resume("a"))
+    story.write()
+    written = writes(story, VM)
+    story.do(requests.Suspend("a"))
+    story.do(requests.Clone("a", "b"))
+    assert written <= writes(story, COPY)
     assert not uploaded(story)
 
 

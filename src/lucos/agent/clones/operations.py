@@ -34,11 +34,11 @@ from lucos.control.table import operation
 from lucos.environments.backups.contents import kept_volumes, pooled_volumes
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.name_lookup import find_ve, resolve_target, ve_of
-from lucos.environments.records.checkpoints import CHECKPOINTS, choose
+from lucos.environments.records.checkpoints import CHECKPOINTS, choose, of_sleep
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.workflows.checkpoint import ForgetSnapshot, SnapshotVms
 from lucos.environments.workflows.start import check_not_ending
-from lucos.model import DataDisk, VeCheckpoint, VirtualEnvironment, VmSpec
+from lucos.model import DataDisk, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.caveats import Caveat
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.template import template_of
@@ -109,13 +109,23 @@ async def _checkpoint(context: Context, ve: VirtualEnvironment, request: request
     return replace(found, ve=only(found.ve, vms))
 
 
+async def _of_suspend(context: Context, ve: VirtualEnvironment) -> VeCheckpoint | None:
+    """The disks of suspended VMs do not change, unlike those of stopped ones."""
+    if ve.state is not VeState.SLEEPING or len(ve.on) < len(ve.vms):
+        return None
+    for each in reversed(await documents_of(context.agent, CHECKPOINTS, f"{ve.name}/")):
+        if not each.void and of_sleep(each, ve) and {*kept_volumes(ve)} <= each.disks.keys():
+            return replace(each, ve=ve)
+    return None
+
+
 @asynccontextmanager
 async def _versions(context: Context, draft: Draft) -> AsyncIterator[dict[str, str]]:
     """The data is uploaded only if the clone's durability needs it in the store, or for a host of 0.4.0."""
     pooled = pooled_volumes(draft.clone) == kept_volumes(draft.clone)
     pooled = pooled and await all_upgraded(context.whole_agent)
-    if draft.checkpoint:
-        versions = await volume_versions(context, draft.checkpoint, "copy")
+    if checkpoint := draft.checkpoint or await _of_suspend(context, draft.original):
+        versions = await volume_versions(context, checkpoint, "copy")
         for version in () if pooled else versions.values():
             await store(context, requests.Store(version))
         yield versions
