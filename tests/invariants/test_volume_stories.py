@@ -146,7 +146,7 @@ def test_a_disk_is_trashed_when_its_file_makes_it_fresh(stored: bool) -> None:
 def test_a_revert_whose_source_is_gone_blocks_nothing_and_starts_no_vm() -> None:
     story = Story()
     story.do(requests.Kill(VM))
-    story.do(requests.Start(VM))
+    story.do(requests.Stop(VM, store=True))
     story.do(requests.Delete("a"), VM)
     story.do(requests.Run(story.ve), VM)
     story.do(requests.Kill(VM))
