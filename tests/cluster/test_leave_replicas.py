@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from lucos.actors.disks import ImageTask, Verb
 from lucos.api.errors import write_ending
 from lucos.cluster import etcd
 from lucos.cluster.disk_service import IMAGES
@@ -16,6 +17,7 @@ from lucos.cluster.join.revocation import Removed
 from lucos.control.config import AgentConfig, Identity
 from lucos.disks.pools.table import PoolChange, PoolTable
 from lucos.disks.store.upkeep import release
+from lucos.model.vm.volume import seal_image
 from lucos.storage.settings import FETCHED
 from support.images.disk_hosts import ROOT
 from support.storage.sealed_vm import SealedVm
@@ -66,6 +68,7 @@ def leaver(request, tmp_path_factory, monkeypatch):
         vm.pool = request.param
         for step in (vm.stop_and_start, vm.write, vm.seal, vm.write, vm.flush):
             step()
+        vm.host.tasks.change(ImageTask(Verb.SEAL, seal_image(*vm.seals), ROOT))
         found = Leaver(vm, folder / "etc", monkeypatch)
         assert found.replica.is_relative_to(drive) == (vm.pool == "fast")
         yield found

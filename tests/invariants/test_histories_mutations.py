@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -18,6 +18,7 @@ from lucos.disks.store import upkeep
 from lucos.environments import durability
 from lucos.environments.records import checkpoints
 from lucos.environments.workflows import checkpoint, remove, terminate
+from lucos.environments.workflows.disks import sealing
 from lucos.environments.workflows.disks.expiry import Expiry
 from lucos.hypervisors.simulated.store import Store
 from lucos.images.blobs import Blobs, pins
@@ -104,7 +105,8 @@ def _rollback_into_a_restore(lost_writes: int) -> None:
 
 def _failover_after_a_rollback(lost_writes: int) -> None:
     story = Story("", RESTART)
-    story.do(requests.Suspend("a"))
+    with patch.object(sealing, "all_upgraded", AsyncMock(return_value=False)):  # so it is uploaded
+        story.do(requests.Suspend("a"))
     story.pass_time(10.0)
     story.do(requests.Resume("a"))
     story.write()
@@ -143,7 +145,11 @@ FAULTS = {
         "lacks the writes",
         0,
         (
-            (durability.out_of_reach, " and volume.replica and volume.replica not in absent:", ":"),
+            (
+                durability.out_of_reach,
+                "complete_replica and volume.complete_replica not in absent",
+                "replicated",
+            ),
             (Acquisition._without_hosts, "for how in ways:", "for how in (BEHIND,):"),
         ),
         only("ps", RESTARTS, replica=0.3),
@@ -215,7 +221,7 @@ FAULTS = {
         "invariant 9",
         2,
         ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),),
-        only("checkpoint, delete, restore", PLAIN, faults=False),
+        only("checkpoint, delete, restore", [('durability = "host"', RESTART)], faults=False),
     ),
     "disks that no record names are deleted as stale": Fault(
         "is nowhere",

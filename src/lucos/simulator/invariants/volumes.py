@@ -298,6 +298,8 @@ class VolumeInvariants:
             coming = [task.source for task in lineage.tasks if task.image == image and task.source]
             for name in coming[-1:] if coming and not volume.why else (image, *coming):
                 version, replica = self._store.find(name), self._store.replicas.get(name)
+                if own and replica and replica.asynchronous and volume.hosts:
+                    replica = None  # its next update overwrites what a restore has moved to the trash
                 found.update(*(each.data.writes for each in (version, replica) if each))
             for host, disks in self._disks.on.items():
                 for disk in (disks[d] for d in (volume.disk, volume.former) if d in disks):

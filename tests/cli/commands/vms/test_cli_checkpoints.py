@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import msgspec
 import pytest
 
 from lucos.api.answers import CheckpointRow, Outcome
+from lucos.environments.workflows.disks import sealing
 from lucos.model import Event
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
@@ -88,9 +90,11 @@ def test_what_cannot_be_says_why(hosts: SimulatedAgent, luc: Luc) -> None:
     assert "there are: 1" in fails(luc, 2, "restore", "shop", "--checkpoint", 4, "--yes")
     assert "there are: 1" in fails(luc, 2, "checkpoints", "shop", "--rm", 4, "--yes")
     assert "of which VE?" in fails(luc, 2, "checkpoints", "--rm", 1)
-    del hosts.cell.storage.store.images["shop.db"].versions[1]
+    with patch.object(sealing, "all_upgraded", AsyncMock(return_value=False)):  # so it is uploaded
+        assert luc("checkpoint", "shop").code == 0
+    del hosts.cell.storage.store.images["shop.db"].versions[2]
     why = fails(luc, 5, "restore", "shop", "--yes")
-    assert "checkpoint 1 of shop is not whole any more: image shop.db has no version 1" in why
+    assert "checkpoint 2 of shop is not whole any more: image shop.db has no version 2" in why
     assert luc("ps", "shop").out.count("running") == len(VMS)
 
 
