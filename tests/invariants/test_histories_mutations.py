@@ -169,7 +169,7 @@ FAULTS = {
     "drain and leave do not wait for disks": Fault(
         "is nowhere",
         1,
-        ((transfers._on_their_way, "return waits, stuck", "return False, {}"),),
+        ((transfers._on_their_way, "return waits, stuck, resting", "return False, {}, []"),),
         only("stop, drain, depart", PLAIN, faults=False),
     ),
     "a VM on a silent host counts as stopped": Fault(
