@@ -107,7 +107,7 @@ def test_memory_is_saved_in_the_pool_and_resumed_on_another_host(luc, data):
     host = luc.host_of("shop")
     timed(luc, "suspend shop")
     assert [*(luc.machines[host].root / POOL).glob("luc-*/saved/*.save")]
-    luc.sh("h1", f"luc host drain {host} 2>&1 | grep 'luc resume'")
+    luc.sh("h1", f"! luc host drain {host} >said 2>&1; grep 'luc resume' said")
     timed(luc, "resume shop")
     assert luc.host_of("shop") != host
     luc.luc("h1", f"host undrain {host}")
@@ -119,6 +119,13 @@ def test_the_vm_stops_and_starts(luc, data):
     timed(luc, "stop shop")
     timed(luc, "start shop")
     check(luc, "shop", data, "new")
+
+
+def test_a_clone_starts(luc, data):
+    timed(luc, "clone shop copy")
+    check(luc, "copy", data, "new")
+    luc.luc("h1", "rm copy --yes")
+    luc.luc("h1", "trash purge --yes")
 
 
 @pytest.mark.parametrize("stopped", [False, True])
@@ -166,8 +173,3 @@ def test_all_servers_are_lost_and_new_ones_restore_the_backup(luc, data, tmp_pat
     add_pool(luc)
     timed(luc, "backup restore shop")
     check(luc, "shop", data, "saved", samples=data.copies)
-
-
-def test_a_clone_starts(luc, data):
-    timed(luc, "clone shop copy")
-    check(luc, "copy", data, "saved")

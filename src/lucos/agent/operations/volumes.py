@@ -81,7 +81,7 @@ class VolumeRows:
         risk = self._redundancy.volume_risk(self._lineages[name].image_of(volume))
         scrub = disk.scrub if disk and disk.scrub else ScrubStatus()
         damage = f"; damaged: {scrub.damage}" if scrub.damage else ""
-        is_data = name.endswith(OF_DISK)
+        is_data, has_base = name.endswith(OF_DISK), not memory_seal(name)
         return DiskRow(
             name.removesuffix(OF_DISK),
             0,
@@ -99,8 +99,8 @@ class VolumeRows:
             scrub=scrub.progress or ("not compared with its replica" if scrub.uncompared else UNSET),
             damage=scrub.damage or UNSET,
             why=trash_reason(volume),
-            fetched=disk.fetched if disk else "",
-            replica_fetched=self._replica_fetched(disk) if disk else "",
+            fetched=disk.fetched if disk and has_base else "",
+            replica_fetched=self._replica_fetched(disk) if disk and has_base else "",
         )
 
     def _replica_fetched(self, disk: LocalDisk) -> str:
