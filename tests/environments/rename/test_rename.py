@@ -1,5 +1,6 @@
 """`luc rename` on simulated agents, under the invariants of volumes."""
 
+import asyncio
 from functools import partial
 
 import pytest
@@ -257,3 +258,26 @@ def test_a_checkpoint_keeps_the_hardware_of_a_vm_with_pending_changes():
     (checkpoint,) = story.checkpoints()
     assert [(vm.id, vm.memory_mib < 512) for vm in checkpoint.booted] == [("new.x", True)]
     assert "wiki" not in repr((checkpoint, story.ves()))
+
+
+@pytest.mark.parametrize("delay_s", [0.1, 5.0], ids=["shutdown", "upload"])
+@pytest.mark.parametrize(
+    ("target", "old", "new", "image"),
+    [("a", "a", "b", "b-x"), ("a.x", "a", "b", "b-x"), ("a.x", "a.x", "y", "a-y"), ("a", "a.x", "y", "a-y")],
+)
+def test_rm_with_keep_disks_follows_a_rename(target, old, new, image, delay_s):
+    story = Story(simple("a"))
+    for _ in range(30):
+        story.write()
+    writes = story.writes("a.x")
+
+    async def both(agent):
+        removal = asyncio.create_task(agent.call(requests.Delete(target, keep_disks=True)))
+        await asyncio.sleep(delay_s)
+        await agent.call(requests.Rename(old, new, restart=True))
+        return await removal
+
+    answer = story.type("rm and rename", both, ["a.x"])
+    assert answer.ok, answer.error
+    assert not story.ves()
+    assert story.store.find(image).data.writes >= writes

@@ -53,9 +53,11 @@ from lucos.environments.records.ves import VES
 from lucos.environments.workflows.adopt import ve_name
 from lucos.environments.workflows.power import moves_of
 from lucos.model import VeState, VmState
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.resources.host.orders import SILENCE_S
 from lucos.sites.handover.command import destination_of, migrate_to_site
 from lucos.sites.spans.routing import on_all_parts
+from lucos.volumes.records import VOLUMES
 
 
 @operation(requests.Ps, needs=Permission.LOOK, owners=rule("stopped quick tags", ve=Scope.spelling))
@@ -177,14 +179,30 @@ async def delete(context: Context, request: requests.Delete) -> list[Outcome]:
 
 
 async def _delete(context: Context, request: requests.Delete, target: str) -> list[Outcome]:
-    if request.keep_disks:
-        survey = await survey_of(context.agent, ve_of(target))
-        vms = {*resolve_target(survey, target, request.tags)}
-        check_unprotected(find_ve(survey, ve_of(min(vms, default=target))), vms, "be deleted")
-        stopped = await _manage(context, "shutdown", request.tags, target, keep=True)
-        if not all(outcome.ok for outcome in stopped):
-            return stopped
-    return await _manage(context, "remove", request.tags, target, keep=request.keep_disks)
+    if not request.keep_disks:
+        return await _manage(context, "remove", request.tags, target)
+    survey = await survey_of(context.agent, ve_of(target))
+    vms, is_ve = {*resolve_target(survey, target, request.tags)}, bool(find_ve(survey, target))
+    ve = ve_of(min(vms, default=target))
+    check_unprotected(find_ve(survey, ve), vms, "be deleted")
+    volumes = {volume for volume, vm in (await _volume_names(context, f"{ve}.")).items() if vm in vms}
+    stopped = await _manage(context, "shutdown", request.tags, target, keep=True)
+    if not all(outcome.ok for outcome in stopped):
+        return stopped
+    while True:
+        try:
+            return await _manage(context, "remove", request.tags, target, keep=True)
+        except UnknownObject:  # the upload does not lock the VE, so it may have been renamed
+            renamed = {vm for volume, vm in (await _volume_names(context)).items() if volume in volumes}
+            if renamed <= vms or any(name.endswith(OF_DISK) for name in renamed):
+                raise
+            vms, target = renamed, ve_of(min(renamed)) if is_ve else min(renamed)
+
+
+async def _volume_names(context: Context, prefix: str = "") -> dict[str, str]:
+    """The names of the current volumes, by id."""
+    lineages = await VOLUMES.values(context.whole_agent, prefix)
+    return {each.current.id: each.name for each in lineages if each.current}
 
 
 @operation(requests.Reboot, needs=Permission.OPERATE, owners=rule("tags confirmed hard", target=Scope.target))

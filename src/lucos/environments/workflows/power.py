@@ -31,7 +31,7 @@ from lucos.environments.name_lookup import (
 from lucos.environments.ownership import check_own
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
-from lucos.environments.records.ves import VES, Gone, amend
+from lucos.environments.records.ves import VES, Gone, amend, check_not_renaming
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still, hosts_return
 from lucos.environments.waiting.queue import Occupied
@@ -89,6 +89,8 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
     if verb not in _VERBS:
         raise InputError(f"no such action: {verb}", hint=f"there are: {', '.join(_VERBS)}")
     survey = await ctx.survey(ve_of(target))
+    if request.keep and (ve := find_ve(survey, ve_of(target))):
+        check_not_renaming(ve)
     vms = resolve_target(survey, target, request.tags)
     name = ve_of(vms[0]) if vms else target
     check_own(ctx, find_ve(survey, name), target)
@@ -112,8 +114,10 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
         # Survey again: the lock's previous holder may have moved VMs.
         survey = await ctx.survey(name)
         ve = find_ve(survey, name)
-        if request.tags or (ve and target == name):
-            vms = resolve_target(survey, target, request.tags)
+        if request.tags or request.keep or (ve and target == name):
+            uploaded, vms = vms, resolve_target(survey, target, request.tags)
+            if request.keep and verb == "remove" and vms != uploaded:
+                raise Occupied(name, f"the VMs of {name} have changed during their upload")
         if verb == "note-off" and not _is_newly_off(survey, ve, target):
             return ()
         if _VERBS[verb] is Kill:
