@@ -34,7 +34,7 @@ from support.history.backups import BackupService
 from support.history.data_checks import DataChecks
 from support.history.draws import TARGET, Answer, Command, Operation
 from support.history.exclusions import NOT_SIMULATED
-from support.history.model import NOTE, RUNNING, STOPPED, SUSPENDED, Checkpoint, Disk, State, Vm
+from support.history.model import NOTE, PAUSED, RUNNING, STOPPED, SUSPENDED, Checkpoint, Disk, State, Vm
 from support.history.runner import ANY_STEPS, History
 from support.history.scale import Scale, draw_scale
 from support.history.scripted import PATIENCE_S, Script
@@ -64,7 +64,7 @@ class SimulatedBackend(Script):
         self._fault_share = random.choice((0.15, 0.3, 0.5)) if seed % 2 else 0.0
         self._interrupted = self._discarded = False
         self._events: list[Event] = []
-        self._pending_nics: set[str] = set()  # VMs whose NICs were edited while they were suspended
+        self._pending_nics: set[str] = set()  # VMs whose NICs were edited while paused or suspended
         self._target: Path | None = folder / TARGET
         self.backups = BackupService(self.invariants, mibps)
         self._checks = DataChecks(self, self.backups)
@@ -250,7 +250,7 @@ class SimulatedBackend(Script):
             if self.healthy and {*volumes_of([domain.spec])} != {*volumes_of([spec])}:
                 self.fail("the model", f"{spec.id} has {domain.spec.disks}, and its record {spec.disks}")
             vm, lan_nics = Vm.of(ve, spec, state, domain.host.name), len(domain.spec.links)
-            if state == SUSPENDED and lan_nics != vm.lan_nics:
+            if state in (PAUSED, SUSPENDED) and lan_nics != vm.lan_nics:
                 self._pending_nics.add(spec.id)
             return vm if spec.id in self._pending_nics else vm._replace(lan_nics=lan_nics)
         return Vm.of(ve, spec, STOPPED, "")
