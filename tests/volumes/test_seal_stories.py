@@ -545,3 +545,29 @@ def test_the_only_host_keeps_its_seal_and_is_not_degraded() -> None:
     story.pass_time(130.0)
     assert [*story.invariants.copies_of(story.checkpoints()[0].disks[VM])] == [story.home]
     assert not [line for line in story.lines if "at risk" in line]
+
+
+@pytest.mark.parametrize("removed", [False, True])
+@pytest.mark.parametrize("command", [requests.Delete(VM), requests.Restore("a")], ids=["rm", "restore"])
+def test_an_undo_does_not_take_a_stale_replica_for_the_lost_disk(command, removed: bool) -> None:
+    story = Story(vms="xy")
+    story.do(requests.Checkpoint("a"))
+    story.write()
+    story.do(requests.Stop("a"))
+    written = story.invariants.latest[VM].writes
+    story.luc.crash_host(story.home)
+    story.out.add(story.home)
+    story.pass_time(60.0)
+    if removed:
+        story.do(requests.Remove(story.home))
+        story.take_out(story.home)
+    story.do(command, VM, "a.y")
+    assert story.home in story.type("undo", requests.Undo("a"), (VM, "a.y")).error
+    assert story.invariants.copies_of(story.checkpoints()[0].disks[VM]).keys() - story.out
+    story.join()
+    story.pass_time(130.0)
+    story.do(requests.Undo("a"), VM, "a.y")
+    story.do(requests.Start("a"))
+    assert written <= story.invariants.began[VM]
+    story.do(requests.Restore("a", 1), VM, "a.y")
+    story.end()

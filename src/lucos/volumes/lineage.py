@@ -90,6 +90,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `recovering`: its disk has left the trash, and is not yet the writer in the store. Nothing may use it.
 
     In the trash: `why` is the reason, `undo` the key of the undo record, and `kept_s` the time spent there.
+    With an `heir`, the `undo` is for the disk that the promotion supersedes.
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
     `wanted`: a command has recently waited to recover it. `departed`: its VM migrated to another site.
     `span`: the id of the spanning VE whose next migration to this site may reuse the volume's blocks.
@@ -217,6 +218,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         gone["stale_replica"] = self.stale_replica if event == "lose" else ""
         gone["slept"] = self.slept if event in ("lose", "store") else ()
         gone["heir"] = self.heir if event in ("lose", "untrack") else ""
+        gone["undo"] = self.undo if self.why or gone["heir"] else ""
         gone["reverting"] = self.reverting if event == "lose" else ""
         gone["recovering"] = self.recovering and event == "lose"
         return self.after(event, **gone | {"spare": "", "moving": ""} | fields)
@@ -418,7 +420,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         volume = self.current
         if volume is None or volume.heir != heir:
             return self
-        lineage = self.fork(Why.LOST) if volume.hosts or volume.removed else self
+        lineage = self.fork(Why.LOST, undo=volume.undo) if volume.hosts or volume.removed else self
         kept = {field: getattr(volume, field) for field in ("unsaved_bytes", "reverting", "slept")}
         volume = volume.off_hosts("open", disk=heir, hosts=(node,), removed=(), begun=True, asleep=False)
         return lineage.put(volume.after("close", **kept))
@@ -459,6 +461,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             return self
         if volume.fresh:
             volume = volume.off_hosts("revert")
+        undo = "" if any(it.undo == undo for it in self.trash) else undo  # that disk is newer
         volume = volume.after("set aside", why=why, undo=undo, kept_s=0.0, warned=False, wanted=False)
         lineage = replace(self, current=None, trash=(*self.trash, volume))
         return lineage.queue(Verb.RENAME, volume.image, self.name, held=volume.is_among(held))

@@ -242,11 +242,12 @@ async def is_abandoned(calls: Calls, volume: Volume, silent: Collection[str]) ->
 
 
 async def promote_replica(
-    calls: Calls, lineage: Lineage, silent: Collection[str], *, behind: bool = False
+    calls: Calls, lineage: Lineage, silent: Collection[str], *, behind: bool = False, undo: str = ""
 ) -> bool:
     """Promote the replica of a volume whose host is lost, as only a disk can upload its seals.
 
     `behind` accepts a stale replica, so it is only for commands that discard the volume's present data.
+    Their `undo` then recovers the lost disk, unless its VM was suspended and the replica has all of it.
     """
     volume, name = lineage.current, lineage.name
     if not (volume and (volume.replicated or behind) and lineage.seals):
@@ -257,7 +258,9 @@ async def promote_replica(
     def reserve(now: Lineage) -> Lineage:
         if now.current != volume or now.busy:
             raise Refused(f"{display_name(name)} has changed meanwhile", hint="try again")
-        return now.with_heir()
+        return now.with_heir().with_current(
+            undo="" if any(map(volume.has_stale_copy, volume.slept)) else undo
+        )
 
     reserved = (await change(calls, name, reserve)).current
     assert reserved

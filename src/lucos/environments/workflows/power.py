@@ -35,7 +35,6 @@ from lucos.environments.records.ves import VES, Gone, amend, check_not_renaming
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still, hosts_return
 from lucos.environments.waiting.queue import Occupied
-from lucos.environments.workflows.disks.sealing import rescue_seals
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms
 from lucos.environments.workflows.terminate import (
     AGAIN,
@@ -97,7 +96,6 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
     if verb == "remove" or request.keep:  # before `--keep-disks` stops the VMs
         check_unprotected(find_ve(survey, name), {*vms}, "be deleted")
         if (ve := find_ve(survey, name)) and len(vms) < len(ve.vms):  # its checkpoints stay
-            await rescue_seals(ctx, () if request.keep else vms)
             await _upload_single_seals(ctx, vms)
     if _VERBS[verb] is Kill and (cut := await _cut_power(ctx, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}

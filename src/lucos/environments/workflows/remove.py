@@ -21,6 +21,7 @@ from lucos.environments.records.disk_claims import DISKS, has_disks, let_go
 from lucos.environments.records.locks import COPY_S
 from lucos.environments.records.undo_log import park_checkpoints, undo_key_of
 from lucos.environments.records.ves import Gone, amend
+from lucos.environments.workflows.disks.sealing import rescue_seals
 from lucos.environments.workflows.restart import WAITING
 from lucos.environments.workflows.terminate import AGAIN, end_vms, has_ended, stop_vms
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment
@@ -130,12 +131,13 @@ async def remove_vms(
                 Outcome(o.vm, False, WAITING, error=wait.message) if o.vm in kept else o for o in outcomes
             )
         images = await make_images(ctx, ve, [vm for vm in kept if vm not in orphans])
+    keys = await undo_key_of(ctx.calls, name, ended) if ended else {}
     if ve and len(ended) == len(ve.vms):
         await park_seals(ctx.calls, ended)
     else:
+        await rescue_seals(ctx, {vm: keys.get(vm, "") for vm in ended if vm not in orphans})
         for lineage in (await read_named(ctx.calls, ended)).values():
             await make_twin(ctx.calls, lineage, ctx.gone)
-    keys = await undo_key_of(ctx.calls, name, ended) if ended else {}
     for key in sorted({keys.get(vm, "") for vm in ended}):
         await retire(ctx, [vm for vm in ended if keys.get(vm, "") == key and vm not in orphans], Why.RM, key)
     await retire(ctx, orphans, Why.ORPHAN)

@@ -169,10 +169,10 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             await amend(ctx.calls, name, lambda _: goal)
         ctx.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
         await kill_vms(ctx, ending, "its VE is restored")
-        await rescue_seals(ctx, {*seals.values()} & {*versions, *dropped})
+        undo = max((await undo_key_of(ctx.calls, name, versions, Why.RESTORE)).values(), default="")
+        await rescue_seals(ctx, dict.fromkeys({*seals.values()} & {*versions, *dropped}, undo))
         for volume in stale.keys() - await revertible(ctx, seals_of({n: checkpoint.disks[n] for n in stale})):
             del local[volume]
-        undo = max((await undo_key_of(ctx.calls, name, versions, Why.RESTORE)).values(), default="")
         reverted = await _revert_in_place(ctx, {n: versions[n] for n in local if n in versions}, undo)
         # Again, as a replica can be promoted only once its VM has ended.
         await _upload(ctx, checkpoint, {*seals.values()} - reverted)

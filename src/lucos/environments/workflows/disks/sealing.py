@@ -121,11 +121,16 @@ async def lost_hosts(ctx: TrackerContext, lineage: Lineage) -> set[str]:
     return lost
 
 
-async def rescue_seals(ctx: TrackerContext, volumes: Collection[str]) -> None:
-    """Promote the stale replicas of lost disks whose data is being discarded, as that would delete them."""
-    for lineage in (await read_named(ctx.calls, volumes)).values():
-        if await local_seals(ctx.calls, [lineage]):
-            await promote_replica(ctx.calls, lineage, await lost_hosts(ctx, lineage), behind=True)
+async def rescue_seals(ctx: TrackerContext, undos: Mapping[str, str]) -> None:
+    """Promote the stale replicas of lost disks whose data is being discarded, as that would delete them.
+
+    `undos` has the key of the command's undo record, by volume.
+    """
+    for name, lineage in (await read_named(ctx.calls, undos)).items():
+        lost = await lost_hosts(ctx, lineage) if await local_seals(ctx.calls, [lineage]) else None
+        if lost is not None and not await promote_replica(ctx.calls, lineage, lost):
+            now = await change(ctx.calls, name, lambda unchanged: unchanged)
+            await promote_replica(ctx.calls, now, lost, behind=True, undo=undos[name])
 
 
 class NeedsUpload(OperationFailed):
