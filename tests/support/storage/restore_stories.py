@@ -10,7 +10,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from lucos.actors.disks import BEHIND, Attachment, ImageTask, Verb
+from lucos.actors.disks import BEHIND, Attachment, CloneDisk, ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.disks.mirrors import mirror
 from lucos.disks.replicas import primary
@@ -205,6 +205,24 @@ class BothCopiesOutliveTheBackup(Restored):
         assert self.host.ask(protocol.LookUp([VM]))[0][VM].empty
         with pytest.raises(Refused, match="store has none of its data"):
             self.start(former="", force=True)
+
+
+class CloneFinishesTheRestoreInItsPool(Restored):
+    def story(self) -> None:
+        ask, (stopped, disk) = self.host.ask, (Token("1" * 12, epoch).name(0) for epoch in (1, 2))
+        ask(protocol.Change(ImageTask(Verb.SEAL, seal_image(SEAL))))
+        assert ask(protocol.Seal(self.disk, SEAL, temporary=True))
+        ask(protocol.Clone(CloneDisk(0, "b.b", VM, SEAL, self.disk, stopped)))
+        ask(protocol.Change(ImageTask(Verb.REMOVE, seal_image(SEAL))))
+        ask(protocol.ReleaseSeal(self.disk, SEAL))
+        ask(protocol.Attach(disk, "b.b", "b.b", again=True, former=stopped, pool=POOL))
+        assert self.needs_backup()
+        self.finish()
+        wait_until(lambda: not (self.cluster.tick() or self.needs_backup()), PATIENCE_S, "the clone", 0.05)
+        self.lose_target()
+        self.check()
+        assert self.host.read(disk) == self.data
+        assert ask(protocol.LookUp(["b.b"]))[0]["b.b"].empty
 
 
 class StoppedDiskResumesAfterCrash(Restored):

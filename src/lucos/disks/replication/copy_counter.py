@@ -128,7 +128,7 @@ class CopyCounter:
                 return f"{UNREPLICATED}, on {min(hosts)}"
             return f"the image store is only on {min(hosts)}" if hosts else "the image store does not answer"
         if set() in (short := self._short(versions)):
-            return IN_BACKUP if any(it.data_in == "backup" for it in versions) else NO_COPY
+            return IN_BACKUP if any(it.needs_backup for it in versions) else NO_COPY
         if short:
             only = " or ".join(sorted(set().union(*short)))
             return f"some of its blocks in the image store are only on {only}"

@@ -167,7 +167,7 @@ class Hydration:
 
     def _publish(self, base: Version) -> Version:
         mirror = self._mirror
-        if base.data_in != "backup":  # an earlier attempt has missed its answer, or the disk was committed
+        if not base.needs_backup:  # an earlier attempt has missed its answer, or the disk was committed
             return base
         self._check_wanted()
         if base.epoch > mirror.epoch or not all(map(self._is_own, self._chunks())):
@@ -182,7 +182,7 @@ class Hydration:
         return version
 
     def _is_wanted(self) -> bool:
-        return self._mirror.is_writable and self._mirror.base.data_in == "backup"
+        return self._mirror.is_writable and self._mirror.base.needs_backup
 
     def _check_wanted(self) -> None:
         if not self._is_wanted():

@@ -85,6 +85,11 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a disk on this version needs nothing from the store."""
         return self.data_in == "pool" and not any(self.root)
 
+    @property
+    def needs_backup(self) -> bool:
+        """Whether it is the base of a disk that is being restored, or of such a disk's clone."""
+        return bool(self.data_in and self.restore)
+
     def check_has_data(self, name: str) -> None:
         if self.data_in == "pool":
             raise Refused(

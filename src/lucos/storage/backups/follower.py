@@ -95,7 +95,7 @@ class Follower:
                 raise _Unneeded
             return True
         kinds = {image.blob: image.shown_about.get("of", "image") for image in Catalogue(blobs).all()}
-        if any(it.data_in != "backup" or kinds.get(it.blob) == "image" for it in users):
+        if any(not it.needs_backup or kinds.get(it.blob) == "image" for it in users):
             state = msgspec.structs.replace(self._restore.state, committed=True, done_bytes=0)
             self._restore = msgspec.structs.replace(self._restore, state=state)
             self._save(state.error)
@@ -119,7 +119,7 @@ class Follower:
             pinned = reach.find_live()
             for blob in reach.live & reach.found.keys():
                 versions = self._headers(reach, blob)
-                left = max((it.number for it in versions if it.data_in == "pool"), default=0)
+                left = max((it.number for it in versions if it.is_empty_base), default=0)
                 derived = (it for it in versions if it.restore == self._restore.blob)
                 users += [it for it in derived if (blob, it.number) in pinned or not self._drop(it, left)]
         return users
@@ -136,11 +136,7 @@ class Follower:
         return found
 
     def _drop(self, version: Version, before: int) -> bool:
-        if (
-            not (version.dropped or version.placeholder)
-            and version.data_in == "backup"
-            and version.number < before
-        ):
+        if not (version.dropped or version.placeholder) and version.needs_backup and version.number < before:
             with suppress(Refused):
                 self._blobs.drop(version.blob, version.number)
                 return True

@@ -167,7 +167,7 @@ class _Pending:
             update(self._blobs, restore, done_bytes=done_bytes, error=error, trashed=False)
 
     def _of(self, version: Version) -> Restore | None:
-        blob = version.data_in == "backup" and version.restore
+        blob = version.needs_backup and version.restore
         return find_restore(self._blobs, blob) if blob else None
 
     def close(self) -> None:
