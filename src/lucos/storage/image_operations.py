@@ -109,7 +109,8 @@ class ImageOperations:
         catalogue = self.images.catalogue
         if not catalogue.has(name):
             return False
-        if catalogue.listed(name).version.placeholder is msgspec.UNSET and not self._has_stale_replica(name):
+        latest = catalogue.listed(name).version
+        if latest.placeholder is msgspec.UNSET and latest.has_data and not self._has_stale_replica(name):
             return False
         with suppress(LucError):
             disks = Client().call(requests.Disks(volumes=True))

@@ -21,7 +21,7 @@ from lucos.resources.messages import HOST, VOLUME_MANAGER, Executed
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.outages import UploadWatch
-from lucos.volumes.records import STORE_S, change, change_image, read_named
+from lucos.volumes.records import STORE_S, change, change_image, look_up, read_named
 from lucos.volumes.reports import Duty, duty
 from lucos.volumes.seals import find_seals, store_seals
 
@@ -172,11 +172,10 @@ async def store_images(
         if volume and (seal := volume.last_seal):
             for why in (await store_seals(calls, [name], tell, gone, [seal])).values():
                 raise Refused(why, hint=f"fix that, or make a new one with luc checkpoint create; {older}")
-        if (
-            volume
-            and volume.has_unsealed_stop
-            and (why := await _commit_running(calls, lineage, volume, tell))
-        ):
+        if not (volume and volume.state is VolumeState.OPEN):
+            continue
+        lacks_data = volume.has_unsealed_stop or (await look_up(calls, [name])).images[name].empty
+        if lacks_data and (why := await _commit_running(calls, lineage, volume, tell)):
             text = f"the image {name} lacks the data of its VM's last stop: {why}"
             raise Refused(text, hint=f"try again when that is fixed; {older}")
 
@@ -192,13 +191,13 @@ async def _commit_running(calls: Calls, lineage: Lineage, volume: Volume, tell: 
     silent = f"{volume.hosts[-1]} does not answer"
     if not (disk := await local_disk(calls, lineage, volume)):
         return silent
-    if disk.restored or not (disk.unsaved_bytes or disk.unavailable):  # a restore's empty version is refused
+    if not (disk.unsaved_bytes or disk.unavailable or disk.restored):
         return ""
     tell(lineage.name, "storing its disk")
     answer: Executed | None = await calls.reply(address(volume.hosts[-1], HOST), commit_order(disk), STORE_S)
     if not (answer and answer.ok):
         return answer.error if answer else silent
-    if not disk.seals:  # frees the replica
+    if not (disk.seals or disk.replicated):  # frees the replica
         await change_image(calls, ImageTask(Verb.PROBE, lineage.name, BEHIND, disk.disk))
     await change(calls, lineage.name, partial(Lineage.committed, disk=disk.disk))
     return ""
