@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from unittest.mock import AsyncMock
 
 import pytest
@@ -9,6 +10,8 @@ import pytest
 from lucos.agent.operations import images
 from lucos.api import requests
 from lucos.api.answers import ImageVersion
+from lucos.control.calls import call
+from lucos.environments.messages import ENVIRONMENTS, CheckpointVe
 from lucos.model.vm.volume import sealed
 from support.history.draws import KINDS
 from support.storage.volume_story import VM, Story
@@ -127,3 +130,54 @@ def test_a_snapshot_of_a_data_disk_stays_in_pools(detached: bool, monkeypatch: p
     story.do(requests.DeleteDisk("d"), "d+disk")
     story.pass_time(60.0)
     assert not uploaded(story)
+
+
+@pytest.mark.parametrize("kind", [("", ""), REPLICATED])
+def test_a_command_that_reads_a_running_clone_uploads_it(kind: tuple[str, str]) -> None:
+    story = Story(*kind)
+    written = writes(story, VM)
+    story.do(requests.Clone("a", "b"))
+    story.pass_time(60.0)
+    story.do(requests.Store(COPY))
+    assert written <= story.store.images[COPY].latest.data.writes
+
+
+def lose(story: Story, host: str) -> None:
+    story.luc.crash_host(host)
+    story.out.add(host)
+    story.pass_time(60.0)
+    story.do(requests.Remove(host))
+    story.take_out(host)
+
+
+def test_a_snapshot_outlasts_the_rollback_of_its_lost_disk() -> None:
+    story = Story(disk="d")
+    story.type("checkpoint", lambda agent: call(agent, ENVIRONMENTS, partial(CheckpointVe, ve="a"), 60.0))
+    story.write()
+    written = writes(story, "d+disk")
+    number = int(story.do(requests.SnapshotDisk("d")).image.removeprefix("d@"))
+    lose(story, story.home)
+    story.do(requests.Restore("a"), VM, "d+disk")
+    story.do(requests.DetachDisk("d"))
+    story.pass_time(130.0)
+    story.do(requests.RevertDisk("d", number), "d+disk")
+    story.do(requests.AttachDisk("d", VM))
+    assert written <= writes(story, "d+disk")
+
+
+def test_a_checkpoint_outlasts_the_replacement_of_its_lost_disk() -> None:
+    story = Story(vms="xy")
+    story.do(requests.Stop("a", store=True))
+    story.do(requests.Delete("a"), VM, "a.y")
+    old = dict(story.trash())[VM]
+    story.do(requests.Run(story.ve))
+    story.write()
+    written, host = writes(story, VM), story.fleet.where(VM)
+    story.do(requests.Checkpoint("a"))
+    story.write()
+    story.do(requests.Stop("a"))
+    lose(story, host)
+    story.do(requests.Recover(old.id), VM)
+    story.pass_time(130.0)
+    story.do(requests.Restore("a"), VM, "a.y")
+    assert written <= writes(story, VM)

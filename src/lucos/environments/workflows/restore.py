@@ -170,7 +170,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         ctx.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
         await kill_vms(ctx, ending, "its VE is restored")
         undo = max((await undo_key_of(ctx.calls, name, versions, Why.RESTORE)).values(), default="")
-        await rescue_seals(ctx, dict.fromkeys({*seals.values()} & {*versions, *dropped}, undo))
+        await rescue_seals(ctx, dict.fromkeys((*versions, *dropped), undo))
         for volume in stale.keys() - await revertible(ctx, seals_of({n: checkpoint.disks[n] for n in stale})):
             del local[volume]
         reverted = await _revert_in_place(ctx, {n: versions[n] for n in local if n in versions}, undo)

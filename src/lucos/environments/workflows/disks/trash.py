@@ -21,7 +21,7 @@ from lucos.environments.protection import check_unprotected
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, create, mark_busy, read_disks, undone
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
-from lucos.environments.workflows.disks.sealing import revertible, upload_seals
+from lucos.environments.workflows.disks.sealing import rescue_seals, revertible, upload_seals
 from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.suspend_resume import switch
@@ -315,7 +315,9 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
     in_pool = await _is_in_pool(ctx, lineage, volume_id)
     if volume and (volume.snapshot or volume.hosts) and not in_pool:
         await fetch(ctx, {name: volume})
-    held = await held_disks(ctx.calls, [lineage], ctx.gone)
+    if replaces:
+        await rescue_seals(ctx, {name: ""})
+    held = await held_disks(ctx.calls, (await read_named(ctx.calls, [name])).values(), ctx.gone)
     lineage = await change(ctx.calls, name, step)
     notify(ctx.world, lineage)
     await wait_reverted(ctx.calls, await finish_tasks(ctx.calls, lineage), ctx.progress)
