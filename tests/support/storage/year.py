@@ -106,7 +106,9 @@ class ReplicatedYear:
         seal = f"{next(self.numbers):016x}"
         self._change(Verb.SEAL, seal_image(seal), "" if temporary else VM)
         self.host.ask(protocol.Prepare(self.disk, VM, "empty"))
-        assert self.host.ask(protocol.Seal(self.disk, seal, temporary))
+        assert self.host.ask(
+            protocol.Seal(self.disk, seal, temporary, degraded=not (temporary or self.replicated))
+        )
         assert temporary or self._change(Verb.NUMBER, VM, seal)
         return sealed(VM, seal)
 
@@ -148,21 +150,26 @@ class ReplicatedYear:
 
 
 class UnreplicatedYear(ReplicatedYear):
-    """It needs its disk, and its checkpoints twice."""
+    """Its host needs the disk and the checkpoints, and a second host needs the checkpoints."""
 
     replicated = False
 
     def _needed_bytes(self) -> int:
-        return CHUNKS * CHUNK + 2 * distinct_bytes(state for _, state in self.checkpoints)
+        kept = [state for _, state in self.checkpoints]
+        return distinct_bytes([self.chunks, *kept]) + distinct_bytes(kept)
 
     def _keep(self) -> str:
-        self.host.ask(protocol.Prepare(self.disk, VM, "empty"))
-        self.host.ask(protocol.Mark(self.disk))
-        number = self.host.ask(protocol.Kept(self.disk))
-        if self._change(Verb.PROBE, VM, BEHIND, self.disk):
-            for _ in range(3):  # the sweeps that delete the replica
-                self.cluster.tick(120)
-        return f"{VM}@{number}"
+        version = super()._keep()
+        probe = protocol.Change(ImageTask(Verb.PROBE, VM, BEHIND, self.disk, seal_of(version)))
+
+        def is_copied() -> bool:
+            if not (holders := self.host.ask(probe)[1]):
+                self.host.ask(protocol.RepairDisk(self.disk))
+                self.cluster.tick()
+            return bool(holders)
+
+        wait_until(is_copied, PATIENCE_S, "the seal's copy", 0.02)
+        return version
 
     def _stop(self) -> None:
         super()._stop()
