@@ -241,16 +241,19 @@ def surplus(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> list[VeChe
     return [c for c in found[:-1] if (is_garbage(c) and c.number not in cloning) or c.number in old]
 
 
-async def forget(calls: Calls, to_delete: Iterable[VeCheckpoint]) -> None:
+async def forget(calls: Calls, to_delete: Iterable[VeCheckpoint], stub: VeCheckpoint | None = None) -> None:
     """Delete checkpoints, and the disk versions that only they need.
 
     Each is marked void first, so a later call can finish an interrupted deletion.
+    `stub` replaces the record with its number.
     """
     for each in to_delete:
-        await forget_at(calls, key_of(each.ve.name, each.number), each)
+        await forget_at(calls, key_of(each.ve.name, each.number), each, stub)
 
 
-async def forget_at(calls: Calls, key: str, checkpoint: VeCheckpoint) -> None:
+async def forget_at(
+    calls: Calls, key: str, checkpoint: VeCheckpoint, stub: VeCheckpoint | None = None
+) -> None:
     checkpoint = await update(calls, key, VeCheckpoint, _void) or replace(checkpoint, disks={})
     seals = seals_of(checkpoint.disks)
     await delete_seals(calls, seals, seals.values())
@@ -260,7 +263,9 @@ async def forget_at(calls: Calls, key: str, checkpoint: VeCheckpoint) -> None:
         answer = await calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
         if answer is None or not answer.ok:
             raise OperationFailed(answer.error if answer else "its disks were not dropped in time")
-    await update(calls, key, VeCheckpoint, lambda _: None)
+    await update(
+        calls, key, VeCheckpoint, lambda now: stub if now and stub and stub.number == now.number else None
+    )
 
 
 async def release_snapshot(calls: Calls, snapshot: VeCheckpoint) -> None:

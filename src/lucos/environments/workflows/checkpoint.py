@@ -207,7 +207,8 @@ async def _make(
         if not void:
             ctx.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
-            await forget(ctx.calls, surplus((*found, checkpoint), current))
+            left = [it for it in await read(ctx.calls, name) if it.number < number] if found else []
+            await forget(ctx.calls, surplus((*left, checkpoint), current))
     outcomes = [
         Outcome(
             vm, True, node=where[vm], image=shown[vm], note=note, caveat=Caveat.NOT_FROZEN if note else UNSET
@@ -325,18 +326,17 @@ async def _record(ctx: TrackerContext, checkpoint: VeCheckpoint) -> None:
 async def remove_checkpoint(ctx: TrackerContext, request: RemoveCheckpoint) -> tuple[Outcome, ...]:
     async with ctx.lock(request.ve):
         survey = await ctx.survey(request.ve)
-        check_no_checkpoint(survey, request.ve)  # it would lose its number
+        check_no_checkpoint(survey, request.ve)
         ve = find_ve(survey, request.ve)
         found = await read(ctx.calls, request.ve)
         chosen = choose(found, request.ve, request.number)
         if ve and ve.restored == chosen.number and ve.state in (VeState.RESTORING, VeState.WAITING):
             raise Refused(f"{ve.name} is being restored to it", hint="luc ve ls shows when it runs")
         shown = with_numbers(chosen.disks, await read_named(ctx.calls, seals_of(chosen.disks)))
-        # While the VE exists, a void record keeps the number from being reused.
-        if ve and not await write(ctx.calls, VeCheckpoint(next_number(found), ve, void=True)):
-            raise Occupied(ve.name, f"a checkpoint of {ve.name} is being recorded")
+        # While the VE exists, a void record keeps the last number from being reused.
+        last = VeCheckpoint(found[-1].number, ve, void=True) if ve else None
         try:
-            await forget(ctx.calls, [each for each in found if is_garbage(each) or each is chosen])
+            await forget(ctx.calls, [each for each in found if is_garbage(each) or each is chosen], last)
         except LucError as error:
             hint = "repeat the command to delete the rest"
             raise from_wire(error.kind, error.message, hint) from None
