@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -346,3 +347,36 @@ def test_an_idle_replica_drops_the_seals_of_deleted_checkpoints(vm: Vm) -> None:
     vm.second.disks.replication.sweep()
     assert not vm.second.disks.replication.secondaries._mirrors
     assert (vm.promoted(), vm.promoted_seals()) == (vm.copied, {"two": data})
+
+
+def test_a_seal_goes_to_a_third_host_if_the_drive_of_the_replica_is_full(vm: Vm) -> None:
+    vm.rest()
+    full, replicas, apply = vm.second, vm.replicas, secondaries.Session._apply
+
+    def refuse(session, changes) -> None:
+        if changes and session.mirror.local.folder.name in replicas:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        apply(session, changes)
+
+    vm.patch.setattr(secondaries.Session, "_apply", refuse)
+    vm.patch.setattr("lucos.disks.replicas.primary.replica_wait_s", lambda _: 600.0)  # a large disk
+    sealed = vm.seal("one")
+    vm.update()
+    assert vm.second is not full
+    vm.burn(vm.host)
+    vm.promoted()
+    assert vm.promoted_seals() == {"one": sealed}
+
+
+def test_both_disks_keep_the_seals_after_a_copy_in_the_trash(vm: Vm) -> None:
+    sealed, host = vm.seal("one"), vm.host
+    host.disks.shut(vm.name)
+    for number, other in enumerate(it for it in vm.hosts if it is not host):
+        host.disks.repair(vm.name, host=other.name, image=(image := f"id{number}+aside"))
+        host.replica(vm.name)
+        other.tasks.change(ImageTask(Verb.PROMOTE, image, fence="twin"))
+        host.disks.shut(vm.name)
+        assert read_seal(other.disks.opened("twin"), "one") == sealed
+    vm.seals.release(vm.name, "one")
+    blobs = host.disks.blobs
+    assert Catalogue(blobs).resolve(seal_image("one")).version.size_bytes == len(sealed)

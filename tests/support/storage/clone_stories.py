@@ -17,7 +17,7 @@ from lucos.common.errors import Refused
 from lucos.disks.guest import nvram
 from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.mirrors import mirror
-from lucos.disks.mirrors.local.chain import Chain, read_chain
+from lucos.disks.mirrors.local.chain import DISK, Chain, layer_file, read_chain
 from lucos.disks.mirrors.local.merge import Merge
 from lucos.disks.replicas import primary
 from lucos.images.blobs.catalogue import Catalogue
@@ -26,7 +26,7 @@ from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.volume import Token, seal_image
 from lucos.storage import protocol
-from support.storage.cluster import POOL, PORT, Cluster, Host, Tick
+from support.storage.cluster import BAD_SECTOR, POOL, PORT, Cluster, Host, Tick, damage
 
 CHUNK, CHUNKS = 64 << 10, 32
 SIZE_BYTES = CHUNK * CHUNKS
@@ -263,3 +263,34 @@ class TrashedDiskBecomesADataDisk(Cloned):
         self.delete_original()
         self.start(new)
         new.check()
+
+
+class OriginalRepairsASharedBadSector(Cloned):
+    def story(self) -> None:
+        self.host.ask(protocol.Shut((vm := self.original).disk))
+        self.start(vm, replicated=True)
+        wait_until(lambda: vm.listed.replica, PATIENCE_S, "a replica", 0.02)
+        shared = layer_file(DiskFolder(self.host.settings.folder, vm.disk).path, DISK, 0)
+        assert shared.stat().st_nlink == 2
+        damage(shared, 5 * CHUNK, "EIO")
+        self.start(self.copy)
+        self.finish()
+        assert self.copy.chain.linked
+        self.host.ask(protocol.StartScrub(vm.disk))
+        wait_until(lambda: BAD_SECTOR not in shared.read_bytes(), PATIENCE_S, "the repair", 0.02)
+        vm.check()
+        self.finish()
+        assert not self.copy.chain.linked
+        self.copy.check()
+
+
+class CloneStartsAndFlushesBeforeItHasAReplica(Cloned):
+    def story(self) -> None:
+        self.host.kill()
+        primary.PATIENCE_S, primary.Resync.run = 1e6, lambda _: None
+        self.host.start()
+        self.cluster.introduce()
+        self.start(vm := self.copy, replicated=True)
+        self.host.ask(protocol.Replicate(vm.disk, vm.volume, vm.volume, True))
+        self.write(vm, 0, CHUNK)
+        assert vm.listed.at_risk

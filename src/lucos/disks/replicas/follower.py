@@ -18,6 +18,7 @@ from lucos.disks.pools.shared import proven
 from lucos.disks.replicas.bitmap import Bitmap
 from lucos.disks.replicas.link import Link
 from lucos.disks.replicas.protocol import (
+    DRIVE_REFUSES,
     FLUSH_MAX_S,
     RESUME_MAX_S,
     RESUME_MIN_S,
@@ -73,6 +74,7 @@ class Follower:
         """See `Opening`."""
         self.error: BaseException | None = None
         self.failures = 0
+        self.refusals = 0  # by its drive, since it was in sync; an empty flush resets only `failures`
         """Failed sessions since the replica last made progress."""
         self.heard_s = self._created_s = monotonic()
         self._flusher = Thread()
@@ -133,6 +135,7 @@ class Follower:
                 link = Link(self.remote, replace(opening, shared=shared))
         except FAILURES as error:
             self.error = error
+            self.refusals += DRIVE_REFUSES in str(error)
             raise
         with self.lock:
             self.link, self.error, self.seals = link, None, link.opened.seals
@@ -257,6 +260,7 @@ class Follower:
         if error:
             log.warning("the replica of %s on %s: %s", self.mirror.local.folder.name, self.node, error)
             self.error, self.failures = error, self.failures + 1
+            self.refusals += DRIVE_REFUSES in str(error)
         self._changed()
 
 

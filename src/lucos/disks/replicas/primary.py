@@ -129,6 +129,8 @@ class Primary:
         self._superseded_s = -inf
         if holder and (state := inherited or read_state(mirror.local.folder)):
             self._resume(state, inherited=inherited is not None)
+        if mirror.base.data_in == "pool" and not (self._had_replica() or self._shared):
+            self._exposed_s = -inf  # a clone's first replica takes a full copy
         mirror.tap(self)
         self._mark_missed()  # after the tap, as a guest may run
         self._thread = Thread(target=self._run, name="replicate", daemon=True)
@@ -515,7 +517,7 @@ class Primary:
             settle = self._settle_behind if self.is_asynchronous else self._settle
             settle(holder, min(ready, key=lambda each: (self._rank(each.node), not each.noted)))
         live = [follower for follower in self._replicas if not self._is_overdue(follower)]
-        best = min((self._rank(follower.node) for follower in live), default=Rank.NONE)
+        best = min((self._rank(it.node) for it in live if it.refusals < FAILURES_MAX), default=Rank.NONE)
         if best > Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
             self._search(holder, best, {follower.node for follower in live})
         self._save()
@@ -631,6 +633,7 @@ class Primary:
             follower.lose(link, error)
         if not link.in_sync:
             return
+        follower.refusals = 0
         long = monotonic() - link.flushed_s > FLUSH_S or len(link.pending) > PENDING_MAX
         if link.pending and (long or follower is self._destination):
             follower.flush_in_background(link)
@@ -758,6 +761,9 @@ class Primary:
         if node in self._without_pool:
             return Rank.LEAVING
         return rank(self._peer(node), self._neighbours.site, self.policy)
+
+    def _had_replica(self) -> bool:
+        return any(it.record or it.worth_keeping or it.awaited for it in self._replicas)
 
     def _patience_s(self) -> float:
         return self._exposed_s + PATIENCE_S - monotonic()

@@ -105,6 +105,7 @@ class Rebase(msgspec.Struct, frozen=True):
     modified: bytes
 
 
+DRIVE_REFUSES = "its drive does not take the replica"
 OVERTAKEN = "the store has newer data"
 """A refusal of a `Probe`. Other hosts recognise this text."""
 

@@ -44,6 +44,7 @@ from lucos.disks.replicas.diskless import (
 )
 from lucos.disks.replicas.protocol import (
     CHANGE,
+    DRIVE_REFUSES,
     OPENED,
     OVERTAKEN,
     RECOVERED_NOTE,
@@ -774,5 +775,5 @@ def _failing() -> Iterator[None]:
 
 def _cause(error: Exception) -> str:
     if isinstance(error, OSError):
-        return f"its drive does not take the replica: {error.strerror}"
+        return f"{DRIVE_REFUSES}: {error.strerror}"
     return error.message if isinstance(error, LucError) else str(error)

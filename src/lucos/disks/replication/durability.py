@@ -27,7 +27,9 @@ class Durability:
         A failure leaves the disk unchanged.
         """
         self._disks.replicate(disk, f"{vm}\n{image}" if on else "", Policy(other_site, group))
-        if on and (primary := self._primaries.get(disk)):
+        primary = self._primaries.get(disk)
+        # A clone that starts on another host gets no replica before all its data has followed.
+        if on and primary and (primary.mirror.whole or primary.mirror.base.data_in != "pool"):
             primary.wait_in_sync()
 
     def unsaved(self, disks: list[str]) -> tuple[int, float]:

@@ -1,7 +1,7 @@
 """Gives a new mirror the data of a seal in the same pool, without waiting for a copy.
 
 1. The seal's layers are hard-linked between an empty bottom and an empty top layer. Masks are not shared.
-2. No mirror writes to a file that another one has: see `Layers.is_shared`.
+2. No mirror changes a file that another one has: see `Layers.is_shared`. A repair serves both.
 3. The clone's ordinary merge copies these layers to its bottom layer, and deletes the links.
 """
 

@@ -173,8 +173,6 @@ class LocalCopy:
 
     def rewrite(self, layer: Layer, pieces: dict[int, bytes]) -> None:
         """Durably give damaged blocks their content back, by offset. Call with the lock of the layers."""
-        if self.layers.is_shared(layer):
-            raise OSError(errno.EBUSY, "a clone and its original still share these blocks")
         # A descriptor of its own: a sync on the layer's would hide a write-back error from the next flush.
         path = layer_file(self.folder, DISK, layer.number)
         fd = os.open(path, os.O_WRONLY | os.O_DSYNC)
