@@ -12,6 +12,7 @@ from lucos.hypervisors.simulated.disks import Disks
 from lucos.images.stores.base import StoreFull
 from lucos.model.vm.volume import memory_seal
 from lucos.resources.schedulers.strategies import SchedulerSettings
+from lucos.volumes.manager import QUIET_S, REREAD_S
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
 from support.simulated_agent import SimulatedAgent
@@ -144,3 +145,22 @@ def test_the_replica_of_a_resumed_vm_no_longer_counts_as_complete():
     story.lose_home()
     story.do(requests.Remove(story.home))
     assert "--from-store" in story.type("start", requests.Start(VM)).error
+
+
+@pytest.mark.parametrize("resumed", [pytest.param(False, marks=pytest.mark.slow), True])
+def test_a_recovered_registry_trusts_a_suspend_only_if_the_host_confirms_it(resumed):
+    story = Saved(requests.Suspend("a"), "")
+    kept_writes = story.registry_writes
+    if resumed:
+        story.do(requests.Resume("a"))
+        story.write()
+        story.lose_home()
+    story.recover_registry(kept_writes)
+    if not resumed:
+        story.pass_time(REREAD_S + QUIET_S)
+        story.lose_home()
+    story.do(requests.Remove(story.home))
+    story.take_out(story.home)
+    story.type("kill", requests.Kill("a"))
+    answer = story.type("start", requests.Start("a"))
+    assert "--from-store" in answer.error if resumed else answer.ok, answer.error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from itertools import count
 from unittest.mock import Mock
@@ -17,6 +18,7 @@ from lucos.environments.workflows import restore
 from lucos.environments.workflows.checkpoint import SnapshotVms
 from lucos.hypervisors.simulated.disks import TORN, Disks
 from lucos.images.stores.base import StoreFull
+from lucos.simulator.agent import SimulatedAgent
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
 from support.storage.volume_story import VM, Story
@@ -571,3 +573,46 @@ def test_an_undo_does_not_take_a_stale_replica_for_the_lost_disk(command, remove
     assert written <= story.invariants.began[VM]
     story.do(requests.Restore("a", 1), VM, "a.y")
     story.end()
+
+
+@pytest.mark.parametrize("copied", [True, False])
+def test_a_lost_host_does_not_silently_undo_a_restore(copied: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Sealed("", "")
+    discarded = story.invariants.latest[VM].writes - story.writes
+    if not copied:
+        monkeypatch.setattr(Disks, "_replica_host", lambda *_: None)
+    story.roll_back()
+    story.lose(story.home)
+    assert ("restore discarded" in story.type("start", requests.Start(VM)).error) != copied
+    if copied:
+        story.do(requests.Start(VM, from_store=True), VM, "d+disk")
+    else:
+        story.roll_back()
+    assert not discarded & story.invariants.began[VM]
+
+
+def test_a_start_on_a_third_host_brings_the_seals_of_a_promoted_replica() -> None:
+    story = Sealed(REPLICATED, "")
+    story.do(requests.Stop("a"))
+    story.do(requests.Drain(story.replica))
+    story.lose(story.home)
+    story.wait(requests.Start("a"))
+    story.pass_time(130.0)
+    assert story.fleet.where(VM) in story.holders - {story.replica}
+    assert "" not in story.holders
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_checkpoint_is_removed_during_the_copy_of_another(number: int) -> None:
+    story = Sealed("", "")
+    story.fleet.disks._settings = replace(story.fleet.disks._settings, disk_copy_mibps=0.1)
+
+    async def both(agent: SimulatedAgent) -> object:
+        making = asyncio.ensure_future(agent.call(requests.Checkpoint("a")))
+        await asyncio.sleep(6.0)
+        await agent.call(requests.Forget("a", number))
+        assert not making.done()
+        return await making
+
+    assert not story.type("checkpoint", both).error
+    assert [it.number for it in story.do(requests.Checkpoints("a"))] == [3 - number, 3]

@@ -5,6 +5,10 @@ from __future__ import annotations
 import pytest
 
 from lucos.api import requests
+from lucos.control.queries.data_at_risk import ClusterRedundancy
+from lucos.environments.workflows.disks.expiry import TEND_S
+from lucos.environments.workflows.disks.promotion import LOST_S
+from lucos.monitoring.doctor.checks.volumes import judge_volumes
 from lucos.volumes.manager import QUIET_S
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
@@ -179,4 +183,40 @@ def test_the_checkpoint_of_a_removed_vm_stays_in_two_pools(then: str, reliabilit
     if then != "delete":
         story.do(requests.Restore("a", 1), VM, "a.y")
         assert laws.began[VM] == writes
+    story.end()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("then", ["returns", "both are removed"])
+@pytest.mark.parametrize("victim", ["home", "twin"])
+def test_the_checkpoint_of_a_removed_vm_regains_its_second_copy(victim: str, then: str) -> None:
+    story = Story(vms="xy")
+    for request in (requests.Checkpoint("a"), requests.Delete(VM), requests.Stop("a.y", store=True)):
+        story.do(request, VM)
+    story.pass_time(2 * QUIET_S)
+    sealed, laws = story.checkpoints()[0].disks[VM], story.invariants
+    writes = laws.copies_of(sealed)[story.home].writes
+    kept, lost = sorted(laws.copies_of(sealed), key=lambda it: (it == story.home) == (victim == "home"))
+
+    def reported() -> str:
+        reachable = {*story.members} - {lost}
+        redundancy = ClusterRedundancy({}, lineages := [laws.lineages[VM]], reachable=reachable)
+        assert len([*judge_volumes("", lineages, {}, redundancy)]) == len(redundancy.degradations())
+        return str(redundancy.degradations())
+
+    story.luc.crash_host(lost)
+    story.out.add(lost)
+    assert f"removed {VM} has a copy on {lost}" in reported()
+    story.pass_time(LOST_S + 3 * TEND_S)
+    assert len(laws.copies_of(sealed).keys() - {lost, ""}) == 2
+    assert reported() == "[]"
+    if then == "returns":
+        story.join()
+        story.pass_time(2 * QUIET_S)
+    else:
+        Pooled.remove(story, lost)
+        assert "" not in laws.copies_of(sealed)
+        Pooled.remove(story, kept)
+    story.do(requests.Restore("a", 1), VM, "a.y")
+    assert laws.began[VM] == writes
     story.end()

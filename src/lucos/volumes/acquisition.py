@@ -87,7 +87,10 @@ class Acquisition:
         # Check all volumes first, so that none is rolled back for a VM that cannot start.
         ways = {name: await self._plan_open(name, source) for name, source in sources.items()}
         for name, way in ways.items():
-            if self._costs_seals_a_copy(way) and not await self._fetch_seals(name, way):
+            needed = self._costs_seals_a_copy(way)
+            # A VM with `restart` does not wait for a copy after a failover.
+            fetched = (needed or not self._spec.leased) and await self._fetch_seals(name, way)
+            if needed and not fetched:
                 await store_seals(self._calls, [name], self._tell, self._silent)
         bases = {self._base(name, source, ways[name].seen) for name, source in sources.items()}
         await store_images(self._calls, bases - sources.keys(), self._tell)

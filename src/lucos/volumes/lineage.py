@@ -78,6 +78,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `stale_replica`: after that start, the host that was last known to have that replica.
     `asleep`: the VM is suspended, and the store has all of the data.
     `slept`: the seals that were made while its VM was suspended, until the disk may change.
+    `maybe_slept`: the same after `luc cluster recover`, until its host confirms that.
     `replica`: the host whose copy was in sync at the writer's last report. Kept if the writer is removed.
     `heir`: the disk name reserved for the replica, once a host has tried to promote it.
     `other_site`: the disk was promoted without a start, and its next replica belongs on another site.
@@ -96,6 +97,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `span`: the id of the spanning VE whose next migration to this site may reuse the volume's blocks.
     `twin_of`: the id of the volume whose seals it keeps a second copy of; see `volumes.twins`.
     `moving`: the name that its disk gets on another host; see `volumes.moves`.
+    `twinning`: that move leaves the former disk behind as a twin.
     `snapshot`: the seal that has its data, on the disk that was reverted, until the volume is `stored`.
     """
 
@@ -135,8 +137,10 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     asynchronous: bool = False
     stale_replica: str = ""
     moving: str = ""
+    twinning: bool = False
     twin_of: str = ""
     slept: tuple[str, ...] = ()
+    maybe_slept: tuple[str, ...] = ()
 
     @property
     def image(self) -> str:
@@ -192,6 +196,12 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
             return self.stale_replica
         return self.replica if self.replicated else ""
 
+    @property
+    def uncopied_revert(self) -> str:
+        """The seal of the last revert's result, until the asynchronous replica is known to have it."""
+        heads = (it.id for it in self.seals if it.head and self.stale_replica and not it.abandoned)
+        return next((seal for seal in heads if not self.has_stale_copy(seal)), "")
+
     def has_stale_copy(self, seal: str) -> bool:
         """Whether the asynchronous replica had the seal at the last probe, on another host."""
         is_apart = self.stale_replica not in ("", *self.hosts)
@@ -221,7 +231,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         gone["undo"] = self.undo if self.why or gone["heir"] else ""
         gone["reverting"] = self.reverting if event == "lose" else ""
         gone["recovering"] = self.recovering and event == "lose"
-        return self.after(event, **gone | {"spare": "", "moving": ""} | fields)
+        return self.after(event, **gone | {"spare": "", "moving": "", "maybe_slept": ()} | fields)
 
     def is_offered(self, node: str, disk: LocalDisk) -> bool:
         """Whether another host has recorded a VM start with this disk, but has not taken the disk over yet.
@@ -288,10 +298,18 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def twin_hosts(self, volume: Volume) -> set[str]:
         """The other hosts that have the volume's twin, or the volume that it is the twin of."""
-        twins = (it for it in self.volumes if it.twin_of == volume.id or it.id == volume.twin_of)
+        twins = (it for it in self.volumes if (it.twin_of or it.id) == (volume.twin_of or volume.id))
         return {host for it in twins if it.state is not VolumeState.DELETED for host in it.hosts} - {
             *volume.hosts
         }
+
+    def lost_twins(self, volume: Volume, reachable: Container[str]) -> set[str]:
+        """The unreachable hosts without which a removed VM's checkpoint has fewer than two copies."""
+        original = self.find(volume.twin_of or volume.id)
+        seals = original.seals if original and original.why and self.twin_hosts(volume) else ()
+        kept = (it.hosts for it in seals if it.hosts[1:] and not it.parked)
+        degraded = (hosts for hosts in kept if sum(host in reachable for host in hosts) <= 1)
+        return {host for hosts in degraded for host in hosts if host not in reachable}
 
     def disk_on(self, volume: Volume, node: str) -> str:
         """The disk on `node` in which the volume takes space, or ""."""
@@ -515,16 +533,22 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         )
         return replace(lineage.put(back.after("close")), epoch=lineage.epoch + 1)
 
-    def with_moving(self, volume_id: str, *, on: bool) -> Lineage:
+    def with_moving(self, volume_id: str, *, on: bool, twin: bool = False) -> Lineage:
         """Begin, continue or give up the move of a volume in the trash."""
         if not ((volume := self.find(volume_id)) and volume.is_trashed_whole):
             return self
         moving = (volume.moving or self.disk_name()) if on else ""
-        return replace(self.put(replace(volume, moving=moving)), epoch=self.epoch + 1)
+        twinning = twin and (volume.twinning or not volume.moving)  # a drain goes first
+        return replace(self.put(replace(volume, moving=moving, twinning=twinning)), epoch=self.epoch + 1)
 
     def moved(self, volume: Volume, node: str) -> Lineage:
         """Record that `node` has the copy of a volume in the trash. Its former disk may then be dropped."""
         lineage = self.put(replace(volume, disk=volume.moving, hosts=(node,), moving=""))
+        if volume.twinning:
+            twin_of = volume.twin_of or volume.id
+            return lineage.add(
+                VolumeState.ASIDE, disk=volume.disk, hosts=volume.hosts, why=Why.RM, twin_of=twin_of
+            )
         return lineage.add(VolumeState.DELETED, disk=volume.disk, hosts=volume.hosts, why=Why.REPLACED)
 
     def stored(self, volume: Volume, disk: str, version: int) -> Lineage:

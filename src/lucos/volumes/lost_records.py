@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 
 from lucos.actors import Calls, address
@@ -16,7 +17,16 @@ from lucos.model.vm.volume import token_of
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
-from lucos.volumes.records import change, look_up, read_named
+from lucos.volumes.records import VOLUMES, change, look_up, read_named
+
+
+def recovered_value(key: str, value: bytes) -> bytes:
+    """A record for the recovered registry, which may have missed that a suspended VM has resumed."""
+    with suppress(msgspec.DecodeError):  # no record may prevent a recovery
+        lineage = msgspec.json.decode(value, type=Lineage) if VOLUMES.owns(key) else None
+        if lineage and lineage.current and (slept := lineage.current.slept):
+            return msgspec.json.encode(lineage.with_current(slept=(), maybe_slept=slept))
+    return value
 
 
 async def rebuild_records(calls: Calls, names: Sequence[str], hosts: Iterable[str]) -> dict[str, Lineage]:

@@ -889,7 +889,7 @@ def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:
     if volume is None or volume.state is not VolumeState.OPEN:
         return lineage
     if request.purpose is Purpose.RESUME:
-        return lineage.put(replace(volume, asleep=False, slept=()))
+        return lineage.put(replace(volume, asleep=False, slept=(), maybe_slept=()))
     before = dict.fromkeys(host for host in (*volume.hosts, request.source) if host != node)
     return lineage.put(replace(volume, hosts=(*before, node)))
 

@@ -141,11 +141,11 @@ async def copy_seal(
 
 
 async def move_trashed(
-    world: World, calls: Calls, name: str, volume_id: str, tell: OnProgress, to: str
+    world: World, calls: Calls, name: str, volume_id: str, tell: OnProgress, to: str, *, twin: bool = False
 ) -> bool:
-    """Returns False if the host `to` does not take the disk."""
+    """Returns False if the host `to` does not take the disk. With `twin`, the former host keeps a copy."""
     mark = partial(Lineage.with_moving, volume_id=volume_id)
-    lineage = await finish_tasks(calls, await change(calls, name, partial(mark, on=True)))
+    lineage = await finish_tasks(calls, await change(calls, name, partial(mark, on=True, twin=twin)))
     if not (volume := _selected(lineage, volume_id)):
         return False
     task = ImageTask(Verb.PROMOTE, volume.image, fence=volume.moving)

@@ -170,6 +170,9 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
         return volume.stopped()
     if not disk.vm:
         return volume.after("open")
+    if volume.maybe_slept and not disk.unavailable:
+        is_same_sleep = disk.seals and disk.seals[-1] in volume.maybe_slept
+        volume = replace(volume, slept=volume.maybe_slept if is_same_sleep else volume.slept, maybe_slept=())
     asleep = disk.asleep and not volume.sleep_seals and (volume.asleep or not disk.unsaved_bytes)
     replicated = disk.replicated and not disk.untold  # else the store would seem to have all of it
     sealed = any(seal.id in disk.seals and seal.is_lasting for seal in volume.seals)

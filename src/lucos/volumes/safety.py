@@ -57,6 +57,14 @@ def missing_copy(volume: Volume, reachable: Container[str]) -> tuple[str, str] |
     return None
 
 
+def missing_twin(lineage: Lineage, volume: Volume, reachable: Container[str]) -> tuple[str, str] | None:
+    """Like `missing_copy`, for the checkpoints of a volume in the trash."""
+    if not (volume.seals and (host := min(lineage.lost_twins(volume, reachable), default=""))):
+        return None
+    why = f"a checkpoint of the removed {lineage.name} has a copy on {host}, which does not answer"
+    return why, _return_or_remove(host)
+
+
 def _return_or_remove(host: str) -> str:
     return f"bring {host} back; if it is permanently lost: luc host rm {host}"
 
@@ -131,6 +139,8 @@ def newer_copies(volume: Volume, ve: str) -> str:
     text = ""
     if any(seal.hosts and not (seal.temporary or seal.pending or seal.abandoned) for seal in volume.seals):
         text += f"; checkpoints on its hosts may be newer than the store (luc checkpoint restore {ve})"
+    if volume.uncopied_revert:
+        text += f"; its replica on {volume.stale_replica} may have the data that its last restore discarded"
     if volume.backed_up:
         text += f"; its last backup may be newer than the store (luc backup restore {ve} --as NAME)"
     return text

@@ -22,6 +22,7 @@ from lucos.model.ve.rename import NameChange
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.simulator.agent import SimulatedAgent
 from lucos.volumes.lineage import Volume
+from lucos.volumes.lost_records import recovered_value
 from lucos.volumes.records import VOLUMES
 from lucos.volumes.settings import VolumeSettings
 from support.history.draws import KINDS, Answer
@@ -194,7 +195,7 @@ class Script(Hosts):
         )
         self.pass_time(15.0)
         registry.unavailable = False
-        registry.recover(values)
+        registry.recover({key: recovered_value(key, value) for key, value in values.items()})
         self.pass_time(10.0)
 
     # --- The end --------------------------------------------------------------------------------------

@@ -24,6 +24,7 @@ from lucos.common.retries import Attempts, retry
 from lucos.control.config import AgentConfig
 from lucos.control.roster import NAMES, Named
 from lucos.resources.ownership import HOSTS
+from lucos.volumes.lost_records import recovered_value
 
 ANSWER_TIMEOUT_S = 30.0
 SAVED = "registry.saved"
@@ -49,7 +50,7 @@ def recover(config: AgentConfig, *, witness_retired: bool = False) -> None:
     voters = known(config).members if state_file(config).exists() else {}
     member.discard(config)
     member.begin(config)
-    fill(config, {key: unpacked(value) for key, value in values.items()})
+    fill(config, {key: recovered_value(key, unpacked(value)) for key, value in values.items()})
     stopped = {HOSTS.name(key) for key, note in values.items() if HOSTS.owns(key) and note}
     _renew_long_leases(config, stopped - voters.keys())
     _name(config, old)

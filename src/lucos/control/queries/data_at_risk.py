@@ -23,7 +23,7 @@ from lucos.registry import client
 from lucos.resources.messages import Snapshot
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.records import VOLUMES, key_of
-from lucos.volumes.safety import missing_copy
+from lucos.volumes.safety import missing_copy, missing_twin
 
 _ANSWER_S = 5.0
 _NO_COUNT = StoreCopies(
@@ -61,6 +61,9 @@ class ClusterRedundancy:
         for lineage in lineages or ():
             if lineage.current and (lack := missing_copy(lineage.current, self._reachable)):
                 self._volumes.setdefault(lineage.name, lack)
+            for volume in lineage.trash:
+                if lack := missing_twin(lineage, volume, self._reachable):
+                    self._volumes[volume.image] = lack
 
     def degraded_volume(self, name: str) -> Degradation | None:
         if name not in self._volumes:

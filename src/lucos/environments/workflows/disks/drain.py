@@ -16,13 +16,13 @@ from lucos.environments.messages import EmptyHost, Surveyed
 from lucos.model import Node, VmSpec
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.registry.releases import count_hosts
-from lucos.volumes.lineage import Volume, display_name
+from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.moves import move_trashed, refusal, replicate, secure
 from lucos.volumes.records import change
 from lucos.volumes.repairs import COPIES_MAX
 from lucos.volumes.safety import store_hint
 from lucos.volumes.seals import store_seals
-from lucos.volumes.transfers import OnProgress, Resting, wait_empty, wait_stored
+from lucos.volumes.transfers import OnProgress, Resting, local_disk, wait_empty, wait_stored
 
 HOSTS_TRIED = 4
 
@@ -116,6 +116,17 @@ async def _move_trashed(
         if await move_trashed(ctx.world, ctx.calls, disk.volume, volume.id, tell, target.name):
             return
     raise OperationFailed(_no_taker(disk))
+
+
+async def replace_twin(ctx: TrackerContext, survey: Surveyed, lineage: Lineage, volume: Volume) -> None:
+    """Copy the last reachable disk with a removed VM's checkpoints to another pool."""
+    disk = await local_disk(ctx.calls, lineage, volume)
+    if not (disk and disk.seals and disk.is_at_rest):
+        return
+    copy = partial(move_trashed, ctx.world, ctx.calls, lineage.name, volume.id, lambda *_: None, twin=True)
+    for target in _targets(survey, survey.snapshots[volume.hosts[0]].node, disk)[:HOSTS_TRIED]:
+        if target.name not in lineage.twin_hosts(volume) and await copy(target.name):
+            return
 
 
 async def _move(

@@ -1,6 +1,7 @@
 """Promotes the replica of a stopped disk whose host is lost. Its new host then makes another replica.
 
 The steps are those of a start: reserve the disk's name, have the store promote the replica, and record that.
+A lost twin in the trash is replaced after the same wait.
 """
 
 from __future__ import annotations
@@ -9,16 +10,18 @@ from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
 
+from lucos.actors import perform
 from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import LucError, Refused
 from lucos.environments.context import TrackerContext
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import read_disks
+from lucos.environments.workflows.disks.drain import replace_twin
 from lucos.model import VmSpec
 from lucos.model.entities import pools_of
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import memory_seal, memory_volume
-from lucos.volumes.lineage import Lineage, display_name
+from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.records import change, change_image, look_up
 from lucos.volumes.transfers import notify
 
@@ -31,6 +34,7 @@ class Promoter:
         self._ctx = ctx
         self._absent_s: dict[str, float] = {}  # by host: since when each pass has missed it
         self._busy, self._passed_s = False, 0.0
+        self._copying = False
 
     async def tend(self, lineages: Mapping[str, Lineage]) -> None:
         if self._busy:
@@ -52,14 +56,23 @@ class Promoter:
             if it.is_closed or (it.state is VolumeState.LOST and it.removed)
             if it.heir or present.isdisjoint(it.hosts)
         }
-        if not volumes:
+        lone = [
+            (lineage, it, hosts)
+            for lineage in lineages.values()
+            for it in lineage.trash
+            if it.is_trashed_whole and (hosts := lineage.lost_twins(it, present))
+        ]
+        if not (volumes or lone):
             return
         survey, now_s = await ctx.survey(), ctx.world.now_s()
-        absent = {host for it in volumes.values() for host in it.hosts} - survey.snapshots.keys()
+        absent = {host for it in volumes.values() for host in it.hosts}.union(*(hosts for *_, hosts in lone))
+        absent -= survey.snapshots.keys()
         self._absent_s = {host: before.get(host, now_s) for host in absent}
         nodes = [it.node for it in survey.snapshots.values() if not it.node.witness]
         # With one host left, a promotion gains no copy, and costs a full one when the other host returns.
         lost = {host for host in absent if now_s >= self._absent_s[host] + LOST_S and len(nodes) > 1}
+        if not self._copying:
+            perform(self._replace_twins([(each.name, it) for each, it, hosts in lone if hosts <= lost]))
         # A shared pool loses no copy with a host, and a promotion there may copy the whole disk.
         shared = {pool for node in nodes for pool in node.shared_pools or ()}
         owners: list[tuple[VmSpec | None, Mapping[str, object]]] = [
@@ -73,6 +86,19 @@ class Promoter:
                 if name in volumes and pool not in shared:
                     with suppress(LucError):  # the volume stays degraded, and the next pass retries
                         await self._promote(vm, lineages[name], is_lost=lost.issuperset(volumes[name].hosts))
+
+    async def _replace_twins(self, volumes: list[tuple[str, Volume]]) -> None:
+        """The copies may take hours, for which no promotion waits."""
+        ctx, self._copying = self._ctx, True
+        for name, seen in volumes:
+            with suppress(LucError):  # the next pass retries
+                survey, lineage = (
+                    await ctx.survey(),
+                    await change(ctx.calls, name, lambda unchanged: unchanged),
+                )
+                if seen.hosts[0] in survey.snapshots and lineage.lost_twins(seen, survey.snapshots):
+                    await replace_twin(ctx, survey, lineage, seen)
+        self._copying = False
 
     async def _promote(self, vm: VmSpec | None, seen: Lineage, *, is_lost: bool) -> None:
         calls, name, volume = self._ctx.calls, seen.name, seen.current

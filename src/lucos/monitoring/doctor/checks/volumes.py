@@ -62,6 +62,8 @@ def judge_volumes(
         losers += [
             each.id for each in lineage.trash if each.state is VolumeState.ASIDE and each.is_unexpected
         ]
+        for lone in filter(None, (redundancy.degraded_volume(each.image) for each in lineage.trash)):
+            yield Finding(node, CHECK, Status.WARNING, lone.text, lone.fix)
         if volume is None or volume.fresh:
             continue
         if degraded := redundancy.degraded_volume(name):
