@@ -182,13 +182,14 @@ file() { # the file on the disk that a command names
     file=$2
     case $file in '' | */* | .*) return 1 ;; esac
 }
+flush() { sync && sync /disk; } # on FAT, only an fsync flushes the drive's cache
 answer() { # one command line
     identify
     case $1 in
         "workload "*) if run "${1#* }"; then workload=${1#* }; echo "ok workload=$workload"; else echo "error $why"; fi ;;
         ping | "ping "*) read -r up _ </proc/uptime; echo "ok${1#ping} name=$name workload=$workload boot=$boot uptime=$up" ;;
         "write "*) while [ -e /run/frozen ]; do rest 0.1; done
-            file $1 && echo "${1#write * }" >"/disk/$file" && sync && echo "ok $file" || echo "error cannot write $file" ;;
+            file $1 && echo "${1#write * }" >"/disk/$file" && flush && echo "ok $file" || echo "error cannot write $file" ;;
         "read "*) file $1 && read -r line <"/disk/$file" && echo "ok $line" || echo "error cannot read $file" ;;
         peers) said=ok
             for peer in /run/peers/*; do
@@ -197,7 +198,7 @@ answer() { # one command line
                 said="$said $line;"
             done
             echo "$said" ;;
-        sync) sync; echo ok ;;
+        sync) flush; echo ok ;;
         hang) kill -STOP $agent; while :; do rest 1000; done ;;
         poweroff) echo "ok poweroff"; poweroff -f ;;
         *) echo "error unknown command $1: workload W, write FILE TEXT, read FILE, peers, sync, ping, hang or poweroff" ;;
