@@ -8,7 +8,7 @@ trap 'rm -rf "$work"' EXIT
 chmod 755 "$work"
 mkdir "$work/source"
 tar -c --exclude=__pycache__ --exclude='*.egg-info' --exclude=node_modules \
-    src packaging/page pyproject.toml README.md LICENSE | tar -x -C "$work/source"
+    src packaging/page packaging/wheel_build.py pyproject.toml README.md LICENSE | tar -x -C "$work/source"
 
 .venv/bin/python -m venv --without-pip "$work/venv"
 python=$work/venv/bin/python
