@@ -38,6 +38,11 @@ def test_they_hold_if_stopped_disks_get_replicas_at_once(history_seed: int, monk
     simulate(history_seed)
 
 
+@pytest.mark.slow
+def test_a_drain_succeeds_if_a_start_takes_a_disk_that_it_copies() -> None:
+    simulate(474)
+
+
 def test_a_seed_gives_the_same_history_again() -> None:
     first, again = simulate(3), simulate(3)
     assert first.counts["writes"]

@@ -33,6 +33,10 @@ IDLE_S = 15.0
 """How long a seal waits while nothing copies it, beyond the wait for a silent replica."""
 
 
+class DiskChanged(Refused):
+    """Another command has started, moved or deleted a disk during its copy."""
+
+
 async def secure(
     world: World, calls: Calls, name: str, tell: OnProgress, gone: Iterable[str], *, in_store: bool = False
 ) -> bool:
@@ -90,7 +94,7 @@ async def replicate(
         await calls.pause(pause_s := POLLS.after(pause_s))
         now = _selected(lineage := await watch.read(read), trashed)
         if not (now and (now.disk, now.hosts[-1:]) == (volume.disk, (host,))) or now.reverting:
-            raise Refused(f"{display_name(name)} has changed during its copy", hint="try again")
+            raise DiskChanged(f"{display_name(name)} has changed during its copy", hint="try again")
         disk = await local_disk(calls, lineage, now)
         if disk and _is_copied(lineage, disk, to):
             return True

@@ -17,7 +17,7 @@ from lucos.model import Node, VmSpec
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.registry.releases import count_hosts
 from lucos.volumes.lineage import Lineage, Volume, display_name
-from lucos.volumes.moves import move_trashed, refusal, replicate, secure
+from lucos.volumes.moves import DiskChanged, move_trashed, refusal, replicate, secure
 from lucos.volumes.records import change
 from lucos.volumes.repairs import COPIES_MAX
 from lucos.volumes.safety import store_hint
@@ -36,6 +36,9 @@ async def hand_over_disks(ctx: TrackerContext, request: EmptyHost, tell: OnProgr
         try:
             await _hand_over(ctx, survey, request, (volume, disk), tell)
         except LucError as error:
+            if request.evacuate and isinstance(error, DiskChanged) and not volume.why:
+                tried.remove(volume.id)  # the next round sees whether it is still here
+                return
             errors.append(((volume, disk), _with_hint(error.message, volume, disk)))
 
     while True:
