@@ -19,3 +19,9 @@ def test_checkpoints_survive_merges_and_moves(storage_seed: int, storage_history
 @pytest.mark.slow
 def test_asynchronous_replicas_keep_checkpoints(storage_seed: int, storage_history, record_property) -> None:
     record_property("counts", dict(storage_history(storage_seed, kind=UnreplicatedHistory)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [10, 13, 24])
+def test_copies_of_copies_are_whole_after_commits_between_seals(number, storage_history) -> None:
+    storage_history(number, kind=UnreplicatedHistory)

@@ -65,16 +65,29 @@ class Secondary(Mirror):
                 return found
 
     def reset(self, snapshot: Snapshot) -> None:
-        """Overwrite all its blocks with those of `snapshot`. Its seals stay."""
+        """Get the data of `snapshot`. Its seals stay.
+
+        A copy of the disk takes its changes since a seal from the layers, so these must have them all.
+        """
         local = self._local
+        for base in {seal.base.root: seal.base for seal in local.layers.chain.seals}.values():
+            for first, length in snapshot.tree.differences(self._blobs.snapshot(base).tree):
+                for chunk in range(first, min(first + length, local.chunks)):
+                    self._take(snapshot, chunk, WHOLE & ~self._blocks[chunk])
         for chunk, mask in [*self._blocks.present()]:
-            start, data = chunk * local.chunk_bytes, memoryview(bytearray(local.size(chunk)))
-            if start < snapshot.size_bytes:
-                snapshot.read_chunk(chunk, data)
-            for begin, end in local.runs(chunk, mask):
-                self.read_into(memoryview(present := bytearray(end - begin)), start + begin)
-                if present != data[begin:end]:
-                    self.write(start + begin, data[begin:end])
+            self._take(snapshot, chunk, mask, compare=True)
+
+    def _take(self, snapshot: Snapshot, chunk: int, mask: int, *, compare: bool = False) -> None:
+        local = self._local
+        start, data = chunk * local.chunk_bytes, memoryview(bytearray(local.size(chunk)))
+        if mask and start < snapshot.size_bytes:
+            snapshot.read_chunk(chunk, data)
+        for begin, end in local.runs(chunk, mask):
+            present = bytearray(end - begin)
+            if compare:
+                self.read_into(memoryview(present), start + begin)
+            if not compare or present != data[begin:end]:
+                self.write(start + begin, data[begin:end])
 
     def promote(
         self, folder: Path, version: Version, epoch: int, *, own: bool = True, lacking: Handover | None = None

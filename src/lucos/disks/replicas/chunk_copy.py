@@ -11,6 +11,7 @@ from time import monotonic, sleep
 
 from lucos.disks.mirrors.local.blocks import BLOCKS
 from lucos.disks.mirrors.local.copy import ABSENT
+from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.mirrors.transfer import FLUSH_BYTES, PAUSE_S, STREAM_BYTES, STREAMS_MAX, Throttle
 from lucos.disks.replicas.bitmap import Bitmap
 from lucos.disks.replicas.follower import FAILURES, Follower
@@ -93,10 +94,12 @@ class ChunkCopy(ABC):
         """Whether the replica needs a chunk although it equals the base.
 
         A commit may have put it there since a seal. The replica's layers must list each such change.
+        After a revert, a chunk can equal the seal's base but not the disk's, and be in no later layer.
         """
         (chain, stack), root = self._local.layers.view, self._mirror.base.root
         committed = any(seal.base.root != root for seal in chain.seals)
-        return committed and any(layer.blocks[chunk] for layer in stack[:0:-1])
+        is_dirty = self._local.masks.states_map[chunk] != CLEAN
+        return committed and (is_dirty or any(layer.blocks[chunk] for layer in stack[:0:-1]))
 
     def _frame(self, buffer: memoryview, offset: int, size_bytes: int) -> int:
         """Put a change's header before its data in `buffer`. Returns the size of the change."""
