@@ -51,7 +51,7 @@ def scribble(luc, vm, blocks):
 
 def wait_for_replicas(luc, count):
     def in_sync():
-        return luc.luc("h1", "disk ls").count("replicated to") == count
+        return len(re.findall(r"\.vm .*replicated to", luc.luc("h1", "disk ls"))) == count
 
     wait_until(in_sync, LONG_S, "replicas in sync", poll_s=1.0)
 
