@@ -25,3 +25,8 @@ def test_asynchronous_replicas_keep_checkpoints(storage_seed: int, storage_histo
 @pytest.mark.parametrize("number", [10, 13, 24])
 def test_copies_of_copies_are_whole_after_commits_between_seals(number, storage_history) -> None:
     storage_history(number, kind=UnreplicatedHistory)
+
+
+@pytest.mark.slow
+def test_a_seal_stays_in_its_pools_if_one_of_two_stores_is_full(storage_history) -> None:
+    storage_history(37, kind=LayerHistory)

@@ -34,7 +34,7 @@ from lucos.images.blobs.catalogue import Catalogue, unpack_name
 from lucos.images.blobs.chunks import check_codec
 from lucos.images.blobs.maintenance.lost_nodes import has_lost_nodes, rebuild
 from lucos.images.blobs.tree import FANOUT
-from lucos.images.stores.base import Data, NoObject, StoreFailed
+from lucos.images.stores.base import FREE_SPACE, Data, NoObject, StoreFailed, StoreFull
 from lucos.images.stores.outages import patient_progress
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
 
@@ -278,7 +278,20 @@ class Seals:
         if has_lost_nodes(self._blobs, base, {index // FANOUT for index in compress(count(), flags)}):
             source = sealed.snapshot if base == sealed.base else self._blobs.snapshot(base)
             base = rebuild(self._blobs, source, lambda index: None if flags[index] else read(index)) or base
-        return self._blobs.commit(self._blobs.clone(base.blob, base.number), chunks(), base=1)
+        version = self._blobs.commit(self._blobs.clone(base.blob, base.number), chunks(), base=1)
+        self._check_two_copies(version, flags)
+        return version
+
+    def _check_two_copies(self, version: Version, flags: bytes) -> None:
+        """Two hosts have a write quorum of one. With a full store, the upload would cost the seal a copy."""
+        providers, chunks = self._blobs.providers, compress(count(), flags)
+        if not (providers.quorum == 1 < providers.settings.replicas and any(it.full for it in providers.all)):
+            return
+        snapshot = self._blobs.snapshot(version)
+        while batch := [*islice(chunks, FANOUT)]:
+            keys = [ref.key for chunk in batch if (ref := snapshot.refs(chunk, 1)[0])]
+            if any(copies <= 1 for copies in providers.count_copies(keys).values()):
+                raise StoreFull("the image store is too full for two copies of it", hint=FREE_SPACE)
 
     def _with_lost_chunks(self, sealed: SealedDisk, base: Version, flags: bytes) -> bytes:
         """Also flag the chunks of `base` of which the seal has the last copy."""
