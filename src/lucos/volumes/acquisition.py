@@ -32,7 +32,15 @@ from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import seal_of
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import replicate
-from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up, read_named
+from lucos.volumes.records import (
+    STORE_S,
+    change,
+    change_image,
+    finish_tasks,
+    look_up,
+    read_lineage,
+    read_named,
+)
 from lucos.volumes.safety import newer_copies
 from lucos.volumes.seals import is_frozen, local_seals, stale_holder, store_seals
 from lucos.volumes.transfers import OnProgress, check, store_images, wait_stored
@@ -98,7 +106,7 @@ class Acquisition:
 
     async def open_memory(self, name: str, *, new: bool) -> dict[str, Attachment]:
         """Acquire a memory volume. Returns nothing if the memory was saved to the store instead."""
-        volume = None if new else (await change(self._calls, name, lambda unchanged: unchanged)).current
+        volume = None if new else (await read_lineage(self._calls, name)).current
         if not (new or volume):
             return {}
         replicated = volume.replicated if volume else self._spec.durability == REPLICATED
@@ -292,7 +300,7 @@ class Acquisition:
         unasked = {here, *self._silent}
         obstacles = await wait_stored(self._calls, [name], self._tell, unasked, or_closed=takes_over)
         if (obstacle := obstacles.get(name)) is None:
-            now = (await change(self._calls, name, lambda unchanged: unchanged)).current
+            now = (await read_lineage(self._calls, name)).current
             if takes_over and now and now.is_closed and here not in now.hosts:
                 return _OpenPlan(now, now.former or now.disk, source=now.hosts[0])
             return None

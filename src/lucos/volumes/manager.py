@@ -65,7 +65,16 @@ from lucos.volumes.clones import cloned
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
 from lucos.volumes.moves import taken_over
-from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_lineages
+from lucos.volumes.records import (
+    AT_ONCE,
+    STORE_S,
+    change,
+    change_image,
+    finish_tasks,
+    look_up,
+    read_lineage,
+    read_lineages,
+)
 from lucos.volumes.renaming import name_of
 from lucos.volumes.repairs import Repairs
 from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
@@ -770,7 +779,7 @@ class VolumeManager(Actor):
             # A VM that starts again with the disk ends its upload, too, here or on another host.
             ended = self._disks[disk].aborted or any(name in names for names in self._pinned.values())
             with suppress(LucError):
-                now = (await change(self._calls, name, lambda unchanged: unchanged)).find(volume.id)
+                now = (await read_lineage(self._calls, name)).find(volume.id)
                 ended |= now is not None and now.disk != volume.disk
             if not ended:
                 if not self._disks[disk].retry_s and not volume.why:

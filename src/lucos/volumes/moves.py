@@ -25,7 +25,7 @@ from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes
 from lucos.volumes.outages import UploadWatch
-from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
+from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up, read_lineage
 from lucos.volumes.seals import stale_holder
 from lucos.volumes.transfers import OUTAGE_S, POLLS, OnProgress, local_disk, wait_stored
 
@@ -48,7 +48,7 @@ async def secure(
     if not in_store and await all_upgraded(calls):
         for obstacle in (await wait_stored(calls, [name], tell, gone, or_closed=True)).values():
             raise OperationFailed(obstacle.text)
-        volume = (lineage := await change(calls, name, lambda unchanged: unchanged)).current
+        volume = (lineage := await read_lineage(calls, name)).current
         if not (volume and volume.hosts):
             return True
         host, disk = volume.hosts[-1], await local_disk(calls, lineage, volume)
@@ -77,7 +77,7 @@ async def replicate(
     Returns False if the copy cannot start. Raises `OperationFailed` if it stalls, and `Refused` if the disk
     is started or moved meanwhile. `trashed` selects a volume in the trash by id.
     """
-    read = partial(change, calls, name, lambda unchanged: unchanged)
+    read = partial(read_lineage, calls, name)
     volume = _selected(lineage := await read(), trashed)
     if not (volume and volume.hosts and not volume.recovering and await all_upgraded(calls)):
         return False
@@ -112,7 +112,7 @@ async def copy_seal(
     world: World, calls: Calls, name: str, seal: str, tell: OnProgress, gone: Callable[[], Container[str]]
 ) -> bool:
     """Wait until a replica has a new seal, wherever its VM goes meanwhile. Returns False if none takes it."""
-    read = partial(change, calls, name, lambda unchanged: unchanged)
+    read = partial(read_lineage, calls, name)
     watch, pause_s, idle_s = UploadWatch(calls, partial(tell, name)), 0.0, 0.0
     while (volume := (lineage := await watch.read(read)).current) and seal in lineage.seals:
         if (

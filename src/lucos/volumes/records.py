@@ -36,6 +36,10 @@ async def read_lineages(calls: Calls, prefix: str = "") -> dict[str, Lineage]:
     return {lineage.name: lineage for lineage in found}
 
 
+async def read_lineage(calls: Calls, name: str) -> Lineage:
+    return await change(calls, name, lambda unchanged: unchanged)
+
+
 async def read_named(calls: Calls, names: Collection[str]) -> dict[str, Lineage]:
     """Read the records of these volume names, with one request per VE."""
     ves = Counter(name.partition(".")[0] for name in names)

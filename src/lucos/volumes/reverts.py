@@ -21,7 +21,7 @@ from lucos.model.events import EventKind
 from lucos.model.vm.volume import sealed
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Seal, Why, display_name
-from lucos.volumes.records import STORE_S, change, finish_tasks
+from lucos.volumes.records import STORE_S, change, finish_tasks, read_lineage
 from lucos.volumes.seals import add_seal, change_seals, delete_seals, new_seal_id, seal_stopped
 from lucos.volumes.transfers import POLLS, OnProgress, check, local_disk, notify
 
@@ -114,7 +114,7 @@ async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lin
             raise Unreachable(
                 f"{display_name(name)} has become unreachable during its restore", hint="luc disk ls"
             )
-        lineage = await change(calls, name, lambda unchanged: unchanged)
+        lineage = await read_lineage(calls, name)
         if (
             (now := lineage.current)
             and (now.reverting or now.recovering)
@@ -129,7 +129,7 @@ async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lin
 
 async def _closed(calls: Calls, name: str) -> Lineage:
     """The record, after the host has had a moment to report the end of the VM."""
-    lineage, pause_s = await change(calls, name, lambda unchanged: unchanged), 0.0
+    lineage, pause_s = await read_lineage(calls, name), 0.0
     for _ in range(_CLOSE_POLLS):
         if not (lineage.current and lineage.current.hosts) or lineage.current.is_closed:
             break
@@ -137,7 +137,7 @@ async def _closed(calls: Calls, name: str) -> Lineage:
         pause_s = POLLS.after(pause_s)
         if None in (await check(calls, [replace(lineage, trash=())])).values():
             break
-        lineage = await change(calls, name, lambda unchanged: unchanged)
+        lineage = await read_lineage(calls, name)
     return await finish_tasks(calls, lineage)
 
 

@@ -15,7 +15,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
-from lucos.volumes.records import STORE_S, change
+from lucos.volumes.records import STORE_S, change, read_lineage
 from lucos.volumes.seals import stale_holder
 
 RETRY_S = 5.0
@@ -140,7 +140,7 @@ class SealReleases:
         await self._order(partial(ReleaseSeal, disk=disk.disk, seal=seal, upload=not there, drop=drop))
 
     async def _has_stale_copy(self, seal: str, disk: LocalDisk) -> bool:
-        lineage = await change(self._calls, disk.volume, lambda unchanged: unchanged)
+        lineage = await read_lineage(self._calls, disk.volume)
         return not disk.replicated and bool(await stale_holder(self._calls, lineage, seal))
 
     async def _disk_with(self, seal: str, name: str, volume: Volume) -> LocalDisk | None:
@@ -162,7 +162,7 @@ class SealReleases:
 
     async def _revert(self, disk: LocalDisk, seal: str) -> None:
         # The caller's record may be from before the last revert has ended.
-        lineage = await change(self._calls, disk.volume, lambda unchanged: unchanged)
+        lineage = await read_lineage(self._calls, disk.volume)
         if not any((it.disk, it.reverting) == (disk.disk, seal) for it in lineage.volumes):
             return
         if done := seal in disk.seals:

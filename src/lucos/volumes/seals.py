@@ -36,6 +36,7 @@ from lucos.volumes.records import (
     change_image,
     finish_tasks,
     look_up,
+    read_lineage,
     read_lineages,
     read_named,
 )
@@ -194,7 +195,7 @@ async def _store(
             for disk in (disk for disk in answer.disks if {*disk.seals} & {*left}):
                 tell(disk.progress or "storing a checkpoint")
                 searched = None
-        lineage = await watch.read(partial(change, calls, name, lambda unchanged: unchanged))
+        lineage = await watch.read(partial(read_lineage, calls, name))
 
 
 def _has_lost_its_pool(lineage: Lineage, host: str, disks: Iterable[LocalDisk]) -> bool:

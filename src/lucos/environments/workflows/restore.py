@@ -73,7 +73,7 @@ from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.registry.releases import all_upgraded
 from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.moves import copy_seal, replicate
-from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named, with_replicas
+from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_lineage, read_named, with_replicas
 from lucos.volumes.reverts import revert_in_place
 from lucos.volumes.seals import is_abandoned, local_seals, promote_replica, stale_holder
 from lucos.volumes.transfers import held_disks, notify
@@ -194,7 +194,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
 
 async def _update_replica(ctx: TrackerContext, name: str) -> None:
     """Until then, the loss of the host would bring the discarded data back."""
-    volume = (await change(ctx.calls, name, lambda unchanged: unchanged)).current
+    volume = (await read_lineage(ctx.calls, name)).current
     if volume and volume.uncopied_revert and volume.stale_replica not in ctx.gone:
         await copy_seal(ctx.world, ctx.calls, name, volume.uncopied_revert, ctx.progress, lambda: ctx.gone)
 

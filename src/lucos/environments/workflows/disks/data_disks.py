@@ -60,7 +60,7 @@ from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import Executed
 from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.moves import secure
-from lucos.volumes.records import change, finish_tasks, read_named
+from lucos.volumes.records import change, finish_tasks, read_lineage, read_named
 from lucos.volumes.records import look_up as look_up_images
 from lucos.volumes.reverts import revert_in_place
 from lucos.volumes.safety import store_hint
@@ -255,7 +255,7 @@ async def _seal_unused(ctx: TrackerContext, disk: DataDisk, sealing: Sealing) ->
     """Returns "" if the disk is in the store, or cannot be sealed."""
     if await wait_stored(ctx.calls, [disk.kept], ctx.progress, ctx.gone, or_closed=True):
         return ""
-    volume = (lineage := await change(ctx.calls, disk.kept, lambda unchanged: unchanged)).current
+    volume = (lineage := await read_lineage(ctx.calls, disk.kept)).current
     if not (volume and volume.is_closed) or lineage.busy or len(lineage.seals) >= SNAPSHOTS_MAX:
         return ""
     return await sealing.snapshot(
@@ -351,7 +351,7 @@ async def _check_stored(ctx: TrackerContext, disk: DataDisk) -> None:
 
     for obstacle in (await wait_stored(ctx.calls, [disk.kept], tell, ctx.gone)).values():
         raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")
-    await finish_tasks(ctx.calls, await change(ctx.calls, disk.kept, lambda unchanged: unchanged))
+    await finish_tasks(ctx.calls, await read_lineage(ctx.calls, disk.kept))
 
 
 async def _in_store(ctx: TrackerContext, question: Callable[[int], Any]) -> Performed:

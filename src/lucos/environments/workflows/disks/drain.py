@@ -18,7 +18,7 @@ from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.registry.releases import count_hosts
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.moves import DiskChanged, move_trashed, refusal, replicate, secure
-from lucos.volumes.records import change
+from lucos.volumes.records import read_lineage
 from lucos.volumes.repairs import COPIES_MAX
 from lucos.volumes.safety import store_hint
 from lucos.volumes.seals import store_seals
@@ -109,7 +109,7 @@ async def _move_trashed(
         for obstacle in (await wait_stored(ctx.calls, [disk.volume], tell, ctx.gone, [volume.id])).values():
             raise OperationFailed(obstacle.text)
         return
-    twins = (await change(ctx.calls, disk.volume, lambda unchanged: unchanged)).twin_hosts(volume)
+    twins = (await read_lineage(ctx.calls, disk.volume)).twin_hosts(volume)
     targets = sorted(_targets(survey, survey.snapshots[node].node, disk), key=lambda it: it.name in twins)
     for target in targets[:HOSTS_TRIED]:
         if target.name in twins and disk.seals:  # one host would have both copies

@@ -22,7 +22,7 @@ from lucos.model.entities import pools_of
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import memory_seal, memory_volume
 from lucos.volumes.lineage import Lineage, Volume, display_name
-from lucos.volumes.records import change, change_image, look_up
+from lucos.volumes.records import change, change_image, look_up, read_lineage
 from lucos.volumes.transfers import notify
 
 LOST_S = 1800.0
@@ -94,7 +94,7 @@ class Promoter:
             with suppress(LucError):  # the next pass retries
                 survey, lineage = (
                     await ctx.survey(),
-                    await change(ctx.calls, name, lambda unchanged: unchanged),
+                    await read_lineage(ctx.calls, name),
                 )
                 if seen.hosts[0] in survey.snapshots and lineage.lost_twins(seen, survey.snapshots):
                     await replace_twin(ctx, survey, lineage, seen)

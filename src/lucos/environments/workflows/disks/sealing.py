@@ -31,7 +31,7 @@ from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.memories import delete_memories
 from lucos.volumes.moves import copy_seal, secure
-from lucos.volumes.records import AT_ONCE, STORE_S, change, read_named
+from lucos.volumes.records import AT_ONCE, STORE_S, read_lineage, read_named
 from lucos.volumes.reverts import fitting, revert_need
 from lucos.volumes.seals import (
     add_seal,
@@ -129,7 +129,7 @@ async def rescue_seals(ctx: TrackerContext, undos: Mapping[str, str]) -> None:
     for name, lineage in (await read_named(ctx.calls, undos)).items():
         lost = await lost_hosts(ctx, lineage) if await local_seals(ctx.calls, [lineage]) else None
         if lost is not None and not await promote_replica(ctx.calls, lineage, lost):
-            now = await change(ctx.calls, name, lambda unchanged: unchanged)
+            now = await read_lineage(ctx.calls, name)
             await promote_replica(ctx.calls, now, lost, behind=True, undo=undos[name])
 
 
@@ -189,7 +189,7 @@ class Sealing:
             has_peers = sum(not member.witness for member in ctx.members) > 1
             if not await (wait() if has_peers else self._is_only_host(name)):
                 await wait(in_store=True)
-            volume = (await change(ctx.calls, name, lambda unchanged: unchanged)).current
+            volume = (await read_lineage(ctx.calls, name)).current
             if not volume or volume.removed:
                 raise OperationFailed(f"{display_name(name)} was lost with its host", hint="try again")
 
@@ -273,7 +273,7 @@ class Sealing:
     async def _is_only_host(self, name: str) -> bool:
         """Whether neither another host nor an external store could keep a second copy."""
         calls = self._ctx.calls
-        volume = (await change(calls, name, lambda unchanged: unchanged)).current
+        volume = (await read_lineage(calls, name)).current
         if (
             not (volume and volume.hosts)
             or await count_hosts(calls, {self._ctx.world.node, *self._ctx.gone}) > 1

@@ -42,6 +42,7 @@ from lucos.volumes.records import (
     change_image,
     finish_tasks,
     look_up,
+    read_lineage,
     read_lineages,
     read_named,
     release_pins,
@@ -113,7 +114,7 @@ async def _recover(ctx: TrackerContext, name: str, volume: Volume, request: Mana
     else:
         await _recover_as_disk(ctx, name, volume, DataDisk(disk))
     await delete_volumes(ctx, {name: [volume.id]}, spare=True)
-    if volume.undo and not (await change(ctx.calls, name, lambda unchanged: unchanged)).find(volume.id):
+    if volume.undo and not (await read_lineage(ctx.calls, name)).find(volume.id):
         await drop_undo(ctx.calls, volume.undo)
     now = display_name(disk + OF_DISK if disk else name)
     ctx.world.emit(EventKind.VOLUME_RECOVERED, name, f"{volume.id} is {now} now")
@@ -183,7 +184,7 @@ async def _recover_as_disk(ctx: TrackerContext, name: str, volume: Volume, disk:
 async def _clone_order(ctx: TrackerContext, name: str, volume: Volume, disk: DataDisk) -> CloneDisk | None:
     """None unless one host has all data of the volume in the trash."""
     await _want(ctx, {name: volume})
-    lineage = await change(ctx.calls, name, lambda unchanged: unchanged)
+    lineage = await read_lineage(ctx.calls, name)
     holder = lineage.current if volume.snapshot else volume
     if not (holder and holder.hosts and holder.hosts[-1] not in ctx.gone and await all_upgraded(ctx.calls)):
         return None
@@ -254,7 +255,7 @@ async def _is_in_pool(ctx: TrackerContext, lineage: Lineage, volume_id: str) -> 
         return False
     if lineage.current and volume_id in await checkpoints.needed_volumes(ctx.calls):  # they need its image
         return False
-    lineage = await change(ctx.calls, lineage.name, lambda unchanged: unchanged)
+    lineage = await read_lineage(ctx.calls, lineage.name)
     return (volume := lineage.find(volume_id)) is not None and lineage.can_recover_in_place(volume)
 
 
@@ -307,7 +308,7 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
             return lineage.recover_in_place(volume, held)
         return lineage.recover(_stored(lineage, volume_id), Why.REPLACED)
 
-    lineage = await change(ctx.calls, name, lambda unchanged: unchanged)
+    lineage = await read_lineage(ctx.calls, name)
     if (volume := lineage.find(volume_id)) and (seal := volume.snapshot):
         local = replaces and await revertible(ctx, {name: seal})
         if local and await revert_in_place(ctx.world, ctx.calls, name, seal, Why.REPLACED):
