@@ -180,6 +180,15 @@ def test_a_ve_that_still_needs_its_target_is_named_and_keeps_it(host, following)
     host.do(requests.RemoveTarget("nas"))
 
 
+def test_a_ve_that_was_removed_during_its_restore_does_not_keep_its_target(host, following):
+    following.append(Following("image", "id", str(host.nas), "h1", 1 << 30, 3 << 30, ve="shop"))
+    host.do(requests.Delete("shop"))
+    told = []
+    host.run(lambda agent: agent.call(requests.RemoveTarget("nas"), told.append))
+    assert any(each.kind == "warning" and f"keep {host.nas}" in each.text for each in told)
+    assert not host.do(requests.Targets())
+
+
 @pytest.mark.parametrize(
     "old", [FILE.text + "[backup]\nkeep_last = 1\n", "backup.keep_last = 1\n" + FILE.text]
 )

@@ -37,6 +37,7 @@ from lucos.environments.backups.records import (
 )
 from lucos.environments.messages import RemoveCheckpoint
 from lucos.environments.records import checkpoints
+from lucos.environments.records.ves import VES
 from lucos.images.stores.addresses import S3
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
@@ -154,11 +155,15 @@ async def remove_target(context: Context, request: requests.RemoveTarget) -> Non
     record = (await registry.find_target(context.agent, request.name)).record
     following = []
     with suppress(LucError):  # hosts keep the key for running restores anyway
-        following = [each for each in await restores(context.agent) if not each.error]
-    if ves := sorted({each.ve for each in following if each.address == record.access.address}):
+        following = [it for it in await restores(context.agent) if it.address == record.access.address]
+    coming = {it.ve for it in following if it.done_bytes < it.total_bytes and not (it.error or it.trashed)}
+    if ves := sorted(coming & {ve.name for ve in await documents_of(context.agent, VES)}):
         why = f"the data of {listed(ves)} is still coming from {record.name}"
         raise Refused(why, hint="luc ps shows how much is left")
     await TARGETS.delete(context.agent, record.name)
+    for name in sorted({it.ve for it in following}):
+        text = f"keep {record.access.address}: restored disks, checkpoints or the trash still read from there"
+        await context.warn(name, text)
     for state in await STATES.records(context.agent, f"{record.name}/"):
         await delete(context.agent, state.key)
     for each in await documents_of(context.agent, checkpoints.CHECKPOINTS):
