@@ -20,6 +20,7 @@ from lucos.actors.disks import ImageTask, Verb
 from lucos.common.atomic_files import sync_folder, write_durably
 from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.guest.attachment import Attach
+from lucos.disks.guest.folders import Label
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.migration.disk_transfer import RemoteDisk
 from lucos.disks.mirrors.local.chain import allocated_bytes
@@ -41,6 +42,7 @@ from support.images.disk_hosts import CELL, ROOT, Host, VmHistory
 from support.images.nbd_client import Client
 from support.storage.nfs import SHARES, Share, set_eviction_timeout
 
+SEAL = "1" * 16
 STEPS = {"write": 12, "flush": 6, "migrate": 3, "lose_host": 3} | dict.fromkeys(
     (
         "checkpoint",
@@ -99,6 +101,24 @@ class SharedHistory(VmHistory):
         folders = (it for host in self.hosts for it in host.disks.replication.secondaries.folders())
         recorded = {it.replica for it in self.host.disks.generations.journals()}
         return sum(snapshot.data_bytes(it.path) for it in folders if it.name in recorded)
+
+    def sealed_byte(self) -> int:
+        data = bytearray(disk_hosts.CHUNK)
+        self.host.disks.mirror(self.names[ROOT]).seals.open(SEAL).read_chunk(0, memoryview(data))
+        return data[0]
+
+    def fail_over_beside_writer(self) -> None:
+        """The VM keeps its last flush, and its former host completes no other."""
+        node, former = self.host.replica(name := self.names[ROOT]), self.host.served(name)
+        self.put(0, 8)
+        self.flush()
+        assert not self.replica_bytes()
+        self.host = next(host for host in self.hosts if host.name == node)
+        self.promote(ROOT)
+        former.write(0, memoryview(b"late"))
+        with pytest.raises(OSError, match="began again"):
+            former.flush()
+        self.poll(ROOT)
 
     def move(self, pool: str) -> None:
         mover = PoolMover(self.host.disks)
@@ -301,6 +321,66 @@ def test_a_checkpoint_survives_a_migration_and_failovers(vm: SharedHistory) -> N
         disks, name, data = vm.host.disks, vm.names[ROOT], bytearray(disk_hosts.CHUNK)
         disks.mirror(name).seals.open(seal).read_chunk(0, memoryview(data))
         assert (data[0], disks.replication.replicated_seals(name, disks.folder(name).path)) == (1, {seal})
+
+
+@pytest.mark.usefixtures("no_copy")
+@pytest.mark.parametrize("number", range(3))
+def test_an_unreplicated_disk_keeps_the_replica_of_its_stop(vm: SharedHistory, number: int) -> None:
+    vm.change_durability()
+    h1, name, host = vm.host, vm.names[ROOT], vm.hosts[number]
+    vm.put(1, 2)
+    h1.disks.shut(name)
+    h1.disks.repair(name)
+    h1.replica(name)
+    h1.disks.shut(name)
+    source = "" if host is h1 else h1.name
+    host.disks.attach(Attach("next", "base", ROOT, again=True, former=name, source=source, pool="nas"))
+    vm.host, vm.names[ROOT] = host, "next"
+    vm.wait_whole("next")
+    vm.fail_over_beside_writer()
+
+
+@pytest.mark.usefixtures("no_copy")
+@pytest.mark.parametrize("was_replicated", [False, True])
+def test_the_checkpoint_of_an_unreplicated_disk_outlasts_its_host(
+    vm: SharedHistory, was_replicated: bool
+) -> None:
+    disks, name = vm.host.disks, vm.names[ROOT]
+    vm.host.durability.replicate(name, ROOT, "base", was_replicated)
+    disks.replication.seal(name, disks.mirror(name), SEAL)
+    if was_replicated:
+        vm.host.durability.replicate(name, ROOT, "base", False)
+    else:
+        disks.repair(name)
+    vm.host.replica(name)
+    assert disks.replication.replicated_seals(name, disks.folder(name).path) == {SEAL}
+    vm.migrate(vm.hosts[2])
+    vm.fail_over_beside_writer()
+    assert vm.sealed_byte() == 1
+
+
+@pytest.mark.usefixtures("no_copy")
+def test_a_trashed_disk_is_drained_and_replaces_its_successor(vm: SharedHistory) -> None:
+    (h1, h2, h3), name, image = vm.hosts, vm.names[ROOT], "0123456789ab+aside"
+    h1.disks.replication.seal(name, h1.disks.mirror(name), SEAL)
+    vm.host = h2
+    vm.promote(ROOT)
+    h2.served(vm.names[ROOT]).write(0, memoryview(b"\7" * CELL))
+    h2.disks.shut(vm.names[ROOT])
+    h1.disks.shut(name)
+    h1.disks.repair(name, host="h3", image=image)
+    assert h1.replica(name) == "h3"
+    h1.tasks.change(ImageTask(Verb.PROMOTE, image, fence="moved"))
+    old = h1.disks.folder(name).path.resolve()
+    vm.burn(h1)
+    shutil.rmtree(old)
+    h3.disks.label("moved", Label(ROOT, "base"))
+    h3.disks.generations.forget(ROOT)  # these names have no fencing tokens
+    h3.disks.outgoing.reclaim("back", "moved")
+    vm.host = h3
+    vm.attach(ROOT, former="back")
+    assert vm.sealed_byte() == 1
+    assert h2.disks.opened(h2.disks.all()[0].name).read_surely(0, 1) == b"\7"
 
 
 def test_a_copy_of_the_export_gets_a_whole_replica(vm: SharedHistory) -> None:

@@ -65,7 +65,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `left`: another host has taken the disk over.
     `whole`: no data remains to be fetched from the previous host. `fetch_error`: why none arrives.
     `untold`: the disk was attached while the store was unreachable.
-    `replicated`: the VE file asks for a replica, or the disk has stopped and got a `RepairDisk`.
+    `replicated`: the VE file asks for a replica, or a stopped or `shared` disk has got a `RepairDisk`.
     `replica`: the host whose replica is in sync, if any. A detached disk keeps it until uploaded.
     `replica_id`: the id of that replica, if known.
     `replica_leaves`: the replica's host is being drained.
@@ -134,12 +134,8 @@ class LocalDisk(msgspec.Struct, frozen=True):
 
     @property
     def stays_in_pools(self) -> bool:
-        """Whether it has data that only a request by name may upload, unless a host runs 0.4.0.
-
-        A diskless replica could not keep the state of a stop, as an unreplicated disk needs.
-        """
-        has_data = bool(self.unsaved_bytes or self.seals or self.unavailable)
-        return has_data and (self.replicated or not self.shared)
+        """Whether it has data that only a request by name may upload, unless a host runs 0.4.0."""
+        return bool(self.unsaved_bytes or self.seals or self.unavailable)
 
     @property
     def moved_bytes(self) -> int:
@@ -252,6 +248,7 @@ class RepairDisk(Ask[Performed], frozen=True):
     An unreplicated disk is `replicated` from then on. Its next start makes the replica asynchronous.
     For a running unreplicated disk, this brings an asynchronous replica up to date once.
     Both fail as `Unreachable` if neither another host nor the store could keep a second copy.
+    In a shared pool, both make the disk `replicated`, and a start keeps that.
     `other_site` asks for a replica on another site: a promoted disk does not know its VM's settings.
     `host` asks for the replica there, even of a disk in use. That fails if the copy cannot start.
     With `image`, the disk is in the trash. It becomes the writer of that image, which records its replica.

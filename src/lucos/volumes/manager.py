@@ -820,7 +820,7 @@ def _uploads(question: CheckVolumes, disk: LocalDisk) -> bool:
 
 def _may_copy(disk: LocalDisk) -> bool:
     """Whether a replica would add a copy to an unreplicated disk."""
-    return _is_copyable(disk) and bool(disk.unsaved_bytes or disk.seals) and not disk.shared
+    return _is_copyable(disk) and bool(disk.unsaved_bytes or disk.seals)
 
 
 def _is_copyable(disk: LocalDisk) -> bool:

@@ -82,7 +82,7 @@ async def replicate(
     if not (volume and volume.hosts and not volume.recovering and await all_upgraded(calls)):
         return False
     host, disk = volume.hosts[-1], await local_disk(calls, lineage, volume)
-    if volume.reverting or not (disk and (disk.replicated or (disk.ended and not disk.shared))):
+    if volume.reverting or not (disk and (disk.replicated or disk.ended)):
         return False
     # Also if it is reported as in sync: only an open disk notices the loss of its replica.
     image = volume.image if trashed else ""
@@ -127,7 +127,7 @@ async def copy_seal(
         if disk and disk.resyncing:
             tell(name, disk.progress or disk.at_risk or "copying a checkpoint to another host")
         elif disk and not (disk.arriving or disk.left):
-            if seal not in disk.seals or (disk.shared and not disk.replicated):
+            if seal not in disk.seals:
                 break
             if host := await watch.read(partial(stale_holder, calls, lineage, seal)):
                 seals = disk.seals[: disk.seals.index(seal) + 1]

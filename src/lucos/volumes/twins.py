@@ -19,12 +19,12 @@ from lucos.volumes.transfers import local_disk
 
 
 async def twin_seals(calls: Calls, lineage: Lineage, gone: Container[str]) -> list[str]:
-    """The seals that a twin would have. A replica in a shared pool has no copy."""
+    """The seals that a twin would have."""
     volume = lineage.current
     if not (volume and volume.has_local_seals and volume.hosts[-1] not in gone and await all_upgraded(calls)):
         return []
     disk = await local_disk(calls, lineage, volume)
-    if not (disk and disk.whole) or disk.shared or volume.reverting or volume.stale_replica in gone:
+    if not (disk and disk.whole) or volume.reverting or volume.stale_replica in gone:
         return []
     return [seal for seal in disk.seals if seal in disk.replicated_seals or volume.has_stale_copy(seal)]
 

@@ -12,6 +12,7 @@ from lucos.disks.migration.destination import MigrationDestination
 from lucos.disks.migration.disk_transfer import RemoteDisk
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
+from lucos.disks.pools.layout import is_shared
 from lucos.disks.replicas.choice import Policy
 from lucos.disks.replicas.state import State, read_state, write_state
 from lucos.disks.service.control import Request, request
@@ -60,7 +61,7 @@ class Attacher:
         revived = request.again and request.former and not request.source  # it starts where it lies
         key = "" if revived else self._disks.pools.choose(request.pool)
         record = label.record(pool=key, policy=Policy(group=request.group, pool=request.pool))
-        if request.replicated:
+        if request.replicated or self._keeps_diskless_replica(request, key):
             policy = Policy(request.other_site, request.group, request.pool)
             record = label.record(owner=f"{request.vm}\n{request.image}", policy=policy, pool=key)
         self._disks.check_new(folder)  # before the lock aborts that disk's upload
@@ -73,8 +74,16 @@ class Attacher:
             self._disks.serve(request.disk, mirror, seed)
             return about
 
+    def _keeps_diskless_replica(self, request: Attach, key: str) -> bool:
+        if request.fresh or not (request.again and request.former):
+            return False
+        if not request.source:
+            former = self._disks.folder(request.former).record
+            key = former.pool if former.owner else ""
+        return is_shared(key) and self._disks.generations.has_journal(request.vm)
+
     def _make(self, request: Attach, folder: GuestDisk, label: Label) -> tuple[dict[str, str], Mirror]:
-        creator, size_bytes, alone = self._disks.creator, request.size_bytes, not request.replicated
+        creator, size_bytes, alone = self._disks.creator, request.size_bytes, not folder.record.owner
         if not request.again:
             return creator.make(folder, label, size_bytes, alone=alone)
         if not request.former:

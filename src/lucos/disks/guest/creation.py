@@ -19,7 +19,6 @@ from lucos.disks.guest.generations import Generations, Superseded, display_name
 from lucos.disks.guest.vm_images import about_for
 from lucos.disks.migration.disk_transfer import Frozen
 from lucos.disks.mirrors import Mirror, MirrorSettings, Source
-from lucos.disks.pools.layout import is_shared
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State, forget_state, read_state
 from lucos.images.blobs import Blobs, Version
@@ -177,7 +176,7 @@ class DiskCreator:
 
     def leave_replica_behind(self, folder: DiskFolder, vm: str) -> None:
         """Record that an unreplicated disk continues without the replica that it had while stopped."""
-        if folder.fresh or is_shared(folder.record.pool):  # a diskless replica keeps no earlier state
+        if folder.fresh:
             self._generations.drop_journals(vm, folder.name)
             forget_state(folder.path)
         elif self._generations.has_journal(vm):

@@ -22,6 +22,7 @@ from lucos.disks.migration.source import MigrationSource
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
 from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.layout import is_shared
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.choice import Policy
 from lucos.disks.replication.roles import HostReplicas
@@ -99,6 +100,8 @@ class GuestDisks(ServedDisks):
         folder = self.folder(disk)
         with self.locks.held(disk):
             mirror = self.mirror(disk)
+            if is_shared(folder.record.pool) and mirror.seals.lasting:  # see `replicas.diskless`
+                owner = owner or folder.record.owner
             if owner and not folder.record.owner:
                 self.creator.claim(folder, owner.partition("\n")[0])
             elif not owner:

@@ -2,6 +2,7 @@
 
 It acknowledges each flush after the share has. So ending its session fences the disk's host, and a later
 copy has every acknowledged write. It never becomes an ordinary replica, as nobody tracks what it lacks.
+Nor does it become asynchronous, as it keeps no earlier state: its disk stays replicated instead.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from lucos.disks.migration.disk_transfer import Frozen, Hosts
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import UNSURE
 from lucos.disks.mirrors.local.chain import read_chain
-from lucos.disks.pools.layout import REPLICAS, shared_pool_of
+from lucos.disks.pools.layout import REPLICAS
 from lucos.disks.pools.read_errors import note_repair
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.bitmap import Bitmap
@@ -126,7 +126,7 @@ class Replication:
             if primary.is_asynchronous:
                 primary.change(primary.holder, policy)
                 return
-            if mirror.seals.lasting and not (primary.is_migrating or shared_pool_of(mirror.local.folder)):
+            if mirror.seals.lasting and not primary.is_migrating:
                 primary.leave_behind()
                 self.detach(disk)
         self.end_update(disk)

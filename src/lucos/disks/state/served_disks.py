@@ -352,11 +352,12 @@ class ServedDisks:
                 return
             if not (folder.record.owner or folder.left):
                 mirror = self._prepare_copy(folder)
-                if not folder.ended:
+                if not (folder.ended or is_shared(folder.record.pool)):
                     self._update(folder, mirror)
                     return
-                self.replication.detach(disk)
-                folder.update(owner=f"{folder.record.volume}\n{folder.record.origin}")
+                self._make_replicated(folder, mirror)
+                if not (folder.ended or host):
+                    return
             elif folder.untold and folder.ended and not folder.left:  # renamed for a takeover that failed
                 self.generations.claim(folder.record.volume, disk, untold=True, fresh=False, same=True)
                 folder.update(unclaimed="")
@@ -368,6 +369,14 @@ class ServedDisks:
                 folder.update(policy=replace(folder.record.policy, other_site=True))
             if folder.left or not self.replicate_stopped(disk):
                 raise Refused(f"the disk {disk} is no longer that of {folder.record.volume}")
+
+    def _make_replicated(self, folder: GuestDisk, mirror: Mirror) -> None:
+        primary = self.replication.primaries.get(folder.name)
+        if primary and primary.is_migrating and not folder.ended:  # its next host would not know
+            raise OperationFailed("it is migrating")
+        self.replication.detach(folder.name)
+        folder.update(owner=f"{folder.record.volume}\n{folder.record.origin}")
+        self.apply_replication(folder, mirror)
 
     def _replicate_to(self, folder: GuestDisk, host: str) -> None:
         if not folder.exists or folder.left or not folder.record.owner:

@@ -59,7 +59,7 @@ async def hand_over_disks(ctx: TrackerContext, request: EmptyHost, tell: OnProgr
 
 
 def _no_taker(disk: LocalDisk) -> str:
-    needs = f"{amount(disk.moved_bytes)} in the pool {disk.pool}"
+    needs = f"{amount(max(disk.moved_bytes, disk.unsaved_bytes))} in the pool {disk.pool}"
     return f"no other host takes {display_name(disk.volume)}, which needs {needs}"
 
 
@@ -103,9 +103,9 @@ async def _move_trashed(
     is_last: bool,
     stays: bool,
 ) -> None:
-    """A replica needs a complete disk, whose files no successor in a shared pool has taken."""
+    """A replica needs a complete disk."""
     volume, disk = resting
-    if is_last or disk.shared or not (volume.is_trashed_whole and disk.is_at_rest):
+    if is_last or not (volume.is_trashed_whole and disk.is_at_rest):
         for obstacle in (await wait_stored(ctx.calls, [disk.volume], tell, ctx.gone, [volume.id])).values():
             raise OperationFailed(obstacle.text)
         return

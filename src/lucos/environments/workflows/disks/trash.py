@@ -249,9 +249,7 @@ async def _is_in_pool(ctx: TrackerContext, lineage: Lineage, volume_id: str) -> 
     if not (volume and volume.hosts and volume.hosts[-1] not in ctx.gone and await all_upgraded(ctx.calls)):
         return False
     disk = await local_disk(ctx.calls, lineage, volume)
-    if not (disk and disk.is_at_rest) or (
-        disk.shared and lineage.current
-    ):  # its successor may have its files
+    if not (disk and disk.is_at_rest):
         return False
     if lineage.current and volume_id in await checkpoints.needed_volumes(ctx.calls):  # they need its image
         return False
