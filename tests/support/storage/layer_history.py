@@ -194,12 +194,11 @@ class LayerHistory(StorageHistory):
     def restore_checkpoint(self) -> None:
         name = self.random.choice(self._local_checkpoints())
         guest = self.guests[volume := _volume(name)]
-        request, checked = partial(protocol.RevertDisk, guest.disk, seal_of(name)), False
+        request, fits = partial(protocol.RevertDisk, guest.disk, seal_of(name)), False
         self._make_space(guest.host)
         with self._refusable("revert", "to", name):
-            guest.host.ask(request(dry_run=True))
-            checked = True
-        if not checked:
+            fits = guest.host.ask(request(dry_run=True)) <= 1
+        if not fits:
             return
         guest.host.ask(protocol.End(guest.disk, volume, volume))
         self._interrupt(volume, revert := partial(guest.host.ask, request()), paused=True)
