@@ -41,6 +41,7 @@ cpu_max = 4
 memory_mib = 384
 firmware = "uefi"
 tpm = true
+pool = "bulk"
 
 [network]
 subnet = "10.9.0.0/24"
@@ -51,6 +52,8 @@ WINDOWS = SHOP.replace("count = 2", 'count = 2\nos = "windows"\ndisk_bus = "virt
 SEAL = """cd /run && export TPM2TOOLS_TCTI=device:/dev/tpmrm0 && tpm2_createprimary -QG ecc -c parent &&
     echo sesame | tpm2_create -QC parent -i- -c sealed && tpm2_evictcontrol -Qc sealed 0x81000007"""
 UNSEAL = "tpm2_unseal -T device:/dev/tpmrm0 -c 0x81000007"
+ADD_POOL = """mkfs.ext4 -q /dev/vdb; echo /dev/vdb /srv/bulk ext4 >>/etc/fstab
+    mkdir /srv/bulk; sync; mount /srv/bulk; luc pool add bulk /srv/bulk"""
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 BOARD = "cat /sys/class/dmi/id/product_uuid"
 
@@ -79,8 +82,11 @@ def denials(server: Server) -> str:
     return server.sh("journalctl -q --no-pager --grep 'apparmor=.DENIED' || true")
 
 
-def test_the_readme_s_lines_lead_to_a_vm_under_kvm_and_apparmor(h1: Server) -> None:
+def test_the_server_becomes_a_cluster(h1: Server) -> None:
     assert "luc join " in h1.sh("luc init")
+
+
+def test_the_readme_s_lines_lead_to_a_vm_under_kvm_and_apparmor(h1: Server) -> None:
     h1.sh("luc image import debian.qcow2 --name debian")
     h1.sh("luc launch debian web --publish 443")
     xml = h1.sh("virsh dumpxml web.web")
@@ -117,6 +123,7 @@ def test_a_file_of_several_vms_runs_also_on_the_machine_for_windows(h1: Server) 
 
 def test_uefi_with_a_tpm_and_dhclient_over_vhost(h1: Server) -> None:
     h1.sh("luc image import uefi.qcow2 --name uefi")
+    h1.sh(ADD_POOL)
     write(h1, "vault.luc", VAULT.format(cpu=2))
     h1.sh("luc run vault.luc")
     assert "vhost-" in h1.sh("cat /proc/$(cat /run/libvirt/qemu/vault.db.pid)/task/*/comm | sort -u")
@@ -176,6 +183,7 @@ def test_a_guest_moves_to_a_second_server(h1: Server) -> None:
     h2.boot()
     join = h1.sh("luc invite").splitlines()[-1]
     h2.sh(f"date -s @{h1.sh('date +%s')}; {join}")
+    h2.sh(f"{ADD_POOL} --host h2")
     question = f"echo 1 >/proc/sys/vm/drop_caches; sha256sum /flushed; {BOOT_ID}; {UNSEAL}"
     answer = guest(h1, "db", question)
     h1.sh("luc migrate vault.db h2")
