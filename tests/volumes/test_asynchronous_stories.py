@@ -83,6 +83,18 @@ def test_a_running_vm_loses_no_more_than_the_writes_since_its_last_stop(event: s
     assert any("goes back in time" in line for line in story.lines)
 
 
+def test_the_older_copy_is_named_and_the_vm_starts_beside_it() -> None:
+    story = Stopped()
+    replica = story.run_again()
+    named = f"{replica} has an older copy"
+    assert named in story.do(requests.Disks(volumes=True))[0].safety
+    story.remove(story.home)
+    assert named in story.do(requests.Disks(volumes=True))[0].at_risk
+    assert named in story.type("start", requests.Start(VM)).error
+    story.do(requests.Start(VM, from_store=True), VM)
+    assert story.fleet.where(VM) == replica
+
+
 @pytest.mark.parametrize("cause", ["old host", "no taker"])
 def test_only_an_old_host_causes_an_upload(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
     story = Stopped()

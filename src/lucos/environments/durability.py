@@ -14,7 +14,7 @@ from lucos.model import RestartFrom, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.volumes.lineage import Lineage, display_name
-from lucos.volumes.safety import newer_copies
+from lucos.volumes.safety import newer_copies, other_copy
 
 REPLICATING_HOSTS = 2
 """Minimum number of hosts for default replication. With fewer, the VM would always be degraded."""
@@ -71,7 +71,7 @@ def holder(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) 
             spare = lineages[name].spare
             copies = (
                 *volume.hosts[-1:],
-                volume.replica or volume.complete_replica,
+                volume.replica or volume.stale_replica,
                 *(spare.hosts if spare else ()),
             )
             hosts = (host for host in copies if host and host not in absent)
@@ -101,7 +101,7 @@ def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[
             continue
         if volume.complete_replica and volume.complete_replica not in absent:
             continue
-        risk = "; it had no replica in sync" if volume.replicated else ""
+        risk = "; it had no replica in sync" if volume.replicated else other_copy(volume)
         if volume.replicated and volume.replica:
             risk = f"; its replica is on {volume.replica}, which does not answer"
         if site := volume.came_from:

@@ -37,8 +37,7 @@ def missing_copy(volume: Volume, reachable: Container[str]) -> tuple[str, str] |
     """Which copy a current volume lacks according to its record, and what users can do about it."""
     if volume.fresh or volume.asleep:
         return None
-    replica = volume.replica
-    rest = f"; it has a replica on {replica}" if replica else ""
+    replica, rest = volume.replica, other_copy(volume)
     if replica and replica not in reachable:
         rest += ", which does not answer"
     if volume.state is VolumeState.LOST:
@@ -55,6 +54,14 @@ def missing_copy(volume: Volume, reachable: Container[str]) -> tuple[str, str] |
     if (stale := volume.stale_replica) and stale not in reachable:
         return f"its asynchronous replica is on {stale}, which does not answer", _return_or_remove(stale)
     return None
+
+
+def other_copy(volume: Volume) -> str:
+    if volume.why:
+        return ""
+    if volume.stale_replica and not volume.replica:
+        return f"; {volume.stale_replica} has an older copy, from a checkpoint or stop"
+    return f"; it has a replica on {volume.replica}" if volume.replica else ""
 
 
 def missing_twin(lineage: Lineage, volume: Volume, reachable: Container[str]) -> tuple[str, str] | None:
@@ -90,19 +97,15 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
     if volume.state is VolumeState.UNTRACKED:
         return UNTRACKED
     for seal in volume.seals if volume.snapshot else ():
-        if hosts := [host for host in seal.hosts if host not in absent]:
-            return f"a layer of the restored disk on {listed(hosts)}"
-        return (
-            f"in the store, or on {listed(seal.hosts)}, which does not answer"
-            if seal.hosts
-            else "in the store"
-        )
+        hosts = [host for host in seal.hosts if host not in absent]
+        where = listed(hosts) or f"{listed(seal.hosts)}, which does not answer"
+        return f"a layer of the restored disk on {where}" if seal.hosts else "in the store"
     if not volume.hosts:
         if volume.state is VolumeState.LOST or volume.removed:
             rest = (
                 f"its replica on {volume.replica} is left"
                 if volume.replica and not volume.why
-                else "older data is left"
+                else "at most older data is left"
             )
             if volume.why and not volume.stored:
                 rest = "nothing of it is in the store"
@@ -113,8 +116,7 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
         return "fresh: deleted when its VM stops"
     if host in absent or (disk and disk.unavailable):
         why = f"where {disk.unavailable}" if disk and disk.unavailable else "which does not answer"
-        copy = f"; it has a replica on {volume.replica}" if volume.replica and not volume.why else ""
-        return f"on {host}, {why}{copy}"
+        return f"on {host}, {why}{other_copy(volume)}"
     if former and not (disk and disk.whole and not disk.arriving):
         way = f"on its way from {listed(former)} to {host}"
         return f"{way}; {disk.progress}" if disk and disk.progress else way
@@ -129,20 +131,22 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
     if disk and disk.replica and not volume.why:
         return f"replicated to {disk.replica}{risk}"
     unsaved_bytes = disk.unsaved_bytes if disk else volume.unsaved_bytes
-    return (
-        f"{amount(unsaved_bytes)} only on {host}" if unsaved_bytes else "in the store; no writes since"
-    ) + risk
+    if not unsaved_bytes:
+        return f"in the store; no writes since{risk}"
+    if volume.stale_replica and not (risk or volume.why):
+        return f"new writes only on {host}{other_copy(volume)}"
+    return f"{amount(unsaved_bytes)} only on {host}{risk}"
 
 
 def newer_copies(volume: Volume, ve: str) -> str:
     """A suffix for messages about older data: the commands that give what the image store may lack."""
     text = ""
     if any(seal.hosts and not (seal.temporary or seal.pending or seal.abandoned) for seal in volume.seals):
-        text += f"; checkpoints on its hosts may be newer than the store (luc checkpoint restore {ve})"
+        text += f"; checkpoints on its hosts may be newer (luc checkpoint restore {ve})"
     if volume.uncopied_revert:
         text += f"; its replica on {volume.stale_replica} may have the data that its last restore discarded"
     if volume.backed_up:
-        text += f"; its last backup may be newer than the store (luc backup restore {ve} --as NAME)"
+        text += f"; its last backup may be newer (luc backup restore {ve} --as NAME)"
     return text
 
 
@@ -164,9 +168,8 @@ def seal_losses(
         ):
             holders = {*seal.hosts, *({seal.replica} & {replica})} - {""}
             if node in holders and all(host in absent for host in holders - {node}):
-                found[seal.id] = (
-                    f"a checkpoint of {display_name(lineage.name)}: {sealed(lineage.name, seal.id)}"
-                )
+                image = f"{lineage.name}@{seal.number}" if seal.number else sealed(lineage.name, seal.id)
+                found[seal.id] = f"a checkpoint of {display_name(lineage.name)}: {image}"
     return found
 
 
@@ -188,7 +191,9 @@ def losses(lineages: Iterable[Lineage], node: str, absent: Container[str] = ()) 
             elif volume.why:
                 found[volume.id] = f"{volume.id}, once {name}, which is in the trash{about}"
             elif not (replica := volume.replica or volume.complete_replica):
-                found[volume.id] = unsaved + ("; it has no replica in sync" if volume.replicated else "")
+                found[volume.id] = unsaved + (
+                    "; it has no replica in sync" if volume.replicated else other_copy(volume)
+                )
             elif replica in absent:
                 found[volume.id] = f"{unsaved}, unless {replica} comes back with its replica"
     return found

@@ -305,6 +305,6 @@ async def _on_their_way(
         else:
             copy = next((each for each in there.disks if each.disk == disk.disk), disk)
             moving = f"{host if host != node else 'its new host'} copies it"
-            tell(name, copy.progress or (moving if disk.left else "on its way to the store"))
+            tell(name, copy.progress or (moving if disk.left else "leaving its host"))
             waits = True
     return waits, stuck, resting

@@ -25,6 +25,7 @@ from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.control.queries.vjobs import vjobs_of
 from lucos.control.roster import NAMES, forgotten
 from lucos.control.table import operation
+from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, known_vms, resolve_vm, unknown
 from lucos.environments.records.disk_claims import DISKS
@@ -61,7 +62,9 @@ async def info(context: Context, request: requests.Info) -> Info:
             facts |= {"owner": row.owner, "tags": list(row.tags)}
             facts |= {"degraded": row.at_risk} if row.at_risk else {}
             if row.node:
-                facts |= await risk_facts(context.agent, row.vm, row.node, name, at_risk=bool(row.at_risk))
+                facts |= await risk_facts(
+                    context.agent, row.vm, row.node, name, names=[name + OF_DISK], at_risk=bool(row.at_risk)
+                )
     return Info("disk", name, facts=facts)
 
 
@@ -149,6 +152,8 @@ async def _describe_vm(context: Context, survey: Surveyed, vm: str, vm_row: VmRo
         facts["node"] = f"none that answers; luc info {spec.ve} shows the state of its VE"
     elif vm_row.node and not spec.adopted:
         risk = vm_row.at_risk or ClusterRedundancy(survey.snapshots).vm_risk(spec)
-        facts |= await risk_facts(context.agent, vm, vm_row.node, at_risk=bool(risk))
+        facts |= await risk_facts(
+            context.agent, vm, vm_row.node, names=volumes_of([spec]), at_risk=bool(risk)
+        )
     drops = await filter_drops(context.whole_agent, [running] if running else [])
     return Info("vm", vm, vm_row, spec, spec.constraints, facts=facts, drops=drops or UNSET)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -120,16 +120,19 @@ async def stopped_redundancy(agent: AgentContext, survey: Surveyed, ve: str = ""
     """The health of the VMs that no host reports, in all VEs or one. Takes at most one registry request."""
     seen = {view.instance.spec.id for each in survey.snapshots.values() for view in each.vms}
     ves = (each for each in survey.ves if ve in ("", each.name))
-    keys = [*map(key_of, volumes_of(vm for each in ves for vm in each.vms if vm.id not in seen))]
-    lineages: list[Lineage] | None = []
-    if keys:
-        first, *also = keys if len(keys) <= KEYS_AT_ONCE else [VOLUMES.prefix]
-        try:
-            reply = await client.ask(agent, partial(RegistryGet, prefix=first, also=tuple(also)))
-            lineages = [*map(VOLUMES.value, reply.records)]
-        except LucError:
-            lineages = None
-    return ClusterRedundancy(survey.snapshots, lineages, partial=survey.partial)
+    names = volumes_of(vm for each in ves for vm in each.vms if vm.id not in seen)
+    return ClusterRedundancy(survey.snapshots, await _lineages(agent, names), partial=survey.partial)
+
+
+async def _lineages(agent: AgentContext, names: Collection[str]) -> list[Lineage] | None:
+    """At least the records of these volumes; None if they cannot be read."""
+    if not names:
+        return []
+    first, *also = map(key_of, names) if len(names) <= KEYS_AT_ONCE else [VOLUMES.prefix]
+    with suppress(LucError):
+        reply = await client.ask(agent, partial(RegistryGet, prefix=first, also=tuple(also)))
+        return [*map(VOLUMES.value, reply.records)]
+    return None
 
 
 class AskRisk(Ask["Risk"], frozen=True):
@@ -165,13 +168,22 @@ async def risk_of(hypervisor: Guests, question: AskRisk) -> Risk:
 
 
 async def risk_facts(
-    agent: AgentContext, vm: str, node: str, disk: str = "", *, at_risk: bool = False
+    agent: AgentContext,
+    vm: str,
+    node: str,
+    disk: str = "",
+    *,
+    names: Collection[str] = (),
+    at_risk: bool = False,
 ) -> dict[str, str]:
-    """The facts about unsaved data for `luc info`; empty if the host does not report them."""
+    """The facts about the unsaved data of these volumes for `luc info`; empty without an answer."""
     risk = await try_call(agent, address(node, AGENT), partial(AskRisk, vm=vm, disk=disk), _ANSWER_S)
     if not (risk and risk.known):
         return {}
     lost = "unknown while it is degraded" if at_risk and not risk.size_bytes else str(risk)
+    lineages = await _lineages(agent, names) if risk.size_bytes and not at_risk else None
+    if lineages and all(it.current and it.current.stale_replica for it in lineages):
+        lost = "the writes since its last checkpoint or stop"
     if {*agent.config.images.stores} <= {"luc:"} and without_witness(agent, agent.present()) == [node]:
         lost = "all data that is not backed up, as no other reachable host has the image store"
     return {"lost with its host": lost} | ({"replicated to": risk.replicas} if risk.replicas else {})

@@ -9,6 +9,7 @@ from lucos.environments.backups.contents import kept_volumes
 from lucos.environments.records import checkpoints
 from lucos.model import VeCheckpoint
 from lucos.volumes import lineage
+from lucos.volumes.safety import missing_copy
 
 
 async def volume_versions(context: Context, checkpoint: VeCheckpoint, what: str = "backup") -> dict[str, str]:
@@ -20,6 +21,7 @@ async def volume_versions(context: Context, checkpoint: VeCheckpoint, what: str 
     for name in missing:
         volume = lineages[name].current if name in lineages else None
         if name in stored or name in checkpoint.disks or (volume and (volume.hosts or volume.removed)):
-            why = f"the newest data of {lineage.display_name(name)} is not in the store; no {what} was made"
-            raise Refused(why, hint="luc disk ls shows where it is")
+            lack = volume and missing_copy(volume, context.whole_agent.present())
+            why, hint = lack or ("its newest data cannot be read", "luc disk ls shows where it is")
+            raise Refused(f"{lineage.display_name(name)}: {why}; no {what} was made", hint=hint)
     return {name: versions[name] for name in wanted if name in versions}
