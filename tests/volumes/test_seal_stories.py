@@ -403,7 +403,8 @@ def test_a_stopped_disk_moves_with_two_copies_of_its_seals(
     }
     for request in commands.get(verb, [requests.Depart()]):
         story.do(request, host=host)
-    assert (host in story.holders) == ("leave" not in verb)
+    story.pass_time(130.0 if verb == "start" else 0.0)
+    assert (host in story.holders) == ("leave" not in verb and verb != "start")
     assert bool(story.fleet.disks.on.get(story.fleet.host(host))) == (verb == "reboot")
     assert not any("volume.unsaved" in line for line in story.lines)
     assert copies == {2}
@@ -591,15 +592,17 @@ def test_a_lost_host_does_not_silently_undo_a_restore(copied: bool, monkeypatch:
     assert not discarded & story.invariants.began[VM]
 
 
-def test_a_start_on_a_third_host_brings_the_seals_of_a_promoted_replica() -> None:
-    story = Sealed(REPLICATED, "")
-    story.do(requests.Stop("a"))
+@pytest.mark.parametrize("reliability", ["", RESTART])
+def test_a_start_on_a_third_host_brings_the_seals_of_a_promoted_replica(reliability: str) -> None:
+    story = Sealed("" if reliability else REPLICATED, reliability)
     story.do(requests.Drain(story.replica))
     story.lose(story.home)
-    story.wait(requests.Start("a"))
+    if not reliability:
+        story.wait(requests.Start(VM))
     story.pass_time(130.0)
     assert story.fleet.where(VM) in story.holders - {story.replica}
-    assert "" not in story.holders
+    story.roll_back()
+    assert story.holders - story.out == {story.fleet.where(VM), story.replica}
 
 
 @pytest.mark.parametrize("number", [1, 2])

@@ -30,6 +30,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import seal_of
+from lucos.registry.releases import all_upgraded
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import replicate
 from lucos.volumes.records import (
@@ -95,10 +96,7 @@ class Acquisition:
         # Check all volumes first, so that none is rolled back for a VM that cannot start.
         ways = {name: await self._plan_open(name, source) for name, source in sources.items()}
         for name, way in ways.items():
-            needed = self._costs_seals_a_copy(way)
-            # A VM with `restart` does not wait for a copy after a failover.
-            fetched = (needed or not self._spec.leased) and await self._fetch_seals(name, way)
-            if needed and not fetched:
+            if await self._costs_seals_a_copy(way):
                 await store_seals(self._calls, [name], self._tell, self._silent)
         bases = {self._base(name, source, ways[name].seen) for name, source in sources.items()}
         await store_images(self._calls, bases - sources.keys(), self._tell)
@@ -130,18 +128,13 @@ class Acquisition:
             or ((it.hosts or it.removed) and seal_of(sources[name]) in local.intersection(it.slept))
         ]
 
-    def _costs_seals_a_copy(self, way: _OpenPlan) -> bool:
+    async def _costs_seals_a_copy(self, way: _OpenPlan) -> bool:
         """Whether the start gives up a disk or a replica with seals. A failover has no replica to give up."""
         if not (way.seen and way.seen.seals and (way.seen.replica or self._spec.durability != REPLICATED)):
             return False
-        return not way.former or bool(way.source)
-
-    async def _fetch_seals(self, name: str, way: _OpenPlan) -> bool:
-        """A takeover brings the seals along only if this host has the replica."""
-        sealed = way.seen and any(way.source in it.hosts and not it.temporary for it in way.seen.seals)
-        if not sealed:
-            return False
-        return await replicate(self._world, self._calls, name, self._tell, self._world.node)
+        if way.former:
+            return bool(way.source) and not await all_upgraded(self._calls)
+        return bool(way.seen.hosts or way.seen.removed)
 
     def _base(self, name: str, source: str, volume: Volume | None) -> str:
         """The base image of a volume; "" if the volume keeps its own data."""

@@ -12,6 +12,9 @@ from threading import Event
 import pytest
 
 from lucos.actors.disks import TakeDisk
+from lucos.common.errors import OperationFailed
+from lucos.disks.migration.source import MigrationSource
+from lucos.disks.mirrors import seal_transfer
 from lucos.disks.mirrors.local.chain import read_seals
 from lucos.disks.replicas.resync import Resync
 from lucos.disks.replicas.seal_copy import SealCopy
@@ -117,7 +120,52 @@ def test_a_replica_that_stands_at_a_seal_catches_up_after_a_power_cut(vm: Sealed
     vm.fail_over()
 
 
-def test_a_source_keeps_the_seals_that_its_destination_lacks(vm: SealedVm) -> None:
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("event", ["power cut", "drop", "source restarts"])
+def test_seals_follow_a_guest_that_already_runs(
+    vm: SealedVm, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    source, former, vm.host = vm.host, vm.name, vm.hosts[2]
+    read_layers, asked, go = MigrationSource.read_layers, [], Event()
+
+    def first_only(self: MigrationSource, disk: str, chunk: int) -> object:
+        if asked and not go.is_set():
+            raise OperationFailed("not yet")
+        asked.append(chunk)
+        return read_layers(self, disk, chunk)
+
+    monkeypatch.setattr(seal_transfer, "BATCH_BYTES", 1)
+    monkeypatch.setattr("lucos.disks.mirrors.mirror.RETRY_S", 0.05)
+    monkeypatch.setattr(MigrationSource, "read_layers", first_only)
+    source.disks.end(former, ROOT, "base")
+    vm.names[ROOT] = "next"
+    vm.host.disks.attach(
+        Attach("next", "base", ROOT, again=True, replicated=True, former=former, source="h1")
+    )
+    wait_until(lambda: vm.mirror.pull_error, 30.0, "the interruption")
+    vm.write()
+    vm.flush()
+    assert not vm.mirror.seals.lasting
+    assert vm.primary.replicated_seals == vm.seals.keys()
+    if event == "drop":
+        del vm.seals[seal := [*vm.seals][-1]]
+        source.disks.mirror("next").seals.drop(seal)
+        source.disks.mirror("next").seals.merge()
+    else:
+        vm.cut_power(host := vm.host if event == "power cut" else source)
+        host.start()
+        vm.introduce()
+    go.set()
+    vm.wait_whole("next")
+    assert len(asked) == len({*asked})
+    vm.protect()
+    vm.merge()
+    vm.poll(ROOT)
+    vm.check()
+
+
+def test_a_source_keeps_the_seals_that_it_cannot_send(vm: SealedVm, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MigrationSource, "read_layers", lambda *_: None)
     h1, _, h3 = vm.hosts
     h1.disks.outgoing.send(vm.name, h3.address)
     h3.disks.incoming.take(vm.name)

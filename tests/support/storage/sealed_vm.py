@@ -28,6 +28,8 @@ ACTIONS = {
     "crash_other_host": 3,
     "lose_other_host": 4,
     "fail_over": 4,
+    "fail_over_to_third": 4,
+    "stop_and_take_over": 4,
 }
 
 
@@ -113,9 +115,12 @@ class SealedVm(VmHistory):
         self.precopy(self.name, target := target or self.other())
         super().migrate(target)
 
-    def fail_over(self) -> None:
+    def fail_over_to_third(self) -> None:
+        self.fail_over(next(it for it in self.hosts if it.name not in (self.host.name, self.primary.replica)))
+
+    def fail_over(self, target: Host | None = None) -> None:
         lost, node = self.host, self.host.replica(self.name)
-        self.host = next(host for host in self.hosts if host.name == node)
+        self.host = target or next(host for host in self.hosts if host.name == node)
         self.burn(lost)
         self.models[ROOT].now = self.models[ROOT].loss
         self.promote(ROOT)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -19,10 +20,13 @@ from lucos.disks.guest.generations import Generations, Superseded, display_name
 from lucos.disks.guest.vm_images import about_for
 from lucos.disks.migration.disk_transfer import Frozen
 from lucos.disks.mirrors import Mirror, MirrorSettings, Source
+from lucos.disks.mirrors.handover import listing, unpack
+from lucos.disks.mirrors.seal_transfer import create_layers
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State, forget_state, read_state
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Reference
+from lucos.images.drive import unreserved_bytes
 from lucos.images.peers import Peers
 from lucos.images.stores import StoreAway
 from lucos.model.vm.volume import TRASH_SUFFIX
@@ -146,13 +150,18 @@ class DiskCreator:
     ) -> Mirror:
         """Create the mirror of a disk frozen on another host. Modified chunks are fetched later."""
         base, epoch, own = self.succeed(folder, frozen)
+        handover, fill = frozen.handover, None
+        if (offer := frozen.offer) and offer.size_bytes < unreserved_bytes(folder.path.parent):
+            handover = listing(handover, unpack(offer.chunks, base.chunks))
+            fill = partial(create_layers, offer, base)
         return Mirror.create(
             folder.path,
             self._blobs,
             self._blobs.snapshot(base),
             settings,
             epoch=epoch,
-            handover=frozen.handover,
+            handover=handover,
+            fill=fill,
             source=source,
             peers=self._peers,
             own=own,

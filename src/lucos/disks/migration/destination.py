@@ -101,7 +101,7 @@ class MigrationDestination:
         replica = replica if replica and secondaries.has(replica) else ""
         frozen = there.freeze(replica)
         folder.update(source=address, source_host=frozen.node, source_seals=frozen.seals)
-        self._disks.follow(there, frozen.node, address)
+        self._disks.follow(there, folder)
         inherited, keep_as = self._disks.replication.inherit(frozen, address, folder.record.policy)
         has_other = {*frozen.stale_replicas} - {self._disks.replication.node}
         if folder.record.owner or (frozen.seals and not (has_other or is_shared(folder.record.pool))):
@@ -133,7 +133,6 @@ class MigrationDestination:
                 mirror = secondaries.promote(here, folder.path, base, epoch, own=own, lacking=lacking)
             except NoObject as error:
                 raise OperationFailed("the copy of the disk on this host has gone") from error
-            there.seals = frozen.seals & mirror.seals.lasting
             mirror.join(self._disks.peers, there, used or frozen.handover.present)
             return mirror, inherited
         if replica:

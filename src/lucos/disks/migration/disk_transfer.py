@@ -7,13 +7,14 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing, contextmanager
 from itertools import islice
 from threading import Lock
-from typing import Annotated, Protocol
+from typing import Annotated, Protocol, TypeVar
 
 import msgspec
 
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.disks.guest.folders import Label
 from lucos.disks.mirrors.handover import LISTED_MAX, Handover
+from lucos.disks.mirrors.seal_transfer import ChunkLayers, SealOffer
 from lucos.disks.pools.shared import Location
 from lucos.disks.replicas.choice import Policy
 from lucos.disks.replicas.protocol import Probe, Promotion, id_of, number_of
@@ -30,6 +31,7 @@ WINDOW_BYTES = 8 << 20
 _BRIEF = 1
 """As the offset of `DISK_FREEZE`: this host can read a `Handover.bitmap`."""
 
+T = TypeVar("T")
 _Address = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z.:%\[\]_-]+:[0-9]{1,5}(?!\n)$", max_length=255)]
 _FileName = Annotated[str, msgspec.Meta(pattern=r"^([0-9A-Za-z][^/\x00-\x1f]*)?(?!\n)$", max_length=255)]
 
@@ -81,12 +83,15 @@ class Frozen(msgspec.Struct, frozen=True):
     """For a stopped disk in a shared pool. Its new name is the proof."""
     stale_replicas: tuple[str, ...] = ()
     """The hosts of its asynchronous replicas."""
+    offer: SealOffer | None = None
 
 
 class DiskSource(Protocol):
     """The requests that take a disk from a host. Methods raise `LucError`."""
 
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes: ...
+    def read_layers(self, disk: str, chunk: int) -> ChunkLayers | None: ...
+    def read_bitmaps(self, disk: str) -> dict[str, bytes]: ...
     def freeze(self, disk: str, brief: bool, replica: str) -> Frozen: ...
     def lend(self, disk: str, replica: str) -> None: ...
     def release(self, disk: str, replica: str, seals: frozenset[str]) -> None: ...
@@ -134,7 +139,7 @@ class RemoteDisk:
         self._chunk_bytes = chunk_bytes
         self.keep_as = ""
         """The replica id under which the source keeps its copy after release; "" deletes the copy."""
-        self.seals: frozenset[str] = frozenset()
+        self.seals: Callable[[], frozenset[str]] = frozenset
         """The seals that came with the disk. A source that has others keeps its copy."""
 
     def expect(self, expected: Expected) -> None:
@@ -213,12 +218,19 @@ class RemoteDisk:
                     connection.read_into(into[:size_bytes])
                 yield index
 
+    def read_layers(self, chunk: int) -> ChunkLayers | None:
+        answer = self._ask(Op.DISK_LAYERS, chunk)
+        return _decoded(answer, ChunkLayers) if answer else None
+
+    def read_bitmaps(self) -> dict[str, bytes]:
+        return _decoded(self._ask(Op.DISK_BITMAPS), dict[str, bytes])
+
     def thaw(self) -> None:
         """This host has failed to take the ended disk over, and will not try again under that name."""
         self._ask(Op.DISK_THAW)
 
     def release(self) -> None:
-        seals = msgspec.json.encode(self.seals)
+        seals = msgspec.json.encode(self.seals())
         self._ask(Op.DISK_RELEASE, 0, number_of(self.keep_as), seals)
 
     @contextmanager
@@ -237,6 +249,13 @@ class RemoteDisk:
             return connection.answer()
 
 
+def _decoded(answer: bytearray, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(answer, type=kind)
+    except msgspec.MsgspecError as error:
+        raise StoreFailed(f"the other host sent invalid layers: {error}") from None
+
+
 @contextmanager
 def _answering() -> Iterator[None]:
     try:
@@ -252,6 +271,10 @@ def disk_handlers(source: DiskSource, destination: DiskDestination) -> Mapping[i
 
     def freeze(frame: Frame, _: bytearray) -> bytes:
         return msgspec.json.encode(source.freeze(frame.key, frame.offset == _BRIEF, id_of(frame.size_bytes)))
+
+    def read_layers(frame: Frame, _: bytearray) -> bytes:
+        found = source.read_layers(frame.key, frame.offset)
+        return b"" if found is None else msgspec.msgpack.encode(found)
 
     def release(frame: Frame, payload: bytearray) -> None:
         seals = msgspec.json.decode(payload or b"[]", type=frozenset[str])
@@ -275,6 +298,8 @@ def disk_handlers(source: DiskSource, destination: DiskDestination) -> Mapping[i
         Op.DISK_EXPECT: handler(expect),
         Op.DISK_CANCEL: handler(lambda frame, meeting: destination.cancel(frame.key, meeting.decode())),
         Op.DISK_READ: handler(lambda frame, _: source.read(frame.key, frame.offset, frame.size_bytes)),
+        Op.DISK_LAYERS: handler(read_layers),
+        Op.DISK_BITMAPS: handler(lambda frame, _: msgspec.msgpack.encode(source.read_bitmaps(frame.key))),
         Op.DISK_FREEZE: handler(freeze),
         Op.DISK_LEND: handler(lambda frame, _: source.lend(frame.key, id_of(frame.size_bytes))),
         Op.DISK_RELEASE: handler(release),

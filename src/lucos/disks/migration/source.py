@@ -12,6 +12,7 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.handover import listing
 from lucos.disks.mirrors.local.chain import read_chain
+from lucos.disks.mirrors.seal_transfer import ChunkLayers, offer_seals, read_bitmaps, read_layers
 from lucos.disks.mirrors.seals import recording
 from lucos.disks.pools.layout import is_shared
 from lucos.disks.pools.loan import lend, reclaim
@@ -129,6 +130,19 @@ class MigrationSource:
         except OSError as error:
             raise OperationFailed(f"disk {disk} cannot be read: {error.strerror}") from error
 
+    def read_layers(self, disk: str, chunk: int) -> ChunkLayers | None:
+        mirror = self._disks.opened(disk)
+        if not 0 <= chunk < mirror.local.chunks:
+            raise Refused(f"the disk {disk} has no chunk {chunk}")
+        with recording(), mirror.kept_open():
+            check, found = mirror.reading(), read_layers(mirror.local, chunk)
+            check()
+            return found
+
+    def read_bitmaps(self, disk: str) -> dict[str, bytes]:
+        with recording():
+            return read_bitmaps(self._disks.opened(disk).local)
+
     def freeze(self, disk: str, brief: bool = False, replica: str = "") -> Frozen:
         """Stop all writes so that another host, which may have `replica`, can take the disk over."""
         folder = self._disks.folder(disk)
@@ -150,8 +164,23 @@ class MigrationSource:
             shared = locate(folder.path, proof=disk) if cloneable and folder.ended else None
             seals, state = mirror.seals.lasting, read_state(folder.path) or State()
             stale = tuple(it.node for it in state.replicas if it.asynchronous and it.worth_keeping)
+            offer = None
+            if seals and base and not (in_sync or mirror.local.lost):
+                with suppress(OSError, ValueError):  # a damaged seal must not keep the VM off
+                    offer = offer_seals(mirror.local, base)
             return Frozen(
-                handover, mirror.epoch, base, mirror.own, begun, in_sync, replicas, node, seals, shared, stale
+                handover,
+                mirror.epoch,
+                base,
+                mirror.own,
+                begun,
+                in_sync,
+                replicas,
+                node,
+                seals,
+                shared,
+                stale,
+                offer,
             )
 
     def lend(self, disk: str, replica: str) -> None:

@@ -32,6 +32,7 @@ from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOS
 from lucos.disks.mirrors.lost_base import REBUILT, REBUILT_NOTE, Overwritten, rebuild_base
 from lucos.disks.mirrors.pins import note_holder, pins_held
 from lucos.disks.mirrors.revert import Revert
+from lucos.disks.mirrors.seal_transfer import SealSource, SealTransfer
 from lucos.disks.mirrors.seals import Seals, recording
 from lucos.disks.mirrors.transfer import PAUSE_S, Transfer
 from lucos.images.blobs import Blobs, Snapshot, Version
@@ -140,14 +141,14 @@ class Mirror(LazyDisk):
         own: bool = True,
         unnamed: bool = False,
         pinned_as: str = "",
-        fill: Callable[[Path], None] = lambda _: None,
+        fill: Callable[[Path], None] | None = None,
     ) -> Self:
         """Create a mirror of a version, which is pinned against garbage collection until `delete`.
 
         Without `own`, the store is not contacted, and the mirror has no blob of its own: see `settle`. With
         `handover`, it continues another host's frozen mirror. `snapshot` then has the content of that
         mirror's base, and modified chunks come from `source`. For `unnamed`, see `Blobs.pin_unnamed`.
-        `pinned_as` is the mirror's id, if the caller has made the pin. `fill` adds the layers of a clone.
+        `pinned_as` is the mirror's id, if the caller has made the pin. `fill` adds layers.
         """
         if not snapshot.size_bytes:
             raise InputError(f"blob {snapshot.blob} is empty: no disk can be made of it")
@@ -163,7 +164,8 @@ class Mirror(LazyDisk):
             # Left by an unfinished mirror. Without these files, the disk file's content is ignored.
             if path.name != DISK or path.stat().st_nlink > 1:  # a clone may read it
                 path.unlink()
-        fill(folder)
+        if fill:
+            fill(folder)
         state = MirrorState(
             id=pinned_as or uuid.uuid4().hex[:16],
             blob=snapshot.blob,
@@ -620,6 +622,8 @@ class Mirror(LazyDisk):
         self._check_copied()  # a flush that fails once succeeds without what was fetched
         if not self._masks.sync():  # after a crash, only the states will tell that these chunks are modified
             self._activity.heat(0, self._local.chunks - 1)
+        if source := self._seal_source():
+            self.seals.receive(source.read_bitmaps())
         after = msgspec.structs.replace(self._base.state, elsewhere=[], elsewhere_bitmap=b"")
         write_state(self._folder, after)
         self._base.state = after
@@ -723,12 +727,14 @@ class Mirror(LazyDisk):
 
     def _bring_modified(self) -> None:
         """Wait for what was modified on the host this disk came from."""
-        if self.whole or next(self._masks.having(ELSEWHERE), None) is None:
+        if self.whole or (next(self._masks.having(ELSEWHERE), None) is None and not self._seal_source()):
             return
         while not self._copying.acquire(timeout=PAUSE_S):  # `_pull` is at it
             self._check_wanted()
         try:
             self._copy(self._check_wanted)
+            if self._seal_source():  # a handover passes only complete seals on
+                self._note_whole()
         except (OSError, LucError) as error:
             self._check_wanted()
             hint = "try again when that host answers"
@@ -738,10 +744,17 @@ class Mirror(LazyDisk):
 
     def _copy(self, check: Callable[[], None]) -> None:
         """Copy the modified chunks from the migration source. The caller holds `_copying`."""
+        if source := self._seal_source():
+            SealTransfer(self._local, source, self._copy_bytes_s, check).run(
+                self._base.state.elsewhere_flags()
+            )
         if self._source is not None:
             transfer = Transfer(self._local, self._source, self._copy_bytes_s, self._unflushed.flush, check)
             transfer.run(self._base.state.elsewhere)
         self._check_copied()
+
+    def _seal_source(self) -> SealSource | None:
+        return self._source if self._layers.chain.incoming and isinstance(self._source, SealSource) else None
 
     def _check_copied(self) -> None:
         if next(self._masks.having(ELSEWHERE), None) is not None:

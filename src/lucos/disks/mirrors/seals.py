@@ -87,6 +87,25 @@ class Seals:
     def lasting(self) -> frozenset[str]:
         return self._layers.chain.lasting
 
+    @property
+    def expected(self) -> frozenset[str]:
+        """The seals that a replica must keep."""
+        chain = self._layers.chain
+        return chain.lasting | chain.incoming
+
+    def receive(self, bitmaps: dict[str, bytes]) -> None:
+        """Seal the complete layers of those incoming seals that their source still has."""
+        layers, entries = self._layers, [*self._layers.chain.entries]
+        seals = {at: it.seal for at, it in enumerate(entries) if it.seal and it.seal.id in bitmaps}
+        for base in {(it.base.blob, it.base.number) for it in seals.values() if self._base.state.own}:
+            with suppress(UnknownObject):  # that costs a seal, and must not cost the disk
+                self._blobs.pin(self._base.state.id, *base)
+        with self._changing():
+            for at, seal in seals.items():
+                entries[at] = replace(entries[at], bitmap=entries[at + 1].number)
+                write_durably(layer_file(layers.folder, MODIFIED, entries[at].bitmap), bitmaps[seal.id])
+            layers.save(replace(layers.chain, entries=tuple(entries), next_chunk=None))
+
     def add(
         self, seal: Seal, modified: Callable[[], bytes], sealed: Callable[[Seal, bytes], object] | None = None
     ) -> None:

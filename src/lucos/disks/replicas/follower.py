@@ -126,7 +126,7 @@ class Follower:
                 mirror.base,
                 mirror.size_bytes,
                 new_bytes,
-                seals=mirror.seals.lasting - self._seals_after_gap(),
+                seals=mirror.seals.expected - self._seals_after_gap(),
                 pool=self.remote.pool,
                 precopy_of=self.precopy_of,
                 atomic=self.asynchronous,
@@ -228,10 +228,12 @@ class Follower:
 
     def send_seals(self, link: Link, seal: Seal | None = None, modified: bytes = b"") -> Receipt:
         """Have the replica drop what the disk has dropped, and add `seal` after all changes so far."""
-        dropped = self.seals - self.mirror.seals.lasting
+        dropped = self.seals - self.mirror.seals.expected
 
         def change() -> bytes:
-            return b"" if self.diskless else encode_change(Sealing(self.mirror.seals.lasting, seal, modified))
+            return (
+                b"" if self.diskless else encode_change(Sealing(self.mirror.seals.expected, seal, modified))
+            )
 
         def wait() -> bool:
             if answered := receipt():

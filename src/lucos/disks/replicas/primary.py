@@ -640,7 +640,7 @@ class Primary:
         if follower.request(link, After.ANSWER)():
             with suppress(LucError):  # the base of a mirror of an earlier release is known only to the store
                 follower.rebase(link)
-            if follower.seals - self.mirror.seals.lasting:
+            if follower.seals - self.mirror.seals.expected:
                 follower.send_seals(link)()
             if follower.noted:
                 self._exposed_s = monotonic()

@@ -256,11 +256,12 @@ class ServedDisks:
             # A mirror releases its source. That host may have had the disk again, and be needed by the next.
             if state.elsewhere or not folder.left:
                 there = RemoteDisk(self.reach(source), folder.name, state.chunk_bytes)
-                there.seals = _seals_received(folder)
-                self.follow(there, folder.record.source_host, source)
+                self.follow(there, folder)
         return Mirror.open(folder.path, self.blobs, self.mirror_settings, there, self.peers)
 
-    def follow(self, there: RemoteDisk, node: str, address: str) -> None:
+    def follow(self, there: RemoteDisk, folder: GuestDisk) -> None:
+        node, address = folder.record.source_host, folder.record.source
+        there.seals = partial(_seals_received, folder)
         there.locate = lambda: self.reach(self.replication.address_of(node, address))
 
     def opened(self, disk: str) -> Mirror:
@@ -602,7 +603,7 @@ class ServedDisks:
             def release() -> None:
                 with suppress(LucError):  # its own agent finds out, too
                     there = RemoteDisk(self.reach(source), folder.name)
-                    there.seals = seals
+                    there.seals = lambda: seals
                     there.release()
 
             self._background.submit(release)

@@ -939,7 +939,11 @@ class Disks:
             self._simulation.schedule(pause_s, partial(self._fetch, disk, step_mib))
             return
         disk.source, disk.lacking = None, frozenset()
-        if not source.seals:
-            self._delete(source)
+        disk.seals, source.seals = source.seals, {}
+        if disk.seals and self._may_record(disk) and (not disk.replica or disk.replica.host is disk.host):
+            disk.replica = Replica(source.host, source.data, seals=disk.lasting_seals)
+            disk.replica.in_sync, disk.replica.asynchronous = False, not disk.replicated
+            self._store.replicas[disk.volume] = disk.replica
+        self._delete(source)
         if disk.vm and disk.replicated:
             self._protect(disk)

@@ -37,6 +37,8 @@ _OF_DISKS = frozenset(
     Op.JOURNAL_READ,
     Op.DISK_RENAME,
     Op.DISK_THAW,
+    Op.DISK_LAYERS,
+    Op.DISK_BITMAPS,
     Op.SEAL_READ,
     *_OF_REPLICAS,
 }

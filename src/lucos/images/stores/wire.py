@@ -60,9 +60,11 @@ class Op(IntEnum):
     DISK_RENAME = 35
     DISK_THAW = 36
     DISK_LEND = 37
+    DISK_LAYERS = 38
     SEAL_READ = 39
     LIBVIRT = 40
     MEMORY = 41
+    DISK_BITMAPS = 42
     JOURNAL_READ = 52
     REPLICA_OPEN = 60
     REPLICA_WRITE = 61

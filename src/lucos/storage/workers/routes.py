@@ -13,6 +13,7 @@ from lucos.disks.guest.folders import DiskFolder, Label
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.disk_transfer import Expected, Frozen, disk_handlers
+from lucos.disks.mirrors.seal_transfer import ChunkLayers
 from lucos.disks.nbd.faults import ExportHealth, Fault
 from lucos.disks.replicas.protocol import Probe, Promotion
 from lucos.disks.service.control import Operation, Request, request_operation
@@ -194,6 +195,14 @@ class PeerRoutes:
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes:
         with self._owners.using(disk, renew=False) as stack:
             return stack.disks.outgoing.read(disk, offset, size_bytes)
+
+    def read_layers(self, disk: str, chunk: int) -> ChunkLayers | None:
+        with self._owners.using(disk, renew=False) as stack:
+            return stack.disks.outgoing.read_layers(disk, chunk)
+
+    def read_bitmaps(self, disk: str) -> dict[str, bytes]:
+        with self._owners.using(disk, renew=False) as stack:
+            return stack.disks.outgoing.read_bitmaps(disk)
 
     def freeze(self, disk: str, brief: bool, replica: str) -> Frozen:
         with self._owners.using(disk, renew=False) as stack:

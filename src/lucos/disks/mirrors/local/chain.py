@@ -67,6 +67,7 @@ class Chain(msgspec.Struct, frozen=True):
 
     `evicted` has the ids of the last temporary seals that were dropped for lack of space.
     `linked`: a clone and its original may share some of these files.
+    `next_chunk`: where the copy of the `incoming` seals continues; see `seal_transfer`.
     """
 
     entries: tuple[Entry, ...] = (Entry(0),)
@@ -74,6 +75,11 @@ class Chain(msgspec.Struct, frozen=True):
     released: frozenset[tuple[str, int]] = frozenset()
     evicted: tuple[str, ...] = ()
     linked: bool = False
+    next_chunk: int | None = None
+
+    @property
+    def incoming(self) -> frozenset[str]:
+        return frozenset(it.seal.id for it in self.entries if it.seal and self.next_chunk is not None)
 
     @property
     def seals(self) -> list[Seal]:
