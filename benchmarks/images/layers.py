@@ -18,7 +18,7 @@ from rich.console import Console
 
 from lucos.disks.mirrors import Mirror
 
-SEALS, PAGE_BYTES = 20, 8192
+SEALS, PAGE_BYTES = int(os.environ.get("LUC_BENCH_SEALS", "20")), 8192
 READS = {
     "4 KiB reads, depth 1": Case("-d 1", 8000, 0.9),
     "4 KiB reads, depth 32": Case("-d 32", 40_000, 0.9),
@@ -27,7 +27,7 @@ READS = {
 
 
 def show_layers(console: Console) -> None:
-    """Cold reads over NBD through 20 seals, each followed by scattered writes to 1 % of the disk."""
+    """Cold reads over NBD through LUC_BENCH_SEALS, each followed by scattered writes to 1 % of the disk."""
     if not installed(console, "qemu-img"):
         return
     with store() as (blobs, folder):

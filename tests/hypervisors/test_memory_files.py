@@ -26,6 +26,13 @@ def test_the_next_agent_keeps_only_the_files_of_suspended_vms(home):
     assert [it.resolve() for it in MemoryFiles(home).find(SAVED)] == [*folder.iterdir()] != []
 
 
+def test_a_new_boot_drive_leaves_the_files_in_pools_alone(home):
+    for lost in (*home.iterdir(), *home.with_name("pools").iterdir()):
+        lost.unlink()
+    MemoryFiles(home).sweep()
+    assert (home.parent / "drive/saved/shop.db.save").exists()
+
+
 def test_a_vm_that_is_killed_without_its_pool_never_resumes(home):
     away = home.with_name("drive").rename(home.with_name("away"))
     assert MemoryFiles(home).recorded() == [MEMORY]

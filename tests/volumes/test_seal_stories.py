@@ -271,10 +271,11 @@ def test_a_degraded_vm_is_restored_in_place(store: str, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("fits", [True, False])
+@pytest.mark.parametrize("reliability", [RESTART, ""])
 def test_a_restore_on_another_host_copies_before_it_stops_the_vm(
-    fits: bool, monkeypatch: pytest.MonkeyPatch
+    fits: bool, reliability: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    story, place = Sealed(), restore._place
+    story, place = Sealed("", reliability), restore._place
     monkeypatch.setattr(restore, "_place", lambda *args: place(*args[:-1], {VM: story.third}))
     fill_store(monkeypatch)
     if fits:
@@ -282,7 +283,7 @@ def test_a_restore_on_another_host_copies_before_it_stops_the_vm(
         assert story.holders == {story.home, story.third}
     else:
         story.fleet.disks.leaving.add(story.third)
-        assert "too full" in story.type("restore", requests.Restore("a", 1), [VM, "d+disk"]).error
+        assert "does not take" in story.type("restore", requests.Restore("a", 1), [VM, "d+disk"]).error
     assert VM in story.fleet.running()
     assert story.fleet.where(VM) == (story.third if fits else story.home)
 
@@ -527,13 +528,6 @@ def test_the_image_of_an_unreplicated_vm_has_its_last_checkpoint_or_stop(stops: 
     story.wait(requests.Store(VM))
     assert story.writes < story.store.get(VM).data.writes
     assert (later <= story.store.get(VM).data.writes) == stops
-
-
-def test_a_seal_that_no_host_takes_is_uploaded() -> None:
-    story = Story()
-    story.fleet.disks.leaving.update(story.others)
-    story.do(requests.Checkpoint("a"))
-    assert "" in story.invariants.copies_of(story.checkpoints()[0].disks[VM])
 
 
 def test_the_only_host_keeps_its_seal_and_is_not_degraded() -> None:

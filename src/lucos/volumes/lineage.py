@@ -86,6 +86,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `unsaved_bytes`: the approximate amount not yet uploaded at the last report.
     `came_from`: the site that its VM migrated from, until this site's store has the data that arrived.
     `seals`: those of its checkpoints, oldest first. They stay here when its disk goes to the trash.
+    `uncopied`: the seals that no other host has taken yet. A memory volume lists the seal that it belongs to.
     `backed_up`: a backup has read its disk on a host since that disk was last stored.
     `reverting`: the seal whose data the disk is getting. Until then the disk is inconsistent.
     `recovering`: its disk has left the trash, and is not yet the writer in the store. Nothing may use it.
@@ -141,6 +142,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     twin_of: str = ""
     slept: tuple[str, ...] = ()
     maybe_slept: tuple[str, ...] = ()
+    uncopied: tuple[str, ...] = ()
 
     @property
     def image(self) -> str:
@@ -206,6 +208,9 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether the asynchronous replica had the seal at the last probe, on another host."""
         is_apart = self.stale_replica not in ("", *self.hosts)
         return is_apart and any((it.id, it.replica) == (seal, self.stale_replica) for it in self.seals)
+
+    def hosts_of(self, seal: str) -> tuple[str, ...]:
+        return next((it.hosts for it in self.seals if it.id == seal), self.hosts)
 
     def stopped(self) -> Volume:
         """The volume once its VM is known to have ended."""
@@ -361,6 +366,14 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             lineage = lineage.queue(Verb.REMOVE, seal_image(seal))
         return lineage
 
+    def with_uncopied(self, seal: str = "") -> Lineage:
+        """Add `seal` to `uncopied`, and remove those that are copied, uploaded or deleted."""
+        if not ((volume := self.current) and (seal or volume.uncopied)):
+            return self
+        parts: dict[str, Seal | Volume] = {memory_seal(self.name): volume, **self.seals}
+        single = {key for key, it in parts.items() if key and (it.hosts or volume.removed) and not it.replica}
+        return self.with_current(uncopied=tuple(sorted({*volume.uncopied, seal} & single)))
+
     def _without(self, task: ImageTask) -> Lineage:
         return replace(self, tasks=tuple(each for each in self.tasks if each != task))
 
@@ -467,7 +480,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def lasting_seals(self, disk: LocalDisk) -> list[str]:
         seals = filter(None, map(self.seals.get, disk.seals))
-        return [it.id for it in seals if it.is_lasting]
+        return [it.id for it in seals if it.is_lasting or (self.current and it.id in self.current.uncopied)]
 
     def without_version(self) -> Lineage:
         """Invalidate cached copies before the image changes, so that none is used during a store outage."""

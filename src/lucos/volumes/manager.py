@@ -45,7 +45,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.redundancy import is_temporary
-from lucos.model.vm.volume import memory_seal, token_of
+from lucos.model.vm.volume import LEGACY_SEALS_MAX, memory_seal, token_of
 from lucos.registry.releases import all_upgraded, count_hosts
 from lucos.resources.leases import end_here
 from lucos.resources.messages import (
@@ -78,6 +78,7 @@ from lucos.volumes.records import (
 from lucos.volumes.renaming import name_of
 from lucos.volumes.repairs import Repairs
 from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
+from lucos.volumes.safety import UNCOPIED
 from lucos.volumes.seal_releases import SealReleases
 from lucos.volumes.transfers import POLLS
 
@@ -126,6 +127,7 @@ class _DiskState:
     seals: Sequence[str] = ()  # the lasting ones at that probe
     unprotected: bool = False  # that probe found none
     alone: bool = False  # no other host answered for a new one
+    uncopied: bool = False  # see `Volume.uncopied`
     committed: bool = False  # the store has newer data than its last stop
     uploading: bool = False
     aborted: bool = False  # this actor has aborted the running upload
@@ -213,7 +215,9 @@ class VolumeManager(Actor):
                 self.world.send(sender, Performed(message.call_id, False, "it is leaving its host", kind))
             case TakeDisk() | CloneDisk():
                 perform(self._take_over(message, sender))
-            case SealDisk() | RevertDisk(dry_run=True) | RepairDisk() | StartScrub():
+            case RevertDisk(dry_run=True):
+                perform(self._check_revert(message, sender))
+            case SealDisk() | RepairDisk() | StartScrub():
                 perform(self._forward(message, sender))
             case CreateDisks():
                 perform(self._create_disks(message, sender))
@@ -227,6 +231,14 @@ class VolumeManager(Actor):
                     perform(self._done(each, failed=message.failed))
             case _:
                 pass
+
+    async def _check_revert(self, request: RevertDisk, sender: str) -> None:
+        disk = self._disks.get(request.disk, _DiskState()).listed
+        with suppress(LucError):
+            if not disk or len(disk.seals) <= LEGACY_SEALS_MAX - 2 or await all_upgraded(self._calls):
+                await self._forward(request, sender)
+                return
+        self.world.send(sender, Performed(request.call_id, False, "it has too many seals for 0.4.0"))
 
     async def _forward(self, request: _Forwarded, sender: str) -> None:
         if answer := await self._calls.reply(HYPERVISOR, lambda id_: replace(request, call_id=id_), STORE_S):
@@ -503,6 +515,8 @@ class VolumeManager(Actor):
     def _with_risk(self, disk: LocalDisk) -> LocalDisk:
         """A cluster of one host is not degraded."""
         state = self._disks.get(disk.disk)
+        if state and state.uncopied and not disk.replicated:
+            return replace(disk, at_risk=disk.at_risk or UNCOPIED)
         if not (state and state.unprotected and disk.vm) or (state.alone and not state.stale_replica):
             return disk
         return replace(disk, at_risk=disk.at_risk or "its asynchronous replica is missing")
@@ -651,6 +665,9 @@ class VolumeManager(Actor):
         volume = lineage.of_disk(disk.disk, node)
         state = self._disks[disk.disk]
         state.current = volume is not None and not volume.why
+        if state.uncopied != bool(volume and state.current and volume.uncopied):
+            state.uncopied = not state.uncopied
+            self._look_again(name)
         if volume and volume.recovering and state.current:
             await self._reclaim(lineage, volume, disk)
             return

@@ -20,6 +20,7 @@ from lucos.actors.disks import ImageTask, LocalDisk, RepairDisk, TakeDisk, Verb
 from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind, OperationFailed, Refused
 from lucos.model.vm.durability import replica_wait_s
+from lucos.model.vm.volume import memory_seal
 from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, display_name
@@ -34,7 +35,7 @@ IDLE_S = 15.0
 
 
 class DiskChanged(Refused):
-    """Another command has started, moved or deleted a disk during its copy."""
+    """A disk was started, moved or deleted during its copy, or only the store can take it."""
 
 
 async def secure(
@@ -77,71 +78,110 @@ async def replicate(
     Returns False if the copy cannot start. Raises `OperationFailed` if it stalls, and `Refused` if the disk
     is started or moved meanwhile. `trashed` selects a volume in the trash by id.
     """
-    read = partial(read_lineage, calls, name)
-    volume = _selected(lineage := await read(), trashed)
+    volume = _selected(lineage := await read_lineage(calls, name), trashed)
     if not (volume and volume.hosts and not volume.recovering and await all_upgraded(calls)):
         return False
     host, disk = volume.hosts[-1], await local_disk(calls, lineage, volume)
     if volume.reverting or not (disk and (disk.replicated or disk.ended)):
         return False
     # Also if it is reported as in sync: only an open disk notices the loss of its replica.
-    image = volume.image if trashed else ""
-    order = partial(RepairDisk, disk=disk.disk, host=to, other_site=volume.other_site, image=image)
-    if await refusal(calls, host, order):
+    if await _order_copy(calls, volume, disk, to):
         return False
-    watch, pause_s, until_s = UploadWatch(calls, partial(tell, name)), 0.0, world.now_s() + OUTAGE_S
-    while True:
-        await calls.pause(pause_s := POLLS.after(pause_s))
-        now = _selected(lineage := await watch.read(read), trashed)
-        if not (now and (now.disk, now.hosts[-1:]) == (volume.disk, (host,))) or now.reverting:
-            raise DiskChanged(f"{display_name(name)} has changed during its copy", hint="try again")
-        disk = await local_disk(calls, lineage, now)
-        if disk and _is_copied(lineage, disk, to):
-            return True
-        if disk and disk.resyncing:
-            until_s = world.now_s() + OUTAGE_S
-            tell(name, disk.progress or disk.at_risk or f"copying it to {to}")
-            continue
-        why = await refusal(calls, host, order) or (disk and disk.at_risk) or "the copy has stalled"
-        if world.now_s() >= until_s:
-            text = f"{host} cannot copy {display_name(name)} to {to or 'a replica'}: {why}"
-            raise OperationFailed(text, hint="try again when luc doctor --all finds nothing wrong")
+
+    def select(lineage: Lineage) -> Volume | None:
+        now = _selected(lineage, trashed)
+        same = now and (now.disk, now.hosts[-1:]) == (volume.disk, (host,)) and not now.reverting
+        return now if same else None
+
+    if why := await _wait_copied(world, calls, name, tell, select, OUTAGE_S, to):
+        text = f"{host} cannot copy {display_name(name)} to {to or 'a replica'}: {why}"
+        raise OperationFailed(text, hint="try again when luc doctor --all finds nothing wrong")
+    return True
 
 
 async def copy_seal(
-    world: World, calls: Calls, name: str, seal: str, tell: OnProgress, gone: Callable[[], Container[str]]
+    world: World,
+    calls: Calls,
+    name: str,
+    seal: str,
+    tell: OnProgress,
+    gone: Callable[[], Container[str]],
+    to: str = "",
+    *,
+    alone: bool = False,
 ) -> bool:
-    """Wait until a replica has a new seal, wherever its VM goes meanwhile. Returns False if none takes it."""
-    read = partial(read_lineage, calls, name)
+    """Wait until a replica has a seal, wherever its VM goes meanwhile. Returns False if no host takes it.
+
+    A memory volume has no `seal`. `alone`: no other host is up, so one try is enough.
+    """
+
+    def select(lineage: Lineage) -> Volume | None:
+        volume = lineage.current if not seal or seal in lineage.seals else None
+        return volume if volume and volume.hosts and volume.hosts[-1] not in gone() else None
+
+    volume = (await read_lineage(calls, name)).current
+    patience_s = IDLE_S + replica_wait_s(volume.unsaved_bytes) if volume and not alone else 0.0
+    return not await _wait_copied(world, calls, name, tell, select, patience_s, to, seal)
+
+
+async def _wait_copied(
+    world: World,
+    calls: Calls,
+    name: str,
+    tell: OnProgress,
+    select: Callable[[Lineage], Volume | None],
+    patience_s: float,
+    to: str,
+    seal: str = "",
+) -> str:
+    """Returns "" once a replica has the selected volume or its `seal`, or else why the copy has stalled."""
     watch, pause_s, idle_s = UploadWatch(calls, partial(tell, name)), 0.0, 0.0
-    while (volume := (lineage := await watch.read(read)).current) and seal in lineage.seals:
-        if (
-            not volume.hosts
-            or volume.hosts[-1] in gone()
-            or idle_s > IDLE_S + replica_wait_s(volume.unsaved_bytes)
-        ):
-            break
+    while volume := select(lineage := await watch.read(partial(read_lineage, calls, name))):
         began_s, disk = world.now_s(), await local_disk(calls, lineage, volume)
-        if disk and seal in disk.replicated_seals:
-            return True
-        if disk and disk.resyncing:
-            tell(name, disk.progress or disk.at_risk or "copying a checkpoint to another host")
+        if disk and _is_copied(lineage, disk, to, seal):
+            return ""
+        is_copying = disk and (disk.resyncing or not (disk.whole or disk.arriving or disk.fetch_error))
+        if disk and is_copying:
+            tell(name, disk.progress or disk.at_risk or f"copying it to {to or 'another host'}")
+            idle_s = idle_s if seal or memory_seal(name) else 0.0  # a full drive restarts the copy for ever
         elif disk and not (disk.arriving or disk.left):
-            if seal not in disk.seals:
+            if seal and seal not in disk.seals:
                 break
-            if host := await watch.read(partial(stale_holder, calls, lineage, seal)):
-                seals = disk.seals[: disk.seals.index(seal) + 1]
-                await change(
-                    calls, name, partial(Lineage.with_stale_replica, disk=disk.disk, host=host, seals=seals)
-                )
-                return True
-            if disk.ended or not disk.replicated:
-                await refusal(
-                    calls, volume.hosts[-1], partial(RepairDisk, disk=disk.disk, other_site=volume.other_site)
-                )
+            if seal and await _note_stale_copy(calls, watch, lineage, disk, seal, to):
+                return ""
+            why = await _order_copy(calls, volume, disk, to) or disk.at_risk or "the copy has stalled"
+            if idle_s >= patience_s:
+                return why
+        elif idle_s >= max(patience_s, OUTAGE_S):
+            raise OperationFailed(
+                f"{volume.hosts[-1]} does not report {display_name(name)}", hint="try again"
+            )
         await calls.pause(pause_s := POLLS.after(pause_s))
-        idle_s += 0.0 if disk and disk.resyncing else world.now_s() - began_s
-    return False
+        idle_s += 0.0 if is_copying else world.now_s() - began_s
+    raise DiskChanged(f"{display_name(name)} has changed during its copy", hint="try again")
+
+
+async def _note_stale_copy(
+    calls: Calls, watch: UploadWatch, lineage: Lineage, disk: LocalDisk, seal: str, to: str
+) -> bool:
+    host = await watch.read(partial(stale_holder, calls, lineage, seal))
+    if not host or (to and (disk.replicated or disk.ended)):
+        return False
+    seals = disk.seals[: disk.seals.index(seal) + 1]
+    await change(
+        calls, lineage.name, partial(Lineage.with_stale_replica, disk=disk.disk, host=host, seals=seals)
+    )
+    return to in ("", host)
+
+
+async def _order_copy(calls: Calls, volume: Volume, disk: LocalDisk, to: str) -> str:
+    """Returns why the order has failed, or ""."""
+    image = volume.image if volume.why else ""
+    order = partial(RepairDisk, disk=disk.disk, host=to, other_site=volume.other_site, image=image)
+    answer: Performed | None = await calls.reply(address(volume.hosts[-1], VOLUME_MANAGER), order, STORE_S)
+    if answer and answer.kind is ErrorKind.REFUSED and not (disk.replicated or to):
+        raise DiskChanged(answer.error)  # as for an external store, which is a second copy
+    return answer.error if answer else f"{volume.hosts[-1]} does not answer"
 
 
 async def move_trashed(
@@ -175,9 +215,11 @@ def _selected(lineage: Lineage, trashed: str) -> Volume | None:
     return next((it for it in lineage.trash if it.id == trashed and it.moving and it.is_trashed_whole), None)
 
 
-def _is_copied(lineage: Lineage, disk: LocalDisk, to: str) -> bool:
+def _is_copied(lineage: Lineage, disk: LocalDisk, to: str, seal: str) -> bool:
+    if seal:
+        return seal in disk.replicated_seals and to in ("", disk.replica)
     lacking = filter(None, map(lineage.seals.get, {*disk.seals} - {*disk.replicated_seals}))
-    return bool(disk.replica) and to in ("", disk.replica) and all(seal.temporary for seal in lacking)
+    return bool(disk.replica) and to in ("", disk.replica) and all(it.temporary for it in lacking)
 
 
 async def refusal(calls: Calls, host: str, order: Callable[[int], Message]) -> str:

@@ -60,7 +60,7 @@ async def change(
     def changed(stored: Lineage | None) -> Lineage | NoWrite | None:
         nonlocal after
         before = Lineage(name, new_seed(calls, name)) if stored is None else stored
-        after = step(before).tidy().without_seal_images(before)
+        after = step(before).tidy().with_uncopied().without_seal_images(before)
         if after == before:
             return NO_WRITE
         ended = not (after.volumes or after.tasks or (after.handover and after.handover.given))

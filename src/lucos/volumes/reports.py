@@ -176,7 +176,9 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
     asleep = disk.asleep and not volume.sleep_seals and (volume.asleep or not disk.unsaved_bytes)
     replicated = disk.replicated and not disk.untold  # else the store would seem to have all of it
     sealed = any(seal.id in disk.seals and seal.is_lasting for seal in volume.seals)
-    asynchronous = not disk.replicated and (volume.asynchronous or disk.restored or sealed)
+    asynchronous = not disk.replicated and (
+        volume.asynchronous or disk.restored or sealed or bool(volume.uncopied)
+    )
     volume = replace(
         volume, asynchronous=asynchronous, slept=volume.slept if disk.asleep or disk.unavailable else ()
     )

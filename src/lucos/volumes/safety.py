@@ -12,6 +12,7 @@ from lucos.model.vm.volume import sealed
 from lucos.volumes.lineage import Lineage, Seal, Volume, Why, display_name
 
 UNTRACKED = "unknown: a host of an earlier release had it last"
+UNCOPIED = "a checkpoint has only one copy"
 _REASONS = {
     Why.RM: "removed",
     Why.RESTORE: "before luc checkpoint restore",
@@ -53,6 +54,8 @@ def missing_copy(volume: Volume, reachable: Container[str]) -> tuple[str, str] |
         return f"its replica is on {replica}, which does not answer", _return_or_remove(replica)
     if (stale := volume.stale_replica) and stale not in reachable:
         return f"its asynchronous replica is on {stale}, which does not answer", _return_or_remove(stale)
+    if volume.uncopied:
+        return UNCOPIED, "bring another host back, or free space in its pool"
     return None
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 from msgspec.structs import replace
 
@@ -46,11 +47,15 @@ FOR_CLONE = "for the copy "
 _POLLS = Backoff(0.05, 1.0, factor=1.5)
 
 
-async def add_seal(calls: Calls, name: str, seal: Seal, note: str = "", *, asleep: bool = False) -> bool:
+async def add_seal(
+    calls: Calls, name: str, seal: Seal, note: str = "", *, asleep: bool = False, limit: float = inf
+) -> bool:
     """Record a seal and create its image, before a host makes it. Returns whether the host may do that."""
 
     def step(lineage: Lineage) -> Lineage:
         if lineage.current is None or seal.id in lineage.seals:
+            return lineage
+        if sum(bool(it.hosts) and not (it.temporary or it.head) for it in lineage.current.seals) >= limit:
             return lineage
         backed_up = lineage.current.backed_up or (seal.temporary and not note.startswith(FOR_CLONE))
         slept = (*lineage.current.sleep_seals, seal.id) if asleep else lineage.current.slept

@@ -27,7 +27,7 @@ from lucos.disks.scrub.scrubber import Scrubs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import StoreAway
 from lucos.lab.processes import wait_until
-from lucos.model.vm.volume import seal_image
+from lucos.model.vm.volume import CHECKPOINTS_MAX, seal_image
 from support.images.disk_hosts import CHUNK, ROOT, Host, VmHistory
 from support.images.mirrors import read, read_seal
 
@@ -69,8 +69,8 @@ class Vm(VmHistory):
         self.stop()
         self.attach(ROOT, former=self.name)
 
-    def update(self) -> None:
-        self.host.disks.repair(self.name)
+    def update(self, host: str = "") -> None:
+        self.host.disks.repair(self.name, host=host)
         wait_until(lambda: self.name not in self.host.disks.replication.primaries, 30.0, "the update")
         self._note_copy(BEHIND)
 
@@ -138,6 +138,33 @@ def test_the_replica_of_a_running_vm_has_its_last_stop(vm: Vm, event: str) -> No
     with pytest.raises(Refused, match="no replica was in sync"):
         vm.promoted("")
     assert vm.promoted() == vm.copied.ljust(vm.host.served(vm.name).size_bytes, b"\0")
+
+
+def test_the_replica_of_a_running_vm_moves_to_a_named_host(vm: Vm) -> None:
+    data = vm.seal("a" * 16)
+    vm.update()
+    first, third = vm.second, next(it for it in vm.hosts if it not in (vm.host, vm.second))
+    vm.update("missing")
+    assert vm.holders("a" * 16) == (first.name,)
+    vm.update(third.name)
+    assert vm.second is third
+    replicas = vm.replicas
+    vm.work()
+    vm.stop()
+    assert vm.replicas == replicas
+    assert vm.promoted("") == vm.copied
+    assert vm.promoted_seals() == {"a" * 16: data}
+
+
+@pytest.mark.slow
+def test_a_new_replica_gets_the_most_checkpoints_that_a_disk_keeps(vm: Vm) -> None:
+    seals = {seal: vm.seal(seal) for seal in map("{:016x}".format, range(CHECKPOINTS_MAX))}
+    vm.stop()
+    vm.seals.revert(vm.name, min(seals), dry_run=True)
+    vm.seals.revert(vm.name, min(seals))
+    vm.burn(vm.host)
+    assert vm.promoted("") == seals[min(seals)]
+    assert vm.promoted_seals() == seals
 
 
 def test_a_newer_version_in_the_store_wins(vm: Vm) -> None:

@@ -17,12 +17,13 @@ import pytest
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local import merge_pace
-from lucos.disks.mirrors.local.chain import SEALS_MAX, allocated_bytes
+from lucos.disks.mirrors.local.chain import allocated_bytes
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.images import drive
 from lucos.images.blobs import Blobs
 from lucos.images.stores.base import keys_in
 from lucos.lab.processes import wait_until
+from lucos.model.vm.volume import SEALS_MAX
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import QUIET, read, read_seal, run
 from support.storage.seal_history import RevertHistory, SealHistory

@@ -295,10 +295,10 @@ class UnreplicatedHistory(LayerHistory):
         volume, guest = self.random.choice([*self.guests.items()])
         ask, seal, disk = guest.host.ask, f"{next(self._numbers):016x}", self._token()
 
-        def holders() -> tuple[str, ...]:
+        def holders(host: str = "") -> tuple[str, ...]:
             found = ask(protocol.Change(ImageTask(Verb.PROBE, volume, BEHIND, disk, seal)))[1]
-            if not found:
-                ask(protocol.RepairDisk(disk))
+            if not (found := tuple(it for it in found if host in ("", it))):
+                ask(protocol.RepairDisk(disk, host=host))
                 self.cluster.tick()
             return found
 
@@ -314,7 +314,9 @@ class UnreplicatedHistory(LayerHistory):
         self.write(volume)
         self._interrupt(volume, holders, paused=True)
         wait_until(holders, PATIENCE_S, "the seal's copy")
-        (successor,) = (it for it in self.hosts if it.name in holders())
+        successor = self.random.choice([it for it in self.hosts if it is not guest.host])
+        self._note("move the asynchronous replica", "to", successor)
+        wait_until(lambda: holders(successor.name), PATIENCE_S, "the replica's move")
         if self.random.random() < 0.5:
             self.write(volume)
             self._note("commit past the replica", volume)

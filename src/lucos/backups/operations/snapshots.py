@@ -66,7 +66,7 @@ async def _of_sleep(context: Context, checkpoint: VeCheckpoint) -> Snapshot:
 
 def needs_checkpoint(ve: VirtualEnvironment) -> bool:
     """A VM that fails over from the store would lose more data without the checkpoints of its backups."""
-    return ve.state is VeState.SLEEPING or any(has_kept_disks(vm) and may_roll_back(ve, vm) for vm in ve.vms)
+    return any(has_kept_disks(vm) and may_roll_back(ve, vm) for vm in ve.vms)
 
 
 async def forget_abandoned(context: Context) -> None:

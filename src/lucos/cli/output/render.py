@@ -174,7 +174,7 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
             yield (
                 lambda event: (
                     say(f"warning: {one_line(event.text)}")
-                    if event.kind in (EventKind.WARNING, EventKind.VOLUME_BEHIND)
+                    if event.kind in (EventKind.WARNING, EventKind.VOLUME_BEHIND, EventKind.VOLUME_UNSAVED)
                     else tell(event)
                 )
             )

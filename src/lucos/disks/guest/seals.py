@@ -23,7 +23,7 @@ from lucos.disks.guest.vm_images import append_seal
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.commit_instant import check_upload_fits
-from lucos.disks.mirrors.local.chain import SEALS_MAX, read_chain, write_chain
+from lucos.disks.mirrors.local.chain import read_chain, write_chain
 from lucos.disks.mirrors.local.masks import DIRTY
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.seals import recording
@@ -36,10 +36,8 @@ from lucos.images.blobs.maintenance.lost_nodes import has_lost_nodes, rebuild
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.stores.base import FREE_SPACE, Data, NoObject, StoreFailed, StoreFull
 from lucos.images.stores.outages import patient_progress
-from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image
+from lucos.model.vm.volume import EMPTY_SEAL_VERSION, LEGACY_SEALS_MAX, SEALS_MAX, seal_image
 
-CHECKPOINTS_MAX = SEALS_MAX - 4
-"""The other seals are for backups and reverts."""
 RECONNECT_S = 30.0
 """How long a stopped disk waits for the comparison with its replica."""
 _BOOKMARK = "+store"
@@ -65,8 +63,9 @@ class Seals:
         primary = replication.primaries.get(disk)
         if not (temporary or degraded or (primary and primary.replica)):
             return False
-        # A replica needs one more seal to undo an update.
-        limit = SEALS_MAX - 1 if self._disks.folder(disk).ended else CHECKPOINTS_MAX
+        # A replica needs one more seal to undo an update. Three others are for backups and reverts.
+        spare = 1 if self._disks.folder(disk).ended else 4
+        limit = (SEALS_MAX if degraded else LEGACY_SEALS_MAX) - spare
         if not temporary and len(mirror.seals.lasting) >= limit:
             return False
         if files := self._disks.nvram.read(disk) or self._stored_nvram(disk):
@@ -125,7 +124,7 @@ class Seals:
 
     def _check_revert(self, disk: str, seal: str) -> float:
         folder, mirror = self._disks.folder(disk), self._disks.opened(disk)
-        if len(folder.seals) > SEALS_MAX - 2:
+        if len(folder.seals) >= SEALS_MAX - 2:
             raise Refused(f"the disk {disk} has too many seals")
         with recording():
             return mirror.plan_revert(seal).space_share(new_top=True)

@@ -22,7 +22,6 @@ from lucos.disks.mirrors.local.chain import (
     BOOKMARKS_MAX,
     LAYERS_MAX,
     MODIFIED,
-    SEALS_MAX,
     Entry,
     Seal,
     layer_file,
@@ -35,6 +34,7 @@ from lucos.disks.mirrors.local.unflushed import Unflushed
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.write_gate import Gate
 from lucos.images.blobs import Blobs
+from lucos.model.vm.volume import SEALS_MAX
 
 MERGE_S = 300.0
 """Interval at which an unfinished merge is retried, and overwritten blocks below a bookmark are freed."""

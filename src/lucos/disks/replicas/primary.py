@@ -511,17 +511,20 @@ class Primary:
                     self._strays |= bool(follower.record)
                     self._remove(follower)
         self._resend_seals()
-        ready = [follower for follower in self._replicas if follower.in_sync]
+        only = self.policy.host if self.is_asynchronous else ""  # an update ends with its first replica
+        ready = [it for it in self._replicas if it.in_sync and only in ("", it.node)]
         self._place(ready)
         if ready and (self.mirror.whole or ready[0].noted):
             settle = self._settle_behind if self.is_asynchronous else self._settle
             settle(holder, min(ready, key=lambda each: (self._rank(each.node), not each.noted)))
         live = [follower for follower in self._replicas if not self._is_overdue(follower)]
         best = min((self._rank(it.node) for it in live if it.refusals < FAILURES_MAX), default=Rank.NONE)
-        if best > Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
+        goal = Rank.WANTED if only else Rank.GOOD
+        if best > goal and monotonic() >= self._search_s and not self._closing.is_set():
             self._search(holder, best, {follower.node for follower in live})
         self._save()
         useful = (it for it in self._replicas if self._rank(it.node) < Rank.LEAVING or not it.in_sync)
+        useful = (it for it in useful if only in ("", it.node))
         if self._finished and (self._updated or all(map(self._is_overdue, useful))):
             self._finished()
 

@@ -10,7 +10,7 @@ from itertools import takewhile
 
 from lucos.common.errors import OperationFailed
 from lucos.disks.mirrors.handover import pack
-from lucos.disks.mirrors.local.chain import SEALS_MAX, Seal
+from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.copy import ABSENT, LocalCopy, blocks_digest
 from lucos.disks.mirrors.local.masks import ELSEWHERE, LOST, WHOLE
 from lucos.disks.replicas.bitmap import SUSPECT, Bitmap
@@ -19,6 +19,7 @@ from lucos.disks.replicas.follower import FAILURES, Follower
 from lucos.disks.replicas.link import Link
 from lucos.disks.replicas.protocol import CHANGE, After
 from lucos.images.stores.wire import Connection
+from lucos.model.vm.volume import SEALS_MAX
 
 
 def begin_replay(follower: Follower, link: Link) -> bool:

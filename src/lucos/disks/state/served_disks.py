@@ -303,9 +303,12 @@ class ServedDisks:
         if inherited and not vm and (left := [it for it in inherited.replicas if it.awaited]):
             self._update(folder, mirror, State((replace(left[0], asynchronous=True),), closed=True))
 
-    def _update(self, folder: GuestDisk, mirror: Mirror, inherited: State | None = None) -> None:
+    def _update(
+        self, folder: GuestDisk, mirror: Mirror, inherited: State | None = None, host: str = ""
+    ) -> None:
         disk, finished = folder.name, partial(self._end_update_soon, folder.name)
-        self.replication.update(disk, mirror, self._holder(disk), folder.record.policy, finished, inherited)
+        policy = replace(folder.record.policy, host=host)
+        self.replication.update(disk, mirror, self._holder(disk), policy, finished, inherited)
 
     def replicate_stopped(self, disk: str) -> Primary | None:
         """Resume a stopped disk's replication, unless another disk has become the volume's writer."""
@@ -354,7 +357,7 @@ class ServedDisks:
             if not (folder.record.owner or folder.left):
                 mirror = self._prepare_copy(folder)
                 if not (folder.ended or is_shared(folder.record.pool)):
-                    self._update(folder, mirror)
+                    self._update(folder, mirror, host=host)
                     return
                 self._make_replicated(folder, mirror)
                 if not (folder.ended or host):

@@ -8,7 +8,6 @@ from itertools import chain, count
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.environments.durability import may_roll_back
 from lucos.environments.machine_state import cold
 from lucos.environments.own_rules import own_rules
 from lucos.model import (
@@ -22,7 +21,7 @@ from lucos.model import (
     VmSpec,
 )
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.durability import HOST, REPLICATED
+from lucos.model.vm.durability import HOST
 from lucos.model.vm.near import USERS
 
 DOCUMENT = "ve"
@@ -40,12 +39,7 @@ def kept_volumes(ve: VirtualEnvironment) -> list[str]:
 
 def pooled_volumes(ve: VirtualEnvironment) -> list[str]:
     """The volumes that need nothing in the store: their VMs neither save to it nor fail over from it."""
-    vms = (
-        vm
-        for vm in ve.vms
-        if vm.durability == REPLICATED or (vm.durability == HOST and not may_roll_back(ve, vm))
-    )
-    return kept_volumes(replace(ve, vms=tuple(vms)))
+    return kept_volumes(replace(ve, vms=tuple(vm for vm in ve.vms if not vm.needs_store)))
 
 
 def needed_images(ve: VirtualEnvironment, volumes: Collection[str]) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -150,8 +150,10 @@ class Origins(NamedTuple):
     saved: Mapping[str, VmSpec] = {}
 
 
-def last_with_each(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> dict[str, VeCheckpoint]:
-    """The newest checkpoint that contains each VM.
+def last_with_each(
+    found: Sequence[VeCheckpoint], ve: VirtualEnvironment, lost: frozenset[str] = frozenset()
+) -> dict[str, VeCheckpoint]:
+    """The newest checkpoint that contains each VM, in a seal that is not `lost`.
 
     Only checkpoints of the current `life` of `ve` count, plus the one it was restored from. A checkpoint does
     not count for a VM whose image or size differs: that VM is taken to have restarted since from its image.
@@ -164,7 +166,13 @@ def last_with_each(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> dic
         for checkpoint in counted
         for vm, machine in _machines(checkpoint.ve).items()
         if vm in checkpoint.disks and (now.get(vm, machine) == machine or of_sleep(checkpoint, ve))
+        if not lost or checkpoint.number == ve.restored or lost.isdisjoint(_seals_of_vm(checkpoint, vm))
     }
+
+
+def _seals_of_vm(checkpoint: VeCheckpoint, vm: str) -> list[str]:
+    data = (disk.kept for it in checkpoint.ve.vms if it.id == vm for disk in it.disks)
+    return [seal_of(checkpoint.disks.get(name, "")) for name in (vm, *data)]
 
 
 def _machines(ve: VirtualEnvironment) -> dict[str, tuple[str, int, int]]:
@@ -172,11 +180,11 @@ def _machines(ve: VirtualEnvironment) -> dict[str, tuple[str, int, int]]:
     return {vm.id: (vm.image, vm.cpu, vm.memory_mib) for vm in ve.vms}
 
 
-async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
+async def newest(calls: Calls, ve: VirtualEnvironment, absent: Container[str] = ()) -> Origins:
     """Choose the images from which VMs of `ve` restart, as `last_with_each` does.
 
     VMs without a checkpoint are left out. This takes the next checkpoint number, so a checkpoint in progress
-    fails: it would hold the state from before the restart.
+    fails: it would hold the state from before the restart. A seal that only `absent` hosts got is skipped.
     """
     found: tuple[VeCheckpoint, ...] = ()
 
@@ -188,7 +196,9 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
     if not await retry_conflicts(take_number):
         raise Unreachable(f"other checkpoints of {ve.name} keep getting in the way", hint="try again")
     perform(_drop(calls, [each for each in found if is_garbage(each)]))
-    last = last_with_each(found, ve)
+    uncopied = await _uncopied(calls, found)
+    lost = frozenset(seal for seal, hosts in uncopied.items() if all(host in absent for host in hosts))
+    last = last_with_each(found, ve, lost)
     lineages = await read_named(calls, {name for each in last.values() for name in each.volumes})
     now = {each.number: locate(each, lineages) for each in {c.number: c for c in last.values()}.values()}
     # A VM that was removed and added again has another volume.
@@ -230,11 +240,29 @@ def of_sleep(checkpoint: VeCheckpoint, ve: VirtualEnvironment) -> bool:
     return bool(ve.sleep) and then.sleep == ve.sleep and then.state is VeState.SLEEPING
 
 
-def surplus(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> list[VeCheckpoint]:
-    """The checkpoints to delete: void ones, and old ones that have no note and were not restored to."""
+async def _uncopied(calls: Calls, found: Sequence[VeCheckpoint]) -> dict[str, tuple[str, ...]]:
+    """The hosts of the seals whose disk or memory has never had a second copy."""
+    names = {name for it in found if not it.void for name in (*seals_of(it.disks), *memories_of(it))}
+    volumes = (it.current for it in (await read_named(calls, names)).values())
+    return {seal: it.hosts_of(seal) for it in volumes if it for seal in it.uncopied}
+
+
+async def prune(calls: Calls, found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> None:
+    if surplus(found, ve):
+        await forget(calls, surplus(found, ve, await _uncopied(calls, found)))
+
+
+def surplus(
+    found: Sequence[VeCheckpoint], ve: VirtualEnvironment, uncopied: Container[str] = ()
+) -> list[VeCheckpoint]:
+    """The checkpoints to delete: void ones, and old ones that have no note and were not restored to.
+
+    A checkpoint with an `uncopied` seal displaces none that has two copies.
+    """
     plain = [checkpoint for checkpoint in found if not checkpoint.void and not checkpoint.note]
-    old = {checkpoint.number for checkpoint in plain[: max(len(plain) - ve.reliability.checkpoints_kept, 0)]}
-    old.discard(ve.restored)
+    safe = [it for it in plain if not any(seal in uncopied for seal in seals_of(it.disks).values())]
+    kept = {it.number for some in (plain, safe) for it in some[::-1][: ve.reliability.checkpoints_kept]}
+    old = {it.number for it in plain} - {*kept, ve.restored}
     recent = next_number(tuple(found)) - _CLONES_MAX
     cloning = {c.number for c in found if c.note.startswith(FOR_CLONE) and c.number >= recent}
     # Keep the last record, so that its number is not reused.

@@ -32,10 +32,10 @@ from lucos.environments.records.checkpoints import (
     is_garbage,
     located,
     next_number,
+    prune,
     read,
     release_snapshot,
     seals_of,
-    surplus,
     with_ids,
     write,
 )
@@ -180,12 +180,11 @@ async def _make(
         if request.seal:
             await sealing.prepare(running, survey)
         if request.memory or ve.state is VeState.SLEEPING:
-            await sealing.prepare_memory()
+            sealing.prepare_memory()
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))
         disks = uploaded | disks
         await lock.during_copy(sealing.copy(disks))
         shown = await sealing.number(disks)
-        await lock.during_copy(sealing.copy_memory(disks))
         ids = {volume: ids[volume] for volume in disks if volume in ids}
         time_s = max(times_s) or request.time_s + (ctx.ticket.waited_s if ctx.ticket else 0.0)
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
@@ -202,13 +201,14 @@ async def _make(
             await sealing.confirm(checkpoint, lineages)
         if ve.state is VeState.SLEEPING:  # its hosts note where its disks are
             await check(ctx.calls, (await read_named(ctx.calls, disks)).values(), ctx.gone)
+        sealing.warn(name)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
         text = f"checkpoint {number}: {counted(len(running.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
         if not void:
             ctx.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
             left = [it for it in await read(ctx.calls, name) if it.number < number] if found else []
-            await forget(ctx.calls, surplus((*left, checkpoint), current))
+            await prune(ctx.calls, (*left, checkpoint), current)
     outcomes = [
         Outcome(
             vm, True, node=where[vm], image=shown[vm], note=note, caveat=Caveat.NOT_FROZEN if note else UNSET

@@ -165,7 +165,7 @@ class Restarter:
         begins = ve.state is VeState.WAITING
         unreached = self._classify(specs)
         asked = lost and (begins or ve.sleep or (self.behind and not self._from_image))
-        origins = await newest(self._ctx.calls, ve) if asked else Origins({})
+        origins = await newest(self._ctx.calls, ve, self._ctx.absent(self._survey)) if asked else Origins({})
         self.data |= origins.data
         self._saved |= origins.saved
         asleep = frozenset(vm for vm in origins.asleep if self._has_slept(vm))

@@ -68,11 +68,11 @@ from lucos.model import (
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import memory_volume
+from lucos.model.vm.volume import memory_volume, seal_of
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.registry.releases import all_upgraded
 from lucos.volumes.lineage import Lineage, Why, display_name
-from lucos.volumes.moves import copy_seal, replicate
+from lucos.volumes.moves import DiskChanged, copy_seal
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_lineage, read_named, with_replicas
 from lucos.volumes.reverts import revert_in_place
 from lucos.volumes.seals import is_abandoned, local_seals, promote_replica, stale_holder
@@ -308,15 +308,27 @@ async def _uncopied(ctx: TrackerContext, chosen: VeCheckpoint, hosts: Mapping[st
         if it.current and hosts[name] not in it.current.hosts
     }
     if far and await all_upgraded(ctx.calls):
-        far = {name: volume for name, volume in far.items() if volume.replica != hosts[name]}
+        far = {
+            name: it
+            for name, it in far.items()
+            if hosts[name] != it.replica
+            and not (hosts[name] == it.stale_replica and it.has_stale_copy(seals[name]))
+        }
     local = await local_seals(ctx.calls, (lineages[name] for name in far))
     return {name: hosts[name] for name in far if seals[name] in local}
 
 
 async def _copy_ahead(ctx: TrackerContext, chosen: VeCheckpoint, hosts: Mapping[str, str]) -> None:
+    upgraded = await all_upgraded(ctx.calls)
     for name, host in hosts.items():
-        if not await replicate(ctx.world, ctx.calls, name, ctx.progress, host):
-            await _upload(ctx, chosen, {name})
+        copy = partial(copy_seal, ctx.world, ctx.calls, name, seal_of(chosen.disks[name]), ctx.progress)
+        with suppress(DiskChanged):
+            if upgraded and await copy(lambda: ctx.gone, host):
+                continue
+            if upgraded:
+                why = f"its VM must move to {host}, which does not take {display_name(name)}"
+                raise Refused(f"checkpoint {chosen.number} cannot be restored now: {why}", hint="luc pool ls")
+        await _upload(ctx, chosen, {name})
 
 
 async def _upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) -> None:

@@ -249,7 +249,7 @@ class Checkpoints:
                     copy = await self._call(vm, lambda d: self._copy_path(d, vm), self._steps)
                 if not held.prepared:  # otherwise the versions would belong to no image
                     await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
-                memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
+                memory = await self._call(vm, lambda d: _memory(d, request, copy), self._steps)
                 seals = request.seals if memory in (None, copy) or request.volumes else {}
                 done = await self._call(vm, lambda _: self._mark_disks(disks, seals, request), self._steps)
             finally:
@@ -377,10 +377,10 @@ def _disks_of(machines: Machines, vm: str, data: str) -> dict[str, str]:
     return found
 
 
-def _memory(machines: Machines, vm: str, wanted: bool, copy: Path) -> Path | None:
-    """The memory file of a suspended VM. For a paused VM, write it to `copy` if `wanted`."""
-    saved = machines.saved_memory(vm)
-    if saved or not wanted:
+def _memory(machines: Machines, request: Checkpoint, copy: Path) -> Path | None:
+    """The memory file of a suspended VM. For a paused VM, write it to `copy` if requested."""
+    saved = None if request.disk or request.temporary else machines.saved_memory(request.vm)
+    if saved or not request.memory:
         return saved
-    machines.copy_memory(vm, copy)
+    machines.copy_memory(request.vm, copy)
     return copy

@@ -111,11 +111,10 @@ class Checkpoints:
         names = names if only else [vm, *names]
         disks = {disk.volume: disk for disk in self._disks.of(domain) if disk.volume in names}
         data = {name: copy(disks[name].data if name in disks else domain.disk) for name in names}
-        saved = domain.saved(host) if not only and (memory or domain.state is VmState.SLEEPING) else None
+        asleep = domain.state is VmState.SLEEPING and not (only or temporary)
+        saved = domain.saved(host) if asleep or (memory and not only) else None
         images = {}
-        for name, seal in (
-            seals.items() if seals and (volumes or domain.state is not VmState.SLEEPING) else ()
-        ):
+        for name, seal in seals.items() if seals and (volumes or not asleep) else ():
             if name in disks and self._disks.seal(
                 disks[name], seal, instant, temporary=temporary, degraded=degraded
             ):

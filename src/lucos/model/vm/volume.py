@@ -13,6 +13,10 @@ SEAL_SUFFIX = "+seal"
 """The image of a seal is named by the seal's id and this suffix."""
 EMPTY_SEAL_VERSION = 1
 """The latest version of a seal's image until the seal is uploaded."""
+CHECKPOINTS_MAX, SEALS_MAX = 200, 224
+"""For each disk. The seals beyond its checkpoints are for backups and restores."""
+LEGACY_SEALS_MAX = 32
+"""A replica on a host of 0.4.0 takes no more."""
 NAMELESS = "lost+found"
 """The volume name of a disk whose VM is unknown."""
 

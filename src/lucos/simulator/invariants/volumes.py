@@ -34,7 +34,7 @@ class VolumeInvariants:
     9. Flushed data is in its volume, in the trash, deleted by its owner, or on permanently lost hosts. No VM
     continues without that data, unless its VE file or a command allows it.
     10. A volume has one writer. So no VM runs twice, and no data disk has two VMs.
-    Part of 9: a sealed checkpoint has two copies when it is recorded, in a cluster of several hosts.
+    Part of 9: a sealed checkpoint has two copies when it is recorded, if another host accepts replicas.
     It keeps one until its hosts are lost.
 
     `latest` has the data of each volume's last writer, and `began` the data that this writer started with.
@@ -196,6 +196,11 @@ class VolumeInvariants:
             new = seal_of(reference) not in self._seen_seals
             self._seen_seals.add(seal_of(reference))
             calm = self.troubled_s < self._cluster.simulation.now_s - 60.0 and len(self._disks.hosts) > 1
+            if new and any(
+                seal_of(reference) in it.uncopied for each in self.lineages.values() for it in each.volumes
+            ):
+                takers = {it.name for it in self._disks.hosts if it.up} - self._disks.leaving
+                calm = calm and bool(takers - self.copies_of(reference).keys())
             if not (self.survives_a_loss(reference) if new and calm else self.copies_of(reference)):
                 self._fail(9, f"the checkpoint {reference} is only on {[*self.copies_of(reference)]}")
 

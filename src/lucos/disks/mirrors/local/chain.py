@@ -25,9 +25,8 @@ DISK = "disk"
 """The sparse file of the bottom layer. The process that has the mirror open holds a lock on it."""
 MASKS, FLUSHED, MODIFIED, CHECKSUMS = "masks", "flushed", "modified", "checksums"
 
-SEALS_MAX, BOOKMARKS_MAX = 32, 4
-LAYERS_MAX = 48
-"""Includes the layers of bookmarks, and those that wait for a merge."""
+BOOKMARKS_MAX, LAYERS_MAX = 4, 240
+"""Layers include those of bookmarks, and those that wait for a merge. The NBD core maps 255 files."""
 
 
 @ready

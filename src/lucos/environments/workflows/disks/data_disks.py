@@ -69,8 +69,6 @@ from lucos.volumes.transfers import store_images, wait_stored
 
 SET_SPEC_S = 40.0
 STORE_S = 60.0
-SNAPSHOTS_MAX = 28
-"""As for a running disk. The other seals are for backups and restores."""
 UNSURE = (ErrorKind.OPERATION_FAILED, ErrorKind.UNREACHABLE)
 """Kinds of error after which the host may still have carried out the order."""
 
@@ -229,6 +227,7 @@ async def _snapshot(ctx: TrackerContext, request: ManageDisk, record: DiskRecord
         elif not (image := await _seal_unused(ctx, disk, pooled) if pooled else ""):
             await _check_stored(ctx, disk)
             image = f"{disk.kept}@{(await _in_store(ctx, partial(Revert, image=disk.kept))).version}"
+        sealing.warn(disk.name)
     return Outcome(disk.name, True, node=node, image=image.replace(disk.kept, disk.name), note=note)
 
 
@@ -256,7 +255,7 @@ async def _seal_unused(ctx: TrackerContext, disk: DataDisk, sealing: Sealing) ->
     if await wait_stored(ctx.calls, [disk.kept], ctx.progress, ctx.gone, or_closed=True):
         return ""
     volume = (lineage := await read_lineage(ctx.calls, disk.kept)).current
-    if not (volume and volume.is_closed) or lineage.busy or len(lineage.seals) >= SNAPSHOTS_MAX:
+    if not (volume and volume.is_closed) or lineage.busy:
         return ""
     return await sealing.snapshot(
         disk.kept, volume.hosts[0], partial(seal_stopped, ctx.calls, volume, degraded=True)

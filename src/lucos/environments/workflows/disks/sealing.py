@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Self
 
 from msgspec.structs import replace
 
-from lucos.actors import address
 from lucos.actors.conversation import together
-from lucos.actors.disks import RepairDisk
-from lucos.actors.ports import Checkpoint, Performed
-from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
+from lucos.actors.ports import Checkpoint
+from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.environments.context import TrackerContext, check_answers
 from lucos.environments.durability import has_kept_disks, may_roll_back, volumes_of
 from lucos.environments.messages import Surveyed
@@ -23,15 +22,15 @@ from lucos.environments.records.undo_log import PARKED
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment, VmSpec, VmState
-from lucos.model.vm.durability import HOST, REPLICATED
-from lucos.model.vm.volume import memory_volume, seal_of, sealed
+from lucos.model.events import EventKind
+from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.volume import CHECKPOINTS_MAX, memory_seal, memory_volume, sealed
 from lucos.registry.releases import all_upgraded, count_hosts
 from lucos.resources.host.orders import SILENCE_S
-from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.memories import delete_memories
-from lucos.volumes.moves import copy_seal, secure
-from lucos.volumes.records import AT_ONCE, STORE_S, read_lineage, read_named
+from lucos.volumes.moves import DiskChanged, copy_seal, secure
+from lucos.volumes.records import AT_ONCE, change, read_lineage, read_named
 from lucos.volumes.reverts import fitting, revert_need
 from lucos.volumes.seals import (
     add_seal,
@@ -106,9 +105,7 @@ async def revertible(
 
 def keeps_seals(ve: VirtualEnvironment, vm: VmSpec, *, upgraded: bool) -> bool:
     """Other VMs leave their disks behind at a failover, or when they migrate to another site."""
-    in_pools = vm.durability == REPLICATED or (
-        upgraded and vm.durability == HOST and not may_roll_back(ve, vm)
-    )
+    in_pools = not vm.needs_store and (upgraded or vm.durability == REPLICATED)
     return in_pools and not (ve.span or ve.reliability.restart_from is RestartFrom.IMAGE)
 
 
@@ -144,6 +141,7 @@ class Sealing:
         self._note = note
         self.memories: dict[str, str] = {}  # by VM: the volume for its memory
         self._ctx = ctx
+        self._uncopied: set[str] = set()
         self._unused: dict[str, str] = {}
         self.temporary, self.upgraded = temporary, False
         self.ready: dict[str, dict[str, str]] = {}
@@ -164,36 +162,21 @@ class Sealing:
         """Record a seal for each disk that may get one."""
         where, asleep = locations(survey), ve.state is VeState.SLEEPING
         states = {it.state for it in instances_of(survey, ve.name).values()}
-        if asleep and (self.temporary or not self.upgraded or states != {VmState.SLEEPING}):
+        if asleep and (not self.upgraded or states != {VmState.SLEEPING}):
             return
         vms = [vm for vm in ve.vms if self.temporary or keeps_seals(ve, vm, upgraded=self.upgraded)]
 
         async def add(vm: str, name: str) -> None:
-            if seal := await self._add(name, where[vm], asleep=asleep):
+            if seal := await self._add(name, where[vm], asleep=asleep and not self.temporary):
                 self.ready.setdefault(vm, {})[name] = seal
 
         await together([partial(add, vm.id, name) for vm in vms for name in volumes_of([vm])], AT_ONCE)
 
-    async def prepare_memory(self) -> None:
-        if not self.temporary and await all_upgraded(self._ctx.calls):
+    def prepare_memory(self) -> None:
+        if self.upgraded and not self.temporary:
             self.memories = {
                 vm: memory_volume(sealed(vm, it[vm])) for vm, it in self.ready.items() if vm in it
             }
-
-    async def copy_memory(self, disks: Mapping[str, str]) -> None:
-        """Wait until the memory volumes survive the loss of a host."""
-        ctx = self._ctx
-
-        async def copy(name: str) -> None:
-            wait = partial(secure, ctx.world, ctx.calls, name, ctx.progress, ctx.gone)
-            has_peers = sum(not member.witness for member in ctx.members) > 1
-            if not await (wait() if has_peers else self._is_only_host(name)):
-                await wait(in_store=True)
-            volume = (await read_lineage(ctx.calls, name)).current
-            if not volume or volume.removed:
-                raise OperationFailed(f"{display_name(name)} was lost with its host", hint="try again")
-
-        await together([partial(copy, it) for vm, it in self.memories.items() if seal_of(disks[vm])], AT_ONCE)
 
     async def seal_stopped(self, names: Sequence[str], lineages: Mapping[str, Lineage]) -> dict[str, str]:
         """Seal those stopped disks that are on hosts, and return their references. Raises `NeedsUpload`."""
@@ -244,47 +227,53 @@ class Sealing:
     async def _add(self, name: str, host: str, *, asleep: bool = False) -> str:
         """Record a new seal. Returns its id, or "" if the disk must be uploaded instead."""
         seal = self._unused[name] = new_seal_id(self._ctx.world.random)
+        record = Seal(seal, (host,), pending=True, temporary=self.temporary)
+        limit = inf if self.temporary else CHECKPOINTS_MAX
         with suppress(LucError):
-            if await add_seal(
-                self._ctx.calls,
-                name,
-                Seal(seal, (host,), "", True, self.temporary),
-                self._note,
-                asleep=asleep,
-            ):
+            if await add_seal(self._ctx.calls, name, record, self._note, asleep=asleep, limit=limit):
                 return seal
         return ""
 
     async def copy(self, disks: Mapping[str, str]) -> None:
-        """Wait until the seals among `disks` survive the loss of a host."""
+        """Wait until the seals among `disks` and their memory have two copies, or no host takes them."""
         if self.upgraded and not self.temporary:
-            await together([partial(self._copy, *it) for it in seals_of(disks).items()], AT_ONCE)
+            seals = seals_of(disks)
+            memories = (partial(self._copy_memory, it) for vm, it in self.memories.items() if vm in seals)
+            await together([*(partial(self._copy_disk, *it) for it in seals.items()), *memories], AT_ONCE)
+
+    async def _copy_disk(self, name: str, seal: str) -> None:
+        ctx = self._ctx
+        try:
+            await self._copy(name, seal)
+        except DiskChanged:
+            for why in (await store_seals(ctx.calls, [name], ctx.progress, ctx.gone, [seal])).values():
+                raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again") from None
+
+    async def _copy_memory(self, name: str) -> None:
+        ctx = self._ctx
+        try:
+            await self._copy(name, "")
+        except DiskChanged:
+            await secure(ctx.world, ctx.calls, name, ctx.progress, ctx.gone)
+        volume = (await read_lineage(ctx.calls, name)).current
+        if not volume or volume.removed:
+            raise OperationFailed(f"{display_name(name)} was lost with its host", hint="try again")
 
     async def _copy(self, name: str, seal: str) -> None:
         ctx = self._ctx
-        if sum(not member.witness for member in ctx.members) > 1:
-            if await copy_seal(ctx.world, ctx.calls, name, seal, ctx.progress, lambda: ctx.gone):
-                return
-        elif await self._is_only_host(name):
+        alone = sum(not member.witness for member in ctx.members) <= 1
+        if await copy_seal(ctx.world, ctx.calls, name, seal, ctx.progress, lambda: ctx.gone, alone=alone):
             return
-        for why in (await store_seals(ctx.calls, [name], ctx.progress, ctx.gone, [seal])).values():
-            raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
+        if not alone or await count_hosts(ctx.calls, {ctx.world.node, *ctx.gone}) > 1:
+            await change(ctx.calls, name, partial(Lineage.with_uncopied, seal=seal or memory_seal(name)))
+            self._uncopied.add(name)
 
-    async def _is_only_host(self, name: str) -> bool:
-        """Whether neither another host nor an external store could keep a second copy."""
-        calls = self._ctx.calls
-        volume = (await read_lineage(calls, name)).current
-        if (
-            not (volume and volume.hosts)
-            or await count_hosts(calls, {self._ctx.world.node, *self._ctx.gone}) > 1
-        ):
-            return False
-        await check(calls, (await read_named(calls, [name])).values())  # its host lists a new disk
-        order = partial(RepairDisk, disk=volume.disk)
-        answer: Performed | None = await calls.reply(
-            address(volume.hosts[-1], VOLUME_MANAGER), order, STORE_S
-        )
-        return answer is not None and answer.kind is ErrorKind.UNREACHABLE
+    def warn(self, subject: str) -> None:
+        for name in sorted(self._uncopied):
+            text = (
+                f"{display_name(name)} is degraded: its checkpoint has one copy until another host takes it"
+            )
+            self._ctx.world.emit(EventKind.VOLUME_UNSAVED, subject, text)
 
     async def number(self, disks: Mapping[str, str]) -> dict[str, str]:
         """Give the seals among `disks` their version numbers. Returns `disks` with these."""
