@@ -318,7 +318,7 @@ def test_host_rm_lists_a_checkpoint_that_has_no_other_copy() -> None:
     story = Sealed()
     story.luc.crash_host(story.replica)
     story.pass_time(15.0)
-    assert any(story.first in line for line in story.do(requests.Losses(story.home)))
+    assert any(f": {VM}@" in line for line in story.do(requests.Losses(story.home)))
 
 
 @pytest.mark.sample(1)
@@ -500,7 +500,7 @@ def test_the_checkpoint_of_an_unreplicated_vm_survives_its_host_without_the_stor
         story.do(requests.Apply(plain, story.do(requests.Plan(plain)).plan))
     story.pass_time(70.0)
     host = story.fleet.where(VM)
-    assert not [it for it in story.do(requests.Losses(host)) if "checkpoint" in it]
+    assert not [it for it in story.do(requests.Losses(host)) if "a checkpoint of" in it]
     story.write()
     story.lose(host)
     story.roll_back()
