@@ -23,7 +23,8 @@ from lucos.disks.replicas import secondaries
 from lucos.disks.replicas.primary import Primary
 from lucos.disks.replicas.protocol import After
 from lucos.disks.replicas.resync import Resync
-from lucos.disks.scrub.scrubber import Scrubs
+from lucos.disks.scrub.scrubber import Scrubber, Scrubs
+from lucos.disks.scrub.state import scrub_status
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import StoreAway
 from lucos.lab.processes import wait_until
@@ -407,3 +408,25 @@ def test_both_disks_keep_the_seals_after_a_copy_in_the_trash(vm: Vm) -> None:
     vm.seals.release(vm.name, "one")
     blobs = host.disks.blobs
     assert Catalogue(blobs).resolve(seal_image("one")).version.size_bytes == len(sealed)
+
+
+def test_a_scrub_repairs_a_checkpoint_that_has_rotted_on_the_replica(vm: Vm) -> None:
+    def scrub() -> None:
+        Scrubs(vm.host.disks).request(vm.name)
+        for host in (vm.second, vm.host):
+            Scrubber(host.disks, Scrubs(host.disks).step, host.mover.progress, 86400.0).round()
+
+    vm.rest()
+    vm.host.served(vm.name).write(0, memoryview(b"a" * CHUNK))
+    data = vm.seal("monday")
+    vm.update()
+    vm.work()
+    scrub()
+    (replica,) = vm.second.disks.replication.secondaries.folders()
+    for layer in replica.path.glob("disk*"):
+        with layer.open("r+b") as file:
+            file.write(b"<flipped bits>")
+    scrub()
+    assert scrub_status(vm.host.disks.folder(vm.name).path).repaired_chunks == 1
+    vm.promoted()
+    assert vm.promoted_seals() == {"monday": data}

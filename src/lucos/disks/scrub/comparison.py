@@ -56,7 +56,8 @@ class Comparison:
         self._mirror, self._local = reader.mirror, reader.mirror.local
         self.node = replication.node or "its host"
         replicas = () if alone else (read_state(disk.path) or State()).replicas
-        replicas = tuple(it for it in replicas if not it.asynchronous)  # it has other data, and may be freed
+        if not self._mirror.seals.lasting:  # all that an asynchronous replica has in common with its disk
+            replicas = tuple(it for it in replicas if not it.asynchronous)
         self._replica = known = max(replicas, key=lambda it: (it.noted, len(it.seals)), default=None)
         self._client = None
         if known:
