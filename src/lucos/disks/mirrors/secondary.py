@@ -21,6 +21,7 @@ from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.masks import CLEAN, ELSEWHERE, WHOLE
 from lucos.disks.mirrors.mirror import Mirror
 from lucos.images.blobs import Snapshot, Version
+from lucos.images.blobs.chunks import digest
 from lucos.images.peers import Peers
 from lucos.images.stores.base import Data
 
@@ -75,7 +76,14 @@ class Secondary(Mirror):
                 for chunk in range(first, min(first + length, local.chunks)):
                     self._take(snapshot, chunk, WHOLE & ~self._blocks[chunk])
         for chunk, mask in [*self._blocks.present()]:
-            self._take(snapshot, chunk, mask, compare=True)
+            if not (mask == WHOLE and self._equals(snapshot, chunk)):
+                self._take(snapshot, chunk, mask, compare=True)
+
+    def _equals(self, snapshot: Snapshot, chunk: int) -> bool:
+        """Compares hashes, as this may be the chunk's last copy."""
+        ref = snapshot.refs(chunk, 1)[0] if chunk < snapshot.version.chunks else None
+        data = self.read_surely(chunk * self._local.chunk_bytes, self._local.size(chunk))
+        return bool(ref and digest(data) == ref.hash)
 
     def _take(self, snapshot: Snapshot, chunk: int, mask: int, *, compare: bool = False) -> None:
         local = self._local
