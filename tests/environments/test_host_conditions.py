@@ -15,7 +15,7 @@ from lucos.model import Constraint, Restart
 from lucos.monitoring.doctor.checks.conditions import judge_conditions
 from lucos.resources.host.symptoms import PROBE_S, Flush, Memory, Probed, Space, Unwritable, judge_drives
 from lucos.resources.messages import HOST, VOLUME_MANAGER, VolumesChanged
-from lucos.volumes.manager import QUIET_S
+from lucos.volumes.settings import QUIET_S
 
 MIB, GIB, TIB = 1 << 20, 1 << 30, 1 << 40
 SIZE = 1000 * GIB  # a warning below 50 GiB, no new VMs below 10 GiB, and VMs leave below 5 GiB

@@ -10,7 +10,7 @@ from lucos.actors import address
 from lucos.environments.messages import ENVIRONMENTS, PlanVe
 from lucos.model import Constraint, Migrate, Restart
 from lucos.resources.messages import VOLUME_MANAGER, VolumesChanged
-from lucos.volumes.manager import QUIET_S
+from lucos.volumes.settings import QUIET_S
 
 TIB = 1 << 20
 

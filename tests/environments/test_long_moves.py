@@ -14,7 +14,7 @@ from lucos.environments.messages import ENVIRONMENTS, ApplyVe, MoveVm, PlanVe
 from lucos.hypervisors.simulated.adapter import SimulatedHypervisor
 from lucos.model import Constraint, Migrate, Restart, VirtualEnvironment
 from lucos.resources.messages import VOLUME_MANAGER, VolumesChanged
-from lucos.volumes.manager import QUIET_S
+from lucos.volumes.settings import QUIET_S
 
 COPY_S = 300.0
 SHOP = environment("shop", "db", "web", restart=Restart.ON_FAILURE)

@@ -20,10 +20,10 @@ from lucos.model.lifecycle import VolumeState
 from lucos.resources.ownership import VMS, Claim
 from lucos.volumes import settings
 from lucos.volumes.lineage import Lineage
-from lucos.volumes.manager import QUIET_S, REST_S
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.repairs import REBOOT_S, Repairs
 from lucos.volumes.reports import Duty, duty, reported
+from lucos.volumes.settings import QUIET_S, REST_S
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
 from support.storage.volume_story import VM, Story

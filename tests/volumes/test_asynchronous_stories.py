@@ -12,8 +12,8 @@ from lucos.common.errors import Refused
 from lucos.hosts.replica_handover import hand_replicas_over
 from lucos.simulator.agent import SimulatedAgent
 from lucos.volumes import manager
-from lucos.volumes.manager import QUIET_S, REREAD_S, REST_S
 from lucos.volumes.repairs import RETRY_S
+from lucos.volumes.settings import QUIET_S, REREAD_S, REST_S
 from support.storage.volume_story import VM, Story
 
 

@@ -12,7 +12,7 @@ from lucos.hypervisors.simulated.disks import Disks
 from lucos.images.stores.base import StoreFull
 from lucos.model.vm.volume import memory_seal
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.volumes.manager import QUIET_S, REREAD_S
+from lucos.volumes.settings import QUIET_S, REREAD_S
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
 from support.simulated_agent import SimulatedAgent

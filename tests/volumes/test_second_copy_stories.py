@@ -9,7 +9,7 @@ from lucos.control.queries.data_at_risk import ClusterRedundancy
 from lucos.environments.workflows.disks.expiry import TEND_S
 from lucos.environments.workflows.disks.promotion import LOST_S
 from lucos.monitoring.doctor.checks.volumes import judge_volumes
-from lucos.volumes.manager import QUIET_S
+from lucos.volumes.settings import QUIET_S
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
 from support.storage.volume_story import VM, Story

@@ -8,7 +8,7 @@ from test_second_copy_stories import DISK, Pooled
 
 from lucos.api import requests
 from lucos.hypervisors.simulated.disks import HostDisk
-from lucos.volumes.manager import QUIET_S, REST_S
+from lucos.volumes.settings import QUIET_S, REST_S
 from support.storage.volume_story import VM
 
 

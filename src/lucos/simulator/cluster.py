@@ -47,8 +47,8 @@ from lucos.resources.schedulers.strategies import SchedulerSettings, make_schedu
 from lucos.simulator.cells import MEMBERSHIP_PORT, SimulatedCell
 from lucos.simulator.oracle import OracleMembership
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan, cells_of
-from lucos.volumes.manager import QUIET_S, VolumeManager
-from lucos.volumes.settings import VolumeSettings
+from lucos.volumes.manager import VolumeManager
+from lucos.volumes.settings import QUIET_S, VolumeSettings
 
 STOPPING = "stopping"
 LEAVE_S = 0.1

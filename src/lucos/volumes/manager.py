@@ -6,9 +6,9 @@ action on it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
@@ -18,13 +18,11 @@ from msgspec.structs import replace
 from lucos.actors import Actor, Calls, Message, Reminder, Timer, UnderWay, World, address, perform
 from lucos.actors.conversation import together
 from lucos.actors.disks import (
-    BEHIND,
     Attachment,
     CloneDisk,
     CloseDisk,
     CreateDisks,
     DisksListed,
-    DiskStored,
     DropDisk,
     ImageTask,
     ListDisks,
@@ -35,25 +33,22 @@ from lucos.actors.disks import (
     RevertDisk,
     SealDisk,
     StartScrub,
-    StoreDisk,
     TakeDisk,
     Verb,
 )
-from lucos.actors.ports import HYPERVISOR, LEFT, Checkpoint, DomainChanged, Performed, Subscribe
+from lucos.actors.ports import HYPERVISOR, LEFT, DomainChanged, Performed, Subscribe
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
-from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.redundancy import is_temporary
-from lucos.model.vm.volume import LEGACY_SEALS_MAX, memory_seal, token_of
-from lucos.registry.releases import all_upgraded, count_hosts
+from lucos.model.vm.volume import LEGACY_SEALS_MAX, token_of
+from lucos.registry.releases import all_upgraded
 from lucos.resources.leases import end_here
 from lucos.resources.messages import (
     ENVIRONMENTS,
     HOST,
     VOLUME_MANAGER,
     DriveMeasured,
-    Executed,
     PrepareVolumes,
     Purpose,
     VolumesChanged,
@@ -61,34 +56,22 @@ from lucos.resources.messages import (
     VolumesPrepared,
 )
 from lucos.volumes.acquisition import Acquisition, sources_of
+from lucos.volumes.asynchronous import ReplicaWatch, may_copy
 from lucos.volumes.clones import cloned
-from lucos.volumes.lineage import Lineage, Volume, Why, display_name
+from lucos.volumes.drive_report import measured
+from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
 from lucos.volumes.moves import taken_over
-from lucos.volumes.records import (
-    AT_ONCE,
-    STORE_S,
-    change,
-    change_image,
-    finish_tasks,
-    look_up,
-    read_lineage,
-    read_lineages,
-)
+from lucos.volumes.records import AT_ONCE, STORE_S, change, change_image, finish_tasks, look_up, read_lineages
 from lucos.volumes.renaming import name_of
 from lucos.volumes.repairs import Repairs
 from lucos.volumes.reports import Duty, duty, is_doubtful, reported, unknown_disks
 from lucos.volumes.safety import UNCOPIED
 from lucos.volumes.seal_releases import SealReleases
+from lucos.volumes.settings import QUIET_S, REREAD_S, REST_S, SOON_S
 from lucos.volumes.transfers import POLLS
+from lucos.volumes.uploads import Uploads
 
-# Intervals between disk scans: while work is in progress, and when idle.
-SOON_S, QUIET_S = 5.0, 60.0
-# Interval for rereading the records of unchanged disks, in case a `CheckVolumes` was lost.
-REREAD_S = 900.0
-# Delay before a stopped VM's disk gets a replica, in case the VM starts again.
-# Replicas that get no writes are probed at this interval.
-REST_S = 600.0
 UNDER_WAY_S = 10.0
 VOLUMES_TAG, VOLUMES_FORMAT = "volumes", "2"
 """A membership tag. A host of 0.4.0 takes a host without it for an older one, and makes no seals."""
@@ -112,41 +95,32 @@ class _Outdated(LucError):
 
 
 @dataclass
+class _Action:
+    pinned: set[str] = field(default_factory=set)  # volumes
+    slept: dict[str, Volume] = field(default_factory=dict)  # see `Acquisition.slept`
+    givers: dict[str, str] = field(default_factory=dict)  # volume -> the host whose disk it takes over
+
+
+@dataclass
 class _DiskState:
     """What the manager remembers of a disk between scans."""
 
-    listed: LocalDisk | None = None  # None: the disk is gone, but its upload has not ended
+    listed: LocalDisk
+    replica: ReplicaWatch
     current: bool = False  # it is not in the trash
+    uncopied: bool = False  # see `Volume.uncopied`
     crowded: bool = False  # its drive is nearly full
     doubted_s: float = inf  # since when it has been doubtful and unchanged
     evacuating: bool = False  # an evacuation must upload it
     upload_s: float = inf  # when to upload it; 0: due; inf: a VM uses it
-    retry_s: float = 0.0  # when to repeat its failed upload; 0: none has failed
-    probe_s: float = inf  # when to probe its asynchronous replica; inf: as soon as it should have one
-    stale_replica: str = ""  # as on record at that probe
-    seals: Sequence[str] = ()  # the lasting ones at that probe
-    unprotected: bool = False  # that probe found none
-    alone: bool = False  # no other host answered for a new one
-    uncopied: bool = False  # see `Volume.uncopied`
-    committed: bool = False  # the store has newer data than its last stop
-    uploading: bool = False
-    aborted: bool = False  # this actor has aborted the running upload
 
     def update(self, disk: LocalDisk, now_s: float) -> None:
         if not is_doubtful(disk):
             self.doubted_s = inf
-        elif not (self.doubted and self.listed and _state(self.listed) == _state(disk)):
+        elif not (self.doubted and _state(self.listed) == _state(disk)):
             self.doubted_s = now_s
         self.upload_s = inf if disk.vm else min(self.upload_s, now_s + REST_S)
         self.listed = disk
-
-    def probe_soon(self) -> None:
-        if self.probe_s < inf:
-            self.probe_s = 0.0
-
-    @property
-    def stays(self) -> bool:
-        return bool(self.upload_s) and not self.uploading
 
     @property
     def doubted(self) -> bool:
@@ -161,15 +135,12 @@ class VolumeManager(Actor):
         self._calls = Calls(world)
         self._releases = SealReleases(world, self._calls, self._look_again)
         self._repairs = Repairs()
-        self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
+        self._uploads = Uploads(world, self._calls, self._is_pinned, self._upload_ended)
+        self._actions: dict[str, _Action] = {}  # by VM, or by `_move_of` a volume
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
-        self._slept: dict[str, dict[str, Volume]] = {}  # VM -> `Acquisition.slept`
-        self._givers: dict[str, dict[str, str]] = {}  # VM -> volume -> the host whose disk it takes over
         self._at_work: dict[_StillAtWork, Timer] = {}
         self._seen: dict[str, tuple[object, float]] = {}  # volume -> its disks, when to read it again
         self._due: set[str] = set()
-        self._arrivals: dict[str, dict[str, str]] = {}  # VM whose first upload runs -> its volumes' ids
-        self._wanted: set[str] = set()  # ids of volumes in the trash that must be uploaded
         self._undoable: set[str] = set()  # volumes whose local trash may be purged for space
         self._failed: dict[str, str] = {}
         self._asking: list[tuple[str, CheckVolumes]] = []
@@ -200,9 +171,8 @@ class VolumeManager(Actor):
                 self._stopped = True
             case VolumesChanged(records=records):
                 for state in self._disks.values():
-                    if state.listed and state.listed.vm and state.listed.volume in message.committed:
-                        state.committed = True
-                        state.probe_soon()
+                    if state.listed.vm and state.listed.volume in message.committed:
+                        state.replica.probe_soon(committed=True)
                 self._due.update(self._seen if records else ())
                 self._poll_in(0.0)
             case CheckVolumes():
@@ -210,7 +180,7 @@ class VolumeManager(Actor):
                 if message.call_id:
                     self._keep_waiting(_StillAtWork(sender, message.call_id))
                 self._poll_in(0.0)
-            case RepairDisk(disk=disk, image="") if disk not in self._disks or not self._disks[disk].stays:
+            case RepairDisk(disk=disk, image="") if not self._stays(disk):
                 kind = ErrorKind.REFUSED if disk in self._disks else ErrorKind.NONE
                 self.world.send(sender, Performed(message.call_id, False, "it is leaving its host", kind))
             case TakeDisk() | CloneDisk():
@@ -227,15 +197,15 @@ class VolumeManager(Actor):
                 self.world.send(message.asker, UnderWay(message.number))
                 self._keep_waiting(message)
             case VolumesDone(vm=vm):
-                for each in [vm] if vm else [*self._pinned]:
+                for each in [vm] if vm else [*self._actions]:
                     perform(self._done(each, failed=message.failed))
             case _:
                 pass
 
     async def _check_revert(self, request: RevertDisk, sender: str) -> None:
-        disk = self._disks.get(request.disk, _DiskState()).listed
+        seals = state.listed.seals if (state := self._disks.get(request.disk)) else ()
         with suppress(LucError):
-            if not disk or len(disk.seals) <= LEGACY_SEALS_MAX - 2 or await all_upgraded(self._calls):
+            if len(seals) <= LEGACY_SEALS_MAX - 2 or await all_upgraded(self._calls):
                 await self._forward(request, sender)
                 return
         self.world.send(sender, Performed(request.call_id, False, "it has too many seals for 0.4.0"))
@@ -244,7 +214,10 @@ class VolumeManager(Actor):
         if answer := await self._calls.reply(HYPERVISOR, lambda id_: replace(request, call_id=id_), STORE_S):
             self.world.send(sender, replace(answer, call_id=request.call_id))
         if isinstance(request, RepairDisk) and (state := self._disks.get(request.disk)):
-            state.probe_soon()
+            state.replica.probe_soon()
+
+    def _stays(self, disk: str) -> bool:
+        return disk in self._disks and self._disks[disk].upload_s > 0.0 and disk not in self._uploads.running
 
     def _keep_waiting(self, asker: _StillAtWork) -> None:
         self._at_work[asker] = self.world.after(UNDER_WAY_S, asker)
@@ -257,16 +230,14 @@ class VolumeManager(Actor):
     async def _take_over(self, request: TakeDisk | CloneDisk, sender: str) -> None:
         """Like a start, an action with the volume pinned; see `volumes.moves` and `volumes.clones`."""
         name, action = request.volume, _move_of(request.volume)
-        if any(name in names for names in self._pinned.values()):
+        if self._is_pinned(name):
             self.world.send(sender, Performed(request.call_id, False, f"{display_name(name)} is in use"))
             return
         if isinstance(request, CloneDisk):  # a disk in the trash must stay open, and keep its unrecorded seal
             names, record = {name} if request.seal else {name, request.original}, partial(cloned, request)
         else:
             names, record = {name}, partial(taken_over, request)
-        self._pinned[action] = names
-        self._touched |= names
-        self._keep_waiting(_StillAtWork(sender, request.call_id))
+        self._begin(action, names, _StillAtWork(sender, request.call_id))
         answer = Performed(request.call_id, True)
         try:
             step = partial(record, self.world.node, self.world.random.randrange(2**40))
@@ -280,16 +251,23 @@ class VolumeManager(Actor):
 
     # --- Actions of the host actor ----------------------------------------------------------------------
 
+    def _begin(self, key: str, names: Collection[str], asker: _StillAtWork) -> _Action:
+        (action := self._actions.setdefault(key, _Action())).pinned.update(names)
+        self._touched.update(names)
+        self._keep_waiting(asker)
+        return action
+
+    def _is_pinned(self, name: str) -> bool:
+        return any(name in action.pinned for action in self._actions.values())
+
     async def _prepare(self, request: PrepareVolumes, sender: str) -> None:
         spec = request.spec
         every = sources_of(spec, request.image)
         sources = {name: source for name, source in every.items() if name in (request.only or every)}
         names = {*sources, request.memory} - {""}
-        self._pinned.setdefault(request.action, set()).update(names)
-        self._touched.update(names)
-        self._keep_waiting(_StillAtWork(sender, request.call_id))
+        action = self._begin(request.action, names, _StillAtWork(sender, request.call_id))
         volumes: dict[str, Attachment] = {}
-        while any(_move_of(name) in self._pinned for name in names):
+        while any(_move_of(name) in self._actions for name in names):
             await self._calls.pause(POLLS.after(0.0))
         try:
             if request.purpose is Purpose.OPEN:
@@ -299,13 +277,11 @@ class VolumeManager(Actor):
                     spec,
                     lambda _, how: self.world.send(sender, UnderWay(request.call_id, how)),
                 )
-                self._slept[request.action] = opening.slept
+                action.slept = opening.slept
                 if request.memory:
                     volumes = await opening.open_memory(request.memory, new=not sources)
                 volumes |= await opening.open(sources)
-                self._givers[request.action] = {
-                    it: volumes[it].source for it in sources if volumes[it].source
-                }
+                action.givers = {it: volumes[it].source for it in sources if volumes[it].source}
             else:
                 for name in sources:
                     await change(self._calls, name, partial(_prepared, request, self.world.node))
@@ -316,9 +292,7 @@ class VolumeManager(Actor):
 
     async def _create_disks(self, request: CreateDisks, sender: str) -> None:
         spec, sources = request.spec, sources_of(request.spec, LEFT)
-        self._pinned.setdefault(spec.id, set()).update(sources)
-        self._touched.update(sources)
-        self._keep_waiting(_StillAtWork(sender, request.call_id))
+        self._begin(spec.id, sources, _StillAtWork(sender, request.call_id))
         answer = Performed(request.call_id, True)
         try:
             volumes = await Acquisition(self.world, self._calls, spec, lambda *_: None).open(sources)
@@ -330,18 +304,17 @@ class VolumeManager(Actor):
         self._answer(sender, answer)
 
     async def _done(self, vm: str, *, failed: bool) -> None:
-        names, slept = self._pinned.pop(vm, set()), self._slept.pop(vm, {})
-        self._touched |= names
+        action = self._actions.pop(vm, _Action())
+        self._touched |= action.pinned
         self._poll_in(0.0 if failed else SOON_S)
-        givers = self._givers.pop(vm, {})
         if not failed:
             return
-        self._due |= names
-        for name, giver in givers.items():
+        self._due |= action.pinned
+        for name, giver in action.givers.items():
             with suppress(LucError):  # the giver also reads the record by itself
                 store = () if await all_upgraded(self._calls) else (name,)
                 self.world.send(address(giver, VOLUME_MANAGER), CheckVolumes(0, (name,), store))
-        for name, before in slept.items():
+        for name, before in action.slept.items():
             with suppress(LucError):  # then its VM boots
                 await change(self._calls, name, partial(_still_asleep, before))
 
@@ -358,6 +331,10 @@ class VolumeManager(Actor):
         self._due.add(name)
         self._poll_in(0.0)
 
+    def _upload_ended(self, name: str) -> None:
+        self._touched.add(name)
+        self._look_again(name)
+
     async def _poll(self) -> None:
         self._polling = True
         asking, self._asking = self._asking, []
@@ -370,9 +347,9 @@ class VolumeManager(Actor):
         questions = [question for _, question in asking]
         for question in questions:
             self._due.update(question.names)
-            self._wanted.update({*question.store} - {*question.names})
+            self._uploads.wanted.update({*question.store} - {*question.names})
         if report and not error:
-            self._drive = _measured(report, {name for name, state in self._disks.items() if state.current})
+            self._drive = measured(report, {name for name, state in self._disks.items() if state.current})
             self.world.send(HOST, self._drive)
             self._track(report, [question for question in questions if question.evacuate])
             self._schedule_uploads(disks, questions)
@@ -403,30 +380,30 @@ class VolumeManager(Actor):
     def _failures(self, asked: Iterable[str], disks: tuple[LocalDisk, ...]) -> dict[str, str]:
         """The last errors of these volumes and disks, by volume or seal."""
         names = {*asked, *(disk.volume for disk in disks)}
-        names -= {disk.volume for disk in disks if self._disks[disk.disk].uploading}  # this try may succeed
-        failed = {name: why for name, why in self._failed.items() if name in names}
+        names -= {it.volume for it in disks if it.disk in self._uploads.running}  # this try may succeed
+        unstored = self._uploads.failures
+        failed = {it.volume: unstored[it.disk][0] for it in disks if it.disk in unstored} | self._failed
+        failed = {name: why for name, why in failed.items() if name in names}
         unreleased = self._releases.failed
         for disk, seal in ((it, seal) for it in disks for seal in it.seals if seal in unreleased):
             failed[seal] = failed[disk.volume] = unreleased[seal]
         return failed
 
     def _track(self, report: DisksListed, evacuations: list[CheckVolumes]) -> None:
-        listed, self._emptying = {disk.disk: disk for disk in report.disks}, bool(evacuations)
-        for name in self._disks.keys() - listed.keys():
-            if (gone := self._disks.pop(name)).uploading:
-                self._disks[name] = _DiskState(uploading=True, aborted=gone.aborted)
-        for name, disk in listed.items():
-            state = self._disks.setdefault(name, _DiskState())
-            state.update(disk, self.world.now_s())
+        before, self._disks, self._emptying = self._disks, {}, bool(evacuations)
+        now_s = self.world.now_s()
+        for disk in report.disks:
+            state = self._disks[disk.disk] = before.get(disk.disk) or _DiskState(
+                disk, ReplicaWatch(self.world, self._calls, self._repairs, self._look_again)
+            )
+            state.update(disk, now_s)
             crowded = report.full if disk.pool_full is None else disk.pool_full
-            if (
-                evacuations
-                or self.world.now_s() >= state.probe_s
-                or (crowded and not state.crowded and not disk.vm)
-            ):
+            if evacuations or now_s >= state.replica.probe_s or (crowded and not (state.crowded or disk.vm)):
                 self._due.add(disk.volume)
             state.crowded = crowded
             state.evacuating |= any(_uploads(it, disk) for it in evacuations)
+        for name in self._uploads.failures.keys() - self._disks.keys():
+            del self._uploads.failures[name]
 
     def _schedule_uploads(self, disks: Iterable[LocalDisk], questions: list[CheckVolumes]) -> None:
         now_s = self.world.now_s()
@@ -436,16 +413,16 @@ class VolumeManager(Actor):
             if disk.vm or not state.upload_s:
                 continue
             asked = any(it.stopped and _uploads(it, disk) for it in questions) and not disk.is_redundant
-            urgent = state.evacuating or asked or disk.volume in named
-            rested = now_s >= state.upload_s
-            if rested and not urgent and _may_copy(disk):
-                state.upload_s = now_s + REST_S
-                self._repairs.requested.add(disk.disk)
-            elif urgent or (rested and not (disk.is_redundant or disk.stays_in_pools)):
+            if state.evacuating or asked or disk.volume in named:
                 self._end_rest(disk)
-            elif rested:
+            elif now_s >= state.upload_s:
                 state.upload_s = now_s + REST_S
-                perform(self._probe_replica(disk))
+                if may_copy(disk):
+                    self._repairs.requested.add(disk.disk)
+                elif disk.is_redundant or disk.stays_in_pools:
+                    perform(self._probe_replica(disk))
+                else:
+                    self._end_rest(disk)
 
     def _schedule_repairs(self, disks: Iterable[LocalDisk]) -> None:
         resting = [it for it in disks if self._disks[it.disk].current and self._disks[it.disk].upload_s]
@@ -453,8 +430,7 @@ class VolumeManager(Actor):
         self._due.update(it.volume for it in resting if it.disk in self._repairs.due)
 
     def _end_rest(self, disk: LocalDisk) -> None:
-        if state := self._disks.get(disk.disk):
-            state.upload_s = 0.0
+        self._disks[disk.disk].upload_s = 0.0
         self._due.add(disk.volume)
 
     async def _probe_replica(self, disk: LocalDisk) -> None:
@@ -466,97 +442,46 @@ class VolumeManager(Actor):
             else:
                 self._repairs.unconfirmed.add(disk.disk)
 
-    async def _probe_asynchronous(self, disk: LocalDisk) -> None:
-        """The replica may be lost, or have become this disk, or the VM may have migrated to its host."""
-        state, now_s = self._disks[disk.disk], self.world.now_s()
-        state.probe_s, committed = (
-            now_s + REST_S,
-            state.committed or not (disk.unsaved_bytes or disk.restored),
-        )
-        try:
-            seals = state.seals
-            task = ImageTask(Verb.PROBE, disk.volume, BEHIND, disk.disk, seals[-1] if seals else "")
-            found = await change_image(self._calls, task)
-            if state.committed and seals:
-                await change(self._calls, disk.volume, partial(Lineage.committed, disk=disk.disk))
-            host = min({*found.images} - {self.world.node}, default="")
-            missing = not host and bool(seals or not (committed or found.version))
-            if missing and seals and not state.unprotected and _may_copy(disk):
-                state.alone |= await count_hosts(self._calls, ()) == 1
-                self._look_again(disk.volume)
-            state.unprotected = missing and _may_copy(disk)
-            if state.unprotected:
-                self._repairs.requested.add(disk.disk)
-                state.probe_s = min(state.probe_s, now_s + QUIET_S)
-            elif not missing:
-                state.stale_replica, state.alone = host, False
-                self._repairs.requested.discard(disk.disk)
-                step = partial(Lineage.with_stale_replica, disk=disk.disk, host=host, seals=seals)
-                await change(
-                    self._calls, disk.volume, step if host else partial(Lineage.committed, disk=disk.disk)
-                )
-        except LucError:
-            state.probe_s = 0.0
-
-    def _watch_asynchronous(self, volume: Volume | None, disk: LocalDisk, seals: list[str]) -> None:
-        state = self._disks[disk.disk]
-        if not (volume and volume.asynchronous and state.current and disk.vm and _is_copyable(disk)):
-            state.probe_s, state.unprotected = inf, False
-        elif disk.resyncing:
-            state.probe_s = inf
-        elif not self.world.now_s() < state.probe_s < inf or (state.stale_replica, state.seals) != (
-            volume.stale_replica,
-            seals,
-        ):
-            state.stale_replica, state.seals = volume.stale_replica, seals
-            state.committed |= not (volume.has_local_seals or volume.has_unsealed_stop)  # as an uploaded seal
-            perform(self._probe_asynchronous(disk))
-
     def _with_risk(self, disk: LocalDisk) -> LocalDisk:
-        """A cluster of one host is not degraded."""
         state = self._disks.get(disk.disk)
         if state and state.uncopied and not disk.replicated:
             return replace(disk, at_risk=disk.at_risk or UNCOPIED)
-        if not (state and state.unprotected and disk.vm) or (state.alone and not state.stale_replica):
-            return disk
-        return replace(disk, at_risk=disk.at_risk or "its asynchronous replica is missing")
+        return replace(disk, at_risk=disk.at_risk or state.replica.risk) if state and disk.vm else disk
 
-    async def _copy(self, disk: LocalDisk) -> None:
-        """Give an unreplicated disk a replica; see `moves.secure`."""
-        upload = not await all_upgraded(self._calls)
-        self._repairs.ordered(disk.disk, self.world.now_s())
-        try:
-            if not upload:
-                await self._order(partial(RepairDisk, disk=disk.disk))
-        except LucError as error:
-            self._disks[disk.disk].alone = isinstance(error, Unreachable)
-            upload = isinstance(error, Refused)
-        if upload and disk.ended:
-            self._end_rest(disk)
-        elif not await all_upgraded(self._calls):
-            self._releases.upload([disk], self._disks[disk.disk].seals)
-
-    async def _repair(self, lineage: Lineage, disk: LocalDisk, task: Duty) -> None:
-        self._repairs.ordered(disk.disk, self.world.now_s())
-        volume = lineage.current
-        if (
-            task is Duty.REST
-            and volume
-            and volume.is_closed
-            and disk.disk in (volume.disk, volume.former)  # a failed takeover leaves the former name
-            and not lineage.busy
-        ):
+    async def _repair(self, lineage: Lineage, volume: Volume | None, disk: LocalDisk, *, rests: bool) -> None:
+        if not volume or volume.why or lineage.busy:
+            return
+        if not (volume.replicated and disk.replicated):
+            if rests or (volume.asynchronous and disk.vm and may_copy(disk)):
+                await self._copy(disk)
+        # A failed takeover leaves the former name.
+        elif rests and volume.is_closed and disk.disk in (volume.disk, volume.former):
             try:
                 await self._order(partial(RepairDisk, disk=disk.disk, other_site=volume.other_site))
             except LucError as error:
                 text = f"{display_name(disk.volume)} gets no new replica: {error.message}"
                 self.world.emit(EventKind.VOLUME_UNSAVED, disk.volume, text)
 
+    async def _copy(self, disk: LocalDisk) -> None:
+        """Give an unreplicated disk a replica; see `moves.secure`."""
+        watch = self._disks[disk.disk].replica
+        if await all_upgraded(self._calls):
+            try:
+                await self._order(partial(RepairDisk, disk=disk.disk))
+            except LucError as error:
+                watch.alone = isinstance(error, Unreachable)
+                if isinstance(error, Refused) and disk.ended:
+                    self._end_rest(disk)
+        elif disk.ended:
+            self._end_rest(disk)
+        else:
+            self._releases.upload([disk], watch.seals)
+
     async def _compare(self, disks: Iterable[LocalDisk]) -> None:
         now_s, by_name = self.world.now_s(), dict[str, list[LocalDisk]]()
         for disk in disks:
             by_name.setdefault(disk.volume, []).append(disk)
-        pinned = {name for names in self._pinned.values() for name in names}
+        pinned = {name for action in self._actions.values() for name in action.pinned}
         work = []
         for name in sorted({*by_name, *self._seen, *self._due} - pinned):
             mine = by_name.get(name, [])
@@ -586,8 +511,7 @@ class VolumeManager(Actor):
             self._due.add(name)
             self._failed[name] = error.message
         else:
-            if not any(self._disks[disk.disk].retry_s for disk in disks):
-                self._failed.pop(name, None)
+            self._failed.pop(name, None)
 
     async def _try_tasks(self, lineage: Lineage) -> None:
         """Run pending store tasks, whose initiator may have failed. Errors must not block dropping a disk."""
@@ -641,8 +565,7 @@ class VolumeManager(Actor):
         lineages = (await read_lineages(self._calls)).values()
         new = {it: name for it in unknown if (name := name_of(it, self.world.node, lineages)) != it.volume}
         for disk, name in new.items():
-            state = self._disks[disk.disk]
-            state.aborted = state.uploading
+            self._uploads.expect_abort(disk.disk)
             await self._order(partial(RelabelDisk, disk=disk.disk, volume=name))
         if new:
             raise _Outdated("")
@@ -651,7 +574,7 @@ class VolumeManager(Actor):
         """A disk that still has its label from before a rename must not be reported as missing."""
         own = (name for it in lineage.volumes if self.world.node in it.hosts for name in (it.disk, it.former))
         for disk in (self._disks[name].listed for name in own if name in self._disks):
-            if disk and disk.volume != lineage.name and not (disk.fresh or disk.arriving):
+            if disk.volume != lineage.name and not (disk.fresh or disk.arriving):
                 self._due.add(disk.volume)
                 raise OperationFailed(why) if (why := self._failed.get(disk.volume)) else _Outdated("")
 
@@ -674,36 +597,34 @@ class VolumeManager(Actor):
         if self._releases.revert(lineage, disk):
             self._due.add(name)
             return
-        wanted = state.evacuating or (volume is not None and volume.id in self._wanted)
+        wanted = state.evacuating or (volume is not None and volume.id in self._uploads.wanted)
         if volume and volume is lineage.spare:
             wanted |= state.crowded or self._emptying
         elif state.current:
             wanted |= state.upload_s == 0.0
-        if volume and volume.came_from and not volume.why and _needs_first_upload(disk):
+        if volume and self._uploads.tend_arrival(volume, disk):
             self._due.add(name)
-            if disk.vm not in self._arrivals:
-                perform(self._store_arrival(disk.vm))
-            self._arrivals[disk.vm][name] = volume.id
         task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
         leaves = task in (Duty.STORE, Duty.DROP, Duty.RELEASE)
         if disk.seals and self._releases.tend(lineage, disk, leaves=leaves):
             self._due.add(name)
             task = Duty.NOTHING if leaves else task
-        plain = volume and state.current and not (volume.replicated and disk.replicated)
-        is_owed = volume and volume.asynchronous and disk.vm and _may_copy(disk)
-        self._watch_asynchronous(volume, disk, lineage.lasting_seals(disk))
-        if disk.disk in self._repairs.due and plain and (is_owed or task is Duty.REST) and not lineage.busy:
-            await self._copy(disk)
-        elif disk.disk in self._repairs.due:
-            await self._repair(lineage, disk, task)
+        state.replica.tend(volume, disk, lineage.lasting_seals(disk))
+        if disk.disk in self._repairs.due:
+            await self._repair(lineage, volume, disk, rests=task is Duty.REST)
+            self._repairs.ordered(disk.disk, self.world.now_s())
         elif task is Duty.REST and disk.disk in self._repairs.finished:
             task = Duty.CLOSE
         if task is Duty.CLOSE and disk.ended and self._releases.is_reading(lineage, disk):
             task = Duty.NOTHING
+        await self._carry_out(task, lineage, volume, disk)
+
+    async def _carry_out(self, task: Duty, lineage: Lineage, volume: Volume | None, disk: LocalDisk) -> None:
+        node, name = self.world.node, lineage.name
         if task is not Duty.STORE:
-            state.retry_s = 0.0
+            self._uploads.failures.pop(disk.disk, None)
         if task in (Duty.CLOSE, Duty.DROP):
-            state.aborted = state.uploading
+            self._uploads.expect_abort(disk.disk)
         match task:
             case Duty.END_VM:
                 self.world.emit(
@@ -722,12 +643,9 @@ class VolumeManager(Actor):
                 self._due.add(name)
                 for host in volume.hosts[volume.hosts.index(node) + 1 :]:
                     self.world.send(address(host, VOLUME_MANAGER), CheckVolumes(0, (name,)))
-            case Duty.STORE if volume and not state.uploading:
-                blocked = lineage.tasks if volume.why else lineage.busy
-                if blocked or self.world.now_s() < state.retry_s:
+            case Duty.STORE if volume:
+                if not self._uploads.start(lineage, volume, disk.disk):
                     self._due.add(name)
-                else:
-                    perform(self._store(name, volume, disk.disk, lineage.image_of(volume)))
             case _:
                 pass
 
@@ -747,69 +665,6 @@ class VolumeManager(Actor):
             raise Unreachable("its disk service does not answer")
         if not answer.ok:
             raise from_wire(answer.kind, answer.error)
-        self._poll_in(0.0)
-
-    async def _store_arrival(self, vm: str) -> None:
-        """Upload the disks of a VM that came from another site. A later scan repeats a failed upload."""
-        ids = self._arrivals[vm] = {}
-
-        def step(lineage: Lineage) -> Lineage:
-            same = lineage.current and lineage.current.id == ids[lineage.name]
-            return lineage.with_current(came_from="") if same else lineage
-
-        answer: Executed | None = await self._calls.reply(HOST, partial(Checkpoint, vm=vm), STORE_S)
-        if answer and answer.ok:
-            with suppress(LucError):
-                for name in sorted(ids.keys() & {vm, *(image.partition("@")[0] for image in answer.images)}):
-                    await change(self._calls, name, step)
-        elif answer and answer.kind is not ErrorKind.REFUSED:
-            text = f"{display_name(vm)} is only on {self.world.node}: {answer.error}"
-            self.world.emit(EventKind.VOLUME_UNSAVED, vm, text)
-        await self._calls.pause(SOON_S if answer and answer.ok else QUIET_S)
-        del self._arrivals[vm]
-
-    async def _store(self, name: str, volume: Volume, disk: str, image: str) -> None:
-        node = self.world.node
-        self._disks[disk].uploading = True
-        answer: DiskStored | None = await self._calls.reply(
-            HYPERVISOR, partial(StoreDisk, disk=disk, image=image), STORE_S
-        )
-
-        def step(lineage: Lineage) -> Lineage:
-            assert answer
-            now = lineage.of_disk(disk, node)
-            pinned = any(name in names for names in self._pinned.values())
-            same = now and (now.id, now.disk, lineage.image_of(now)) == (volume.id, volume.disk, image)
-            if now is None or not same or pinned or node not in now.hosts:
-                return lineage
-            if now.state is VolumeState.DELETED:  # its image may have come after it was removed
-                return lineage.delete(now)
-            if answer.superseded:
-                return lineage.fork(Why.LOST).put(now.off_hosts("untrack", version=0))
-            return lineage.stored(now, disk, answer.version)
-
-        try:
-            if answer is None or answer.error:
-                raise OperationFailed(answer.error if answer else "its disk service does not answer")
-            await change(self._calls, name, step)
-        except LucError as error:
-            # A VM that starts again with the disk ends its upload, too, here or on another host.
-            ended = self._disks[disk].aborted or any(name in names for names in self._pinned.values())
-            with suppress(LucError):
-                now = (await read_lineage(self._calls, name)).find(volume.id)
-                ended |= now is not None and now.disk != volume.disk
-            if not ended:
-                if not self._disks[disk].retry_s and not volume.why:
-                    text = f"{display_name(name)} is only on {node}: {error.message}"
-                    self.world.emit(EventKind.VOLUME_UNSAVED, name, text)
-                self._failed[name] = error.message
-                self._disks[disk].retry_s = self.world.now_s() + SOON_S
-        else:
-            self._wanted.discard(volume.id)
-            self._disks[disk].retry_s = 0.0
-        self._disks[disk].uploading = self._disks[disk].aborted = False
-        self._touched.add(name)
-        self._due.add(name)
         self._poll_in(0.0)
 
 
@@ -835,73 +690,8 @@ def _uploads(question: CheckVolumes, disk: LocalDisk) -> bool:
     return not question.pooled or (disk.ended and not disk.stays_in_pools)
 
 
-def _may_copy(disk: LocalDisk) -> bool:
-    """Whether a replica would add a copy to an unreplicated disk."""
-    return _is_copyable(disk) and bool(disk.unsaved_bytes or disk.seals)
-
-
-def _is_copyable(disk: LocalDisk) -> bool:
-    return disk.whole and not (disk.replicated or disk.fresh or disk.left or disk.unavailable)
-
-
-def _needs_first_upload(disk: LocalDisk) -> bool:
-    return bool(disk.vm) and not (disk.replicated or disk.asleep or disk.left or disk.arriving)
-
-
 def _is_changing(disk: LocalDisk) -> bool:
     return not disk.whole or bool(disk.vm and is_temporary(disk.at_risk, disk.caveat))
-
-
-def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
-    disk_mib: dict[str, int] = {}
-    replica_mib: dict[str, dict[str, int]] = {}
-    degraded: dict[str, LocalDisk] = {}
-    coming_bytes = 0
-    unfetched_mib: dict[str, int] = {}
-    pool_mib: dict[str, dict[str, int]] = {}
-    for disk in report.disks:
-        if disk.vm and not (disk.arriving or disk.left or memory_seal(disk.volume)):
-            disk_mib[disk.vm] = disk_mib.get(disk.vm, 0) + (disk.moved_bytes >> 20)
-            if disk.replica:
-                there = replica_mib.setdefault(disk.vm, {})
-                there[disk.replica] = there.get(disk.replica, 0) + (disk.moved_bytes >> 20)
-            earlier = degraded.get(disk.vm)
-            if disk.at_risk and not (earlier and is_temporary(earlier.at_risk, earlier.caveat)):
-                degraded[disk.vm] = disk
-            elif disk.fetch_error and not earlier:
-                degraded[disk.vm] = replace(disk, at_risk=f"its disk is incomplete: {disk.fetch_error}")
-            if disk.pool != DEFAULT_POOL:
-                pools = pool_mib.setdefault(disk.vm, {})
-                pools[disk.pool] = pools.get(disk.pool, 0) + (disk.moved_bytes >> 20)
-                if not (disk.whole or disk.shared):
-                    left_mib = (disk.moved_bytes - disk.local_bytes) >> 20
-                    unfetched_mib[disk.pool] = unfetched_mib.get(disk.pool, 0) + left_mib
-            elif not disk.whole:
-                coming_bytes += disk.moved_bytes - disk.local_bytes
-    available_mib = None if report.room_bytes is None else max(report.room_bytes - coming_bytes, 0) >> 20
-    stopped = {
-        it.volume: it.at_risk for it in report.disks if it.at_risk and it.disk in current and not it.vm
-    }
-    return DriveMeasured(
-        disk_mib,
-        available_mib,
-        replica_mib,
-        {vm: disk.at_risk for vm, disk in degraded.items()},
-        stopped,
-        pool_mib,
-        _failing_over(report),
-        unfetched_mib,
-        {vm: disk.caveat for vm, disk in degraded.items() if disk.caveat},
-        {it.volume: it.scrub for it in report.disks if it.scrub and it.disk in current and not it.left},
-    )
-
-
-def _failing_over(report: DisksListed) -> dict[str, str]:
-    """The VMs with `restart` that have lost a pool, but no data. The promotion checks the replica again."""
-    failed = [it for it in report.disks if it.unavailable and it.vm and not (it.left or it.arriving)]
-    unsafe = {it.vm for it in failed if not (it.fresh or it.replica or (it.replicated and not it.served))}
-    unsafe |= {it.vm for it in failed if it.awaited}
-    return {it.vm: it.unavailable for it in failed if it.leased and not it.asleep and it.vm not in unsafe}
 
 
 def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:

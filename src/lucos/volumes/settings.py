@@ -10,6 +10,13 @@ import msgspec
 from lucos.volumes.lineage import Volume, Why
 
 HOUR_S = 3600.0
+# Intervals between disk scans: while work is in progress, and when idle.
+SOON_S, QUIET_S = 5.0, 60.0
+# Interval for rereading the records of unchanged disks, in case a `CheckVolumes` was lost.
+REREAD_S = 900.0
+# Delay before a stopped VM's disk gets a replica, in case the VM starts again.
+# Replicas that get no writes are probed at this interval.
+REST_S = 600.0
 
 
 class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -17,7 +17,7 @@ from lucos.monitoring.doctor.checks.volumes import examine_volumes
 from lucos.resources.messages import VOLUME_MANAGER, VolumesChanged
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
-from lucos.volumes.manager import QUIET_S
+from lucos.volumes.settings import QUIET_S
 from lucos.volumes.transfers import ANSWER_S
 
 DB, GIB = "shop.db", 1024

@@ -11,7 +11,7 @@ from ve_stories import Story, environment
 from lucos.actors.ports import SWITCHED_OFF
 from lucos.environments.messages import ENVIRONMENTS, Managed, ManageVms, SwitchVe
 from lucos.model import Restart, RestartFrom, VeState, VirtualEnvironment
-from lucos.volumes.manager import QUIET_S, REST_S
+from lucos.volumes.settings import QUIET_S, REST_S
 
 WEB, DB = "shop.web", "shop.db"
 

@@ -27,7 +27,7 @@ from lucos.resources.schedulers.queue import QueueSettings
 from lucos.resources.schedulers.snooze import SnoozeSettings
 from lucos.resources.schedulers.strategies import STRATEGIES, SchedulerSettings
 from lucos.resources.schedulers.threshold import ThresholdSettings
-from lucos.volumes.manager import QUIET_S
+from lucos.volumes.settings import QUIET_S
 
 pytestmark = pytest.mark.sample(1)
 

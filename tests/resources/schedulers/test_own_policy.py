@@ -26,7 +26,7 @@ from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import SimulatedCluster
 from lucos.simulator.inputs.scenario_files import load_runs
 from lucos.simulator.run import run_one
-from lucos.volumes.manager import QUIET_S
+from lucos.volumes.settings import QUIET_S
 
 NAME = "mine.py:Policy"
 HEAD = "from lucos.policies import Decision\nclass Policy:\n    def decide(self, state):\n        "
