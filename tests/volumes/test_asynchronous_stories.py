@@ -172,7 +172,7 @@ def test_a_vm_is_degraded_after_the_removal_of_its_replicas_host(cure: str) -> N
     story.pass_time(2 * QUIET_S)
     assert "replica is missing" in story.do(requests.Ps())[0].at_risk
     if cure == "checkpoint":
-        story.do(requests.Checkpoint("a"))
+        story.do(requests.Checkpoint(VM))
         story.write()
     else:
         story.fleet.disks.leaving.clear()
