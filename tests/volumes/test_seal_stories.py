@@ -202,6 +202,8 @@ def test_a_host_that_returns_after_a_failover_uploads_no_checkpoint() -> None:
     story = Sealed()
     story.fault(story.home, "off", 60.0)
     story.pass_time(600.0)
+    story.purge()
+    story.pass_time(10.0)
     assert len(story.holders - {""}) == 2
     assert not any(disk.seals for disk in story.fleet.disks.on[story.fleet.host(story.home)].values())
 
@@ -531,7 +533,9 @@ def test_the_image_of_an_unreplicated_vm_has_its_last_checkpoint_or_stop(stops: 
 
 
 def test_the_only_host_keeps_its_seal_and_is_not_degraded() -> None:
-    story = Story()
+    story = Story(vms="xy")
+    story.do(requests.Migrate("a.y", story.home))
+    story.pass_time(70.0)
     story.type("join", lambda agent: NAMES.put(agent, story.home, Named("", story.home, release="0.5.0")))
     for host in story.others:
         story.luc.crash_host(host)
@@ -539,7 +543,9 @@ def test_the_only_host_keeps_its_seal_and_is_not_degraded() -> None:
         story.fleet.disks.hosts.remove(story.fleet.host(host))
     story.pass_time(60.0)
     story.do(requests.Checkpoint("a"), host=story.home)
-    story.pass_time(130.0)
+    for request in (requests.Delete(VM), requests.Restore("a")):
+        story.do(request, VM, "a.y", host=story.home)
+        story.pass_time(70.0)
     assert [*story.invariants.copies_of(story.checkpoints()[0].disks[VM])] == [story.home]
     assert not [line for line in story.lines if "at risk" in line]
 

@@ -178,11 +178,13 @@ def test_the_checkpoint_of_a_removed_vm_stays_in_two_pools(then: str, reliabilit
     assert min(counts) == 2
     if "lose" in then:
         Pooled.remove(story, twin if "twin" in then else story.home)
-        story.pass_time(2 * QUIET_S)
-        assert all(map(laws.survives_a_loss, laws.sealed_disks()))
+        story.pass_time(2 * TEND_S)
+        assert len(laws.copies_of(sealed).keys() - story.out) == 2
     if then != "delete":
         story.do(requests.Restore("a", 1), VM, "a.y")
         assert laws.began[VM] == writes
+        story.pass_time(2 * QUIET_S)
+        assert len(laws.copies_of(sealed).keys() - story.out - {""}) == 2
     story.end()
 
 
@@ -219,4 +221,65 @@ def test_the_checkpoint_of_a_removed_vm_regains_its_second_copy(victim: str, the
         Pooled.remove(story, kept)
     story.do(requests.Restore("a", 1), VM, "a.y")
     assert laws.began[VM] == writes
+    story.end()
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("reliability", ["", RESTART])
+@pytest.mark.parametrize("how", ["added again", "trash restore", "from store"])
+def test_the_checkpoint_of_a_replaced_disk_is_restored_from_the_trash(how: str, reliability: str) -> None:
+    story = Story("", reliability, "xy")
+    laws, both = story.invariants, (VM, "a.y")
+    if how == "trash restore":
+        story.do(requests.Delete("a"), *both)
+        story.do(requests.Run(story.ve))
+        story.write()
+    story.do(requests.Checkpoint("a"))
+    sealed = story.checkpoints()[0].disks[VM]
+    copies = laws.copies_of(sealed)
+    story.write()
+    if how == "added again":
+        story.do(requests.Delete(VM), VM)
+        story.do(requests.Apply(story.ve, story.do(requests.Plan(story.ve)).plan))
+    elif how == "trash restore":
+        story.do(requests.Recover(laws.lineages[VM].trash[0].id, restart=True), VM)
+    else:
+        story.do(requests.Stop("a"))
+        for host in copies:
+            story.fault(host, "off", 200.0)
+        story.pass_time(30.0)
+        story.do(requests.Start("a", from_store=True), *both)
+        story.pass_time(2 * TEND_S)
+    story.write()
+    story.pass_time(1.0)
+    newer = laws.latest[VM].writes
+    assert len(laws.copies_of(sealed)) == 2
+    assert "has checkpoints" in story.type("rm", requests.Discard(laws.lineages[VM].trash[-1].id)).error
+    story.do(requests.Restore("a"), *both)
+    assert laws.began[VM] == copies[min(copies)].writes
+    story.do(requests.Undo("a"), *both)
+    assert laws.began[VM] >= newer
+    story.do(requests.Restore("a"), *both)
+    story.pass_time(2 * QUIET_S)
+    assert len(laws.copies_of(sealed)) >= 2
+    assert not any(image.latest.data.writes for image in story.store.images.values())
+    story.end()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writes", range(1, 24, 3))
+def test_a_restore_from_the_trash_continues_after_a_power_cut(writes: int) -> None:
+    story = Story("", RESTART, "xy")
+    story.do(requests.Checkpoint("a"))
+    sealed, laws = story.checkpoints()[0].disks[VM], story.invariants
+    before = laws.copies_of(sealed)[story.home].writes
+    story.write()
+    story.do(requests.Delete(VM), VM)
+    story.pass_time(QUIET_S)
+    story.at_write(writes, lambda: story.fault(story.home, "off", 8.0))
+    story.type("restore", requests.Restore("a"), [VM, "a.y"], story.home)
+    story.pass_time(4 * QUIET_S)
+    story.do(requests.Restore("a"), VM, "a.y")
+    assert laws.began[VM] == before
+    assert "" not in laws.copies_of(sealed)
     story.end()

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 from enum import StrEnum
+from functools import reduce
 from hashlib import blake2b
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.disks import ImageTask, LocalDisk, Verb
+from lucos.actors.disks import BEHIND, ImageTask, LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState, after_volume_event
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX, Token, memory_seal, seal_image, sealed
@@ -87,6 +88,8 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `came_from`: the site that its VM migrated from, until this site's store has the data that arrived.
     `seals`: those of its checkpoints, oldest first. They stay here when its disk goes to the trash.
     `uncopied`: the seals that no other host has taken yet. A memory volume lists the seal that it belongs to.
+    `held_seals`: the seals that its disk had at the last report, whichever volume they belong to.
+    `trashed_as`: its `why` and `undo` until a restore took it from the trash, for the data that this reverts.
     `backed_up`: a backup has read its disk on a host since that disk was last stored.
     `reverting`: the seal whose data the disk is getting. Until then the disk is inconsistent.
     `recovering`: its disk has left the trash, and is not yet the writer in the store. Nothing may use it.
@@ -96,7 +99,8 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
     `wanted`: a command has recently waited to recover it. `departed`: its VM migrated to another site.
     `span`: the id of the spanning VE whose next migration to this site may reuse the volume's blocks.
-    `twin_of`: the id of the volume whose seals it keeps a second copy of; see `volumes.twins`.
+    `twin_of`: the id of the volume whose seals it keeps a second copy of.
+    `twin_disk`: the name under which its replica becomes such a twin.
     `moving`: the name that its disk gets on another host; see `volumes.moves`.
     `twinning`: that move leaves the former disk behind as a twin.
     `snapshot`: the seal that has its data, on the disk that was reverted, until the volume is `stored`.
@@ -140,6 +144,9 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     moving: str = ""
     twinning: bool = False
     twin_of: str = ""
+    twin_disk: str = ""
+    held_seals: tuple[str, ...] = ()
+    trashed_as: tuple[Why, str] | None = None
     slept: tuple[str, ...] = ()
     maybe_slept: tuple[str, ...] = ()
     uncopied: tuple[str, ...] = ()
@@ -236,6 +243,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         gone["undo"] = self.undo if self.why or gone["heir"] else ""
         gone["reverting"] = self.reverting if event == "lose" else ""
         gone["recovering"] = self.recovering and event == "lose"
+        gone["trashed_as"] = None
         return self.after(event, **gone | {"spare": "", "moving": "", "maybe_slept": ()} | fields)
 
     def is_offered(self, node: str, disk: LocalDisk) -> bool:
@@ -301,20 +309,40 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         mine = (v for v in self.volumes if node in v.hosts and disk in (v.disk, v.former))
         return next(mine, None) or next((v for v in self.volumes if v.disk == disk), None)
 
-    def twin_hosts(self, volume: Volume) -> set[str]:
-        """The other hosts that have the volume's twin, or the volume that it is the twin of."""
-        twins = (it for it in self.volumes if (it.twin_of or it.id) == (volume.twin_of or volume.id))
-        return {host for it in twins if it.state is not VolumeState.DELETED for host in it.hosts} - {
-            *volume.hosts
-        }
+    def holders(self, seal: str) -> list[Volume]:
+        """The volumes whose disks have the seal, the current one first."""
+        kept = (it for it in self.volumes if it.hosts and it.state is not VolumeState.DELETED)
+        return [it for it in kept if seal in it.held_seals]
 
-    def lost_twins(self, volume: Volume, reachable: Container[str]) -> set[str]:
-        """The unreachable hosts without which a removed VM's checkpoint has fewer than two copies."""
-        original = self.find(volume.twin_of or volume.id)
-        seals = original.seals if original and original.why and self.twin_hosts(volume) else ()
-        kept = (it.hosts for it in seals if it.hosts[1:] and not it.parked)
-        degraded = (hosts for hosts in kept if sum(host in reachable for host in hosts) <= 1)
-        return {host for hosts in degraded for host in hosts if host not in reachable}
+    def _trashed_seals(self, volume: Volume) -> list[Seal]:
+        """The seals that the volume's disk has, and the current disk lacks."""
+        seals = (it for it in self.seals.values() if volume in self.holders(it.id) and not it.pending)
+        return [it for it in seals if self.holders(it.id)[0].why]
+
+    def dependents(self, volume: Volume) -> list[Volume]:
+        """The other volumes that need this disk in the trash for their seals."""
+        seals = self._trashed_seals(volume)
+        return [
+            owner
+            for owner in self.volumes
+            if owner.id != volume.id
+            and any(it in seals and not (it.parked and owner in self.holders(it.id)) for it in owner.seals)
+        ]
+
+    def _copies(self, volume: Volume) -> list[set[str]]:
+        """The hosts of each checkpoint that a disk in the trash keeps."""
+        snapshots = {it.snapshot for it in self.trash}
+        seals = (it for it in self._trashed_seals(volume) if not (it.parked or it.head or it.id in snapshots))
+        return [{it.hosts[-1] for it in self.holders(seal.id)} for seal in seals]
+
+    def twin_hosts(self, volume: Volume) -> set[str]:
+        """The other hosts that have checkpoints of a disk in the trash."""
+        return set[str]().union(*self._copies(volume)) - {*volume.hosts}
+
+    def degraded_hosts(self, volume: Volume, reachable: Container[str]) -> set[str]:
+        """The hosts of those checkpoints of a disk in the trash that lack two reachable copies."""
+        degraded = (hosts for hosts in self._copies(volume) if sum(it in reachable for it in hosts) <= 1)
+        return set[str]().union(*degraded)
 
     def disk_on(self, volume: Volume, node: str) -> str:
         """The disk on `node` in which the volume takes space, or ""."""
@@ -372,6 +400,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             return self
         parts: dict[str, Seal | Volume] = {memory_seal(self.name): volume, **self.seals}
         single = {key for key, it in parts.items() if key and (it.hosts or volume.removed) and not it.replica}
+        single -= {it.id for each in self.trash for it in self._trashed_seals(each)}  # these get a twin
         return self.with_current(uncopied=tuple(sorted({*volume.uncopied, seal} & single)))
 
     def _without(self, task: ImageTask) -> Lineage:
@@ -404,12 +433,20 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             return self
         if volume.reverting:  # its data is in the trash already
             return self.add(VolumeState.DELETED, disk=volume.disk, hosts=volume.hosts, why=why)
-        kept = ("disk", "former", "hosts", "partial", "removed", "unsaved_bytes")
+        kept = ("disk", "former", "hosts", "partial", "removed", "unsaved_bytes", "held_seals")
         fields = {field: getattr(volume, field) for field in kept if volume.hosts or volume.removed}
         lineage = self.add(after_volume_event(volume.state, "set aside"), why=why, undo=undo, **fields)
         if not source:
             return lineage
+        lineage = lineage._with_twin(held)
         return lineage.queue(Verb.COPY, lineage.trash[-1].image, source, unless, volume.is_among(held))
+
+    def _with_twin(self, held: Container[str]) -> Lineage:
+        """Keep the replica of the newest disk in the trash, if checkpoints need its `held` seals."""
+        if not any(it.id in held and not it.parked for it in self.seals.values()):
+            return self
+        lineage = self.put(replace(self.trash[-1], twin_disk=self.disk_name()))
+        return lineage.queue(Verb.PROMOTE, self.name, BEHIND)
 
     def revert(self, source: str, why: Why, undo: str = "", held: Container[str] = ()) -> Lineage:
         """Revert the volume to `source`, and move its old data to the trash. No VM may be using it."""
@@ -423,7 +460,8 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Put the volume's data in the trash as this seal, which must be its newest."""
         assert self.current
         moved, size_bytes = replace(self.seals[seal], pending=False), self.current.unsaved_bytes
-        lineage = self.with_seals(lambda it: None if it.id == seal else it)
+        why, undo = self.current.trashed_as or (why, undo)
+        lineage = self.with_seals(lambda it: None if it.id == seal else it).with_current(trashed_as=None)
         return lineage.add(
             VolumeState.ASIDE, why=why, undo=undo, snapshot=seal, seals=(moved,), unsaved_bytes=size_bytes
         )
@@ -494,15 +532,15 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             volume = volume.off_hosts("revert")
         undo = "" if any(it.undo == undo for it in self.trash) else undo  # that disk is newer
         volume = volume.after("set aside", why=why, undo=undo, kept_s=0.0, warned=False, wanted=False)
-        lineage = replace(self, current=None, trash=(*self.trash, volume))
+        lineage = replace(self, current=None, trash=(*self.trash, volume))._with_twin(held)
         return lineage.queue(Verb.RENAME, volume.image, self.name, held=volume.is_among(held))
 
     # --- Events of any volume ---------------------------------------------------------------------------
 
-    def recover(self, volume: Volume, why: Why) -> Lineage:
+    def recover(self, volume: Volume, why: Why, held: Container[str] = ()) -> Lineage:
         """Recover a volume from the trash as the current volume. It must be in the store."""
         if self.current or volume.removed:  # keep the trash entry for the disk on a removed host
-            return self.revert(volume.image, why)
+            return self.revert(volume.image, why, held=held)
         back = volume.off_hosts("recover", why=None, undo="", stored=False, begun=True, departed=False)
         back = replace(back, span="", twin_of="")
         others = tuple(each for each in self.trash if each.id != volume.id)
@@ -513,7 +551,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         if not volume.is_trashed_whole or volume.span or self.handover:
             return False
         if self.current is None:
-            return volume.why is Why.RM
+            return volume.why is Why.RM or (volume.why is Why.ORPHAN and bool(volume.undo))
         # A failover from the store would bring the replaced data back.
         return (
             volume.why is not Why.ORPHAN
@@ -521,12 +559,14 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             and not (self.current.leased and (self.current.asynchronous or not self.current.replicated))
         )
 
-    def recover_in_place(self, volume: Volume, held: Container[str]) -> Lineage:
+    def recover_in_place(
+        self, volume: Volume, held: Container[str], why: Why = Why.REPLACED, undo: str = ""
+    ) -> Lineage:
         """Like `recover`, but the disk stays on its host, which gives it a name that is not fenced."""
         if self.current:
-            lineage = self.delete(replace(volume, hosts=())).fork(Why.REPLACED, self.name, held=held)
+            lineage = self.delete(replace(volume, hosts=())).fork(why, self.name, undo, held=held)
         else:
-            lineage = self.recover(volume, Why.REPLACED)
+            lineage = self._without_twins(volume).recover(volume, why)
         assert lineage.current
         back = lineage.current.off_hosts(
             "open",
@@ -539,12 +579,28 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             asleep=False,
             replicated=False,  # else a failover would take the store's older data for complete
             recovering=True,
+            held_seals=volume.held_seals,
             seals=tuple(
                 replace(it, parked=False, abandoned=it.abandoned or bool(self.current))
                 for it in lineage.current.seals
             ),
         )
         return replace(lineage.put(back.after("close")), epoch=lineage.epoch + 1)
+
+    def recover_seal(self, seal: str, holder: Volume, undo: str, held: Container[str]) -> Lineage:
+        """Make the seal's volume the current one, with the disk of `holder` from the trash."""
+        owner = next(it for it in self.volumes if self.seals[seal] in it.seals)
+        if not owner.why:
+            first = not any(it.undo == undo for it in self.trash)
+            lineage = self.recover_in_place(holder, held, Why.RESTORE, undo if first else "")
+        else:
+            lineage = self.retire(Why.RESTORE, undo, held)
+            if owner != holder:  # it returns first, and leaves its own disk in the trash
+                state = VolumeState.CLOSED if owner.hosts else VolumeState.LOST
+                lineage = lineage.recover(replace(owner, state=VolumeState.ASIDE, removed=()), owner.why)
+                lineage = lineage.put(replace(owner, state=state, why=None, undo="", stored=False))
+            lineage = lineage.recover_in_place(holder, (), owner.why, owner.undo)
+        return lineage.with_current(trashed_as=(holder.why, holder.undo))
 
     def with_moving(self, volume_id: str, *, on: bool, twin: bool = False) -> Lineage:
         """Begin, continue or give up the move of a volume in the trash."""
@@ -560,7 +616,12 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         if volume.twinning:
             twin_of = volume.twin_of or volume.id
             return lineage.add(
-                VolumeState.ASIDE, disk=volume.disk, hosts=volume.hosts, why=Why.RM, twin_of=twin_of
+                VolumeState.ASIDE,
+                disk=volume.disk,
+                hosts=volume.hosts,
+                why=Why.RM,
+                twin_of=twin_of,
+                held_seals=volume.held_seals,
             )
         return lineage.add(VolumeState.DELETED, disk=volume.disk, hosts=volume.hosts, why=Why.REPLACED)
 
@@ -576,9 +637,10 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         lineage = self.put(
             volume.after("delete", stored=False, removed=(), seals=(), snapshot="", reverting="")
         )
-        for twin in (it for it in self.trash if it.twin_of == volume.id):
-            lineage = lineage.delete(twin)
-        return lineage.queue(Verb.REMOVE, volume.image)
+        return lineage._without_twins(volume).queue(Verb.REMOVE, volume.image)
+
+    def _without_twins(self, volume: Volume) -> Lineage:
+        return reduce(Lineage.delete, (it for it in self.trash if it.twin_of == volume.id), self)
 
     def left_by(self, volume: Volume, node: str) -> Lineage:
         """Record that `node` has no disk of the volume: the disk never arrived, migrated, or was dropped."""
@@ -609,7 +671,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         if task not in self.tasks:
             return self
         lineage = self._without(task)
-        for volume in lineage.volumes:
+        for volume in () if task.verb is Verb.PROMOTE else lineage.volumes:
             if lineage.image_of(volume) == task.image and volume.state is not VolumeState.DELETED:
                 copied = volume.snapshot and version
                 after = replace(volume, snapshot="", seals=(), unsaved_bytes=0) if copied else volume

@@ -606,7 +606,7 @@ class VolumeManager(Actor):
             self._due.add(name)
         task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
         leaves = task in (Duty.STORE, Duty.DROP, Duty.RELEASE)
-        if disk.seals and self._releases.tend(lineage, disk, leaves=leaves):
+        if disk.seals and await self._releases.tend(lineage, disk, leaves=leaves):
             self._due.add(name)
             task = Duty.NOTHING if leaves else task
         state.replica.tend(volume, disk, lineage.lasting_seals(disk))

@@ -10,15 +10,17 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
-from lucos.actors import Calls
+from lucos.actors import Calls, address
 from lucos.actors.conversation import together
 from lucos.actors.disks import ChangeImage, ImagesFound, ImageTask, LookUpImages, Verb
 from lucos.actors.ports import HYPERVISOR, Performed
-from lucos.common.errors import UnknownObject, Unreachable, from_wire
+from lucos.common.errors import LucError, UnknownObject, Unreachable, from_wire
 from lucos.model.lifecycle import VolumeState
 from lucos.registry.client import NO_WRITE, NoWrite, compare_and_swap
 from lucos.registry.table import OnSplit, Owner, Table
+from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage
+from lucos.volumes.messages import ANSWER_S, CheckVolumes
 
 VOLUMES = Table("volume/", Lineage, owner=Owner.VE, on_split=OnSplit.DIVIDE)
 STORE_S = 60.0
@@ -98,13 +100,27 @@ async def finish_tasks(calls: Calls, lineage: Lineage) -> Lineage:
     while lineage.tasks:
         task = lineage.tasks[0]
         try:
-            version = (await change_image(calls, task)).version
+            version = await _run_task(calls, task)
         except UnknownObject:
             if task.verb is Verb.REVERT:  # it would block its volume for ever
                 await change(calls, lineage.name, partial(Lineage.failed, task=task))
             raise
         lineage = await change(calls, lineage.name, partial(Lineage.done, task=task, version=version))
     return lineage
+
+
+async def _run_task(calls: Calls, task: ImageTask) -> int:
+    if task.verb is not Verb.PROMOTE:
+        return (await change_image(calls, task)).version
+    with suppress(LucError):  # then the repairer makes the twin
+        for host in (await change_image(calls, task)).images:
+            ask_to_report(calls, host, task.image)
+    return 0
+
+
+def ask_to_report(calls: Calls, host: str, name: str) -> None:
+    """The answer does not matter: a host that misses this reads the record later."""
+    calls.ask(address(host, VOLUME_MANAGER), partial(CheckVolumes, names=(name,)), ANSWER_S, lambda _: None)
 
 
 async def change_image(calls: Calls, task: ImageTask) -> Performed:

@@ -79,12 +79,25 @@ def reported(
         elif known.hosts == (node,) and disk.disk in lasting:
             # The host that took it over is gone. This copy is as the disk was then.
             lineage = lineage.fork(Why.LOST).put(known.off_hosts("lose", disk=known.disk))
+    for disk in disks:
+        lineage = _with_held_seals(lineage, node, disk)
     held = {volume.disk for volume in lineage.trash if node in volume.hosts}
     for volume in lineage.trash:  # two may have waited for one disk of a removed host
         if node in volume.removed and not volume.hosts and volume.disk in held:
             lineage = lineage.put(replace(volume, removed=tuple(n for n in volume.removed if n != node)))
     stale = lineage.current.stale_replica if lineage.current else ""
     return lineage.with_seals(partial(_located, node, disks, held, stale))
+
+
+def _with_held_seals(lineage: Lineage, node: str, disk: LocalDisk) -> Lineage:
+    volume = lineage.of_disk(disk.disk, node)
+    if not (volume and volume.hosts == (node,)) or disk.unavailable:
+        return lineage
+    seals = filter(None, map(lineage.seals.get, disk.seals))
+    lineage = lineage.put(replace(volume, held_seals=tuple(it.id for it in seals if not it.temporary)))
+    if volume.why or not disk.whole:
+        return lineage
+    return lineage.with_seals(lambda it: it if it.id in disk.seals else replace(it, replica=""))
 
 
 def _located(node: str, disks: Sequence[LocalDisk], trashed: Container[str], stale: str, seal: Seal) -> Seal:
@@ -214,6 +227,8 @@ def _unknown(
         return lineage  # nothing proves that its VM must stop; the disk goes to the trash afterwards
     why = Why.LOST if epoch else Why.ORPHAN
     lineage = lineage.add(VolumeState.STRANDED, disk=disk.disk, hosts=(node,), why=why)
+    for original in (it for it in lineage.volumes if it.twin_disk == disk.disk):
+        lineage = lineage.put(replace(lineage.trash[-1], why=Why.RM, twin_of=original.id))
     return lineage.put(_held(lineage.trash[-1], node, replace(disk, ended=disk.ended or disk.left)))
 
 

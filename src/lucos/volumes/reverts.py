@@ -18,12 +18,12 @@ from lucos.actors.disks import RevertDisk
 from lucos.actors.ports import Performed
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.model.events import EventKind
-from lucos.model.vm.volume import sealed
+from lucos.model.vm.volume import seal_of, sealed
 from lucos.resources.messages import VOLUME_MANAGER
-from lucos.volumes.lineage import Lineage, Seal, Why, display_name
+from lucos.volumes.lineage import Lineage, Seal, Volume, Why, display_name
 from lucos.volumes.records import STORE_S, change, finish_tasks, read_lineage
-from lucos.volumes.seals import add_seal, change_seals, delete_seals, new_seal_id, seal_stopped
-from lucos.volumes.transfers import POLLS, OnProgress, check, local_disk, notify
+from lucos.volumes.seals import add_seal, change_seals, delete_seals, new_seal_id, nudge, seal_stopped
+from lucos.volumes.transfers import POLLS, OnProgress, check, held_disks, local_disk, notify
 
 _CLOSE_POLLS = 10
 
@@ -36,16 +36,14 @@ class Need(NamedTuple):
     share: float
 
 
-async def revert_need(calls: Calls, lineage: Lineage, seal: str, gone: Container[str]) -> Need | None:
+async def revert_need(
+    calls: Calls, lineage: Lineage, volume: Volume, seal: str, gone: Container[str]
+) -> Need | None:
     """None unless the volume's host has the seal, and the space to revert its disk. The VM may still run."""
-    volume = lineage.current
-    if (
-        not (volume and not volume.recovering and seal in lineage.seals and len(volume.hosts) == 1)
-        or volume.hosts[0] in gone
-    ):
+    if volume.recovering or seal not in lineage.seals or len(volume.hosts) != 1 or volume.hosts[0] in gone:
         return None
     disk = await local_disk(calls, lineage, volume)
-    if not (disk and disk.disk == volume.disk and seal in disk.seals):
+    if not (disk and disk.disk == volume.disk and seal in disk.seals) or disk.left:
         return None  # a disk in a failed pool may still be open
     order = partial(RevertDisk, disk=volume.disk, seal=seal, dry_run=True)
     answer: Performed | None = await calls.reply(address(volume.hosts[0], VOLUME_MANAGER), order, STORE_S)
@@ -100,6 +98,23 @@ async def revert_in_place(world: World, calls: Calls, name: str, seal: str, why:
 
     notify(world, *await change_seals(calls, [name], settled))
     return True
+
+
+async def recover_seal(
+    calls: Calls, reference: str, holder: Volume, undo: str, gone: Container[str], tell: OnProgress
+) -> None:
+    """Take the disk with a seal from the trash, for `revert_in_place`. No VM may be using the volume."""
+    name, seal = reference.partition("@")[0], seal_of(reference)
+    held = await held_disks(calls, [await read_lineage(calls, name)], gone)
+
+    def step(lineage: Lineage) -> Lineage:
+        now = lineage.find(holder.id)
+        if not (now and now.is_trashed_whole and now.disk == holder.disk and seal in lineage.seals):
+            raise Refused(f"{display_name(name)} has changed meanwhile", hint="try again")
+        return lineage.claimed().recover_seal(seal, now, undo, held)
+
+    nudge(calls, lineage := await finish_tasks(calls, await change(calls, name, step)))
+    await wait_reverted(calls, lineage, tell)
 
 
 async def wait_reverted(calls: Calls, lineage: Lineage, tell: OnProgress) -> Lineage:

@@ -67,12 +67,17 @@ def other_copy(volume: Volume) -> str:
     return f"; it has a replica on {volume.replica}" if volume.replica else ""
 
 
-def missing_twin(lineage: Lineage, volume: Volume, reachable: Container[str]) -> tuple[str, str] | None:
-    """Like `missing_copy`, for the checkpoints of a volume in the trash."""
-    if not (volume.seals and (host := min(lineage.lost_twins(volume, reachable), default=""))):
-        return None
-    why = f"a checkpoint of the removed {lineage.name} has a copy on {host}, which does not answer"
-    return why, _return_or_remove(host)
+def missing_twin(
+    lineage: Lineage, volume: Volume, reachable: Container[str], host_count: int
+) -> tuple[str, str] | None:
+    """Like `missing_copy`, for the checkpoints on a disk in the trash."""
+    hosts = sorted(lineage.degraded_hosts(volume, reachable))
+    what = f"a checkpoint of the {'replaced' if lineage.current else 'removed'} {lineage.name}"
+    if hosts and (host := volume.hosts[-1]) not in reachable:
+        return f"{what} has a copy on {host}, which does not answer", _return_or_remove(host)
+    if len(hosts) == 1 < host_count:
+        return f"{what} is only on {hosts[0]}", "it is copied when another pool has space; see luc pool ls"
+    return None
 
 
 def _return_or_remove(host: str) -> str:

@@ -12,8 +12,9 @@ from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import LucError, OperationFailed
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
+from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import VOLUME_MANAGER
-from lucos.volumes.lineage import Lineage, Volume, display_name
+from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.records import STORE_S, change, read_lineage
 from lucos.volumes.seals import stale_holder
@@ -69,27 +70,26 @@ class SealReleases:
             self._start(disk, [volume.reverting], self._revert)
         return True
 
-    def tend(self, lineage: Lineage, disk: LocalDisk, *, leaves: bool) -> bool:
+    async def tend(self, lineage: Lineage, disk: LocalDisk, *, leaves: bool) -> bool:
         """Release the seals that must not stay. Returns whether the disk has to be looked at again.
 
         `leaves`: the disk or its replica is about to be deleted.
         """
         volume, recorded = lineage.of_disk(disk.disk, self._world.node), lineage.seals
         in_trash = volume is not None and bool(volume.why)
-        leftover = disk.left and not (volume and self._world.node in volume.hosts)
-        due, twins = [], lineage.twin_hosts(volume) if volume else set()
-        for name in disk.seals:
-            seal = recorded.get(name)
-            may_stay = seal and (seal.parked or not twins.isdisjoint(seal.hosts))
-            if seal and (seal.temporary or (may_stay and in_trash and not leaves)):
-                continue
-            if seal is None or leaves or in_trash or leftover:
-                due.append(name)
-        successor = lineage.current if in_trash or leftover else None
-        work: _Work = partial(self._release, successor=successor)
-        if volume and volume.state is VolumeState.DELETED:
-            work = partial(self._drop_if_moved, lineage, work)
-        self._start(disk, due, work)
+        # A disk that another host has taken over cannot be copied or recovered.
+        leaves |= disk.left and (in_trash or not (volume and self._world.node in volume.hosts))
+        no_twins = in_trash and not await all_upgraded(self._calls)
+
+        def is_due(seal: Seal | None) -> bool:
+            return seal is None or (not seal.temporary and (leaves or (no_twins and not seal.parked)))
+
+        due = [seal for seal in disk.seals if is_due(recorded.get(seal))]
+        self._start(
+            disk,
+            due,
+            partial(self._hand_over, lineage) if in_trash or (disk.left and leaves) else self._release,
+        )
         return bool(due)
 
     def is_reading(self, lineage: Lineage, disk: LocalDisk) -> bool:
@@ -130,35 +130,37 @@ class SealReleases:
             self._world.emit(EventKind.VOLUME_UNSAVED, disk.volume, f"{text}: {error.message}")
         self._failures[seal] = error.message, self._world.now_s() + RETRY_S
 
-    async def _release(self, disk: LocalDisk, seal: str, successor: Volume | None = None) -> None:
-        """After a failover or a migration, the disk's `successor` may have the same seals."""
-        there = await self._disk_with(seal, disk.volume, successor) if successor else None
-        if there and seal not in there.replicated_seals and not await self._has_stale_copy(seal, there):
-            await self._calls.pause(RETRY_S)  # that host makes the second copy
-            return
+    async def _release(self, disk: LocalDisk, seal: str, *, upload: bool = True) -> None:
         drop = seal != self._reverting.get(disk.disk)
-        await self._order(partial(ReleaseSeal, disk=disk.disk, seal=seal, upload=not there, drop=drop))
+        await self._order(partial(ReleaseSeal, disk=disk.disk, seal=seal, upload=upload, drop=drop))
 
-    async def _has_stale_copy(self, seal: str, disk: LocalDisk) -> bool:
-        lineage = await read_lineage(self._calls, disk.volume)
+    async def _hand_over(self, lineage: Lineage, disk: LocalDisk, seal: str) -> None:
+        """Leave the seal to the current disk, or a deleted disk's to one in the trash. Else upload it."""
+        own = lineage.of_disk(disk.disk, self._world.node)
+        is_deleted = own and own.state is VolumeState.DELETED
+        heirs = lineage.holders(seal) if is_deleted and seal in lineage.seals else []
+        waits = bool(heirs)
+        for volume in heirs or [it for it in lineage.volumes if not it.why]:
+            if there := await self._disk_with(seal, disk.volume, volume):
+                waits = True  # its host makes the second copy
+                if volume.why or await self._has_second_copy(lineage, seal, there):
+                    await self._release(disk, seal, upload=False)
+                    return
+        await (self._calls.pause(RETRY_S) if waits else self._release(disk, seal))
+
+    async def _has_second_copy(self, lineage: Lineage, seal: str, disk: LocalDisk) -> bool:
+        """Also true if the disk is on this host, where another copy protects nothing."""
+        if seal in disk.replicated_seals or any(it.disk == disk.disk and not it.left for it in self._disks):
+            return True
         return not disk.replicated and bool(await stale_holder(self._calls, lineage, seal))
 
     async def _disk_with(self, seal: str, name: str, volume: Volume) -> LocalDisk | None:
-        if len(volume.hosts) != 1 or self._world.node in volume.hosts:
+        if len(volume.hosts) != 1:
             return None
         manager, question = address(volume.hosts[0], VOLUME_MANAGER), partial(CheckVolumes, names=(name,))
         answer: VolumesChecked | None = await self._calls.reply(manager, question, ANSWER_S)
         disks = answer.disks if answer else ()
         return next((it for it in disks if it.disk == volume.disk and seal in it.seals and not it.left), None)
-
-    async def _drop_if_moved(self, lineage: Lineage, otherwise: _Work, disk: LocalDisk, seal: str) -> None:
-        """A disk that has moved within the trash takes over the duty to keep the seal."""
-        hosts = {*lineage.seals[seal].hosts} - {self._world.node} if seal in lineage.seals else set()
-        for volume in (it for it in lineage.trash if it.is_trashed_whole and it.hosts[0] in hosts):
-            if await self._disk_with(seal, disk.volume, volume):
-                await self._order(partial(ReleaseSeal, disk=disk.disk, seal=seal, upload=False))
-                return
-        await otherwise(disk, seal)
 
     async def _revert(self, disk: LocalDisk, seal: str) -> None:
         # The caller's record may be from before the last revert has ended.

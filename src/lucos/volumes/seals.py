@@ -1,7 +1,7 @@
 """Seals: the disks of a checkpoint, kept as layers on a VM's host and on its replica.
 
 Each seal has an image, which is empty until the seal is uploaded. A host drops a layer only if that image is
-complete or deleted, or if the disk's successor confirms two copies. So a lost or outdated record can cause an
+complete or deleted, or if another disk confirms that it keeps it. So a lost or outdated record can cause an
 upload, but never the loss of a checkpoint.
 """
 
@@ -33,6 +33,7 @@ from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import (
     AT_ONCE,
     STORE_S,
+    ask_to_report,
     change,
     change_image,
     finish_tasks,
@@ -140,11 +141,9 @@ async def delete_seals(calls: Calls, names: Iterable[str], ids: Collection[str])
 
 
 def nudge(calls: Calls, *lineages: Lineage) -> None:
-    """The answers do not matter: a host that misses this reads the record later."""
     for lineage in lineages:
         for host in sorted(_hosts(lineage)):
-            question = partial(CheckVolumes, names=(lineage.name,))
-            calls.ask(address(host, VOLUME_MANAGER), question, ANSWER_S, lambda _: None)
+            ask_to_report(calls, host, lineage.name)
 
 
 async def local_seals(calls: Calls, lineages: Iterable[Lineage]) -> set[str]:

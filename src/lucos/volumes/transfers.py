@@ -82,7 +82,10 @@ async def local_disk(calls: Calls, lineage: Lineage, volume: Volume) -> LocalDis
 
 
 async def held_disks(calls: Calls, lineages: Iterable[Lineage], gone: Container[str]) -> set[str]:
-    """The disks of volumes with replicas that are unused and currently complete on their hosts."""
+    """The disks of volumes with replicas that are unused and currently complete on their hosts.
+
+    Also the ids of their seals that a twin in the trash can keep.
+    """
     asked = [it for it in lineages if (v := it.current) and (v.replicated or v.asynchronous) and v.hosts]
     answers, held = await check(calls, asked, gone), set()
     for volume in (each.current for each in asked if each.current):
@@ -90,6 +93,12 @@ async def held_disks(calls: Calls, lineages: Iterable[Lineage], gone: Container[
         disk = _disk_of(volume, answer.disks) if answer else None
         if disk and disk.whole and not (disk.vm or disk.left or disk.unavailable):
             held.add(volume.disk)
+            if (
+                disk.seals
+                and not (volume.reverting or volume.stale_replica in gone)
+                and await all_upgraded(calls)
+            ):
+                held.update(disk.replicated_seals, filter(volume.has_stale_copy, disk.seals))
     return held
 
 

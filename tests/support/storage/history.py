@@ -302,7 +302,7 @@ class StorageHistory:
             self.data[volume] = data
             self.write(volume)
 
-    def _attach(self, volume: str, host: Host, image: str = "", former: str = "") -> None:
+    def _attach(self, volume: str, host: Host, image: str = "", former: str = "", source: str = "") -> None:
         guest = Guest(host, self._token(), bool(former) or self.random.random() < self.replicated_share)
         guest.pool = self.guests.get(volume, guest).pool
         disk, origin, on = guest.disk, image or volume, guest.replicated
@@ -310,7 +310,14 @@ class StorageHistory:
         self._make_space(host)
         host.ask(
             protocol.Attach(
-                disk, origin, volume, again=not image, replicated=on, former=former, pool=guest.pool
+                disk,
+                origin,
+                volume,
+                again=not image,
+                replicated=on,
+                former=former,
+                source=source,
+                pool=guest.pool,
             )
         )
         self.guests[volume] = guest

@@ -87,6 +87,7 @@ class LayerHistory(StorageHistory):
         super()._recover()
         for volume in [*self.guests][:1]:
             self.move_in_trash(volume)
+            self.start_far_from_twin(volume)
         self._give_up(self._local_checkpoints())
         self._move_all()
         self._check()
@@ -235,6 +236,26 @@ class LayerHistory(StorageHistory):
         new.ask(protocol.Change(ImageTask(Verb.RENAME, volume, image, self._token())))
         new.ask(protocol.ReclaimDisk(back := self._token(), moved))
         self._attach(volume, new, former=back)
+        self._check()
+
+    def start_far_from_twin(self, volume: str) -> None:
+        """Replace a disk, recover its twin, and start the VM on a host that has no copy."""
+        self.wait()
+        guest, disk = self.guests[volume], self._listed(volume)
+        old, (twin,) = guest.host, (it for it in self.hosts if it.name == disk.replica)
+        self._note("start far from the twin", volume, "of", twin)
+        old.ask(protocol.End(guest.disk, volume, volume))
+        old.ask(protocol.Change(ImageTask(Verb.PROMOTE, volume, BEHIND, promoted := self._token())))
+        for seal in disk.seals:
+            old.ask(protocol.ReleaseSeal(guest.disk, seal, upload=False))
+        old.ask(protocol.Drop(guest.disk))
+        twin.ask(protocol.ReclaimDisk(back := self._token(), promoted))
+        self._attach(volume, old, former=back, source=twin.name)
+        self.write(volume)
+        wait_until(lambda: self._listed(volume).whole, PATIENCE_S, "the copy")
+        self.wait()
+        assert self._listed(volume).replicated_seals == disk.seals
+        self.collect()
         self._check()
 
     def lose_host(self, host: Host | None = None) -> None:

@@ -177,15 +177,17 @@ async def _current_rows(context: Context) -> list[DiskRow]:
 async def _trash_rows(context: Context) -> list[DiskRow]:
     _, volumes = await _volume_rows(context, in_trash=True)
     needed = checkpoints.naming(await documents_of(context.agent, checkpoints.CHECKPOINTS))
+    lineages = await lineages_of(context.agent)
 
-    def with_expiry(row: DiskRow, volume: Volume) -> DiskRow:
-        if checkpoint := needed.get(volume.twin_of or volume.id):
+    def with_expiry(name: str, row: DiskRow, volume: Volume) -> DiskRow:
+        owners = (volume, *lineages[name].dependents(volume)) if name in lineages else (volume,)
+        for checkpoint in filter(None, (needed.get(it.id) for it in owners)):
             return replace(row, kept_for=f"checkpoint {checkpoint.number} of {checkpoint.ve.name}")
         left_s = max(context.agent.config.volumes.limit_s(volume) - volume.kept_s, 0.0)
         never_expires = left_s == inf or volume.state is VolumeState.STRANDED
         return replace(row, expires_s=None if never_expires else left_s)
 
-    return [with_expiry(replace(row, vm=""), volume) for _, volume, row in volumes]
+    return [with_expiry(name, replace(row, vm=""), volume) for name, volume, row in volumes]
 
 
 @operation(

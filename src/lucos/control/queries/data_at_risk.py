@@ -62,7 +62,7 @@ class ClusterRedundancy:
             if lineage.current and (lack := missing_copy(lineage.current, self._reachable)):
                 self._volumes.setdefault(lineage.name, lack)
             for volume in lineage.trash:
-                if lack := missing_twin(lineage, volume, self._reachable):
+                if lack := missing_twin(lineage, volume, self._reachable, len(self._reports)):
                     self._volumes[volume.image] = lack
 
     def degraded_volume(self, name: str) -> Degradation | None:

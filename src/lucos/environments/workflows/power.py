@@ -35,6 +35,7 @@ from lucos.environments.records.ves import VES, Gone, amend, check_not_renaming
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still, hosts_return
 from lucos.environments.waiting.queue import Occupied
+from lucos.environments.workflows.disks.sealing import upload_before_trash
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms
 from lucos.environments.workflows.terminate import (
     AGAIN,
@@ -64,10 +65,7 @@ from lucos.model.migration_cost import move_cost
 from lucos.model.vm.durability import HOST
 from lucos.resources.repair_problem import holding
 from lucos.volumes.lineage import Why
-from lucos.volumes.records import read_named
-from lucos.volumes.seals import store_seals
 from lucos.volumes.transfers import store_images
-from lucos.volumes.twins import twin_seals
 
 # Time for a returning host to drop VMs that other hosts have taken over.
 DROPPING_S, RETRY_S = 15.0, 0.5
@@ -96,7 +94,7 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
     if verb == "remove" or request.keep:  # before `--keep-disks` stops the VMs
         check_unprotected(find_ve(survey, name), {*vms}, "be deleted")
         if (ve := find_ve(survey, name)) and len(vms) < len(ve.vms):  # its checkpoints stay
-            await _upload_single_seals(ctx, vms)
+            await upload_before_trash(ctx, vms)
     if _VERBS[verb] is Kill and (cut := await _cut_power(ctx, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
         if verb == "kill" and not left and not ((ve := find_ve(survey, name)) and ve.rebooting):
@@ -134,13 +132,6 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
     if verb in ("finish", "note-off"):
         return outcomes
     return await _store_stopped(ctx, ve, outcomes, request)
-
-
-async def _upload_single_seals(ctx: TrackerContext, vms: list[str]) -> None:
-    for name, lineage in (await read_named(ctx.calls, vms)).items():
-        own = {seal.id for seal in lineage.current.seals} if lineage.current else set()
-        if single := own.difference(await twin_seals(ctx.calls, lineage, ctx.gone)):
-            await store_seals(ctx.calls, [name], ctx.progress, ctx.gone, single)
 
 
 async def _store_stopped(

@@ -32,7 +32,6 @@ from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
 from lucos.volumes.seals import park_seals, promote_replica
 from lucos.volumes.transfers import StillCopying, held_disks, notify, wait_stored
-from lucos.volumes.twins import make_twin
 
 
 async def retire(ctx: TrackerContext, names: Collection[str], why: Why, undo: str = "") -> None:
@@ -136,8 +135,6 @@ async def remove_vms(
         await park_seals(ctx.calls, ended)
     else:
         await rescue_seals(ctx, {vm: keys.get(vm, "") for vm in ended if vm not in orphans})
-        for lineage in (await read_named(ctx.calls, ended)).values():
-            await make_twin(ctx.calls, lineage, ctx.gone)
     for key in sorted({keys.get(vm, "") for vm in ended}):
         await retire(ctx, [vm for vm in ended if keys.get(vm, "") == key and vm not in orphans], Why.RM, key)
     await retire(ctx, orphans, Why.ORPHAN)

@@ -14,7 +14,7 @@ from itertools import compress
 from msgspec.structs import replace
 
 from lucos.actors.conversation import together
-from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.environments.addresses.lans import check_still_free
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.cluster_rules.followers import renewed
@@ -44,7 +44,12 @@ from lucos.environments.records.ves import VES, amend, create, overwrite
 from lucos.environments.waiting.obstacles import check_disks_arrived, check_still
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.memory_space import check_memory_fits
-from lucos.environments.workflows.disks.sealing import lost_hosts, rescue_seals, revertible, upload_seals
+from lucos.environments.workflows.disks.sealing import (
+    lost_hosts,
+    rescue_seals,
+    revertible,
+    upload_before_trash,
+)
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.restart import (
     RETRY_HINT,
@@ -71,10 +76,10 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import memory_volume, seal_of
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.registry.releases import all_upgraded
-from lucos.volumes.lineage import Lineage, Why, display_name
+from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import DiskChanged, copy_seal
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_lineage, read_named, with_replicas
-from lucos.volumes.reverts import revert_in_place
+from lucos.volumes.reverts import recover_seal, revert_in_place, wait_reverted
 from lucos.volumes.seals import is_abandoned, local_seals, promote_replica, stale_holder
 from lucos.volumes.transfers import held_disks, notify
 
@@ -85,12 +90,15 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         stored: set[str] = set()
         local: dict[str, str] = {}
         stale: dict[str, str] = {}
+        trashed: dict[str, Volume] = {}
         asked_of = await VES.get(ctx.calls, name)
         # More checkpoints may be made during the upload.
         while not (seals := _all_seals(found := await read(ctx.calls, name))).keys() <= stored:
             chosen = choose(found, name, request.number)
             local = await _in_place(ctx, asked_of, chosen)
             local |= (stale := await _in_stale_replicas(ctx, chosen))
+            trashed = await _in_trash(ctx, asked_of, chosen, local)
+            local |= {volume: it.hosts[0] for volume, it in trashed.items()}
             await lock.during_copy(_upload(ctx, chosen, {*seals.values()} - local.keys()))
             stored |= seals.keys()
         survey = await ctx.survey()
@@ -103,7 +111,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             check_unprotected(before, None, "be rolled back")
         check_still(survey, name)
         await check_rollback(ctx.calls, before, checkpoint.ve)
-        versions = await _versions(ctx, checkpoint, before)
+        versions = await _versions(ctx, checkpoint, before) | {n: checkpoint.disks[n] for n in trashed}
         disks = await read_disks(ctx) if has_disks(checkpoint.ve) else {}
         ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=ctx.calls.number()))
         ve = _with_sizes(ve, before or ve, local)
@@ -126,7 +134,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         if not (before and before.state is VeState.RESTORING):
             await _check_memory(ctx, survey, checkpoint, [vm for vm in ve.on if vm.id in woken], hosts)
         moved = {n: hosts[vm.id] for vm in ve.on if vm.id in hosts for n in volumes_of([vm]) if n in local}
-        moved = {volume: host for volume, host in moved.items() if volume not in stale}
+        moved = {volume: host for volume, host in moved.items() if volume not in (*stale, *trashed)}
         # A start on another host needs a copy, which may fail.
         if ending and ctx.ticket and (moved := await _uncopied(ctx, checkpoint, moved)):
             await lock.during_copy(_copy_ahead(ctx, checkpoint, moved))
@@ -173,6 +181,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         await rescue_seals(ctx, dict.fromkeys((*versions, *dropped), undo))
         for volume in stale.keys() - await revertible(ctx, seals_of({n: checkpoint.disks[n] for n in stale})):
             del local[volume]
+        for volume in sorted(trashed.keys() & versions.keys()):
+            await recover_seal(ctx.calls, versions[volume], trashed[volume], undo, ctx.gone, ctx.progress)
         reverted = await _revert_in_place(ctx, {n: versions[n] for n in local if n in versions}, undo)
         # Again, as a replica can be promoted only once its VM has ended.
         await _upload(ctx, checkpoint, {*seals.values()} - reverted)
@@ -272,7 +282,25 @@ async def _in_place(
     return await revertible(ctx, seals, must_fit=not begun)
 
 
+async def _in_trash(
+    ctx: TrackerContext, ve: VirtualEnvironment | None, chosen: VeCheckpoint, local: Container[str]
+) -> dict[str, Volume]:
+    """By volume that is not `local`, a disk in the trash that can be reverted to the checkpoint."""
+    seals, found = seals_of(chosen.disks), {}
+    for name, lineage in (await read_named(ctx.calls, [n for n in seals if n not in local])).items():
+        holders = (it for it in lineage.holders(seals[name]) if it.is_trashed_whole)
+        usable = [it for it in holders if it.hosts[0] not in ctx.gone]
+        if usable and not (lineage.current and lineage.current.fresh) and await all_upgraded(ctx.calls):
+            found[name] = max(usable, key=lambda it: (bool(it.seals), len(it.held_seals), not it.twin_of))
+    begun = ve and ve.state is VeState.RESTORING
+    fit = await revertible(ctx, seals, must_fit=not begun, trashed=found) if found else {}
+    return {name: volume for name, volume in found.items() if name in fit}
+
+
 async def _promote_lost(ctx: TrackerContext, lineage: Lineage) -> None:
+    if lineage.current and lineage.current.recovering:  # an interrupted restore took it from the trash
+        with suppress(Unreachable):
+            lineage = await wait_reverted(ctx.calls, lineage, ctx.progress)
     await promote_replica(ctx.calls, lineage, await lost_hosts(ctx, lineage))
 
 
@@ -332,12 +360,12 @@ async def _copy_ahead(ctx: TrackerContext, chosen: VeCheckpoint, hosts: Mapping[
 
 
 async def _upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) -> None:
-    """Upload all seals of these volumes, whose disks will go to the trash and lose their replicas."""
+    """Upload the seals of these volumes, which are not restored in place."""
     ve = await VES.get(ctx.calls, chosen.ve.name)
     if ve and ve.state is not VeState.RESTORING:
         check_unprotected(ve, None, "be rolled back")
     detached = {name for name in volumes if name.endswith(OF_DISK)} - chosen.disks.keys()
-    missing = await upload_seals(ctx, volumes - detached)
+    missing = await upload_before_trash(ctx, volumes - detached, [*seals_of(chosen.disks).values()])
     for why in filter(None, map(missing.get, seals_of(chosen.disks).values())):
         hint = f"bring that host back, or luc host rm it; luc checkpoint ls {chosen.ve.name} shows the others"
         raise Refused(f"checkpoint {chosen.number} cannot be restored now: {why}", hint=hint)

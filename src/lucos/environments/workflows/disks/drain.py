@@ -15,13 +15,12 @@ from lucos.environments.durability import volumes_of
 from lucos.environments.messages import EmptyHost, Surveyed
 from lucos.model import Node, VmSpec
 from lucos.model.vm.pools import DEFAULT_POOL
-from lucos.registry.releases import count_hosts
+from lucos.registry.releases import all_upgraded, count_hosts
 from lucos.volumes.lineage import Lineage, Volume, display_name
 from lucos.volumes.moves import DiskChanged, move_trashed, refusal, replicate, secure
 from lucos.volumes.records import read_lineage
 from lucos.volumes.repairs import COPIES_MAX
 from lucos.volumes.safety import store_hint
-from lucos.volumes.seals import store_seals
 from lucos.volumes.transfers import OnProgress, Resting, local_disk, wait_empty, wait_stored
 
 HOSTS_TRIED = 4
@@ -115,20 +114,22 @@ async def _move_trashed(
         if target.name in twins and disk.seals:  # one host would have both copies
             if stays:
                 return
-            await store_seals(ctx.calls, [disk.volume], tell, ctx.gone, disk.seals)
+            if len(twins) == 1 < await count_hosts(ctx.calls, survey.hosts) - 1:
+                break
         if await move_trashed(ctx.world, ctx.calls, disk.volume, volume.id, tell, target.name):
             return
     raise OperationFailed(_no_taker(disk))
 
 
-async def replace_twin(ctx: TrackerContext, survey: Surveyed, lineage: Lineage, volume: Volume) -> None:
-    """Copy the last reachable disk with a removed VM's checkpoints to another pool."""
-    disk = await local_disk(ctx.calls, lineage, volume)
+async def add_twin(ctx: TrackerContext, survey: Surveyed, lineage: Lineage, volume: Volume) -> None:
+    """Copy a disk in the trash to another pool, if it has the last reachable copy of a checkpoint."""
+    is_needed = lineage.degraded_hosts(volume, survey.snapshots) and await all_upgraded(ctx.calls)
+    disk = await local_disk(ctx.calls, lineage, volume) if is_needed else None
     if not (disk and disk.seals and disk.is_at_rest):
         return
     copy = partial(move_trashed, ctx.world, ctx.calls, lineage.name, volume.id, lambda *_: None, twin=True)
     for target in _targets(survey, survey.snapshots[volume.hosts[0]].node, disk)[:HOSTS_TRIED]:
-        if target.name not in lineage.twin_hosts(volume) and await copy(target.name):
+        if await copy(target.name):
             return
 
 

@@ -82,7 +82,7 @@ class Expiry:
         for name, volume in trashed:
             if volume.id in needed or self._settings.limit_s(volume) == inf:
                 continue
-            if _is_needed(lineages[name], volume):
+            if _is_needed(lineages[name], volume) or lineages[name].dependents(volume):
                 continue
             disk = lineages[name].disk_on(volume, full)
             crowded = (disk and disk not in spared) or (store_full and volume.stored)
@@ -142,8 +142,8 @@ class Expiry:
 
 def _is_needed(lineage: Lineage, volume: Volume) -> bool:
     """Whether a superseded disk may be the best remaining copy, or hold data that a migrated disk lacks."""
-    if volume.why is not Why.LOST:  # a twin is deleted with its original, unless that is recovered
-        return bool(volume.hosts) and any(it.id == volume.twin_of and it.seals for it in lineage.trash)
+    if volume.why is not Why.LOST:
+        return False
     others = (v for v in lineage.volumes if v.partial and v.hosts and v.state is not VolumeState.DELETED)
     moved_on = (
         bool(volume.hosts)

@@ -1,7 +1,7 @@
 """Promotes the replica of a stopped disk whose host is lost. Its new host then makes another replica.
 
 The steps are those of a start: reserve the disk's name, have the store promote the replica, and record that.
-A lost twin in the trash is replaced after the same wait.
+A disk in the trash with the only copy of a checkpoint gets a twin. A lost twin is awaited as long.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from lucos.common.errors import LucError, Refused
 from lucos.environments.context import TrackerContext
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import read_disks
-from lucos.environments.workflows.disks.drain import replace_twin
+from lucos.environments.workflows.disks.drain import add_twin
 from lucos.model import VmSpec
 from lucos.model.entities import pools_of
 from lucos.model.lifecycle import VolumeState
@@ -57,10 +57,10 @@ class Promoter:
             if it.heir or present.isdisjoint(it.hosts)
         }
         lone = [
-            (lineage, it, hosts)
+            (lineage, it, hosts - present)
             for lineage in lineages.values()
             for it in lineage.trash
-            if it.is_trashed_whole and (hosts := lineage.lost_twins(it, present))
+            if it.is_trashed_whole and (hosts := lineage.degraded_hosts(it, present))
         ]
         if not (volumes or lone):
             return
@@ -71,8 +71,8 @@ class Promoter:
         nodes = [it.node for it in survey.snapshots.values() if not it.node.witness]
         # With one host left, a promotion gains no copy, and costs a full one when the other host returns.
         lost = {host for host in absent if now_s >= self._absent_s[host] + LOST_S and len(nodes) > 1}
-        if not self._copying:
-            perform(self._replace_twins([(each.name, it) for each, it, hosts in lone if hosts <= lost]))
+        if not self._copying and len(nodes) > 1:
+            perform(self._add_twins([(each.name, it) for each, it, hosts in lone if hosts <= lost]))
         # A shared pool loses no copy with a host, and a promotion there may copy the whole disk.
         shared = {pool for node in nodes for pool in node.shared_pools or ()}
         owners: list[tuple[VmSpec | None, Mapping[str, object]]] = [
@@ -87,7 +87,7 @@ class Promoter:
                     with suppress(LucError):  # the volume stays degraded, and the next pass retries
                         await self._promote(vm, lineages[name], is_lost=lost.issuperset(volumes[name].hosts))
 
-    async def _replace_twins(self, volumes: list[tuple[str, Volume]]) -> None:
+    async def _add_twins(self, volumes: list[tuple[str, Volume]]) -> None:
         """The copies may take hours, for which no promotion waits."""
         ctx, self._copying = self._ctx, True
         for name, seen in volumes:
@@ -96,8 +96,12 @@ class Promoter:
                     await ctx.survey(),
                     await read_lineage(ctx.calls, name),
                 )
-                if seen.hosts[0] in survey.snapshots and lineage.lost_twins(seen, survey.snapshots):
-                    await replace_twin(ctx, survey, lineage, seen)
+                if (
+                    (now := lineage.find(seen.id))
+                    and now.is_trashed_whole
+                    and now.hosts[0] in survey.snapshots
+                ):
+                    await add_twin(ctx, survey, lineage, now)
         self._copying = False
 
     async def _promote(self, vm: VmSpec | None, seen: Lineage, *, is_lost: bool) -> None:

@@ -52,6 +52,15 @@ async def upload_seals(ctx: TrackerContext, volumes: Collection[str]) -> dict[st
     return await store_seals(ctx.calls, volumes, ctx.progress, ctx.gone)
 
 
+async def upload_before_trash(
+    ctx: TrackerContext, volumes: Collection[str], read: Collection[str] = ()
+) -> dict[str, str]:
+    """Upload the seals that a command will `read`. Beside a host of 0.4.0 all, as the trash keeps none."""
+    if volumes and not await all_upgraded(ctx.calls):
+        return await upload_seals(ctx, volumes)
+    return await store_seals(ctx.calls, volumes, ctx.progress, ctx.gone, read) if read else {}
+
+
 async def upload_for_unreplicated(
     ctx: TrackerContext, before: VirtualEnvironment, after: VirtualEnvironment
 ) -> bool:
@@ -83,14 +92,22 @@ async def upload_for_unreplicated(
 
 
 async def revertible(
-    ctx: TrackerContext, seals: Mapping[str, str], *, must_fit: bool = False
+    ctx: TrackerContext,
+    seals: Mapping[str, str],
+    *,
+    must_fit: bool = False,
+    trashed: Mapping[str, Volume] | None = None,
 ) -> dict[str, str]:
-    """The volumes that can all be reverted in place to their `seals`, with their hosts."""
+    """The volumes that can all be reverted in place to their `seals`, with their hosts.
+
+    The `trashed` disks stand in for the current ones.
+    """
     needs, hosts = {}, {}
 
     async def ask(name: str, lineage: Lineage) -> None:
-        if lineage.current and (need := await revert_need(ctx.calls, lineage, seals[name], ctx.gone)):
-            needs[name], hosts[name] = need, lineage.current.hosts[0]
+        volume = (trashed or {}).get(name, lineage.current)
+        if volume and (need := await revert_need(ctx.calls, lineage, volume, seals[name], ctx.gone)):
+            needs[name], hosts[name] = need, volume.hosts[0]
 
     lineages = (await read_named(ctx.calls, seals)).values()
     # The record of a disk that has just moved still names both hosts.

@@ -21,7 +21,7 @@ from lucos.environments.protection import check_unprotected
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, create, mark_busy, read_disks, undone
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
-from lucos.environments.workflows.disks.sealing import rescue_seals, revertible, upload_seals
+from lucos.environments.workflows.disks.sealing import rescue_seals, revertible, upload_before_trash
 from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.suspend_resume import switch
@@ -66,7 +66,8 @@ async def manage_trash(ctx: TrackerContext, request: ManageAside) -> tuple[Outco
         await delete_volumes(ctx, trashed)
         for key in await read_undos(ctx.calls):
             await drop_undo(ctx.calls, key)
-        return tuple(Outcome(v.id, True, note=display_name(name)) for name, v in kept.values() if v.why)
+        gone = ((n, v) for n, v in kept.values() if v.why and not _is_kept(lineages[n], v, trashed[n]))
+        return tuple(Outcome(v.id, True, note=display_name(name)) for name, v in gone)
     if request.id not in kept:
         image = request.id + TRASH_SUFFIX
         if request.verb == "rm" and (await look_up(ctx.calls, [image])).images[image].version:
@@ -79,12 +80,21 @@ async def manage_trash(ctx: TrackerContext, request: ManageAside) -> tuple[Outco
         if not volume.why:
             await _check_unused(ctx, name)
             await retire(ctx, [name], Why.RM)
+        elif owners := lineages[name].dependents(volume):
+            first = f"luc trash rm {owners[0].id}" if owners[0].why else "luc checkpoint rm"
+            raise Refused(
+                f"{volume.id} has checkpoints of {display_name(name)}", hint=f"{first} deletes them"
+            )
         else:
             await delete_volumes(ctx, {name: [volume.id]})
         return (Outcome(volume.id, True, note=display_name(name)),)
     if not volume.why:
         raise Refused(f"{volume.id} is {display_name(name)}, and is not in the trash", hint="luc trash ls")
     return (await _recover(ctx, name, volume, request),)
+
+
+def _is_kept(lineage: Lineage, volume: Volume, going: Collection[str]) -> bool:
+    return any(owner.id not in going for owner in lineage.dependents(volume))
 
 
 async def _check_unused(ctx: TrackerContext, name: str) -> None:
@@ -214,12 +224,10 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place:
     """
 
     uploads = dict(volumes)
-    replaced = []  # their seals lose their disks
     for name, lineage in (await read_named(ctx.calls, volumes)).items():
         await finish_tasks(ctx.calls, lineage)
         if in_place and await _is_in_pool(ctx, lineage, volumes[name].id):
             del uploads[name]
-            replaced += [name] if lineage.current else []
     seals = {name: volume.snapshot for name, volume in volumes.items() if in_place and volume.snapshot}
     for name in await revertible(ctx, seals):
         del uploads[name]
@@ -231,7 +239,8 @@ async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume], *, in_place:
 
     await _want(ctx, volumes)
     with ctx.repeating(RENEW_S, renew):
-        missing = await upload_seals(ctx, [*uploads, *replaced])
+        snapshots = [it.snapshot for it in uploads.values() if it.snapshot]
+        missing = await upload_before_trash(ctx, uploads, snapshots)
         obstacles = await wait_stored(ctx.calls, uploads, ctx.progress, ctx.gone, ids)
     unsealed = filter(None, (missing.get(volume.snapshot) for volume in uploads.values()))
     for why in (*(obstacle.text for obstacle in obstacles.values()), *unsealed):
@@ -250,8 +259,6 @@ async def _is_in_pool(ctx: TrackerContext, lineage: Lineage, volume_id: str) -> 
         return False
     disk = await local_disk(ctx.calls, lineage, volume)
     if not (disk and disk.is_at_rest):
-        return False
-    if lineage.current and volume_id in await checkpoints.needed_volumes(ctx.calls):  # they need its image
         return False
     lineage = await read_lineage(ctx.calls, lineage.name)
     return (volume := lineage.find(volume_id)) is not None and lineage.can_recover_in_place(volume)
@@ -303,8 +310,10 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
                 f"there is {display_name(name)} again", hint=f"luc trash restore disk {volume_id} replaces it"
             )
         if in_pool and (volume := lineage.find(volume_id)) and lineage.can_recover_in_place(volume):
+            if volume_id in needed:  # checkpoints name it by its id
+                lineage = lineage.retire(Why.REPLACED, held=held)
             return lineage.recover_in_place(volume, held)
-        return lineage.recover(_stored(lineage, volume_id), Why.REPLACED)
+        return lineage.recover(_stored(lineage, volume_id), Why.REPLACED, held)
 
     lineage = await read_lineage(ctx.calls, name)
     if (volume := lineage.find(volume_id)) and (seal := volume.snapshot):
@@ -316,6 +325,7 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
         await fetch(ctx, {name: volume})
     if replaces:
         await rescue_seals(ctx, {name: ""})
+    needed = await checkpoints.needed_volumes(ctx.calls) if in_pool else {}
     held = await held_disks(ctx.calls, (await read_named(ctx.calls, [name])).values(), ctx.gone)
     lineage = await change(ctx.calls, name, step)
     notify(ctx.world, lineage)
@@ -333,7 +343,8 @@ async def delete_volumes(
     lineages = await read_named(ctx.calls, to_delete)
 
     def goes(name: str, volume: Volume) -> bool:
-        return volume.id in to_delete[name] and not (spare and (volume.id in needed or volume.removed))
+        spared, ids = spare and (volume.id in needed or volume.removed), to_delete[name]
+        return volume.id in ids and not (spared or _is_kept(lineages[name], volume, ids))
 
     going = {name: {v.id: v for v in it.trash if goes(name, v)} for name, it in lineages.items()}
     volumes = [volume for by_id in going.values() for volume in by_id.values()]
