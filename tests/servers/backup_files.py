@@ -23,6 +23,7 @@ DATA = noise(1, 3_000_001) + bytes(3 << 20)
 MAKE_DISK = r"""python3 - <<'END'
 import guestfs, shutil
 g = guestfs.GuestFS()
+g.set_backend_setting("force_tcg", "1")
 g.disk_create("live.raw", "raw", 420 << 20)
 g.add_drive_opts("live.raw", format="raw")
 g.launch()

@@ -338,7 +338,7 @@ class UnreplicatedHistory(LayerHistory):
         successor = self.random.choice([it for it in self.hosts if it is not guest.host])
         self._note("move the asynchronous replica", "to", successor)
         wait_until(lambda: holders(successor.name), PATIENCE_S, "the replica's move")
-        if self.random.random() < 0.5:
+        if self.random.random() < 0.5 and not self._has_damaged_base(volume):
             self.write(volume)
             self._note("commit past the replica", volume)
             ask(protocol.Save(disk, volume, volume))
