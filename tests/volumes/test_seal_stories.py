@@ -21,7 +21,7 @@ from lucos.images.stores.base import StoreFull
 from lucos.simulator.agent import SimulatedAgent
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
-from support.storage.volume_story import VM, Story
+from support.storage.volume_story import VM, Story, fill_store
 
 REPLICATED = 'durability = "replicated"'
 
@@ -247,12 +247,6 @@ def test_a_checkpoint_holds_no_guest_while_a_disk_follows_its_vm(source_fails: b
     answer = story.type("checkpoint", requests.Checkpoint("a"), host=story.others[0])
     assert not any(held)
     assert f"is still being copied from {story.home}" in answer.error if source_fails else answer.ok
-
-
-def fill_store(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(
-        Disks, "upload", lambda _, disks, _tell, then: then(StoreFull("too full") if disks else None)
-    )
 
 
 @pytest.mark.parametrize("store", ["full", "slow"])
@@ -619,3 +613,21 @@ def test_a_checkpoint_is_removed_during_the_copy_of_another(number: int) -> None
 
     assert not story.type("checkpoint", both).error
     assert [it.number for it in story.do(requests.Checkpoints("a"))] == [3 - number, 3]
+
+
+def test_a_restore_warns_of_the_damage_that_a_scrub_has_found() -> None:
+    story = Sealed()
+    for disk in (it for disks in story.fleet.disks.on.values() for it in disks.values()):
+        disk.damage = "the copies differ"
+    story.do(requests.ScrubDisk("d"))
+    story.simulation.listeners.append((events := []).append)
+    story.do(requests.Restore("a", 1), VM, "d+disk")
+    assert [it.subject for it in events if "is damaged, so the restored" in it.text] == ["d+disk"]
+
+
+def test_a_restore_names_the_silent_host_and_not_that_of_the_last_copy() -> None:
+    story = Sealed("", "")
+    story.luc.crash_host(story.home)
+    story.out.add(story.home)
+    story.pass_time(60.0)
+    assert f"may be in use on {story.home}" in story.type("restore", requests.Restore("a", 1)).error

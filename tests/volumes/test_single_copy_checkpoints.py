@@ -11,7 +11,12 @@ from lucos.environments.workflows.checkpoint import SnapshotVms
 from lucos.environments.workflows.disks import sealing
 from lucos.model.vm.volume import seal_of
 from support.history.draws import RESTART
-from support.storage.volume_story import VM, Story
+from support.storage.volume_story import VM, Story, fill_store
+
+
+@pytest.fixture
+def _full_store(monkeypatch):
+    fill_store(monkeypatch)
 
 
 class Lonely(Story):
@@ -38,6 +43,7 @@ class Lonely(Story):
 
 @pytest.mark.parametrize("reliability", ["", RESTART])
 @pytest.mark.parametrize("how", ["running", "stopped", "memory", "suspended"])
+@pytest.mark.usefixtures("_full_store")
 def test_a_checkpoint_is_degraded_until_a_host_takes_it(reliability, how):
     story = Lonely("", reliability)
     story.isolate()
@@ -62,6 +68,7 @@ def test_a_checkpoint_is_degraded_until_a_host_takes_it(reliability, how):
     assert not story.uncopied
 
 
+@pytest.mark.usefixtures("_full_store")
 def test_single_copies_displace_only_each_other():
     story = Lonely("", RESTART)
     kept = story.ves()["a"].reliability.checkpoints_kept
@@ -76,6 +83,7 @@ def test_single_copies_displace_only_each_other():
     assert len(story.checkpoints()) == kept
 
 
+@pytest.mark.usefixtures("_full_store")
 def test_a_failover_resumes_the_memory_that_has_two_copies():
     story = Lonely("", RESTART)
     (suspended,) = story.do(requests.Suspend("a"))
@@ -88,6 +96,15 @@ def test_a_failover_resumes_the_memory_that_has_two_copies():
     story.pass_time(60.0)
     (resumed,) = story.do(requests.Resume("a"))
     assert resumed.image in (suspended.image, story.checkpoints()[0].disks[VM])
+
+
+@pytest.mark.parametrize("memory", [False, True])
+def test_the_store_keeps_a_checkpoint_that_no_other_pool_takes(memory):
+    story = Lonely()
+    story.isolate()
+    story.do(requests.Checkpoint("a", memory=memory))
+    assert "" in story.holders()
+    assert not story.uncopied
 
 
 def test_only_a_checkpoint_past_the_limit_is_uploaded(monkeypatch):

@@ -34,6 +34,8 @@ class Need(NamedTuple):
     host: str
     pool: str
     share: float
+    damage: str = ""
+    """What the disk's last scrub could not repair."""
 
 
 async def revert_need(
@@ -49,7 +51,8 @@ async def revert_need(
     answer: Performed | None = await calls.reply(address(volume.hosts[0], VOLUME_MANAGER), order, STORE_S)
     if not (answer and answer.ok):
         return None
-    return Need("" if disk.shared else volume.hosts[0], disk.pool, answer.space_share)
+    damage = disk.scrub.damage if disk.scrub else ""
+    return Need("" if disk.shared else volume.hosts[0], disk.pool, answer.space_share, damage)
 
 
 def fitting(needs: Mapping[str, Need]) -> list[str]:

@@ -219,6 +219,8 @@ def _hosts(lineage: Lineage) -> set[str]:
 
 def _unavailable(lineage: Lineage, seal: str, silent: Collection[str]) -> str:
     if (volume := lineage.current) and volume.has_stale_copy(seal):
+        if volume.state is VolumeState.OPEN:
+            return f"{display_name(lineage.name)} may be in use on {volume.hosts[-1]}, which does not answer"
         return (
             f"the checkpoint of {display_name(lineage.name)} is only in a replica on {volume.stale_replica}, "
             "which needs luc checkpoint restore or luc start --from-store"

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from lucos.api import requests
+from lucos.hypervisors.simulated.disks import Disks
+from lucos.images.stores.base import StoreFull
 from support.history.draws import KINDS
 from support.history.scripted import Script, described
 
@@ -29,3 +33,9 @@ class Story(Script):
         answer = self.type(request.op, request, back, host)
         assert answer.ok, answer.error
         return answer.result
+
+
+def fill_store(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(
+        Disks, "upload", lambda _, disks, _tell, then: then(StoreFull("too full") if disks else None)
+    )

@@ -48,7 +48,7 @@ from lucos.environments.waiting.obstacles import (
 )
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.memory_space import check_memory_fits
-from lucos.environments.workflows.disks.sealing import NeedsUpload, Sealing, keeps_seals
+from lucos.environments.workflows.disks.sealing import Sealing, Unsealable, keeps_seals
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.caveats import Caveat
@@ -110,19 +110,23 @@ async def make_checkpoint(
 
     Its seals are temporary.
     """
-    with suppress(NeedsUpload):
-        return await _make(ctx, request, only, void=void, seal_stopped=request.seal)
-    return await _make(ctx, request, only, void=void, seal_stopped=False)
+    unsealable: set[str] = set()
+    while True:
+        try:
+            return await _make(ctx, request, only, unsealable, void=void)
+        except Unsealable as error:
+            unsealable.update(error.args)
 
 
 async def _make(
-    ctx: TrackerContext, request: CheckpointVe, only: Sequence[str], *, void: bool, seal_stopped: bool
+    ctx: TrackerContext, request: CheckpointVe, only: Sequence[str], unsealable: set[str], *, void: bool
 ) -> tuple[Outcome, ...]:
     def stays_local(ve: VirtualEnvironment, vm: VmSpec) -> bool:
         lasting = keeps_seals(ve, vm, upgraded=sealing.upgraded) and (
             sealing.upgraded or ve.state is not VeState.SLEEPING
         )
-        return seal_stopped and (not every_s(vm.durability) if void else lasting)
+        sealable = request.seal and unsealable.isdisjoint(volumes_of([vm]))
+        return sealable and (not every_s(vm.durability) if void else lasting)
 
     name = request.ve
     async with ctx.lock(name) as lock, Sealing(ctx, request.note, temporary=void) as sealing:

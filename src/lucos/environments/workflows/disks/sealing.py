@@ -117,6 +117,9 @@ async def revertible(
         why = f"the pool {needs[name].pool} on {hosts[name]} lacks the space to restore {display_name(name)}"
         hint = "luc trash purge and luc checkpoint rm free space; luc migrate and luc set --pool move a VM"
         raise Refused(why, hint=hint)
+    for name in sorted(name for name, need in needs.items() if need.damage and must_fit):
+        text = f"{display_name(name)} is damaged, so the restored data may be wrong: {needs[name].damage}"
+        ctx.world.emit(EventKind.WARNING, name, text)
     return {name: hosts[name] for name in fitting(needs)}
 
 
@@ -147,8 +150,8 @@ async def rescue_seals(ctx: TrackerContext, undos: Mapping[str, str]) -> None:
             await promote_replica(ctx.calls, now, lost, behind=True, undo=undos[name])
 
 
-class NeedsUpload(OperationFailed):
-    """A stopped disk cannot be sealed on its host."""
+class Unsealable(Exception):
+    """The stopped disks of the volumes in `args` cannot be sealed on their hosts."""
 
 
 class Sealing:
@@ -196,7 +199,7 @@ class Sealing:
             }
 
     async def seal_stopped(self, names: Sequence[str], lineages: Mapping[str, Lineage]) -> dict[str, str]:
-        """Seal those stopped disks that are on hosts, and return their references. Raises `NeedsUpload`."""
+        """Seal those stopped disks that are on hosts, and return their references. Raises `Unsealable`."""
         ctx, found = self._ctx, {}
         current = {name: lineages[name].current for name in names if name in lineages}
         volumes = {name: volume for name, volume in current.items() if volume and volume.hosts}
@@ -215,7 +218,7 @@ class Sealing:
 
         await together([partial(one, *each) for each in volumes.items()], AT_ONCE)
         if failed := volumes.keys() - found.keys():
-            raise NeedsUpload(f"{display_name(min(failed))} cannot be sealed")
+            raise Unsealable(*failed)
         return found
 
     async def snapshot(self, name: str, host: str, make: Callable[[str], Awaitable[bool]]) -> str:
@@ -255,35 +258,41 @@ class Sealing:
         """Wait until the seals among `disks` and their memory have two copies, or no host takes them."""
         if self.upgraded and not self.temporary:
             seals = seals_of(disks)
-            memories = (partial(self._copy_memory, it) for vm, it in self.memories.items() if vm in seals)
-            await together([*(partial(self._copy_disk, *it) for it in seals.items()), *memories], AT_ONCE)
-
-    async def _copy_disk(self, name: str, seal: str) -> None:
-        ctx = self._ctx
-        try:
-            await self._copy(name, seal)
-        except DiskChanged:
-            for why in (await store_seals(ctx.calls, [name], ctx.progress, ctx.gone, [seal])).values():
-                raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again") from None
+            await together([partial(self._copy, *it) for it in seals.items()], AT_ONCE)
+            memories = (it for vm, it in self.memories.items() if vm in seals)
+            await together([partial(self._copy_memory, it) for it in memories], AT_ONCE)
 
     async def _copy_memory(self, name: str) -> None:
-        ctx = self._ctx
-        try:
-            await self._copy(name, "")
-        except DiskChanged:
-            await secure(ctx.world, ctx.calls, name, ctx.progress, ctx.gone)
-        volume = (await read_lineage(ctx.calls, name)).current
+        await self._copy(name, "")
+        volume = (await read_lineage(self._ctx.calls, name)).current
         if not volume or volume.removed:
             raise OperationFailed(f"{display_name(name)} was lost with its host", hint="try again")
 
     async def _copy(self, name: str, seal: str) -> None:
+        """The store is the last resort, as for a pool that only one host has."""
         ctx = self._ctx
         alone = sum(not member.witness for member in ctx.members) <= 1
-        if await copy_seal(ctx.world, ctx.calls, name, seal, ctx.progress, lambda: ctx.gone, alone=alone):
+        try:
+            if await copy_seal(ctx.world, ctx.calls, name, seal, ctx.progress, lambda: ctx.gone, alone=alone):
+                return
+        except DiskChanged:
+            await self._upload(name, seal)
             return
+        if not (alone or self._uncopied):
+            with suppress(Refused if seal else OperationFailed):  # it does not fit
+                await self._upload(name, seal)
+                return
         if not alone or await count_hosts(ctx.calls, {ctx.world.node, *ctx.gone}) > 1:
             await change(ctx.calls, name, partial(Lineage.with_uncopied, seal=seal or memory_seal(name)))
             self._uncopied.add(name)
+
+    async def _upload(self, name: str, seal: str) -> None:
+        ctx = self._ctx
+        if not seal:
+            await secure(ctx.world, ctx.calls, name, ctx.progress, ctx.gone, in_store=True)
+            return
+        for why in (await store_seals(ctx.calls, [name], ctx.progress, ctx.gone, [seal])).values():
+            raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
 
     def warn(self, subject: str) -> None:
         for name in sorted(self._uncopied):
