@@ -631,3 +631,11 @@ def test_a_restore_names_the_silent_host_and_not_that_of_the_last_copy() -> None
     story.out.add(story.home)
     story.pass_time(60.0)
     assert f"may be in use on {story.home}" in story.type("restore", requests.Restore("a", 1)).error
+
+
+def test_an_undone_restore_ends_with_two_copies() -> None:
+    story = Sealed("", "")
+    story.do(requests.Restore("a", 1), VM, "d+disk")
+    story.do(requests.Undo("a"), VM, "d+disk")
+    volume = story.invariants.lineages[VM].current
+    assert volume.has_stale_copy(volume.last_seal)

@@ -45,6 +45,7 @@ from lucos.environments.waiting.obstacles import check_disks_arrived, check_stil
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.memory_space import check_memory_fits
 from lucos.environments.workflows.disks.sealing import (
+    copy_reverted,
     lost_hosts,
     rescue_seals,
     revertible,
@@ -78,7 +79,7 @@ from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.registry.releases import all_upgraded
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import DiskChanged, copy_seal
-from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_lineage, read_named, with_replicas
+from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named, with_replicas
 from lucos.volumes.reverts import recover_seal, revert_in_place, wait_reverted
 from lucos.volumes.seals import is_abandoned, local_seals, promote_replica, stale_holder
 from lucos.volumes.transfers import held_disks, notify
@@ -197,16 +198,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         )
         if has_disks(before):
             await let_go(ctx, name, ve.vms)
-    with suppress(LucError):  # the hosts continue
-        await together([partial(_update_replica, ctx, each) for each in sorted(reverted)], AT_ONCE)
+    await copy_reverted(ctx, reverted)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
-
-
-async def _update_replica(ctx: TrackerContext, name: str) -> None:
-    """Until then, the loss of the host would bring the discarded data back."""
-    volume = (await read_lineage(ctx.calls, name)).current
-    if volume and volume.uncopied_revert and volume.stale_replica not in ctx.gone:
-        await copy_seal(ctx.world, ctx.calls, name, volume.uncopied_revert, ctx.progress, lambda: ctx.gone)
 
 
 async def _check_memory(

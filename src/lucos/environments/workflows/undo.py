@@ -27,6 +27,7 @@ from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos, unpark_checkpoints
 from lucos.environments.records.ves import amend, create, overwrite
 from lucos.environments.waiting.obstacles import check_still
+from lucos.environments.workflows.disks.sealing import copy_reverted
 from lucos.environments.workflows.disks.trash import delete_volumes, fetch, recover_volume
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import reserve
@@ -65,6 +66,7 @@ async def undo_command(ctx: TrackerContext, request: UndoVe) -> tuple[Outcome, .
         ctx.world.emit(EventKind.VE_UNDONE, name, f"the last {undo.command} is undone")
     ran = () if undo.ve.state is VeState.STOPPED else tuple(vm for vm in back if vm not in undo.ve.off)
     started = await switch(ctx, SwitchVe(0, name, "start", ran)) if ran else ()
+    await copy_reverted(ctx, volumes)
     return (*started, *(Outcome(vm, True, VmState.READY) for vm in back if vm not in ran))
 
 

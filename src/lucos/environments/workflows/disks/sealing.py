@@ -123,6 +123,18 @@ async def revertible(
     return {name: hosts[name] for name in fitting(needs)}
 
 
+async def copy_reverted(ctx: TrackerContext, names: Collection[str]) -> None:
+    """Update asynchronous replicas. Until then, the loss of a host would bring the discarded data back."""
+
+    async def copy(name: str) -> None:
+        volume = (await read_lineage(ctx.calls, name)).current
+        if volume and (seal := volume.uncopied_revert) and volume.stale_replica not in ctx.gone:
+            await copy_seal(ctx.world, ctx.calls, name, seal, ctx.progress, lambda: ctx.gone)
+
+    with suppress(LucError):  # the hosts continue
+        await together([partial(copy, name) for name in sorted(names)], AT_ONCE)
+
+
 def keeps_seals(ve: VirtualEnvironment, vm: VmSpec, *, upgraded: bool) -> bool:
     """Other VMs leave their disks behind at a failover, or when they migrate to another site."""
     in_pools = not vm.needs_store and (upgraded or vm.durability == REPLICATED)
