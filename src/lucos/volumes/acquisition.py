@@ -95,9 +95,13 @@ class Acquisition:
         sources = {**sources, **dict.fromkeys(await self._unchanged(sources), LEFT)}
         # Check all volumes first, so that none is rolled back for a VM that cannot start.
         ways = {name: await self._plan_open(name, source) for name, source in sources.items()}
+        here = self._world.node
         for name, way in ways.items():
             if await self._costs_seals_a_copy(way):
                 await store_seals(self._calls, [name], self._tell, self._silent)
+            elif way.source and way.seen and way.seen.has_local_seals and way.seen.stale_replica == here:
+                # It lacks only the changes, and the pool may not fit another copy.
+                await replicate(self._world, self._calls, name, self._tell, here)
         bases = {self._base(name, source, ways[name].seen) for name, source in sources.items()}
         await store_images(self._calls, bases - sources.keys(), self._tell)
         return {name: await self._open(name, source, ways[name]) for name, source in sources.items()}

@@ -11,7 +11,7 @@ from threading import Event
 
 import pytest
 
-from lucos.actors.disks import TakeDisk
+from lucos.actors.disks import BEHIND, ImageTask, TakeDisk, Verb
 from lucos.common.errors import OperationFailed
 from lucos.disks.migration.source import MigrationSource
 from lucos.disks.mirrors import seal_transfer
@@ -143,6 +143,7 @@ def test_seals_follow_a_guest_that_already_runs(
         Attach("next", "base", ROOT, again=True, replicated=True, former=former, source="h1")
     )
     wait_until(lambda: vm.mirror.pull_error, 30.0, "the interruption")
+    vm.protect()
     vm.write()
     vm.flush()
     assert not vm.mirror.seals.lasting
@@ -162,6 +163,23 @@ def test_seals_follow_a_guest_that_already_runs(
     vm.merge()
     vm.poll(ROOT)
     vm.check()
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("grows", [False, True])
+def test_seals_follow_an_unreplicated_vm_from_its_promoted_replica(vm: SealedVm, grows: bool) -> None:
+    size_bytes, vm.host = vm.mirror.size_bytes + grows * CELL, vm.hosts[2]
+    vm.host.tasks.change(ImageTask(Verb.PROMOTE, ROOT, "", "heir"))
+    vm.names[ROOT] = "next"
+    vm.host.disks.attach(
+        Attach("next", "base", ROOT, again=True, former="heir", source="h2", size_bytes=size_bytes)
+    )
+    vm.wait_whole("next")
+    assert {seal: read_seal(vm.mirror, seal) for seal in vm.seals} == vm.seals
+    probe = ImageTask(Verb.PROBE, ROOT, BEHIND, "next", [*vm.seals][-1])
+    wait_until(
+        lambda: vm.host.tasks.change(probe)[1] or vm.host.disks.repair("next"), 30.0, "the second copy"
+    )
 
 
 def test_a_source_keeps_the_seals_that_it_cannot_send(vm: SealedVm, monkeypatch: pytest.MonkeyPatch) -> None:
