@@ -149,6 +149,33 @@ def test_the_vm_is_removed_and_recovered_with_its_checkpoint(luc, data):
     check(luc, "shop", data, "old")
 
 
+def test_a_checkpoint_brings_a_removed_vm_back_from_the_trash(luc, data):
+    write_note(luc, "removed")
+    with (luc.home() / "shop.luc").open("a") as file:
+        file.write('[[vm]]\nname = "web"\nmemory_mib = 96\npool = "bulk"\n')
+    luc.luc("h1", "apply shop.luc --yes")
+    luc.luc("h1", "rm shop.db --yes")
+    timed(luc, "checkpoint restore shop --checkpoint 1 --yes")
+    check(luc, "shop", data, "old")
+
+
+def test_the_checkpoints_stay_in_pools_when_a_host_fails_and_returns(luc, data):
+    if luc.host_of("shop") == "h1":
+        luc.luc("h1", "migrate shop.db h2")
+    write_note(luc, "failed")
+    luc.luc("h1", "stop shop")
+    luc.luc("h1", "checkpoint create shop --note stopped")
+    (machine := luc.machines[luc.disk("shop").node]).cut()
+    wait("the loss of its host", lambda: "does not answer" in luc.safety("shop"))
+    timed(luc, "start shop")
+    check(luc, "shop", data, "failed")
+    machine.start()
+    machine.wait()
+    wait("its former disk", lambda: "no VM has" in luc.sh("h1", "luc doctor --all || true"))
+    timed(luc, "checkpoint restore shop --checkpoint 1 --yes")
+    check(luc, "shop", data, "old")
+
+
 def test_the_vm_is_backed_up(luc, data):
     write_note(luc, "saved")
     luc.sh("h1", f"mkdir /mnt/nas; luc backup target add nas {NAS} >key")
