@@ -335,7 +335,7 @@ class UnreplicatedHistory(LayerHistory):
         self.write(volume)
         self._interrupt(volume, holders, paused=True)
         wait_until(holders, PATIENCE_S, "the seal's copy")
-        successor = self.random.choice([it for it in self.hosts if it is not guest.host])
+        *_, successor = (it for it in self.hosts if it is not guest.host)
         self._note("move the asynchronous replica", "to", successor)
         wait_until(lambda: holders(successor.name), PATIENCE_S, "the replica's move")
         if self.random.random() < 0.5 and not self._has_damaged_base(volume):
