@@ -639,3 +639,20 @@ def test_an_undone_restore_ends_with_two_copies() -> None:
     story.do(requests.Undo("a"), VM, "d+disk")
     volume = story.invariants.lineages[VM].current
     assert volume.has_stale_copy(volume.last_seal)
+
+
+@pytest.mark.parametrize("reliability", [RESTART, ""])
+@pytest.mark.parametrize("memory", [False, True])
+def test_a_stopped_ve_gets_a_checkpoint_and_is_restored_stopped(reliability, memory, monkeypatch) -> None:
+    story = Story("", reliability)
+    fill_store(monkeypatch)
+    story.do(requests.Stop("a"))
+    at_stop = story.invariants.latest[VM].writes
+    story.do(requests.Checkpoint("a", memory=memory))
+    assert len(story.invariants.copies_of(story.checkpoints()[-1].disks[VM])) == 2
+    story.do(requests.Start("a"))
+    story.write()
+    story.do(requests.Restore("a"), VM)
+    assert story.ves()["a"].state == "stopped"
+    story.do(requests.Start("a"))
+    assert story.invariants.began[VM] == at_stop

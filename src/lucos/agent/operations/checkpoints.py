@@ -13,6 +13,7 @@ from lucos.access.owners.scope import Scope
 from lucos.actors.ports import Checkpoint
 from lucos.api import requests
 from lucos.api.answers import CheckpointRow, Outcome
+from lucos.common.clock import unix_s
 from lucos.common.errors import Refused, UnknownObject
 from lucos.control.arguments.selection import for_each
 from lucos.control.context import Context, Permission
@@ -47,7 +48,7 @@ async def _checkpoint(context: Context, request: requests.Checkpoint, target: st
     where = locations(survey)
     vms = resolve_target(survey, target, request.tags)
     if find_ve(survey, target) is not None:
-        question = partial(CheckpointVe, ve=target, note=note, memory=memory, seal=True)
+        question = partial(CheckpointVe, ve=target, note=note, memory=memory, time_s=unix_s(), seal=True)
         return await managed(context, question, {target, *vms})
     if memory:
         raise Refused("--memory needs a VE, not a VM", hint=f"luc checkpoint create {ve_of(target)} --memory")

@@ -193,9 +193,12 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
         await retire(ctx, dropped, Why.ORPHAN, undo)
         await overwrite(ctx.calls, ve, RETRY_HINT)
-        outcomes, _ = await execute_plan(
-            ctx, ve, resume_plan({}, starts), versions, whole=True, booted=booted
-        )
+        outcomes: tuple[Outcome, ...] = ()
+        if ve.on:
+            plan = resume_plan({}, starts)
+            outcomes, _ = await execute_plan(ctx, ve, plan, versions, whole=True, booted=booted)
+        else:
+            ctx.world.emit(EventKind.VE_STOPPED, name, f"as in checkpoint {checkpoint.number}")
         if has_disks(before):
             await let_go(ctx, name, ve.vms)
     await copy_reverted(ctx, reverted)
@@ -419,8 +422,8 @@ def _as_it_was(
             if vm.id not in was.leaving
         ),
         leaving=(),
-        state=VeState.WAITING,
-        settled=False,
+        state=VeState.WAITING if was.on else VeState.STOPPED,
+        settled=not was.on,
         life=life,
         restored=checkpoint.number,
         sleep=0,
