@@ -12,7 +12,7 @@ from lucos.monitoring.doctor.checks.volumes import judge_volumes
 from lucos.volumes.settings import QUIET_S
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
-from support.storage.volume_story import VM, Story
+from support.storage.volume_story import VM, Story, fill_store
 
 DISK = "d+disk"
 
@@ -282,4 +282,22 @@ def test_a_restore_from_the_trash_continues_after_a_power_cut(writes: int) -> No
     story.do(requests.Restore("a"), VM, "a.y")
     assert laws.began[VM] == before
     assert "" not in laws.copies_of(sealed)
+    story.end()
+
+
+@pytest.mark.sample(1)
+def test_a_purge_spares_the_twin_of_a_lost_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Story("", RESTART)
+    laws = story.invariants
+    story.do(requests.Delete("a"), VM)
+    story.do(requests.Run(story.ve))
+    story.write()
+    story.do(requests.Checkpoint("a"))
+    story.do(requests.Recover(laws.lineages[VM].trash[0].id, restart=True), VM)
+    story.pass_time(QUIET_S)
+    Pooled.remove(story, next(it.hosts[0] for _, it in story.trash() if it.twin_disk))
+    fill_store(monkeypatch)
+    story.purge()
+    story.pass_time(QUIET_S)
+    story.do(requests.Restore("a"), VM)
     story.end()

@@ -320,8 +320,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return [it for it in seals if self.holders(it.id)[0].why]
 
     def dependents(self, volume: Volume) -> list[Volume]:
-        """The other volumes that need this disk in the trash for their seals."""
-        seals = self._trashed_seals(volume)
+        """The other volumes that need this disk in the trash, or the twins that are deleted with it."""
+        disks = (it for it in self.trash if volume.id in (it.id, it.twin_of))
+        seals = [seal for disk in disks for seal in self._trashed_seals(disk)]
         return [
             owner
             for owner in self.volumes
