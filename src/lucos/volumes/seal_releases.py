@@ -34,6 +34,7 @@ class SealReleases:
         self._running: dict[str, str] = {}  # disk -> seal
         self._reverting: dict[str, str] = {}  # disk -> the seal that it must keep
         self._closing: set[str] = set()  # disks that are being closed, to abort an upload
+        self._retry_s: dict[str, float] = {}  # disk -> when to ask its heirs again
         self._disks: Sequence[LocalDisk] = ()
         self._failures: dict[str, tuple[str, float]] = {}  # seal -> why, when to try again
 
@@ -47,6 +48,7 @@ class SealReleases:
         """Take note of all disks."""
         self._disks = disks
         self._reverting = {it.disk: self._reverting[it.disk] for it in disks if it.disk in self._reverting}
+        self._retry_s = {disk: at_s for disk, at_s in self._retry_s.items() if at_s > self._world.now_s()}
         here = {seal for disk in disks for seal in disk.seals}
         self._failures = {seal: failure for seal, failure in self._failures.items() if seal in here}
 
@@ -85,11 +87,9 @@ class SealReleases:
             return seal is None or (not seal.temporary and (leaves or (no_twins and not seal.parked)))
 
         due = [seal for seal in disk.seals if is_due(recorded.get(seal))]
-        self._start(
-            disk,
-            due,
-            partial(self._hand_over, lineage) if in_trash or (disk.left and leaves) else self._release,
-        )
+        if disk.disk not in self._retry_s:
+            hands_over = in_trash or (disk.left and leaves)
+            self._start(disk, due, partial(self._hand_over, lineage) if hands_over else self._release)
         return bool(due)
 
     def is_reading(self, lineage: Lineage, disk: LocalDisk) -> bool:
@@ -146,7 +146,10 @@ class SealReleases:
                 if volume.why or await self._has_second_copy(lineage, seal, there):
                     await self._release(disk, seal, upload=False)
                     return
-        await (self._calls.pause(RETRY_S) if waits else self._release(disk, seal))
+        if waits:  # a pause here would block the uploads that commands wait for
+            self._retry_s[disk.disk] = self._world.now_s() + RETRY_S
+        else:
+            await self._release(disk, seal)
 
     async def _has_second_copy(self, lineage: Lineage, seal: str, disk: LocalDisk) -> bool:
         """Also true if the disk is on this host, where another copy protects nothing."""
