@@ -123,7 +123,7 @@ def test_a_removed_ve_outlasts_its_drained_host(victim: str, writes: int) -> Non
     story.pass_time(QUIET_S)
     if writes:
         hosts = [story.home] if victim == "home" else story.others[:2]
-        story.at_write(2 * writes, lambda: [story.fault(it, "off", 8.0) for it in hosts])
+        story.at_write(2 * writes, lambda: [story.fault(it, "off", 8.0) for it in hosts], first="")
         story.type("drain", requests.Drain(story.home), (), story.others[2])
         story.pass_time(3 * QUIET_S)
     story.do(requests.Drain(story.home))
@@ -267,8 +267,9 @@ def test_the_checkpoint_of_a_replaced_disk_is_restored_from_the_trash(how: str, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("writes", range(1, 24, 3))
-def test_a_restore_from_the_trash_continues_after_a_power_cut(writes: int) -> None:
+@pytest.mark.parametrize("writes", range(1, 24, 6))
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_restore_from_the_trash_continues_after_a_power_cut(writes: int, returns: bool) -> None:
     story = Story("", RESTART, "xy")
     story.do(requests.Checkpoint("a"))
     sealed, laws = story.checkpoints()[0].disks[VM], story.invariants
@@ -276,12 +277,13 @@ def test_a_restore_from_the_trash_continues_after_a_power_cut(writes: int) -> No
     story.write()
     story.do(requests.Delete(VM), VM)
     story.pass_time(QUIET_S)
-    story.at_write(writes, lambda: story.fault(story.home, "off", 8.0))
+    story.at_write(writes, lambda: story.fault(story.home, "off", 8.0 if returns else 2000.0), first="")
     story.type("restore", requests.Restore("a"), [VM, "a.y"], story.home)
     story.pass_time(4 * QUIET_S)
     story.do(requests.Restore("a"), VM, "a.y")
     assert laws.began[VM] == before
-    assert "" not in laws.copies_of(sealed)
+    if returns and writes < 19:  # else another host continues first, and has the twin upload the seal
+        assert "" not in laws.copies_of(sealed)
     story.end()
 
 

@@ -164,10 +164,14 @@ class RemoveCheckpoint(Ask["Managed"], frozen=True):
 
 
 class RestoreVe(Ask["Managed"], frozen=True):
-    """Stop a VE if it exists, and start it from a checkpoint (0: the newest)."""
+    """Stop a VE if it exists, and start it from a checkpoint (0: the newest).
+
+    `finish_only` does nothing unless the restore of that checkpoint has begun and not ended.
+    """
 
     ve: str
     number: int = 0
+    finish_only: bool = False
 
 
 class Evacuate(Ask["Managed"], frozen=True):

@@ -365,7 +365,7 @@ class Reconciler(Actor):
                 self._request(ve, partial(SwitchVe, ve=ve.name))
             return
         if ve.state is VeState.RESTORING:
-            self._request(ve, partial(RestoreVe, ve=ve.name, number=ve.restored))
+            self._request(ve, partial(RestoreVe, ve=ve.name, number=ve.restored, finish_only=True))
             return
         begun = ve.state is VeState.WAITING or not ve.settled
         on = ve.on

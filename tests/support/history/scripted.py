@@ -141,12 +141,12 @@ class Script(Hosts):
         if answer.ok:
             self.invariants.done(back)
 
-    def at_write(self, number: int, then: Callable[[], None]) -> None:
-        """Call `then` after that many writes to the registry in a rename."""
+    def at_write(self, number: int, then: Callable[[], None], first: str = RENAMES.prefix) -> None:
+        """Call `then` after that many writes to the registry, from one whose key has the prefix `first`."""
         seen: list[str] = []
 
         def count(key: str) -> None:
-            if len(seen) < number and (seen or RENAMES.owns(key)):
+            if len(seen) < number and (seen or key.startswith(first)):
                 seen.append(key)
                 if len(seen) == number:
                     self.simulation.schedule(0.0, then)

@@ -93,6 +93,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         stale: dict[str, str] = {}
         trashed: dict[str, Volume] = {}
         asked_of = await VES.get(ctx.calls, name)
+        if _is_obsolete(request, asked_of):
+            return ()
         # More checkpoints may be made during the upload.
         while not (seals := _all_seals(found := await read(ctx.calls, name))).keys() <= stored:
             chosen = choose(found, name, request.number)
@@ -105,6 +107,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         survey = await ctx.survey()
         checkpoint = choose(found, name, request.number)
         before = find_ve(survey, name)
+        if _is_obsolete(request, before):
+            return ()
         if seals:
             _check_same_life(asked_of, before, checkpoint)
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
@@ -203,6 +207,11 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             await let_go(ctx, name, ve.vms)
     await copy_reverted(ctx, reverted)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
+
+
+def _is_obsolete(request: RestoreVe, ve: VirtualEnvironment | None) -> bool:
+    """Whether another host has finished the restore. A repetition would discard what was written since."""
+    return request.finish_only and not (ve and (ve.state, ve.restored) == (VeState.RESTORING, request.number))
 
 
 async def _check_memory(
