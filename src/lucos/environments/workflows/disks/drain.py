@@ -14,6 +14,7 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import EmptyHost, Surveyed
 from lucos.model import Node, VmSpec
+from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.registry.releases import all_upgraded, count_hosts
 from lucos.volumes.lineage import Lineage, Volume, display_name
@@ -153,6 +154,9 @@ async def _move(
         other_site=vm.other_site if vm else target.site != source.site,
     )
     async with ctx.lock(vm.ve, patience_s=inf) if vm else nullcontext():
+        volume = (await read_lineage(ctx.calls, name)).current
+        if not (volume and volume.state is VolumeState.CLOSED and volume.hosts == (node,)):
+            raise DiskChanged(f"{display_name(name)} was started or moved meanwhile", hint="try again")
         if why := await refusal(ctx.calls, target.name, order):
             raise OperationFailed(f"{target.name} cannot take over {display_name(name)}: {why}")
     if not await replicate(ctx.world, ctx.calls, name, tell):
