@@ -184,7 +184,7 @@ def test_the_checkpoint_of_a_removed_vm_stays_in_two_pools(then: str, reliabilit
         story.do(requests.Restore("a", 1), VM, "a.y")
         assert laws.began[VM] == writes
         story.pass_time(2 * QUIET_S)
-        assert len(laws.copies_of(sealed).keys() - story.out - {""}) == 2
+        assert len(laws.copies_of(sealed).keys() - story.out - {""}) >= 2  # the twin stays for a day
     story.end()
 
 
@@ -227,7 +227,8 @@ def test_the_checkpoint_of_a_removed_vm_regains_its_second_copy(victim: str, the
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("reliability", ["", RESTART])
 @pytest.mark.parametrize("how", ["added again", "trash restore", "from store"])
-def test_the_checkpoint_of_a_replaced_disk_is_restored_from_the_trash(how: str, reliability: str) -> None:
+def test_the_checkpoint_of_a_replaced_disk_is_restored_from_the_trash(how, reliability, monkeypatch) -> None:
+    monkeypatch.setattr("support.history.scripted.PATIENCE_S", 600.0)  # the undo copies 20 minutes of writes
     story = Story("", reliability, "xy")
     laws, both = story.invariants, (VM, "a.y")
     if how == "trash restore":
@@ -282,8 +283,7 @@ def test_a_restore_from_the_trash_continues_after_a_power_cut(writes: int, retur
     story.pass_time(4 * QUIET_S)
     story.do(requests.Restore("a"), VM, "a.y")
     assert laws.began[VM] == before
-    if returns and writes < 19:  # else another host continues first, and has the twin upload the seal
-        assert "" not in laws.copies_of(sealed)
+    assert "" not in laws.copies_of(sealed)
     story.end()
 
 

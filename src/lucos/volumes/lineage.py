@@ -563,11 +563,14 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     def recover_in_place(
         self, volume: Volume, held: Container[str], why: Why = Why.REPLACED, undo: str = ""
     ) -> Lineage:
-        """Like `recover`, but the disk stays on its host, which gives it a name that is not fenced."""
+        """Like `recover`, but the disk stays on its host, which gives it a name that is not fenced.
+
+        Its twins stay until they expire, as the disk has no replica yet.
+        """
         if self.current:
-            lineage = self.delete(replace(volume, hosts=())).fork(why, self.name, undo, held=held)
+            lineage = self._deleted(replace(volume, hosts=())).fork(why, self.name, undo, held=held)
         else:
-            lineage = self._without_twins(volume).recover(volume, why)
+            lineage = self.recover(volume, why)
         assert lineage.current
         back = lineage.current.off_hosts(
             "open",
@@ -634,14 +637,15 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.put(safe).add(VolumeState.DELETED, disk=disk, hosts=volume.hosts, why=Why.REPLACED)
 
     def delete(self, volume: Volume) -> Lineage:
-        """Delete a volume from the trash. This is the only way to delete a volume."""
+        """Delete a volume from the trash, with its twins. This is the only way to delete data."""
+        twins = (it for it in self.trash if it.twin_of == volume.id)
+        return reduce(Lineage.delete, twins, self._deleted(volume))
+
+    def _deleted(self, volume: Volume) -> Lineage:
         lineage = self.put(
             volume.after("delete", stored=False, removed=(), seals=(), snapshot="", reverting="")
         )
-        return lineage._without_twins(volume).queue(Verb.REMOVE, volume.image)
-
-    def _without_twins(self, volume: Volume) -> Lineage:
-        return reduce(Lineage.delete, (it for it in self.trash if it.twin_of == volume.id), self)
+        return lineage.queue(Verb.REMOVE, volume.image)
 
     def left_by(self, volume: Volume, node: str) -> Lineage:
         """Record that `node` has no disk of the volume: the disk never arrived, migrated, or was dropped."""
