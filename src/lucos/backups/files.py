@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
-from typing import IO, Any, NamedTuple, cast
+from typing import IO, Any, NamedTuple, NoReturn
 
 import msgspec
 
@@ -25,7 +25,7 @@ from lucos.common.errors import (
     UnknownObject,
 )
 from lucos.disks.nbd.server import Export, NbdServer
-from lucos.images.disk import Disk, Extent
+from lucos.images.disk import Extent
 from lucos.images.formats import qemu
 from lucos.storage.repository.manifests import Stream
 from lucos.storage.repository.pages import Pages, sound
@@ -83,7 +83,7 @@ def open_files(chunks: Chunks, volume: str = "", *, kvm: bool = False) -> Iterat
     with ExitStack() as stack:
         work, disk = Path(stack.enter_context(tempfile.TemporaryDirectory())), _StreamDisk(chunks)
         address = f"unix:{work}/disk.sock"
-        stack.enter_context(closing(NbdServer([Export("", cast(Disk, disk), read_only=True)], address)))
+        stack.enter_context(closing(NbdServer([Export("", disk, read_only=True)], address)))
         # Writes go there, so journals are replayed as the guest would. libguestfs could make it, but holds
         # Python's lock meanwhile, which the server needs.
         overlay = str(work / "overlay.qcow2")
@@ -278,9 +278,7 @@ def _entry(name: str, about: dict[str, int] | None) -> FileEntry:
 
 
 class _StreamDisk:
-    """What a read-only export needs of a `Disk`. It has no local file."""
-
-    fd = -1
+    """A read-only `Disk` without a local file."""
 
     def __init__(self, chunks: Chunks) -> None:
         self._source = chunks
@@ -304,8 +302,14 @@ class _StreamDisk:
             for start in starts
         )
 
-    def write(self, _offset: int, _data: memoryview) -> None:
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        buffer[:] = self.ready(offset, len(buffer))
+        return len(buffer)
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
         raise OSError(errno.EROFS, "a backup is read-only")
+
+    write = splice = zero = _refuse
 
     def flush(self) -> None:
         pass
