@@ -31,7 +31,7 @@ from servers import Servers
 
 VE, A, B, DATA = "shop", "shop.a", "shop.b", "data" + OF_DISK
 HANG_S = 240.0
-CALM_S = 150.0
+CALM_S = 300.0  # a deleted replica goes after up to four sweeps
 INTERRUPTED = (130, -signal.SIGINT)
 
 # What a VE file says about a lost host. Only the last one asks to go back in time.
