@@ -91,8 +91,9 @@ def test_secure_boot_with_a_tpm(lab: GuestLab) -> None:
     lab.luc("restore", "-y", lab.ve)
     assert lab.sh(question).split() == ["1", "sesame", "mine"]
     lab.luc("rm", "-y", lab.ve)
-    assert not [*data_dir(lab.name).glob("*/var/lib/libvirt/swtpm/*")]
-    assert not [*data_dir(lab.name).glob("*/var/lib/libvirt/qemu/nvram/*")]
+    lab.luc("trash", "purge", "-y")  # the files stay with the disk
+    files = ("*/var/lib/libvirt/swtpm/*", "*/var/lib/libvirt/qemu/nvram/*")
+    wait_until(lambda: not any([*data_dir(lab.name).glob(it)] for it in files), 30.0, "their deletion")
 
 
 def test_sata_and_e1000e_only(lab: GuestLab) -> None:
