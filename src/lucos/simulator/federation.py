@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import ExitStack
 from functools import partial
 from ipaddress import IPv4Network
@@ -57,14 +58,36 @@ class _SiteAgent(SimulatedAgent):
         return [replace(member, address=self._addresses[member.node]) for member in super().members()]
 
 
+class Wan:
+    """The routers between cells. The sets may change at any time, and each pair is (caller, target).
+
+    `hidden` cells are behind NAT. A `firewalled` caller needs a relay. A `one_way` caller has no route.
+    """
+
+    def __init__(self, hidden: Iterable[str]) -> None:
+        self.hidden = set(hidden)
+        self.firewalled: set[tuple[str, str]] = set()
+        self.one_way: set[tuple[str, str]] = set()
+        self.links: dict[str, SimulatedLink] = {}  # by IP address
+        self.resets = Counter[str]()
+
+    def reset_router(self, cell: str) -> None:
+        """Silence the cell's open connections, as a new public address does."""
+        self.resets[cell] += 1
+
+    def admits(self, caller: str, target: str) -> bool:
+        blocked = target in self.hidden or (caller, target) in self.firewalled | self.one_way
+        return caller == target or not blocked
+
+
 # The site link on the simulated network. The handshake takes its time, and trusts the peer's name.
 class SimulatedLink:
-    """The `Link` of one run of an agent of `cell`. All hosts share `links`, which is keyed by IP address."""
+    """The `Link` of one run of an agent of `cell`."""
 
-    def __init__(self, node: SimulatedNode, cell: str, links: dict[str, SimulatedLink]) -> None:
+    def __init__(self, node: SimulatedNode, cell: str, wan: Wan) -> None:
         self._node, self._generation = node, node.generation
         self._network = node.simulation.network
-        self._cell, self._links = cell, links
+        self._cell, self._wan = cell, wan
         self._accept: Handler | None = None
         self._serving: dict[asyncio.Future[None], None] = {}
 
@@ -77,12 +100,13 @@ class SimulatedLink:
 
     async def connect(self, cell: Cell) -> ByteStream:
         for address in cell.addresses:
-            peer = self._links.get(endpoint(address)[0])
+            peer = self._wan.links.get(endpoint(address)[0])
             if peer and (accept := peer._accept) and self._reaches(peer):
                 await asyncio.sleep(
                     HANDSHAKE_ROUND_TRIPS * self._network.rtt_s(self._node.name, peer._node.name)
                 )
-                near, far = (_Stream(end._node, partial(self._reaches, peer)) for end in (self, peer))
+                connected = partial(self._still_reaches, peer, self._resets(peer))
+                near, far = (_Stream(end._node, connected) for end in (self, peer))
                 near.other, far.other = far, near
                 peer._serving[serving := asyncio.ensure_future(accept(self._cell, far))] = None
                 serving.add_done_callback(peer._serving.pop)
@@ -97,7 +121,14 @@ class SimulatedLink:
             serving.cancel()
 
     def _reaches(self, peer: SimulatedLink) -> bool:
-        return self.alive and peer.alive and self._network.connects(self._node.name, peer._node.name)
+        routed = self._network.connects(self._node.name, peer._node.name)
+        return self.alive and peer.alive and routed and self._wan.admits(self._cell, peer._cell)
+
+    def _resets(self, peer: SimulatedLink) -> int:
+        return self._wan.resets[self._cell] + self._wan.resets[peer._cell]
+
+    def _still_reaches(self, peer: SimulatedLink, resets: int) -> bool:
+        return self._reaches(peer) and resets == self._resets(peer)
 
 
 class _Stream:
@@ -145,13 +176,13 @@ class Federation:
     `agents` has the agents that are up, by host.
     """
 
-    def __init__(self, cluster: SimulatedCluster) -> None:
+    def __init__(self, cluster: SimulatedCluster, hidden: Iterable[str] = ()) -> None:
+        self.wan = Wan(hidden)
         self.agents: dict[str, SimulatedAgent] = {}
         self.tunnels: dict[str, SimulatedTunnels] = {}
         self.networks: dict[str, SiteNetworks] = {}
         self._cluster = cluster
         self._addresses = {name: str(_ADDRESSES[number]) for number, name in enumerate(cluster.names, 1)}
-        self._links: dict[str, SimulatedLink] = {}
         self._loop_owner = SimulatedAgent(cluster, cluster.names[0])
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="luc-sim-")))
@@ -178,8 +209,8 @@ class Federation:
     def _start(self, name: str) -> SimulatedAgent:
         agent = _SiteAgent(self._cluster, name, self._folder, self._addresses)
         agent.runtime.share_loop(self._loop_owner.runtime)
-        link = SimulatedLink(self._cluster.simulation.nodes[name], agent.cell.name, self._links)
-        agent.sites.link = self._links[self._addresses[name]] = link
+        link = SimulatedLink(self._cluster.simulation.nodes[name], agent.cell.name, self.wan)
+        agent.sites.link = self.wan.links[self._addresses[name]] = link
         if name not in self.tunnels:
             self.tunnels[name] = SimulatedTunnels(Endpoint(name, self._addresses[name], 7410))
         self.networks[name] = SiteNetworks(agent, agent.sites, self.tunnels[name])
@@ -192,9 +223,9 @@ class Federation:
         nodes = self._cluster.simulation.nodes
         while True:
             for name, address in self._addresses.items():
-                if name in self.agents and not self._links[address].alive:
+                if name in self.agents and not self.wan.links[address].alive:
                     self.agents.pop(name).controllers.close()
-                    await self._links[address].close()
+                    await self.wan.links[address].close()
                 if name not in self.agents and nodes[name].up:
                     self._start(name)
             await asyncio.sleep(RESTART_S)

@@ -40,6 +40,8 @@ class Cell(msgspec.Struct, frozen=True):
     """`name` is the cell's first site, in lower case. `ca` has CA certificates, as PEM.
 
     `number` selects the cell's allotments, and is never reused. `pool` is `NetworkSettings.pool`.
+    `forwarded` has the addresses of port forwards to the cell. `unreached_by` names a cell that cannot dial
+    this one. A `hidden` cell is behind NAT, and lists no addresses.
     """
 
     name: Annotated[str, Meta(pattern=NAME)]
@@ -49,6 +51,13 @@ class Cell(msgspec.Struct, frozen=True):
     addresses: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)]
     version: int = 0
     pool: Annotated[str, Meta(max_length=18)] = ""
+    forwarded: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)] = ()
+    unreached_by: Annotated[str, Meta(max_length=63)] = ""
+    hidden: bool = False
+
+    @property
+    def relayed(self) -> bool:
+        return self.hidden or bool(self.unreached_by)
 
 
 class CellKey(msgspec.Struct, frozen=True):
@@ -183,7 +192,7 @@ def newest(known: Entry | None, offered: Entry) -> Entry:
             _verify(before, after.endorsement, _SUCCESSOR + after.public)
         _verify(keys[-1], offered.signature, _ENTRY + offered.content)
         x509.load_pem_x509_certificates(cell.ca.encode("ascii"))
-        for address in cell.addresses:
+        for address in (*cell.addresses, *cell.forwarded):
             endpoint(address)
     except (InvalidSignature, ValueError, x509.InvalidVersion):
         raise Refused(f"the directory entry of {cell.name} is invalid") from None

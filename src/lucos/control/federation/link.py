@@ -22,6 +22,8 @@ MESSAGE_BYTES_MAX = 4 * 2**20
 ERROR_CHARS_MAX = 2000
 UNKNOWN_THERE = "it does not know this site, or has removed it"
 """Stored at the end of `Outage.error`, where `luc doctor` looks for it."""
+RELAY_LOST = "it may still run, but its relay is lost"
+"""Part of an error that says nothing about the site itself."""
 
 T = TypeVar("T")
 Handler = Callable[[str, ByteStream], Awaitable[None]]
