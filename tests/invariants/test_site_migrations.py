@@ -394,15 +394,18 @@ def test_dvms_uses_another_site_only_when_its_own_is_full():
         assert all(sites := [*map(history.site_of, vms)])
         assert sites.count("paris") == 3
 
-    play(story, '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "vm"\ncount = 4\ncpu = 6\n')
+    play(
+        story,
+        '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "vm"\ncount = 4\ncpu = 6\noverflow = true\n',
+    )
 
 
 def test_a_vm_moves_to_the_site_that_its_rule_names_after_a_cut():
     def ruled(ve):
-        return replace(ve, vms=tuple(replace(vm, near="site:nice") for vm in ve.vms))
+        return replace(ve, vms=tuple(replace(vm, near="site:lyon") for vm in ve.vms))
 
     async def story(history):
-        history.cut(SITES["nice"])
+        history.cut(SITES["lyon"])
         await VES.update(history.agent("paris"), "shop", ruled)
         for site in SITES:
             await SPANS.update(history.agent(site), "shop", lambda span: replace(span, ve=ruled(span.ve)))
@@ -410,7 +413,7 @@ def test_a_vm_moves_to_the_site_that_its_rule_names_after_a_cut():
         assert history.counts["near.refused"]
         history.luc.heal()
         await history.wait(120.0)
-        assert {history.site_of("shop.web"), history.site_of("shop.db")} == {"nice"}
+        assert {history.site_of("shop.web"), history.site_of("shop.db")} == {"lyon"}
 
     play(story)
 

@@ -13,6 +13,7 @@ from lucos.model import DataDisk, Node, Outcome, Plan, VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.proposal import Proposal
 from lucos.model.ve.rename import NameChange
+from lucos.model.ve.span import Home
 from lucos.overlay.members import Member
 from lucos.resources.messages import ENVIRONMENTS as ENVIRONMENTS
 from lucos.resources.messages import Snapshot
@@ -99,7 +100,8 @@ class MoveVm(Ask["Managed"], frozen=True):
 class MigrateToSite(Ask["Managed"], frozen=True):
     """To `HANDOVER` on a VM's host: migrate the VM to another autonomous site.
 
-    An empty `host` lets that site choose. The other fields are as in `Execute`.
+    An empty `host` lets that site choose. `home` is set for an overflow and its return.
+    The other fields are as in `Execute`.
     """
 
     vm: str
@@ -108,6 +110,7 @@ class MigrateToSite(Ask["Managed"], frozen=True):
     host: str = ""
     overbook: bool = False
     by: By = UNSET
+    home: Home | None = None
 
 
 class AdoptVm(Ask["Managed"], frozen=True):

@@ -172,6 +172,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     protected: bool | msgspec.UnsetType = msgspec.UNSET
     pool: PoolName | msgspec.UnsetType = msgspec.UNSET
     devices: Devices | msgspec.UnsetType = msgspec.UNSET
+    overflow: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def counted(self) -> Counts:

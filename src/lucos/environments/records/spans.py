@@ -21,7 +21,7 @@ from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.model import Constraint, Publish, VirtualEnvironment, VmSpec
 from lucos.model.rules.script import uses_names
-from lucos.model.ve.span import SpanChange
+from lucos.model.ve.span import Home, SpanChange
 from lucos.model.vm.durability import HOST
 from lucos.registry.client import NO_WRITE, Caller, NoWrite, compare_and_swap
 from lucos.registry.table import Secret, Table
@@ -31,7 +31,10 @@ DIVISIBLE_RULES = ("lonely", "preserve", "split", "spread")
 
 
 class Span(msgspec.Struct, frozen=True):
-    """`members` have the same order in all sites. `moving` has the other site of each migrating VM."""
+    """`members` have the same order in all sites. `moving` has the other site of each migrating VM.
+
+    `homes` has the VMs whose last migration to this site was an overflow, or the return from one.
+    """
 
     id: str
     members: tuple[str, ...]
@@ -39,6 +42,7 @@ class Span(msgspec.Struct, frozen=True):
     revision: str = ""
     pending: SpanChange = SpanChange.NONE
     moving: dict[str, str] = {}
+    homes: dict[str, Home] = {}
 
     def spec(self, vm: str) -> VmSpec:
         for spec in self.ve.vms:
@@ -94,6 +98,18 @@ async def end_move(caller: Caller, vm: str) -> None:
         return replace(span, moving={each: peer for each, peer in span.moving.items() if each != vm})
 
     await compare_and_swap(caller, SPANS.key(ve_of(vm)), Span, ended)
+
+
+async def record_home(caller: Caller, vm: str, home: Home | None) -> None:
+    """Call this before each arrival: a VM that a user has sent here stays."""
+
+    def recorded(span: Span | None) -> Span | None:
+        if span is None:
+            return None
+        others = {each: known for each, known in span.homes.items() if each != vm}
+        return replace(span, homes=others | {vm: home} if home else others)
+
+    await SPANS.update(caller, ve_of(vm), recorded)
 
 
 def unfinished(ve: str, change: SpanChange) -> Refused:

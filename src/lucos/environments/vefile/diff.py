@@ -44,7 +44,7 @@ _UNLISTED = {
     *("vms", "constraints", "source", "reliability", "network", "publish", "publish_udp"),
 }
 # The fields of a VM that its host need not know.
-_ONLY_RECORDED = ("cloud_init", "near", "waits_for_host", "notes", "protected")
+_ONLY_RECORDED = ("cloud_init", "near", "waits_for_host", "notes", "protected", "overflow")
 
 
 class Difference(msgspec.Struct, frozen=True):

@@ -345,6 +345,11 @@ def _described(
         for group, (hardware, _) in zip(content.vm, machines, strict=True)
         if hardware.boots_from_network and not any(nic.lan for nic in group.cards())
     ]
+    reading.warnings += [
+        f"overflow of {group.name} has no effect: {why}"
+        for group in content.vm
+        if group.overflow and (why := _overflow_obstacle(content, group))
+    ]
     durabilities = [_durability(content, number, places) for number in range(len(content.vm))]
     specs = []
     waits = content.reliability.restart is not Restart.NEVER and content.reliability.restart_from is None
@@ -417,6 +422,14 @@ def _sites(content: _File, places: Places) -> dict[str, tuple[str, ...]]:
             hint = 'list autonomous sites in [ve]: sites = ["paris", "lyon"]; for other sites, use near'
             raise places.error(why, "vm", number, "site", hint=hint)
     return sites
+
+
+def _overflow_obstacle(content: _File, group: _Group) -> str:
+    if len(content.ve.sites) < 2:
+        return 'list the sites that it may use in [ve], as in sites = ["paris", "lyon"]'
+    if any(nic.lan for nic in group.cards()):
+        return "its LAN exists only in its own site"
+    return "its rule near chooses its site" if group.near else ""
 
 
 def _near(content: _File, number: int, places: Places) -> str | None:

@@ -102,7 +102,9 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
             # A hand-over with a lost site must not keep that site from being dropped.
             if span.revision != request.revision and span.pending is not SpanChange.DROP_SITE:
                 check_not_moving(moving)
-            return replace(span, ve=whole, moving=moving)
+            known = before.homes if before else {}
+            homes = {vm.id: known[vm.id] for vm in vms if vm.overflow and vm.id in known}
+            return replace(span, ve=whole, moving=moving, homes=homes)
 
         stored = await SPANS.update(ctx.calls, name, recorded)
         if stored and stored.pending is SpanChange.APPLY and not stored.moving:

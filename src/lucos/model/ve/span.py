@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Annotated
 
 import msgspec
 
@@ -30,6 +31,27 @@ class SpanChange(StrEnum):
     REMOVE = "rm"
     ADD_SITE = "ve add-site"
     DROP_SITE = "ve drop-site"
+
+
+class Safeguard(StrEnum):
+    """A protection that depends on a site's hosts. Each value follows the word "lacks"."""
+
+    COPY = "a second host for the disks"
+    REMOTE_REPLICA = "a second site for the replica"
+    FAILOVER = "three hosts for a failover"
+
+
+class Home(msgspec.Struct, frozen=True):
+    """The site that a VM has overflowed from. The VM returns when that has had capacity for `calm_s`.
+
+    `safeguards`, `backed_up`: what the VM had there. `arrived_s`: the Unix time of its last migration.
+    """
+
+    site: Annotated[str, msgspec.Meta(pattern=r"^[\w.-]{1,63}\Z")]
+    calm_s: Annotated[float, msgspec.Meta(ge=0)]
+    safeguards: tuple[Safeguard, ...]
+    backed_up: bool
+    arrived_s: float = 0.0
 
 
 class PartVm(msgspec.Struct, frozen=True):

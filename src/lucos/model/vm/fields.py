@@ -154,6 +154,7 @@ SETTINGS = (
     _hardware(
         "numa_nodes", Owners.ANY, NumaNodes, Option("Place it on N NUMA nodes; 0 for no placement.", "N")
     ),
+    Setting("overflow", Changes.LIVE, Owners.ANY, bool, since="0.5.0"),
 )
 VM_FIELDS = {row.name: row.changes for row in SETTINGS if row.record is VmSpec}
 FILE_KEYS = {row.name: row for row in SETTINGS if row.record is VmSpec and row.kind}
@@ -189,6 +190,7 @@ class VmTable(Hardware, frozen=True):
         memory_max_mib: int | None
         near: str | None
         protected: bool | None
+        overflow: bool | None
 
     def spec_fields(self) -> dict[str, Any]:
         given = {key: value for key in FILE_KEYS if (value := getattr(self, key)) is not None}

@@ -1,9 +1,9 @@
-"""Migrations among a VE's sites without a command: overload relief, and the measurements for `near`."""
+"""The measurements between sites on which `near` and `overflow` decide."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -11,75 +11,26 @@ from itertools import pairwise
 import msgspec
 
 from lucos.actors import address
-from lucos.common.backoff import Backoff
-from lucos.common.clock import now_s, rng
-from lucos.common.errors import LucError, Unreachable
+from lucos.common.clock import now_s
+from lucos.common.errors import LucError
 from lucos.common.streams import ByteStream
 from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.federation.link import unreachable
 from lucos.control.federation.service import CALL_S, Sites
 from lucos.control.queries.nearness import follower_of
-from lucos.environments.messages import MigrateToSite
 from lucos.environments.near.messages import FindRemoteUsers, FindUsers, RemoteUsersFound, SiteUsers
 from lucos.environments.records.spans import SPANS, shared_with
-from lucos.model import Instance, Outcome, Resources, VmState
-from lucos.model.migration_cost import move_cost
+from lucos.model.migration_cost import MOVE_MIBPS
 from lucos.model.vm.near import range_in
 from lucos.networks.traffic import NEAR
 from lucos.registry.client import TIMEOUT_S
-from lucos.resources.load.demand import IDLE_CPU_PCT
-from lucos.resources.messages import Snapshot
-from lucos.resources.repair_problem import holding
-from lucos.sites.handover.admission import own_snapshot
 
-USERS, ECHO = "handover.users", "handover.echo"
+USERS, ECHO, PROBE = "handover.users", "handover.echo", "handover.probe"
 ECHOES = 3
-PATIENCE_S = 30.0
-"""A peak of load that ends within this time sends no VM over the WAN."""
-OFFERS_MAX = 8
-BACKOFF = Backoff(30.0, 600.0)
-
-
-def leavers(host: Snapshot) -> list[Instance]:
-    """The VMs whose departure reduces the host's overload. Those that end it come first, cheapest first."""
-    excess = holding(host.instances) - host.node.capacity
-    if not host.violation or host.busy or excess.fits(Resources()):
-        return []
-    movable = (
-        vm for vm in host.instances if vm.state is VmState.RUNNING and not (vm.anchored or vm.spec.near_to)
-    )
-    useful = (vm for vm in movable if excess.memory_mib > 0 or vm.demand.cpu_pct > IDLE_CPU_PCT)
-    return sorted(useful, key=lambda vm: (not excess.fits(vm.demand), move_cost(vm).duration_s))
-
-
-class Overflow:
-    """Sends one VM of an overloaded host to another site of its VE."""
-
-    def __init__(
-        self, agent: AgentComponents, migrate: Callable[[MigrateToSite], Awaitable[Outcome]]
-    ) -> None:
-        self._agent, self._migrate = agent, migrate
-        self._wait_s = 0.0
-
-    async def relieve(self) -> None:
-        await asyncio.sleep(PATIENCE_S)
-        self._wait_s = 0.0 if await self._send_one() else BACKOFF.after(self._wait_s)
-        await asyncio.sleep(self._wait_s)
-
-    async def _send_one(self) -> bool:
-        agent, offers = self._agent, 0
-        silent, cause = {agent.sites.name}, f"the site {agent.sites.name} is full"
-        for vm in leavers(await own_snapshot(agent)):
-            span = await SPANS.get(agent, vm.spec.ve)
-            sites = [site for site in span.members if site not in silent] if span else []
-            for site in rng().sample(sites, min(len(sites), OFFERS_MAX - offers)):
-                offers += 1
-                try:
-                    return (await self._migrate(MigrateToSite(0, vm.spec.id, site, cause))).ok
-                except LucError as error:
-                    silent |= {site} if isinstance(error, Unreachable) else set()
-        return False
+PROBE_S = 1.0
+PROBE_BYTES = tuple(1 << power for power in range(16, 26))
+"""A probe sends these amounts in turn, until one takes `PROBE_S`."""
 
 
 class UsersQuery(msgspec.Struct, frozen=True):
@@ -93,11 +44,6 @@ async def remote_users(agent: AgentComponents, request: FindRemoteUsers, _sender
     found: dict[str, SiteUsers] = {}
     rtt_s: dict[str, float] = {}
 
-    async def measure(site: str) -> None:
-        with suppress(LucError, TimeoutError):
-            async with asyncio.timeout(CALL_S):
-                rtt_s[site] = await round_trip_s(agent.sites, site)
-
     async def ask(site: str, query: UsersQuery) -> None:
         with suppress(LucError):
             found[site] = await agent.sites.call(site, USERS, query, SiteUsers)
@@ -106,8 +52,22 @@ async def remote_users(agent: AgentComponents, request: FindRemoteUsers, _sender
         if span := await SPANS.get(agent, request.ve):
             query = UsersQuery(request.ve, span.id)
             others = [site for site in span.members if site != agent.sites.name]
-            await asyncio.gather(*(ask(site, query) for site in others), *map(measure, others))
+            asking = asyncio.gather(*(ask(site, query) for site in others))
+            rtt_s, _ = await asyncio.gather(round_trips_s(agent.sites, others), asking)
     return RemoteUsersFound(request.call_id, found, rtt_s)
+
+
+async def round_trips_s(sites: Sites, names: Iterable[str]) -> dict[str, float]:
+    """For each other site that answers."""
+    rtt_s: dict[str, float] = {}
+
+    async def measure(site: str) -> None:
+        with suppress(LucError, TimeoutError):
+            async with asyncio.timeout(CALL_S):
+                rtt_s[site] = await round_trip_s(sites, site)
+
+    await asyncio.gather(*(measure(site) for site in names if site != sites.name))
+    return rtt_s
 
 
 async def round_trip_s(sites: Sites, site: str) -> float:
@@ -127,6 +87,39 @@ async def echo(_peer: str, stream: ByteStream) -> None:
     async with asyncio.timeout(CALL_S):
         for _ in range(ECHOES):
             await stream.read()
+            await stream.write(b".")
+
+
+async def bandwidth_mibps(sites: Sites, site: str) -> float:
+    """The rate from this host to a site. It includes a round trip, so it errs on the low side."""
+    stream = await sites.open(site, PROBE)
+    try:
+        for size_bytes in PROBE_BYTES:
+            began_s = now_s()
+            async with asyncio.timeout(CALL_S):
+                await stream.write(bytes(size_bytes))
+                if not await stream.read():
+                    raise unreachable(site, "it hung up")
+            took_s = now_s() - began_s
+            if took_s * MOVE_MIBPS <= size_bytes / 2**20:
+                return MOVE_MIBPS
+            if took_s >= PROBE_S:
+                break
+    except TimeoutError:
+        raise unreachable(site, "the link is too slow for a migration") from None
+    finally:
+        await stream.close()
+    return size_bytes / 2**20 / took_s
+
+
+async def take_probe(_peer: str, stream: ByteStream) -> None:
+    for size_bytes in PROBE_BYTES:
+        received_bytes = 0
+        async with asyncio.timeout(CALL_S):
+            while received_bytes < size_bytes:
+                if not (data := await stream.read()):
+                    return
+                received_bytes += len(data)
             await stream.write(b".")
 
 

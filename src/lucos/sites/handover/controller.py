@@ -10,9 +10,11 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
+from msgspec.structs import replace
+
 from lucos.actors import address
 from lucos.cluster.etcd.member import authority_key
-from lucos.common.clock import now_s
+from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import Busy, LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.control.calls import Handlers, call, sending_as, serve
 from lucos.control.components import AgentComponents
@@ -21,15 +23,26 @@ from lucos.control.roster import REMOVED
 from lucos.environments.messages import Managed, MigrateToSite
 from lucos.environments.near.messages import FindRemoteUsers
 from lucos.environments.records.moves import MOVES, Move, Owner
+from lucos.environments.records.spans import record_home
 from lucos.model import Detail, Outcome, VmState
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.resources.messages import HANDOVER, SiteFull
 from lucos.sites.handover import protocol
-from lucos.sites.handover.admission import hosts_for, offer_for, quota_for
-from lucos.sites.handover.automatic import ECHO, USERS, Overflow, UsersQuery, echo, own_users, remote_users
+from lucos.sites.handover.admission import check_offer, hosts_for, offer_for, quota_for
+from lucos.sites.handover.automatic import (
+    ECHO,
+    PROBE,
+    USERS,
+    UsersQuery,
+    echo,
+    own_users,
+    remote_users,
+    take_probe,
+)
 from lucos.sites.handover.cells import AgentCell, SourceCell, TargetCell
 from lucos.sites.handover.messages import (
+    CHECK,
     IS_OPEN,
     OFFER,
     TELL,
@@ -41,6 +54,7 @@ from lucos.sites.handover.messages import (
     Offer,
     SettleMove,
 )
+from lucos.sites.handover.overflow import Homecoming, Overflow
 from lucos.sites.handover.protocol import Role
 
 PERIOD_S = 5.0
@@ -63,11 +77,14 @@ class SiteHandover(Controller):
         self._quotas: dict[str, AsyncExitStack] = {}  # by key
         self._tasks: dict[object, asyncio.Task[None]] = {}
         self._overflow = Overflow(agent, self._migrate)
+        self._homecoming = Homecoming(agent, self._migrate)
+        agent.sites.answer(CHECK, Offer, partial(hosts_for, agent, dry_run=True))
         agent.sites.answer(OFFER, Offer, self._offered)
         agent.sites.answer(TELL, Decision, self._told)
         agent.sites.answer(IS_OPEN, Inquiry, lambda _, it: protocol.is_open(AgentCell(agent, it.vm), it.key))
         agent.sites.answer(USERS, UsersQuery, partial(own_users, agent))
         agent.sites.serve(ECHO, echo)
+        agent.sites.serve(PROBE, take_probe)
 
     def start(self) -> None:
         super().start()
@@ -85,11 +102,13 @@ class SiteHandover(Controller):
 
     @property
     def enabled(self) -> bool:
-        return self._agent.sites.federated and authority_key(self._agent.config).exists()
+        return self._agent.sites.federated
 
     async def step(self) -> None:
-        for move in await MOVES.values(self._agent):
-            self._once(move.key, partial(self._remind, move))
+        self._once(Homecoming, self._homecoming.poll)
+        if authority_key(self._agent.config).exists():
+            for move in await MOVES.values(self._agent):
+                self._once(move.key, partial(self._remind, move))
 
     def _once(self, name: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Start `work`, unless the work of that name is still running. The next period retries a failure."""
@@ -125,6 +144,8 @@ class SiteHandover(Controller):
         agent, vm, began_s = self._agent, request.vm, now_s()
         peer, error = agent.sites.cell_of(request.site).name, ""
         offer = await offer_for(agent, request, peer)
+        if offer.needs:
+            await check_offer(agent, peer, offer)
         move = Move(vm, offer.key, peer, agent.node)
 
         def emit(kind: EventKind, text: str, **data: Detail) -> None:
@@ -162,6 +183,7 @@ class SiteHandover(Controller):
     async def _offered(self, peer: str, offer: Offer) -> Accepted:
         admit = partial(AdmitOffer, peer=peer, offer=offer)
         *others, last = await hosts_for(self._agent, peer, offer)
+        await record_home(self._agent, offer.vm, offer.home and replace(offer.home, arrived_s=unix_s()))
         for host in others:
             with suppress(Refused):
                 await call(self._agent, address(host, HANDOVER), admit, SILENCE_S)

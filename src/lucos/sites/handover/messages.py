@@ -12,8 +12,11 @@ from lucos.actors.crossing import Machine
 from lucos.environments.messages import Managed
 from lucos.environments.records.moves import Move
 from lucos.model.safe_strings import VmId
+from lucos.model.ve.span import Home, Safeguard
 
 OFFER, TELL, IS_OPEN = "handover.offer", "handover.tell", "handover.is-open"
+CHECK = "handover.check"
+"""The dry run of `OFFER`."""
 
 _Key = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
@@ -22,6 +25,7 @@ class Offer(msgspec.Struct, frozen=True):
     """Answered by `Accepted`. An empty `host` is any host of `site`. `overbook` is as in `Execute`.
 
     `backed_up`: the source makes scheduled backups of the VM. `by_user`: busy hosts take it too.
+    `needs`: the safeguards that the target must provide. `home` is as in `MigrateToSite`.
     """
 
     vm: VmId
@@ -36,6 +40,8 @@ class Offer(msgspec.Struct, frozen=True):
     overbook: bool
     backed_up: bool = False
     by_user: bool = False
+    needs: tuple[Safeguard, ...] = ()
+    home: Home | None = None
 
 
 class Accepted(msgspec.Struct, frozen=True):
