@@ -13,11 +13,12 @@ from lucos.cli.main import main
 from lucos.common.errors import OperationFailed
 from lucos.environments import tracker
 from lucos.environments.backups.restore import CreateVe
+from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.tracker import Environments
 from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.alerts.messages import AskAlerts
 from lucos.sites.copies import boot_gate, controller, holder, recovery, transfer
-from lucos.sites.copies.records import PROTECTED, RECOVERIES, STANDBYS
+from lucos.sites.copies.records import PROTECTED, RECOVERIES
 from lucos.sites.health import examine_sites
 from lucos.storage.copies.protocol import Copy
 from support.cells.served import served_cells
@@ -49,14 +50,15 @@ class Story:
     def states(self, site):
         return {row["id"]: row["state"] for row in self.luc("ps -a --local --format json", at=site)}
 
-    def period(self):
-        """Returns the copy in lyon."""
-        copies = self.net["paris"].site_controllers["site-copies"]
+    def period(self, origin="paris", holder="lyon"):
+        """Returns the holder's copy."""
+        copies = self.net[origin].site_controllers["site-copies"]
         self.run(copies.step())
         self.run(copies.settle())
-        return next((each.arrived for each in self.run(STANDBYS.values(self.net["lyon"]))), None)
+        return next((each.arrived for each in self.run(STANDBYS.values(self.net[holder]))), None)
 
-    async def send(self, _agent, stream, sources, _throttle, _progress):
+    async def send(self, agent, stream, sources, *_):
+        self._sender = agent
         await stream.write(" ".join(source.reference for source in sources).encode())
         await stream.read()
 
@@ -66,7 +68,7 @@ class Story:
             if len(copies) == self.disks_max:
                 raise OperationFailed("the store is full")
             self.slots.add(slot.image)
-            data = self.net["paris"].cell.storage.store.get(reference).data
+            data = self._sender.cell.storage.store.get(reference).data
             copies.append(Copy(slot.image, "", agent.cell.storage.store.add(slot.image, data).number, 0, 0))
         return copies
 
@@ -162,18 +164,15 @@ def test_a_lost_site_is_recovered_and_stops_its_ve_only_for_an_admins_signature(
     assert story.run(PROTECTED.values(paris)) == story.run(RECOVERIES.values(lyon)) == []
 
 
-def test_changes_during_a_cut_wait_for_approval_and_keep_the_old_copy(story):
+def test_only_the_first_copy_waits_for_an_approval(story):
     with story.cells.lyon_cut():
-        assert "site protect shop in paris" in story.luc(f"run {story.file(more='')}")
-    assert "own site" in story.luc("site protect shop --from paris", at="lyon", fails=True)
+        assert "luc site protect paris/shop" in story.luc(f"run {story.file(more='')}")
     assert story.period() is None
     story.luc("site protect shop")
     first = story.period()
     with story.cells.lyon_cut():
         story.luc(f"apply {story.file()} --yes")
-    assert story.period() == first
-    assert "have changed since an admin approved" in story.luc("info shop")
-    story.luc("site protect shop")
+    assert story.period().disks.keys() - first.disks.keys() == {"data+disk"}
     for command in ("suspend shop", "resume shop", "stop shop"):
         story.luc(command)
         assert story.period().disks.keys() == {"shop.db", "data+disk"}

@@ -55,12 +55,13 @@ OF_OPERATE = """
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
 """.split()  # noqa: SIM905
 OF_LOOK += ["capacity", "deletions"]
-OF_OPERATE += ["deletions"]
+OF_OPERATE += ["deletions", "protectve"]
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905
 OF_HOSTS += ["passwordsalt", "sitejoin", "sitelogin", "sitelogout", "followsite", "resetsiteadmin"]
 OF_HOSTS += ["sitestoupgrade", "showpackage", "stagepackage", "passpackage"]
 OF_HOSTS += ["plansplit", "splitsite", "showsplit", "abortsplit"]
 OF_HOSTS += ["getpart", "planpart", "recordpart", "applypart", "detachpart", "holdstandby"]
+OF_HOSTS += ["offerstandby", "confirmstandby"]
 REACHED = "the handler was reached"
 
 

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from lucos.access.dispatch import check_permission, for_owner
-from lucos.access.forwarding.origin import ClientStream, forward, is_other_site
+from lucos.access.forwarding.origin import forward, is_other_site
 from lucos.agent.catalog import TABLE, answer
 from lucos.agent.operations.records import repeated
 from lucos.agent.requested_images import with_images
@@ -31,6 +31,7 @@ from lucos.control.components import AgentComponents
 from lucos.control.context import Caller, Context
 from lucos.control.journal import Run
 from lucos.model import Event
+from lucos.sites.copies.forwarded import ApprovingStream, kept_here
 from lucos.sites.spans.routing import site_of_vm
 
 CONNECTIONS_MAX = 64
@@ -145,6 +146,7 @@ class Api:
                 except (ValueError, TimeoutError) as error:
                     raise InputError(f"not a request: {error}") from None
                 self.received(request)
+                envelope, request = kept_here(envelope, request)
                 asked = Context(self._agent, caller, emit, connection=SocketStream(reader, writer))
                 if envelope.site or caller.from_site:
                     asked = replace(asked, one_site=True)
@@ -156,7 +158,8 @@ class Api:
                     with self._carrying():
                         if not request.carries_bytes:
                             await _while_connected(with_images(asked, request, envelope.site), reader)
-                        await forward(asked, envelope, request, ClientStream(reader, writer))
+                        client = ApprovingStream(reader, writer, asked, envelope.site, request)
+                        await forward(asked, envelope, request, client)
                     return
                 async with self.watched(asked, request) as watched:
                     context = await for_owner(watched, request, envelope.owner)

@@ -28,6 +28,7 @@ from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
+from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.intent import RENAMES
@@ -44,7 +45,7 @@ from lucos.resources.claim_index import CLAIMED
 from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS
 from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
-from lucos.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER, STANDBYS
+from lucos.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER
 from lucos.sites.shared.store import SHARED_COPY, SHARED_LEASE
 from lucos.sites.spans.records import LOSSES
 from lucos.sites.split.record import REPORTS, SPLIT

@@ -16,9 +16,9 @@ from lucos.common.errors import Refused
 from lucos.control.context import Context, Permission
 from lucos.control.federation.summary import State, last_known
 from lucos.control.table import operation
+from lucos.environments.records.standbys import STANDBYS
 from lucos.sites import admission
 from lucos.sites.copies.lag import aged
-from lucos.sites.copies.records import STANDBYS
 from lucos.sites.exchange import contact_all, summarise
 
 

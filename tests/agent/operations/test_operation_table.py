@@ -31,7 +31,7 @@ INTERNAL = {
     "load": ("experiment run", "experiments/**/*.py"),
     "store": ("image", "storage/*.py"),
     "screen": ("screen", "api/client.py"),
-    "holdstandby": ("apply", "sites/copies/*.py"),
+    **dict.fromkeys(("offerstandby", "holdstandby", "confirmstandby"), ("apply", "sites/copies/*.py")),
     "leadupgrade": ("upgrade", "control/maintenance.py"),
     "depart": ("leave", "cluster/**/*.py"),
     **dict.fromkeys(

@@ -20,6 +20,7 @@ from lucos.environments.accounts import Account, stem_of
 from lucos.environments.records import checkpoints, ves
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.spans import SPANS, Span
+from lucos.environments.records.standbys import STANDBYS, Standby
 from lucos.environments.records.undo_log import UNDO, Undo
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.catalogue import Named
@@ -256,6 +257,7 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
         for name, size_bytes in (await asyncio.to_thread(seals_bytes, agent.config, seals)).items():
             usage[name] = usage.get(name, 0) + size_bytes + layers.get(volumes[name].disk, 0)
     uploads = (name.rpartition("+")[2] for name in stock.images if name.endswith(account.upload_mark))
+    standbys = await STANDBYS.values(agent) if account.division else ()
     return merged(
         of_vms(vms, sizes.__getitem__),
         of_vms((vm for vm in running if vm.ve in names and vm.ve in live.ves), lambda _: 0),
@@ -264,7 +266,12 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
         {name: Amount(disk_bytes=on_hosts.get(it.disk, it.unsaved_bytes)) for name, it in volumes.items()},
         *(in_pool(name, pools[it.disk]) for name, it in volumes.items() if it.disk in pools),
         *map(of_upload, uploads),
+        *(of_standby(it) for it in standbys if it.ve.owner == account.owner),
     )
+
+
+def of_standby(standby: Standby) -> Amounts:
+    return {f"+standby/{standby.name}": Amount(disk_bytes=standby.charged_bytes)}
 
 
 def of_upload(name: str) -> Amounts:

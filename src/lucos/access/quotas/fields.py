@@ -125,9 +125,9 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         **_closed("host_seed identity copied clone_of nic_numbers"),
     },
     Reliability: {
-        **_free("restart restart_from heartbeat_s"),
+        **_free("restart restart_from heartbeat_s standby"),
         # Hosts take these checkpoints without asking the quota.
-        **_closed("checkpoint_every_s checkpoints_kept checkpoint_memory standby"),
+        **_closed("checkpoint_every_s checkpoints_kept checkpoint_memory"),
     },
     Vjob: {
         **_free("name vms cpu_pct priority duration_s deadline_s duration_hard command user array index"),

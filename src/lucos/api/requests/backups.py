@@ -167,26 +167,56 @@ class RestoreLuc(Request[list[str]], frozen=True):
 
 
 class ProtectVe(Request[None], frozen=True):
-    """Approve the standby copy of a VE, as the VE is now. `undo`: delete the copies of a VE of `site`."""
+    """Approve the standby copy of a VE of `site`, by default of this site. `undo`: delete its copies here."""
 
     ve: VeName
     site: str = ""
     undo: bool = False
 
 
+_StandbyId = Annotated[str, Meta(max_length=64)]
+_Bytes = Annotated[int, Meta(ge=0, le=2**60)]
+
+
+class StandbyOffer(msgspec.Struct, frozen=True):
+    ve: VirtualEnvironment
+    standby_id: _StandbyId
+    disks_bytes: tuple[_Bytes, ...]
+
+
+class OfferStandby(Request[StandbyOffer], frozen=True):
+    """A step of `protectve`: describe a VE for the site that is to hold its copy."""
+
+    ve: VeName
+
+
 class HoldStandby(Request[None], frozen=True):
-    """A step of `protectve`: let the site that forwards this request send the disks of `ve`."""
+    """A step of `protectve`: let `site`, by default the one that forwards this, send the disks of `ve`.
+
+    `total_bytes` count against an owner's quota. `renews`: only if this site holds a copy of the VE already.
+    """
 
     ve: VirtualEnvironment
-    standby_id: Annotated[str, Meta(max_length=64)]
-    largest_disk_bytes: Annotated[int, Meta(ge=0, le=2**60)]
+    standby_id: _StandbyId
+    largest_disk_bytes: _Bytes
+    site: str = ""
+    total_bytes: _Bytes = 0
+    renews: bool = False
+
+
+class ConfirmStandby(Request[None], frozen=True):
+    """A step of `protectve`: start to send the disks of `ve` to `site`."""
+
+    ve: VeName
+    site: Annotated[str, Meta(pattern=r"^[a-z0-9_.-]{1,63}\Z")]
+    standby_id: _StandbyId
 
 
 class RecoverSite(Request[list[RecoveryRow]], frozen=True):
     """Start a lost site's VEs, or one `ve`, from their standby copies. Without `site_is_off`, only check.
 
     `name`, `network` and `rules` are as in `restorebackup`. With the Unix time `before_s`, use the newest
-    daily copies that arrived before then.
+    daily copies that arrived before then. `approve` accepts privileges that a VE got after its approval.
     """
 
     site: str
@@ -196,6 +226,7 @@ class RecoverSite(Request[list[RecoveryRow]], frozen=True):
     rules: bool = True
     site_is_off: bool = False
     before_s: float | None = None
+    approve: bool = False
 
     @property
     def subject(self) -> str:

@@ -84,9 +84,6 @@ def _check_kind(ve: VirtualEnvironment) -> None:
             f"migrate its VMs to one site, and take the other sites out with luc ve drop-site {ve.name} SITE"
         )
         raise Refused(f"{ve.name} spans autonomous sites, so its names cannot change", hint=hint)
-    if ve.reliability.standby:
-        hint = "take the site out of its file, rename it, and put the site back"
-        raise Refused(f"another site has a standby copy of {ve.name} under that name", hint=hint)
     for vm in (vm for vm in ve.vms if vm.adopted):
         hint = f"luc release {vm.id}, then luc adopt with another --ve"
         raise Refused(f"{vm.id} was adopted from libvirt, which has its name", hint=hint)

@@ -1,37 +1,48 @@
-"""Approves a standby copy, in `luc run`, `luc apply` and `luc site protect`."""
+"""Approves a standby copy. The site where the user is logged in signs each step.
+
+1. The origin describes the VE.
+2. The holder records the permission.
+3. The origin records the copy, and starts to send.
+"""
 
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 
-from lucos.access.forwarding.calls import call_site
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
 from lucos.api import requests
+from lucos.api.requests.backups import StandbyOffer
 from lucos.common.clock import unix_s
 from lucos.common.errors import InputError, LucError, Refused
 from lucos.common.plain import listed
 from lucos.control.context import Context, Permission
-from lucos.control.table import operation
-from lucos.environments.backups.contents import IMAGE, as_new
+from lucos.control.table import OwnerAccess, operation
+from lucos.environments.backups.contents import as_new, kept_volumes, needed_images
 from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
 from lucos.model.vm.durability import standby_of
 from lucos.sites.copies import holder
-from lucos.sites.copies.messages import layout_of, protect_command
+from lucos.sites.copies.messages import protect_command, with_standby
+from lucos.sites.copies.privileges import privileges_of
 from lucos.sites.copies.records import PROTECTED, Protected
+from lucos.sites.copies.renames import protected_ves
+from lucos.sites.copies.steps import BRIEF_S, step, step_operation
 
-SILENCE_S = 30.0
+FORWARDED = "a forwarded request cannot sign"
 
 
 async def check_standby(context: Context, ve: VirtualEnvironment) -> None:
     if site := standby_of(ve.reliability.standby).site:
         await (sites := context.whole_agent.sites).refresh()
-        if site not in sites.others:
+        record = await PROTECTED.get(context.whole_agent, f"{ve.name}/{site}")
+        if site not in sites.others and not record:
             shared = 'between sites that share a registry, use replica = "other-site"'
             hint = f"name one of: {listed(sites.others)}" if sites.others else shared
             raise InputError(
                 f"{ve.name} cannot be copied to {site}: it is no other autonomous site", hint=hint
             )
-        record = await PROTECTED.get(context.agent, f"{ve.name}/{site}")
         if record and record.superseded and await VES.record(context.agent, ve.name):
             hint = f"luc rm {ve.name} here; or stop it in {site}, then {protect_command(ve.name)} here"
             raise Refused(f"{site} has recovered {ve.name}, so it would run twice", hint=hint)
@@ -39,40 +50,94 @@ async def check_standby(context: Context, ve: VirtualEnvironment) -> None:
 
 async def approve_standby(context: Context, ve: VirtualEnvironment) -> None:
     """A failure is only a warning, because a site starts and changes VEs during a cut."""
-    if site := standby_of(ve.reliability.standby).site:
-        try:
-            if context.caller.confined_to:
-                raise Refused("no quota covers standby copies")
-            await _approve(context, ve.name)
-        except LucError as error:
-            text = f"{site} has no standby copy of this version of {ve.name}: {error.message}"
-            here = context.whole_agent.sites.name
-            await context.warn(ve.name, f"{text}; an admin runs {protect_command(ve.name)} in {here}")
+    here = context.whole_agent.sites.name
+    if ve.reliability.standby and context.caller.from_site in ("", here):
+        await approve_or_warn(context, here, ve.name)
+    elif ve.reliability.standby:  # the forwarding site acts on this warning
+        await context.warn(ve.name, not_approved(here, ve.name, FORWARDED))
 
 
-@operation(requests.ProtectVe, needs=Permission.GOVERN, always_audited=True)
+def not_approved(origin: str, name: str, why: str) -> str:
+    command = protect_command(f"{origin}/{name}")
+    return f"this version of {name} is not approved for its standby copy: {why}; {command} approves it"
+
+
+async def approve_or_warn(
+    context: Context, origin: str, name: str, is_wanted: Callable[[str], bool] = bool
+) -> None:
+    try:
+        await approve(context, origin, name, is_wanted)
+    except LucError as error:
+        await context.warn(name, not_approved(origin, name, error.message))
+
+
+def standby_after_move(ve: VirtualEnvironment, source: str, target: str) -> VirtualEnvironment:
+    """If the VE moves to the holder of its copy, the two sites swap their roles."""
+    setting = ve.reliability.standby or ""
+    return with_standby(ve, setting, source) if standby_of(setting).site == target else ve
+
+
+async def approve(context: Context, origin: str, name: str, is_wanted: Callable[[str], bool] = bool) -> None:
+    """A first approval needs a holder that `is_wanted`: the origin alone must not choose it."""
+    offer = await step(context, origin, requests.OfferStandby(name), BRIEF_S)
+    site = standby_of(offer.ve.reliability.standby).site
+    if offer.ve.name.lower() != name.lower():
+        raise Refused(f"{origin} has described another VE than {name}")
+    is_local = origin == context.whole_agent.sites.name
+    # A holder with release 0.4.0 knows only the first three fields.
+    hold = requests.HoldStandby(
+        offer.ve,
+        offer.standby_id,
+        max(offer.disks_bytes, default=0),
+        site="" if is_local else origin,
+        total_bytes=sum(offer.disks_bytes) if context.caller.confined_to else 0,
+        renews=not is_wanted(site),
+    )
+    await step(context, site, hold, BRIEF_S)
+    await step(context, origin, requests.ConfirmStandby(offer.ve.name, site, offer.standby_id), BRIEF_S)
+    if not is_local and (privileges := sorted(privileges_of(offer.ve))):
+        await context.progress(name, f"approved a standby copy in {site}, with {listed(privileges, 50)}")
+
+
+@operation(requests.ProtectVe, needs=Permission.OPERATE, owners=OwnerAccess.FILTERED, always_audited=True)
 async def protect_ve(context: Context, request: requests.ProtectVe) -> None:
-    if request.undo != bool(request.site):
-        hint = f"to approve a copy, log in at the VE's own site and run {protect_command(request.ve)}"
-        raise InputError("--undo and --from go together", hint=hint)
+    agent = context.whole_agent
     if not request.undo:
-        await _approve(context, request.ve)
+        await agent.sites.refresh()
+        await approve(context, request.site.lower() or agent.sites.name, request.ve)
         return
-    for standby in await holder.standbys_of(context.agent, request.site, request.ve):
-        await holder.delete(context.agent, standby)
+    if not request.site:
+        raise InputError("--undo needs the VE's own site", hint="add --from SITE")
+    for standby in await holder.standbys_of(agent, request.site, request.ve, context.caller.confined_to):
+        await holder.delete(agent, standby)
 
 
-async def _approve(context: Context, name: str) -> None:
-    """The VE's settings travel inside the request that the user signs."""
-    agent = context.agent
-    ve = await VES.get(agent, name)
+@step_operation(requests.OfferStandby, needs=Permission.OPERATE, owners=rule(ve=Scope.ve))
+async def offer_standby(context: Context, request: requests.OfferStandby) -> StandbyOffer:
+    agent = context.whole_agent
+    ve = await VES.get(agent, request.ve)
     if not ve or not (site := standby_of(ve.reliability.standby).site):
         hint = 'write durability = "every 5 min to SITE" in [ve], and apply the file'
-        raise Refused(f"this site has no VE {name} that names a standby site", hint=hint)
-    sizes_bytes = [*(await agent.image_sizes([it.removeprefix(IMAGE) for it in layout_of(ve)])).values()]
-    sizes_bytes += [gib << 30 for vm in ve.vms for gib in (vm.disk_gib, *(it.size_gib for it in vm.disks))]
-    old = await PROTECTED.get(agent, f"{name}/{site}")
-    new = old if old and not old.superseded else Protected(name, site, secrets.token_hex(16), unix_s())
-    request = requests.HoldStandby(as_new(ve), new.id, max(sizes_bytes, default=0))
-    await call_site(context, site, request, SILENCE_S)
-    await PROTECTED.update(agent, new.name, lambda now: now if now and now.id == new.id else new)
+        raise Refused(f"this site has no VE {request.ve} that names a standby site", hint=hint)
+    disks = [*kept_volumes(ve), *needed_images(ve, kept_volumes(ve))]
+    stated = {vm.id: (vm.image, vm.disk_gib) for vm in ve.vms}
+    stated |= {disk.kept: (disk.image, disk.size_gib) for vm in ve.vms for disk in vm.disks}
+    stored_bytes = await agent.image_sizes(sorted({*disks, *(image for image, _ in stated.values())} - {""}))
+
+    def size_bytes(disk: str) -> int:
+        image, size_gib = stated.get(disk, ("", 0))
+        return max(stored_bytes.get(disk, 0), stored_bytes.get(image, 0), size_gib << 30)
+
+    records = await protected_ves(agent)
+    known = (it.id for it in records if (it.ve, it.site) == (ve.name, site) and not it.superseded)
+    return StandbyOffer(as_new(ve), next(known, secrets.token_hex(16)), (*map(size_bytes, disks),))
+
+
+@step_operation(
+    requests.ConfirmStandby, needs=Permission.OPERATE, owners=rule("site standby_id", ve=Scope.ve)
+)
+async def confirm_standby(context: Context, request: requests.ConfirmStandby) -> None:
+    new = Protected(request.ve, request.site, request.standby_id, unix_s())
+    await PROTECTED.update(
+        context.whole_agent, new.name, lambda now: now if now and now.id == new.id else new
+    )

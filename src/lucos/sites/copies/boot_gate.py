@@ -13,7 +13,8 @@ from lucos.control.controller import Controller
 from lucos.model import VirtualEnvironment
 from lucos.sites.copies import origin
 from lucos.sites.copies.messages import is_signed_by
-from lucos.sites.copies.records import PROTECTED, Protected, Recovery
+from lucos.sites.copies.records import Protected, Recovery
+from lucos.sites.copies.renames import protected_ves
 
 PERIOD_S, IDLE_S = 5.0, 3600.0
 UNKNOWN_SIGNER_S = 120.0
@@ -49,7 +50,7 @@ class BootGate(Controller):
 
     async def step(self) -> None:
         await self._agent.sites.refresh()
-        records = [it for it in await PROTECTED.values(self._agent) if not it.superseded]
+        records = [it for it in await protected_ves(self._agent) if not it.superseded]
         sites = sorted({it.site for it in records})
         answered, held = await asyncio.gather(*map(self._ask, sites)), {}
         for record in records:

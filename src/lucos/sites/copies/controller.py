@@ -23,6 +23,7 @@ from lucos.environments.records.ves import VES
 from lucos.model.vm.durability import standby_of
 from lucos.sites.copies import holder, images, messages, origin, recovery, transfer
 from lucos.sites.copies.records import PROTECTED, SENDER, Protected
+from lucos.sites.copies.renames import protected_ves
 
 PERIOD_S = 10.0
 LEASE_S = 25.0
@@ -61,7 +62,7 @@ class SiteCopies(Controller):
 
     async def step(self) -> None:
         agent, by_site = self._agent, defaultdict[str, list[Protected]](list)
-        for record in await PROTECTED.values(agent):
+        for record in await protected_ves(agent):
             by_site[record.site].append(record)
         self._tasks = {key: task for key, task in self._tasks.items() if not task.done()}
         self._failed_s = {key: at_s for key, at_s in self._failed_s.items() if now_s() < at_s + RETRY_S}

@@ -11,11 +11,13 @@ from lucos.api.answers import SiteRow, Verdict
 from lucos.common.clock import unix_s
 from lucos.common.plain import lasted, listed
 from lucos.control.agent import AgentContext
+from lucos.control.federation.directory import DIRECTORY
 from lucos.environments.backups.contents import kept_volumes
+from lucos.environments.records.standbys import Standby
 from lucos.model import VirtualEnvironment
 from lucos.model.vm.durability import standby_of
 from lucos.sites.copies.messages import protect_command
-from lucos.sites.copies.records import PROTECTED, Protected, Standby
+from lucos.sites.copies.records import PROTECTED, Protected
 
 GRACE_S = 60.0
 """A copy is overdue after two periods and this time."""
@@ -36,7 +38,8 @@ async def lags_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) -> lis
     if not (wanted := [ve for ve in ves if ve.reliability.standby]):
         return []
     records = {it.name: it for it in await PROTECTED.values(agent)}
-    return [_lag(ve, records) for ve in wanted]
+    directory = await DIRECTORY.get(agent)
+    return [_lag(ve, records, f"{directory.me}/" if directory else "") for ve in wanted]
 
 
 async def standby_facts(agent: AgentContext, ve: VirtualEnvironment) -> dict[str, str]:
@@ -45,10 +48,12 @@ async def standby_facts(agent: AgentContext, ve: VirtualEnvironment) -> dict[str
     return {}
 
 
-def _lag(ve: VirtualEnvironment, records: dict[str, Protected]) -> Lag:
+def _lag(ve: VirtualEnvironment, records: dict[str, Protected], site_prefix: str) -> Lag:
     name, (site, every_s) = ve.name, standby_of(ve.reliability.standby)
     if (record := records.get(f"{name}/{site}")) is None:
-        return Lag(name, site, None, f"no admin has approved a copy in {site}", protect_command(name))
+        return Lag(
+            name, site, None, f"nobody has approved a copy in {site}", protect_command(site_prefix + name)
+        )
     if record.superseded:
         text = f"recovered in {site}, and {'RUNS HERE TOO' if ve.on else 'stopped here with its disks'}"
         return Lag(name, site, None, text, f"save the data that {site} lacks, then: luc rm {name}")

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.api.auth.signing import Proof
 from lucos.common.errors import Busy
 from lucos.environments.backups.contents import IMAGE, kept_volumes, needed_images
 from lucos.model import VirtualEnvironment
 from lucos.model.names import VeName
+from lucos.model.vm.durability import TO_SITE
 
 UPDATE, RELEASE = "standby.update", "standby.release"
 RECOVERED, PROBE = "standby.recovered", "standby.probe"
@@ -31,6 +33,7 @@ class Update(msgspec.Struct, frozen=True):
     off: frozenset[str]
     age_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)]
     admin_keys: Annotated[tuple[_Key, ...], msgspec.Meta(max_length=ADMIN_KEYS_MAX)]
+    settings: VirtualEnvironment | None = None
 
 
 class Release(msgspec.Struct, frozen=True):
@@ -44,6 +47,12 @@ def layout_of(ve: VirtualEnvironment) -> dict[str, str]:
     origins |= {disk.kept: f"{vm.id} {disk.image}" for vm in ve.vms for disk in vm.disks}
     images = {IMAGE + image: "" for image in needed_images(ve, ())}
     return images | {volume: origins[volume] for volume in kept_volumes(ve)}
+
+
+def with_standby(ve: VirtualEnvironment, setting: str, site: str) -> VirtualEnvironment:
+    """The VE with a copy in `site`, at the period of `setting`. Release 0.4.0 stored no setting."""
+    period = setting.partition(TO_SITE)[0] or "every 5 min"
+    return replace(ve, reliability=replace(ve.reliability, standby=f"{period}{TO_SITE}{site}"))
 
 
 def signed_bytes(origin: str, holder: str, ve: str, standby_id: str, time_s: float) -> bytes:

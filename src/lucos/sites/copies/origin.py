@@ -21,7 +21,7 @@ from lucos.control.federation.service import REQUEST_S
 from lucos.control.image_worker import CopyProgress
 from lucos.control.queries.volume_versions import volume_versions
 from lucos.disks.mirrors.transfer import Throttle
-from lucos.environments.backups.contents import IMAGE, needed_images
+from lucos.environments.backups.contents import IMAGE, as_new, needed_images
 from lucos.environments.messages import CheckpointVe, ManageVms, RemoveCheckpoint
 from lucos.environments.records import checkpoints
 from lucos.environments.records.ves import VES
@@ -31,6 +31,7 @@ from lucos.model.vm.durability import standby_of
 from lucos.sites.copies import messages, transfer
 from lucos.sites.copies.messages import Release, Update, layout_of
 from lucos.sites.copies.records import PROTECTED, Protected, Recovery
+from lucos.sites.copies.renames import protected_ves
 from lucos.storage.copies.protocol import Source
 
 REPORT_S = 15.0
@@ -63,11 +64,21 @@ async def update(context: Context, record: Protected, ve: VirtualEnvironment, th
             disks[IMAGE + image] = image
     keys = _admin_keys(await ACCESS.get(agent) or Access())
     age_s = max(unix_s() - time_s, 0.0)
-    request = Update(ve.name, record.id, ve.owner, layout_of(ve), (*disks,), frozenset(ve.off), age_s, keys)
+    request = Update(
+        ve.name, record.id, ve.owner, layout_of(ve), (*disks,), frozenset(ve.off), age_s, keys, as_new(ve)
+    )
     async with transfer.connected(agent.sites, record.site, messages.UPDATE, request) as stream:
         await transfer.send(agent, stream, [*map(Source, disks.values())], throttle, _reporter(agent, record))
+    await _release_names(agent, record, record.former_names)  # a holder with release 0.4.0 has kept them
     await amend(
-        agent, record, checkpoint=checkpoint.number, copied_s=time_s, error="", progress="", admin_keys=keys
+        agent,
+        record,
+        checkpoint=checkpoint.number,
+        copied_s=time_s,
+        error="",
+        progress="",
+        admin_keys=keys,
+        former_names=(),
     )
     await _remove_checkpoints(context, record, {checkpoint.number})
 
@@ -89,10 +100,17 @@ def _reporter(agent: AgentComponents, record: Protected) -> CopyProgress:
 async def release(context: Context, record: Protected) -> None:
     """End the protection of a VE that was removed, or no longer names the site."""
     agent = context.agent
+    if record not in await protected_ves(agent):  # such as after a rename
+        return
     await _remove_checkpoints(context, record, set())
     if record.site in agent.sites.cells:
-        await agent.sites.call(record.site, messages.RELEASE, Release(record.ve, record.id), bool, REQUEST_S)
+        await _release_names(agent, record, (*record.former_names, record.ve))
     await PROTECTED.update(agent, record.name, lambda now: None if now and now.id == record.id else now)
+
+
+async def _release_names(agent: AgentComponents, record: Protected, names: tuple[str, ...]) -> None:
+    for name in names:
+        await agent.sites.call(record.site, messages.RELEASE, Release(name, record.id), bool, REQUEST_S)
 
 
 def _admin_keys(access: Access) -> tuple[bytes, ...]:
@@ -104,7 +122,8 @@ def _admin_keys(access: Access) -> tuple[bytes, ...]:
 
 
 def signed_part(agent: AgentComponents, record: Protected, recovery: Recovery) -> bytes:
-    return messages.signed_bytes(agent.sites.name, record.site, record.ve, record.id, recovery.time_s)
+    name = recovery.held_as or next(iter(record.former_names), record.ve)
+    return messages.signed_bytes(agent.sites.name, record.site, name, record.id, recovery.time_s)
 
 
 async def check_signature(agent: AgentComponents, record: Protected, recovery: Recovery) -> None:

@@ -38,10 +38,11 @@ from lucos.environments.backups import contents
 from lucos.environments.backups.contents import IMAGE
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.standbys import STANDBYS, Arrived, Standby
 from lucos.model import VirtualEnvironment
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.sites.copies import holder, messages
-from lucos.sites.copies.records import RECOVERIES, STANDBYS, Arrived, Recovery, Standby
+from lucos.sites.copies.records import RECOVERIES, Recovery
 from lucos.storage.copies.jobs import Publish
 
 PROBERS_MAX = 8
@@ -186,6 +187,9 @@ async def _recover(
     context: Context, request: requests.RecoverSite, standby: Standby, arrived: Arrived
 ) -> None:
     agent = context.agent
+    if arrived.unapproved and not request.approve:
+        why = f"since its last approval, it has got {listed(arrived.unapproved, holder.UNAPPROVED_MAX)}"
+        raise Refused(why, hint=f"--approve accepts that; if {standby.site} was stolen, use --before")
     earlier = await RECOVERIES.get(agent, standby.name)
     if earlier and not earlier.finished and await holder.has_finished(agent, earlier):
         # The name may be another VE's by now, so the copy stays.
@@ -203,7 +207,13 @@ async def _recover(
             await run_copy_job(agent.config, Publish(reference, image, f"from {standby.site}", ve.owner))
     time_s = unix_s()
     signed = messages.signed_bytes(standby.site, agent.sites.name, standby.ve.name, standby.id, time_s)
-    recovery = Recovery(standby.id, ve.name, time_s, signer_of(context).sign(messages.PURPOSE, signed))
+    recovery = Recovery(
+        standby.id,
+        ve.name,
+        time_s,
+        signer_of(context).sign(messages.PURPOSE, signed),
+        held_as=standby.ve.name,
+    )
     await RECOVERIES.update(agent, standby.name, lambda _: recovery)
     try:
         await managed(context, partial(CreateVe, ve=ve, sources=sources), {ve.name, f"{ve.name}.*"})

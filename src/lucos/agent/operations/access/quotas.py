@@ -41,6 +41,7 @@ from lucos.model.vm.counted import device_resource
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.volume import may_be_volume
+from lucos.sites.copies.approval import approve_standby
 from lucos.sites.shared.changes import change_account, is_shared
 from lucos.sites.shared.quotas import AskUsage, Divider, usage_of
 from lucos.sites.spans.coordinator import repeat_in_other_parts
@@ -210,6 +211,8 @@ async def give(context: Context, request: requests.Give) -> None:
     await managed(context, order, {request.name})
     await take_names(agent, names, but_from=owner)
     await change_names(agent, owner, add=names)
+    if request.kind == "ve":
+        await approve_standby(context, stock.live.ves[request.name])
     for account in (await accounts_of(agent, owner)).values():
         amounts = await amounts_of(agent, await read_stock(agent), account)
         try:

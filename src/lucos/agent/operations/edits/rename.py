@@ -14,7 +14,6 @@ from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.api import requests
 from lucos.common.clock import unix_s
-from lucos.common.errors import Refused
 from lucos.control.context import Context, Permission
 from lucos.control.maintenance import Work, check_may_start
 from lucos.control.queries.trackers import survey_of
@@ -25,7 +24,8 @@ from lucos.environments.name_lookup import resolve_ve
 from lucos.environments.rename.checks import name_change, new_ids
 from lucos.environments.rename.specs import with_references
 from lucos.model.ve.rename import Renamed
-from lucos.sites.copies.records import PROTECTED, RECOVERIES
+from lucos.sites.copies.approval import approve_standby
+from lucos.sites.copies.renames import expect_rename
 
 
 @operation(
@@ -42,7 +42,7 @@ async def rename(context: Context, request: requests.Rename) -> Renamed:
     await check_name(context, names.new_ve)
     order = partial(RenameVe, names=names, restart=request.restart or request.dry_run, time_s=unix_s())
     await managed(context, partial(order, dry_run=True), about)
-    await _check_standby(context, {names.old_ve, names.new_ve})
+    await expect_rename(agent, names.old_ve, names.new_ve, dry_run=request.dry_run)
     account = (await accounts_of(agent, ve.owner)).get(ve.owner)
     async with AsyncExitStack() as stack:
         # An admin's rename is admitted too: the owner must not get the trash of another owner.
@@ -51,15 +51,8 @@ async def rename(context: Context, request: requests.Rename) -> Renamed:
             await stack.enter_async_context(admission)
         elif names.of_ve and not request.dry_run:
             await take_names(agent, {names.new_ve})
-        return (
-            result if request.dry_run else replace(result, outcomes=(*await managed(context, order, about),))
-        )
-
-
-async def _check_standby(context: Context, names: set[str]) -> None:
-    """Other sites know standby copies by name."""
-    used = {each.ve for each in await PROTECTED.values(context.whole_agent)}
-    used |= {each.name for each in await RECOVERIES.values(context.whole_agent) if not each.finished}
-    for name in sorted(names & used):
-        why = f"a standby copy of {name} is still being released or recovered"
-        raise Refused(why, hint="try again when that has finished; luc doctor shows what it waits for")
+        if request.dry_run:
+            return result
+        outcomes = await managed(context, order, about)
+    await approve_standby(context, replace(ve, name=names.new_ve))
+    return replace(result, outcomes=(*outcomes,))

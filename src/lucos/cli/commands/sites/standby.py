@@ -19,17 +19,18 @@ from lucos.common.errors import InputError, OperationFailed
 from lucos.common.plain import lasted, listed, one_line
 
 app = typer.Typer()
+Approve = Annotated[bool, "Accept LANs, ports, devices and owners that were added without a login."]
 
 
-@command(app, "luc site protect shop", "luc site protect shop --from paris --undo")
+@command(app, "luc site protect paris/shop", "luc site protect shop --from paris --undo")
 def protect(
     cli: Cli,
     ve: Annotated[str, "A VE whose durability names a standby site."],
-    site: Annotated[str, typer.Option("--from", help="With --undo: the VE's own site.")] = "",
+    site: Annotated[str, typer.Option("--from", help="The VE's own site.")] = "",
     undo: Annotated[bool, "Delete this site's copies."] = False,
     yes: Yes = False,
 ) -> None:
-    """Approve the standby copy of a VE of this site, if luc run or luc apply could not."""
+    """Approve the standby copy of a VE, if luc run or luc apply could not."""
     if undo and site:
         confirm(f"delete the standby copy of {site}/{ve}?", yes)
     cli.act(requests.ProtectVe(ve, site, undo), "changing the standby copy")
@@ -45,10 +46,11 @@ def recover(
     before: Annotated[str, "Use daily copies from before this local time."] = "",
     no_network: Annotated[bool, "Omit ports, LANs and uplinks."] = False,
     no_rules: Annotated[bool, "Omit placement rules and pools."] = False,
+    approve: Approve = False,
     yes: Yes = False,
 ) -> None:
     """Start the VEs of a lost site here, from their standby copies. That site must be off."""
-    request = requests.RecoverSite(site, ve, name, not no_network, not no_rules)
+    request = requests.RecoverSite(site, ve, name, not no_network, not no_rules, approve=approve)
     try:
         request = replace(request, before_s=datetime.fromisoformat(before).timestamp() if before else None)
     except (ValueError, OverflowError):
