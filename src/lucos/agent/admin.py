@@ -174,6 +174,14 @@ def readdress(
     steps.readdress(config, words, migration, storage, confirm=confirm)
 
 
+def set_site(config: Path, site: str, confirm: Echo) -> str:
+    from lucos.agent import host_site
+    from lucos.cluster.join.host_detection import check_root
+
+    check_root("luc host set-site")
+    return host_site.set_site(config, site, confirm)
+
+
 def cancel_readdress(config: Path) -> str:
     from lucos.agent import readdress as steps
     from lucos.cluster.join.host_detection import check_root

@@ -99,4 +99,4 @@ async def invite_host(agent: AgentComponents) -> Invitation:
 async def _invite_here(agent: AgentComponents) -> Invitation:
     me, token = agent.config.agent, await agent.services[JoinServer].invite()
     place = me.listen if me.transport_port == TRANSPORT_PORT else at_port(me.listen, me.transport_port)
-    return Invitation(me.node, place, token, VALID_S)
+    return Invitation(me.node, place, token, VALID_S, me.site)

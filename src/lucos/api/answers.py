@@ -323,12 +323,13 @@ class Login(msgspec.Struct, frozen=True):
 
 @ready
 class Invitation(msgspec.Struct, frozen=True):
-    """The arguments of `luc cluster join ADDRESS TOKEN`, valid for `valid_s`. `node` is the inviting host."""
+    """The arguments of `luc cluster join ADDRESS TOKEN`, valid for `valid_s`. `node` in `site` invites."""
 
     node: str
     address: str
     token: str
     valid_s: float
+    site: str = ""
 
 
 class Holdup(msgspec.Struct, frozen=True):

@@ -14,7 +14,6 @@ _QUALIFIED = re.compile(rf"([^/:]*@)?({_SITE})/([^/:]+(?::.*)?)", re.DOTALL)
 _WITHOUT_SOCKET = ("image ", "import")
 """These commands ask an agent, although they have no --socket."""
 _LOCAL = (
-    "cluster ",
     "experiment ",
     "site log",
     "user password",

@@ -330,7 +330,7 @@ def refuse_other_options(config: AgentConfig, options: SetupOptions) -> None:
     migration, storage = config.hypervisor.migration_address or me.listen, config.images.address or me.listen
     for option, given, current, hint in (
         ("--host", options.node.lower(), me.node, anew),
-        ("--site", options.site.lower(), me.site.lower(), anew),
+        ("--site", options.site.lower(), me.site.lower(), "luc host set-site {1}"),
         ("--nat", options.nat, bool(config.network.relay), anew),
         ("--listen", options.listen, me.listen, "luc host readdress {1}"),
         ("--migration-address", options.migration_address, migration, "luc host readdress {0} {1}"),

@@ -150,7 +150,7 @@ def site_exists(name: str) -> AlreadyExists:
 def check_name(site: str) -> None:
     if not re.match(NAME, site.lower()):
         raise InputError(
-            f"{site!r} is not a name for an autonomous site" if site else "an autonomous site needs a name",
+            f"{site!r} is not a name for a site" if site else "an autonomous site needs a name",
             hint="give --site NAME, with letters, digits, dots and hyphens",
         )
 

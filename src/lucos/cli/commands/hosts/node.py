@@ -174,6 +174,16 @@ def reboot(
     print(one_line(cli.act(request(), f"rebooting {name}", watch=True)))
 
 
+@command(node, "luc host set-site lyon", name="set-site")
+def set_site(
+    site: Annotated[str, "The site that this host is in."],
+    yes: Yes = False,
+    config: Annotated[Path, "The configuration of this host."] = CONFIG,
+) -> None:
+    """Correct this host's site. Its agent restarts, and its VMs keep running."""
+    print(admin.set_site(config, site, partial(confirm, yes=yes)))
+
+
 @command(node, "luc host readdress 192.0.2.7", "luc host readdress h1=192.0.2.7 h2=192.0.2.8 h3=192.0.2.9")
 def readdress(
     addresses: Annotated[

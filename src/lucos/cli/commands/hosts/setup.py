@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from lucos.agent import admin
 from lucos.api import requests
@@ -122,7 +124,7 @@ def init(
     )
     _check()
     try:
-        print(_line(_invite(socket)))
+        print(join_line(_invite(socket)))
     except Refused as error:  # this host joined an existing cluster, and is not a voter
         print(f"to add another host: {error.hint}")
 
@@ -169,7 +171,7 @@ def _join_site(socket: str, address: str, token: str, site: str) -> None:
         print(plain(text))
     _check()
     with suppress(Refused):  # this host has no CA key
-        print(f"to add hosts to {site}: {_line(_invite(socket))} --site {site}")
+        print(f"to add hosts to {site}: {join_line(_invite(socket))}")
 
 
 def _explain_site(site: str) -> None:
@@ -180,13 +182,20 @@ def _explain_site(site: str) -> None:
             say("a new site that joins with --autonomous works alone; failover stays in that site")
 
 
-@command(cluster, "luc cluster invite")
-def invite(cli: Cli) -> None:
+@command(cluster, "luc cluster invite", "luc cluster invite --site lyon --autonomous")
+def invite(
+    cli: Cli,
+    site: Annotated[str, typer.Option(help="The site of the new hosts.", show_default="this host's")] = "",
+    autonomous: Annotated[bool, "For the first host of a new autonomous --site."] = False,
+) -> None:
     """Print the join command for new hosts. Its token is valid for an hour."""
-    if not (cli.socket or os.environ.get("LUC_SOCKET") or find_login()):
+    if autonomous and not site:
+        raise InputError("an autonomous site needs a name", hint="add --site NAME")
+    if not (cli.socket or Client.default_site or os.environ.get("LUC_SOCKET") or find_login()):
         admin.share(DIRECTORY, say)
     invitation = _invite(cli.socket)
-    cli.show(invitation, lambda: [_line(invitation)])
+    invitation = replace(invitation, site=site or invitation.site)
+    cli.show(invitation, lambda: [join_line(invitation, autonomous=autonomous)])
 
 
 @command(cluster, "luc cluster leave", "luc cluster leave --yes --images")
@@ -250,6 +259,8 @@ def upgrade(
     def tell(line: str) -> None:
         say(one_line(line))
 
+    if Client.default_site:  # this site leads, and sends the package
+        only, Client.default_site = [*(only or ()), Client.default_site], ""
     checks = tuple(check.strip().lower() for each in ignore or () for check in each.split(","))
     try:
         print(admin.upgrade(file, socket, tell, reboot, checks, timeout_s, only or (), restart_vms))
@@ -297,12 +308,16 @@ def _invite(socket: str) -> Invitation:
     return Client(socket).call(requests.Invite())
 
 
-def _line(invitation: Invitation) -> str:
-    minutes = round(invitation.valid_s / 60)
+def join_line(invitation: Invitation, *, autonomous: bool = False) -> str:
+    # The short form of luc cluster join: provisioning scripts parse this line.
+    words = ["luc", "join", invitation.address, invitation.token]
+    if invitation.site:
+        words += ["--site", shlex.quote(invitation.site)]
+    if autonomous:
+        words.append("--autonomous")
+    where = "the site's first host" if autonomous else "each other host"
     return (
-        f"on each other host, within {minutes} minutes, type:\n"
-        # The short form of luc cluster join: provisioning scripts parse this line.
-        f"  luc join {invitation.address} {invitation.token}"
+        f"on {where}, within {round(invitation.valid_s / 60)} minutes, type:\n  {one_line(' '.join(words))}"
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -83,11 +83,18 @@ def _opened(cli: PlainCli, target: str, key_file: Path | None) -> Iterator[Repos
     from lucos.storage.repository import Repository
 
     given = is_address(target)
-    if site := Client.default_site:
-        raise InputError("this command opens the backup target itself", hint=f"type it on a host of {site}")
+    if Client.default_site:
+        raise InputError("a target's address is opened on this machine", hint="give the target's name")
     access = access_to(target, key_file) if given else cli.call(requests.ShowTargetKey(target))
     with Repository.open(target_of(access)) as repository:
         yield repository
+
+
+def _agent_reads(cli: PlainCli, target: str) -> bool:
+    """An owner does not get a target's key, and another site's target may be out of reach."""
+    if is_address(target):
+        return False
+    return bool(Client.default_site) or "govern" not in cli.call(requests.WhoAmI()).permissions
 
 
 def _rows(repository: Repository, ve: str = "") -> list[BackupRow]:
@@ -135,12 +142,11 @@ def _with_disk(
 
 @contextmanager
 def _chunks(cli: PlainCli, disk: str, backup_id: str, target: str, key_file: Path | None) -> Iterator[Chunks]:
-    """For an owner, the agent reads the target. libguestfs always runs on the user's machine."""
+    """libguestfs always runs on the user's machine."""
     from lucos.backups.files import chunks_of
     from lucos.cli.commands.storage.backup_chunks import remote_chunks
 
-    is_remote = not is_address(target) and "govern" not in cli.call(requests.WhoAmI()).permissions
-    with nullcontext() if is_remote else _opened(cli, target, key_file) as repository:
+    with nullcontext() if _agent_reads(cli, target) else _opened(cli, target, key_file) as repository:
         row, name = _with_disk(cli, repository, target, disk, backup_id)
         say(one_line(f"opening {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
         if repository:
@@ -224,18 +230,22 @@ def export(
     key_file: KeyFile = None,
 ) -> None:
     """Export a disk from a backup to a file; by default from the newest backup that has the disk."""
-    with _opened(cli, target, key_file) as repository:
+    from lucos.cli.commands.storage.backup_chunks import RemoteDisk
+    from lucos.images.formats.writer import export_disk
+
+    with nullcontext() if _agent_reads(cli, target) else _opened(cli, target, key_file) as repository:
         row, name = _with_disk(cli, repository, target, disk, backup_id, salvage=salvage)
         with byte_bar(disk) as progress:
-            unreadable = repository.export(
-                repository.backup(row.id),
-                row.stored_as(name),
-                file,
-                progress,
-                format=format,
-                force=force,
-                salvage=salvage,
-            )
+            if repository:
+                stored = repository.backup(row.id), row.stored_as(name)
+                unreadable = repository.export(
+                    *stored, file, progress, format=format, force=force, salvage=salvage
+                )
+            else:
+                request = requests.ReadBackup(row.id, name, target)
+                with closing(RemoteDisk(cli.client, request, salvage=salvage)) as remote:
+                    export_disk(remote, file, format, force=force, cached=False, progress=progress)
+                unreadable = remote.unreadable
     say(one_line(f"wrote {file}: {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
     fail_if_unreadable(file, unreadable)
 

@@ -50,9 +50,9 @@ const INVITE = {
   text: "You get a command to type on new hosts. Whoever has that command can join the cluster.",
   command: () => luc("cluster", "invite"),
   run: (_, options) => post("invite", {}, options),
-  outcome: ({ address, token, valid_s }) =>
+  outcome: ({ address, token, valid_s, site }) =>
     html`<p>Install LUC OS on each new host. Within ${duration(valid_s)}, type there as root:</p>
-      <${Command} line=${luc("join", address, token)} />`,
+      <${Command} line=${luc("join", address, token, ...(site ? ["--site", site] : []))} />`,
 };
 
 /** @param {import("../kit.js").ViewProps} props */
