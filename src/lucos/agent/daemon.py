@@ -35,6 +35,7 @@ from lucos.agent.member_sync import MemberSync
 from lucos.agent.peers import Peers
 from lucos.agent.standby_images import StandbyImages
 from lucos.agent.status import StatusPort
+from lucos.api.answers import Finding
 from lucos.backups.control.messages import BACKUPS
 from lucos.cluster.disk_service import LEAVES_TAG, DiskService, hypervisor_settings, open_images
 from lucos.cluster.etcd.connection import open_registry
@@ -99,6 +100,7 @@ from lucos.sites.admission import Admissions
 from lucos.sites.copies.boot_gate import BootGate
 from lucos.sites.crossing import link_crossings
 from lucos.sites.networks.controller import SiteNetworks
+from lucos.sites.reachability import examine_relays
 from lucos.sites.split.controller import Splitter
 from lucos.sites.split.services import seeds_of
 from lucos.storage import protocol
@@ -227,9 +229,11 @@ class Daemon(Agent):
     def _add_monitoring(self) -> None:
         config = self.config
         self._status = StatusPort(self, self._facts)
-        self.doctor = Doctor(
-            self, self._encryption, self.controllers.findings, self._site_networks, self._lans, self._devices
-        )
+
+        def findings() -> list[Finding]:
+            return [*self.controllers.findings(), *examine_relays(self, self.sites)]
+
+        self.doctor = Doctor(self, self._encryption, findings, self._site_networks, self._lans, self._devices)
         self.services.add(self.doctor)
         loads = Path(config.agent.state_dir, "loads.msgpack")
         self._recorder = Recorder(self, loads, lambda: self.web.configured or self.sites.federated)

@@ -161,6 +161,8 @@ class SiteRow(msgspec.Struct, frozen=True):
     `age_s`: the age of these facts; null if the site has never answered, and the counts are unknown.
     `error`: why the site is unreachable.
     `lag_s`: the age of the oldest standby copy of its VEs; null without such copies.
+    `relayed`: other sites cannot dial it, and use relays.
+    `relay_lost`: it is unreachable because no relay answers, and may still run.
     """
 
     name: str
@@ -176,6 +178,8 @@ class SiteRow(msgspec.Struct, frozen=True):
     age_s: float | None = None
     error: str = ""
     lag_s: float | None = None
+    relayed: bool = False
+    relay_lost: bool = False
 
 
 class RecoveryRow(msgspec.Struct, frozen=True):

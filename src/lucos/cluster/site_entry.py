@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -28,8 +29,12 @@ from lucos.control.queries.trackers import member_of
 from lucos.model.host_port import at_port
 from lucos.networks.settings import NETWORK_SETTINGS
 
+Change = Callable[[Cell], Cell]
 
-async def describe(agent: AgentContext, name: str, number: int, old: Entry | None = None) -> Entry:
+
+async def describe(
+    agent: AgentContext, name: str, number: int, old: Entry | None = None, change: Change = replace
+) -> Entry:
     """This cell's signed entry; `old` if that is current. Needs the CA key."""
     me = agent.config.agent
     hosts = {*(known_voters(agent.config) or agent.present()[:3])} - {agent.node}
@@ -43,7 +48,9 @@ async def describe(agent: AgentContext, name: str, number: int, old: Entry | Non
         sites.update(old.cell.sites)
     named = tuple(sorted(sites - {""})[: directory.SITES_MAX])
     pool = settings.pool if old and (settings := await NETWORK_SETTINGS.get(agent)) else ""
-    return _signed(agent, Cell(name, number, named, "", tuple(addresses), pool=pool), old)
+    cell = change(old.cell if old else Cell(name, number, (), "", ()))
+    listed = () if cell.hidden else tuple(addresses)
+    return _signed(agent, replace(cell, sites=named, addresses=listed, pool=pool), old)
 
 
 def _signed(agent: AgentContext, cell: Cell, old: Entry | None) -> Entry:
@@ -64,12 +71,12 @@ def _signed(agent: AgentContext, cell: Cell, old: Entry | None) -> Entry:
     return directory.sign(replace(cell, version=max(cell.version + 1, int(unix_s()))), key, keys)
 
 
-async def publish(agent: AgentContext, own: Cell) -> bool:
+async def publish(agent: AgentContext, own: Cell, change: Change = replace) -> bool:
     """Update this cell's entry. Returns False if another host wrote the entry meanwhile."""
     if (record := await ENTRIES.record(agent, record_name(own.number))) is None:
         return False
     old = ENTRIES.value(record)
-    new = await describe(agent, own.name, own.number, old)
+    new = await describe(agent, own.name, own.number, old, change)
     if new != old and not await ENTRIES.put(agent, record_name(own.number), new, record.version):
         return False
     if new.cell != own:

@@ -5,21 +5,24 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from lucos.actors.simulated import SimulatedNode
 from lucos.cluster import pki
+from lucos.common.errors import LucError
 from lucos.common.streams import ByteStream
 from lucos.control.config import Security
-from lucos.control.federation.directory import Cell, endpoint
-from lucos.control.federation.link import Handler, unreachable
+from lucos.control.federation.directory import Cell, Entry, endpoint
+from lucos.control.federation.link import Ends, Handler, decode, unreachable
+from lucos.control.federation.service import Sites
 from lucos.networks.encryption import Endpoint
 from lucos.overlay import Member
 from lucos.simulator.adapters import SimulatedTunnels
@@ -84,10 +87,10 @@ class Wan:
 class SimulatedLink:
     """The `Link` of one run of an agent of `cell`."""
 
-    def __init__(self, node: SimulatedNode, cell: str, wan: Wan) -> None:
+    def __init__(self, node: SimulatedNode, cell: str, sites: Sites, wan: Wan) -> None:
         self._node, self._generation = node, node.generation
         self._network = node.simulation.network
-        self._cell, self._wan = cell, wan
+        self._cell, self._sites, self._wan = cell, sites, wan
         self._accept: Handler | None = None
         self._serving: dict[asyncio.Future[None], None] = {}
 
@@ -105,15 +108,39 @@ class SimulatedLink:
                 await asyncio.sleep(
                     HANDSHAKE_ROUND_TRIPS * self._network.rtt_s(self._node.name, peer._node.name)
                 )
+                await self._learn_entry(peer)
+                await peer._learn_entry(self)
                 connected = partial(self._still_reaches, peer, self._resets(peer))
                 near, far = (_Stream(end._node, connected) for end in (self, peer))
                 near.other, far.other = far, near
+                near.ends = Ends(self._node.name, address)
+                far.ends = Ends(address, "router" if self._cell in self._wan.hidden else self._node.name)
                 peer._serving[serving := asyncio.ensure_future(accept(self._cell, far))] = None
                 serving.add_done_callback(peer._serving.pop)
                 return near
             await asyncio.sleep(NEXT_ADDRESS_S)
         await asyncio.sleep(CONNECT_S)
         raise unreachable(cell.name, "no answer")
+
+    async def connect_over(self, carrier: ByteStream, cell: Cell) -> ByteStream:
+        async with asyncio.timeout(CONNECT_S):
+            if (self._cell, cell.name) not in self._wan.one_way:
+                await carrier.write(msgspec.json.encode(self._sites.entries[self._cell]))
+            await self._sites.identify(decode(await carrier.read(), Entry))
+        return carrier
+
+    async def accept_over(self, carrier: ByteStream) -> None:
+        with suppress(OSError, LucError):
+            peer = await self._sites.identify(decode(await carrier.read(), Entry))
+            await carrier.write(msgspec.json.encode(self._sites.entries[self._cell]))
+            if self._accept:
+                await self._accept(peer.name, carrier)
+
+    async def _learn_entry(self, peer: SimulatedLink) -> None:
+        entry = peer._sites.entries.get(peer._cell)
+        if entry and entry != self._sites.entries.get(peer._cell):
+            with suppress(LucError):
+                await self._sites.identify(entry)
 
     async def close(self) -> None:
         self._accept = None
@@ -135,6 +162,7 @@ class _Stream:
     """One end of a connection. After a write has met a cut or a dead peer, it is silent and then breaks."""
 
     other: _Stream
+    ends: Ends
 
     def __init__(self, node: SimulatedNode, connected: Callable[[], bool]) -> None:
         self._node, self._connected = node, connected
@@ -202,14 +230,15 @@ class Federation:
             pki.create_authority(self._folder / "cells" / cell.name)
         primary, *others = (self._start(cell.names[0]) for cell in self._cluster.cells)
         for agent in others:
-            await admission.join(agent, agent.sites, partial(admission.admit, primary, primary.sites))
+            propose = partial(admission.admit, primary, primary.sites)
+            await admission.join(agent, agent.sites, propose, hidden=agent.cell.name in self.wan.hidden)
         self._following = asyncio.create_task(self._follow_agents())
         await asyncio.sleep(RESTART_S)
 
     def _start(self, name: str) -> SimulatedAgent:
         agent = _SiteAgent(self._cluster, name, self._folder, self._addresses)
         agent.runtime.share_loop(self._loop_owner.runtime)
-        link = SimulatedLink(self._cluster.simulation.nodes[name], agent.cell.name, self.wan)
+        link = SimulatedLink(self._cluster.simulation.nodes[name], agent.cell.name, agent.sites, self.wan)
         agent.sites.link = self.wan.links[self._addresses[name]] = link
         if name not in self.tunnels:
             self.tunnels[name] = SimulatedTunnels(Endpoint(name, self._addresses[name], 7410))
@@ -224,8 +253,9 @@ class Federation:
         while True:
             for name, address in self._addresses.items():
                 if name in self.agents and not self.wan.links[address].alive:
-                    self.agents.pop(name).controllers.close()
-                    await self.wan.links[address].close()
+                    agent = self.agents.pop(name)
+                    agent.controllers.close()
+                    await agent.sites.close()
                 if name not in self.agents and nodes[name].up:
                     self._start(name)
             await asyncio.sleep(RESTART_S)

@@ -9,6 +9,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,8 +19,8 @@ from lucos.cluster.authorities import parse_authorities, read_authorities
 from lucos.cluster.join import client
 from lucos.cluster.join.protocol import Application
 from lucos.cluster.join.token import Token
-from lucos.cluster.site_entry import describe
-from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.cluster.site_entry import describe, publish
+from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import (
@@ -33,6 +34,8 @@ from lucos.control.federation.directory import (
     site_exists,
 )
 from lucos.control.federation.link import decode
+from lucos.control.federation.relay import own_address
+from lucos.control.federation.routes import with_forward
 from lucos.control.federation.service import Sites
 from lucos.control.maintenance import Work, check_may_start
 from lucos.environments.accounts import ACCOUNTS
@@ -51,9 +54,12 @@ INTRODUCE_S = 8.0
 
 @ready
 class Proposal(msgspec.Struct, frozen=True):
+    """`dialled` is the inviting host's link address as the new cell sees it."""
+
     site: str
     entry: Entry | None = None
     dry_run: bool = False
+    dialled: str = ""
 
 
 @ready
@@ -96,6 +102,7 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
         raise Refused(f"the directory entry is not that of {site}")
     copy.with_cell(entry.cell)
     await _federate(agent, sites, copy)
+    await _publish_forward(agent, sites, proposal.dialled)
     await sites.add(entry)
     await introduce(sites, entry)
     hooks = {key: await hook(entry.cell) for key, hook in sorted(sites.on_admit.items())}
@@ -118,6 +125,18 @@ async def _federate(agent: AgentContext, sites: Sites, copy: Directory) -> None:
     if not sites.federated:
         await sites.listen()
         await sites.install(copy, [await describe(agent, copy.me, copy.numbers[copy.me])])
+
+
+async def _publish_forward(agent: AgentContext, sites: Sites, dialled: str) -> None:
+    if not dialled or dialled == own_address(agent):
+        return
+    try:
+        endpoint(dialled)
+    except ValueError as error:
+        raise InputError(str(error)) from None
+    if not await publish(agent, sites.cells[sites.name], partial(with_forward, address=dialled)):
+        raise Busy(f"another host is updating the addresses of {sites.name}", hint="repeat the command")
+    await sites.refresh()
 
 
 async def introduce(sites: Sites, entry: Entry) -> None:
@@ -148,7 +167,11 @@ async def _introduce(sites: Sites, cell: str, entry: Entry) -> None:
 
 
 async def join(
-    agent: AgentContext, sites: Sites, propose: Callable[[Proposal], Awaitable[Welcome]]
+    agent: AgentContext,
+    sites: Sites,
+    propose: Callable[[Proposal], Awaitable[Welcome]],
+    *,
+    hidden: bool = False,
 ) -> list[str]:
     """The joining side. Returns the text of `Sites.on_joined`."""
     await sites.refresh()
@@ -157,7 +180,7 @@ async def join(
     if not (entry := sites.entries.get(site)):
         await _check_unused(agent)
         number = (await propose(Proposal(site, await describe(agent, site, 0), dry_run=True))).number
-        entry = await describe(agent, site, number)
+        entry = await describe(agent, site, number, change=partial(msgspec.structs.replace, hidden=hidden))
         await sites.listen()
     welcome = await propose(Proposal(site, entry))
     if welcome.directory is None or welcome.directory.numbers.get(site) != entry.cell.number:
@@ -214,7 +237,7 @@ class Admissions:
             return ""
         with suppress(UnknownObject):
             if site and (cell := sites.cell_of(site)).name != sites.name:
-                hosts = listed((endpoint(address)[0] for address in cell.addresses), 3)
+                hosts = listed((endpoint(address)[0] for address in cell.addresses), 3) or "behind NAT"
                 raise Refused(
                     f"the site {site} has another registry than {sites.name}, which made this invitation",
                     hint=f"luc cluster invite on a host of {cell.name} ({hosts}) prints the command to use",

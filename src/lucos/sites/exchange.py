@@ -10,6 +10,8 @@ import asyncio
 import logging
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
+from itertools import count
 from math import inf
 from typing import Annotated
 
@@ -27,6 +29,8 @@ from lucos.control.agent import AgentContext
 from lucos.control.calls import HEALTH_S
 from lucos.control.controller import Controller
 from lucos.control.federation.directory import DIRECTORY, Entry, record_name
+from lucos.control.federation.link import reason_of
+from lucos.control.federation.routes import is_visit_due, prober
 from lucos.control.federation.service import CALL_S, Sites
 from lucos.control.federation.summary import (
     CONFIRMED,
@@ -51,6 +55,7 @@ from lucos.model.vm.exposure import Exposure
 from lucos.networks.settings import OTHER_SITES
 from lucos.sites.copies.lag import lags_of, with_lags
 from lucos.sites.networks.ranges import ranges_of
+from lucos.sites.reachability import PROBE, answer_probe, probe
 from lucos.sites.survival import site_rows
 
 PERIOD_S = 10.0
@@ -141,7 +146,7 @@ async def contact(agent: AgentContext, sites: Sites, cell: str, query: Query) ->
         if report.summary or not confirmed:
             unpack(report.summary)
     except LucError as error:
-        why = one_line(error.message.removeprefix(f"the site {cell} is unreachable: "))[:300]
+        why = one_line(reason_of(error))[:300]
         await OUTAGES.update(agent, name, lambda old: Outage(cell, old.failed_s if old else unix_s(), why))
         return False
     heard_s, digest = unix_s() - report.age_s, digest_of(report.summary) if report.summary else query.digest
@@ -191,6 +196,8 @@ class SiteExchange(Controller):
         self._summarising = asyncio.Lock()
         self._rows, self._listed_s, self._listing = b"", -inf, asyncio.Lock()
         self._visits: dict[str, asyncio.Task[None]] = {}
+        self._turns, self._rounds = count(), 0
+        sites.serve(PROBE, partial(answer_probe, sites))
         sites.answer(EXCHANGE, Query, self._report)
         sites.answer(INTRODUCE, Entry, self._introduced)
 
@@ -204,19 +211,34 @@ class SiteExchange(Controller):
             await publish(self._agent, sites.cells[sites.name])
             await sites.refresh()
             await self.record_ranges()
+            if sites.cells[sites.name].hidden:  # also the outages that a command has found
+                self._lost = {outage.cell for outage in await OUTAGES.values(self._agent)}
         except Exception:  # not after a cancellation, which these tasks would outlive
             self._start_visits()
             raise
         self._start_visits()
 
     def _start_visits(self) -> None:
+        sites = self._sites
         # Each cell starts after its own name, which spreads the requests evenly.
-        last = self._last or self._sites.name
+        last = self._last or sites.name
         self._visits = {cell: task for cell, task in self._visits.items() if not task.done()}
-        for cell in sorted(self._sites.others, key=lambda name: name <= last)[:CELLS_PER_PERIOD]:
+        for cell in sorted(sites.others, key=lambda name: name <= last)[:CELLS_PER_PERIOD]:
+            if cell <= self._last:
+                self._rounds += 1
             self._last = cell
-            if cell not in self._visits:
+            is_due = cell in self._lost or is_visit_due(sites.cells, sites.name, cell, self._rounds)
+            if is_due and cell not in self._visits:
                 self._visits[cell] = self.spawn(self._visit(cell))
+        if sites.name not in self._visits:
+            self._visits[sites.name] = self.spawn(self._probe())
+
+    async def _probe(self) -> None:
+        sites = self._sites
+        answering = [cell for cell in sites.others if cell not in self._lost]
+        if peer := prober(sites.cells[sites.name], answering, sites.primary, next(self._turns)):
+            with suppress(LucError):
+                await probe(self._agent, sites, peer)
 
     async def record_ranges(self) -> None:
         """Once for each change of the directory."""

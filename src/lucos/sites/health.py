@@ -8,7 +8,7 @@ from lucos.common.errors import Unreachable
 from lucos.common.plain import counted, lasted, listed
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import DIRECTORY, record_name
-from lucos.control.federation.link import LINK_OFFSET, UNKNOWN_THERE
+from lucos.control.federation.link import LINK_OFFSET, RELAY_LOST, UNKNOWN_THERE
 from lucos.control.federation.summary import OUTAGES, Outage
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.moves import MOVES
@@ -60,6 +60,8 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
             f"check the uplinks and port {port}/tcp; if {cell} is permanently lost: "
             f"luc site recover {cell} in each site with its standby copies, then luc site rm {cell}"
         )
+        if RELAY_LOST in error:
+            fix = f"check this site's uplink, the relay's host and its port {port}/tcp; do not recover {cell}"
         if error.endswith(UNKNOWN_THERE):
             fix = (
                 f"{cell} learns of new sites from its primary; if that is lost: luc site promote in {cell}. "

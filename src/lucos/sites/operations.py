@@ -9,17 +9,20 @@ from msgspec.structs import replace
 from lucos.api import requests
 from lucos.api.answers import SiteRow
 from lucos.cluster.authorities import parse_authorities
-from lucos.cluster.join.client import read_place
+from lucos.cluster.join.client import find_route, read_place
 from lucos.cluster.join.token import read_token
 from lucos.common.clock import unix_s
 from lucos.common.errors import Refused
 from lucos.control.context import Context, Permission
+from lucos.control.federation.link import LINK_OFFSET, RELAY_LOST
 from lucos.control.federation.summary import State, last_known
 from lucos.control.table import operation
 from lucos.environments.records.standbys import STANDBYS
+from lucos.model.host_port import at_port
 from lucos.sites import admission
 from lucos.sites.copies.lag import aged
 from lucos.sites.exchange import contact_all, summarise
+from lucos.sites.reachability import check_new_link
 
 
 @operation(requests.SiteJoin, needs=Permission.GOVERN, recorded=False, local=True, always_audited=True)
@@ -32,9 +35,14 @@ async def site_join(context: Context, request: requests.SiteJoin) -> list[str]:
             f"{agent.sites.name} is a site of another cluster than the one that the token invites to",
             hint="luc site ls lists the sites of its cluster",
         )
-    return await admission.join(
-        agent, agent.sites, lambda proposal: asyncio.to_thread(admission.send, place, token, proposal)
-    )
+    target, hidden = await asyncio.to_thread(find_route, place, token)
+    dialled = at_port(target, place.port + LINK_OFFSET)
+
+    async def propose(proposal: admission.Proposal) -> admission.Welcome:
+        return await asyncio.to_thread(admission.send, place, token, replace(proposal, dialled=dialled))
+
+    texts = await admission.join(agent, agent.sites, propose, hidden=hidden)
+    return [*await check_new_link(agent, agent.sites, dialled), *texts]
 
 
 @operation(requests.SiteLs, needs=Permission.LOOK)
@@ -50,10 +58,11 @@ async def site_ls(context: Context, request: requests.SiteLs) -> list[SiteRow]:
     for cell, state in states.items():
         age_s = round(max(unix_s() - state.heard_s, 0.0), 1) if state.summary else None
         primary = sites.federated and cell == sites.primary
+        relayed, relay_lost = cell in sites.cells and sites.cells[cell].relayed, RELAY_LOST in state.error
         for row in (state.summary and state.summary.sites) or [SiteRow(cell)]:
-            name = row.name or cell
+            named = replace(row, name=row.name or cell, registry=cell, primary=primary)
             rows.append(
-                replace(row, name=name, registry=cell, primary=primary, age_s=age_s, error=state.error)
+                replace(named, age_s=age_s, error=state.error, relayed=relayed, relay_lost=relay_lost)
             )
     held = await STANDBYS.values(agent) if any(row.error for row in rows) else []
     return sorted((aged(row, held) for row in rows), key=lambda row: (row.registry, row.name))

@@ -2,33 +2,46 @@
 
 Both ends first send their signed directory entry in the clear, because the peer may have missed a CA
 rotation. Then they start mutual TLS, in which each end trusts only the CAs of the other cell.
+Through a relay, the same handshake runs inside the two connections to the relay.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import socket
 import ssl
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
+from weakref import WeakValueDictionary
 
 from lucos.common.connections import keep_alive, tcp_info
 from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import encode_line
-from lucos.common.streams import ByteStream, SocketStream
+from lucos.common.streams import READ_BYTES, ByteStream, SocketStream
 from lucos.common.tasks import Tasks, cancel_and_wait
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import Cell, Entry, endpoint
-from lucos.control.federation.link import LINK_OFFSET, UNKNOWN_THERE, Handler, decode, unreachable
+from lucos.control.federation.link import (
+    FRAME_BYTES_MAX,
+    LINK_OFFSET,
+    UNKNOWN_THERE,
+    Ends,
+    Handler,
+    decode,
+    first_of,
+    reason_of,
+    tolerate_outage,
+    unreachable,
+)
 
 CONNECT_S = 6.0
 NEXT_ADDRESS_S = 0.7
 """The head start of each address of a cell over the next address."""
-HANDSHAKES_MAX = 256
-HANDSHAKES_PER_ADDRESS_MAX = 32
-DIALS_PER_CELL_MAX = HANDSHAKES_PER_ADDRESS_MAX // 2
+HANDSHAKES_MAX = 512
+DIALS_PER_ADDRESS_MAX = 16
+"""A host of 0.4.0 drops a burst of more than 32 handshakes."""
 YIELD_S = 3 * NEXT_ADDRESS_S
 """A host without its registry answers this late, so that the peer chooses another host if it can."""
 SILENT_MAX_S = 60.0
@@ -49,24 +62,26 @@ class TlsLink:
         has_registry: Callable[[], bool] = lambda: True,
     ) -> None:
         self._has_registry = has_registry
-        self._dialling = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(DIALS_PER_CELL_MAX))
+        self._dialling = WeakValueDictionary[str, asyncio.Semaphore]()
         self._agent, self._own, self._identify = agent, own, identify
         self._server: asyncio.Server | None = None
         self._serving = Tasks()
-        self._handshakes = Counter[str]()
+        self._accept: Handler
+        self._handshakes: dict[asyncio.StreamWriter, str] = {}
         self._preferred: dict[str, str] = {}
 
     async def listen(self, accept: Handler) -> None:
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            self._serving.spawn(self._serve(accept, reader, writer))
+            self._serving.spawn(self._serve(reader, writer))
 
+        self._accept = accept
         me = self._agent.config.agent
         port = me.transport_port + LINK_OFFSET
         try:
-            self._server = await asyncio.start_server(connected, me.listen, port)
+            self._server = await asyncio.start_server(connected, me.listen, port, backlog=HANDSHAKES_MAX)
         except OSError as error:
             raise Refused(
-                f"cannot listen on {me.listen}, port {port}, for other sites: {_reason(error)}",
+                f"cannot listen on {me.listen}, port {port}, for other sites: {reason_of(error)}",
                 hint=f"ss -tlnp 'sport = :{port}' shows which program has the port",
             ) from None
 
@@ -76,63 +91,61 @@ class TlsLink:
         await cancel_and_wait(*self._serving)
 
     async def connect(self, cell: Cell) -> ByteStream:
-        try:
-            # The peer would drop a larger burst of handshakes.
-            async with asyncio.timeout(3 * CONNECT_S), self._dialling[cell.name]:
-                return await self._connect(cell)
-        except TimeoutError:
-            raise unreachable(cell.name, "no answer") from None
-
-    async def _connect(self, cell: Cell) -> ByteStream:
-        waiting = sorted(cell.addresses, key=lambda address: address != self._preferred.get(cell.name))
-        attempts: dict[asyncio.Task[ByteStream], str] = {}
-        why = ""
-        try:
-            while waiting or attempts:
-                if waiting:
-                    address = waiting.pop(0)
-                    attempts[asyncio.create_task(self._dial(cell, address))] = address
-                done, _ = await asyncio.wait(attempts, timeout=NEXT_ADDRESS_S, return_when="FIRST_COMPLETED")
-                for task in done:
-                    address = attempts.pop(task)
-                    try:
-                        stream = task.result()
-                    except (OSError, ValueError, LucError) as error:
-                        why = why or f"{address}: {_reason(error)}"
-                    else:
-                        if len(cell.addresses) > 1:
-                            self._preferred[cell.name] = address
-                        return stream
-        finally:
-            for task in attempts:
-                if not task.cancel() and not task.cancelled() and not task.exception():
-                    await task.result().close()
-        raise unreachable(cell.name, why or "it has no address")
+        addresses = sorted(cell.addresses, key=lambda address: address != self._preferred.get(cell.name))
+        errors: dict[str, Exception] = {}
+        attempts = {address: partial(self._dial, cell, address) for address in addresses}
+        if not (first := await first_of(attempts, NEXT_ADDRESS_S, errors)):
+            reasons = (f"{address}: {reason_of(error)}" for address, error in errors.items())
+            raise unreachable(cell.name, next(reasons, "it has no address"))
+        if len(addresses) > 1:
+            self._preferred[cell.name] = first[0]
+        return first[1]
 
     async def _dial(self, cell: Cell, address: str) -> ByteStream:
-        async with asyncio.timeout(CONNECT_S):
+        turn = self._dialling.setdefault(address, asyncio.Semaphore(DIALS_PER_ADDRESS_MAX))
+        async with asyncio.timeout(3 * CONNECT_S), turn, asyncio.timeout(CONNECT_S):
             reader, writer = await asyncio.open_connection(*endpoint(address))
             try:
                 writer.write(encode_line(self._own()))
-                if not (line := await reader.readline()).strip():
-                    raise Refused(UNKNOWN_THERE if line else "it hung up")
-                peer = await self._identify(decode(line, Entry))
-                if peer.number != cell.number:
-                    raise Refused(f"that is a host of {peer.name}")
-                return await self._encrypt(writer, peer, server=False)
+                return await self._encrypt(
+                    writer, await self._expect(cell, await reader.readline()), server=False
+                )
             except BaseException:
                 writer.transport.abort()
                 raise
 
-    async def _serve(
-        self, accept: Handler, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        source = (writer.get_extra_info("peername") or ("",))[0]
+    async def _expect(self, cell: Cell, line: bytes) -> Cell:
+        if not line.strip():
+            raise Refused(UNKNOWN_THERE if line else "it hung up")
+        peer = await self._identify(decode(line, Entry))
+        if peer.number != cell.number:
+            raise Refused(f"that is a host of {peer.name}")
+        return peer
+
+    async def connect_over(self, carrier: ByteStream, cell: Cell) -> ByteStream:
+        async with asyncio.timeout(CONNECT_S):
+            await carrier.write(encode_line(self._own()))
+            peer = await self._expect(cell, await carrier.read())
+            return await _InnerTls(carrier, self._context(peer, server=False)).shake_hands()
+
+    async def accept_over(self, carrier: ByteStream) -> None:
         try:
-            pending = self._handshakes
-            if pending.total() >= HANDSHAKES_MAX or pending[source] >= HANDSHAKES_PER_ADDRESS_MAX:
-                return
-            pending[source] += 1
+            async with asyncio.timeout(CONNECT_S):
+                try:
+                    peer = await self._identify(decode(await carrier.read(), Entry))
+                except Refused:
+                    await carrier.write(b"\n")
+                    raise
+                await carrier.write(encode_line(self._own()))
+                stream = await _InnerTls(carrier, self._context(peer, server=True)).shake_hands()
+            await self._accept(peer.name, stream)
+        except (OSError, ValueError, LucError) as error:
+            log.debug("a relayed site link ended: %s", reason_of(error))
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        source = _ends(writer).remote
+        try:
+            self._count_handshake(writer, source)
             try:
                 async with asyncio.timeout(CONNECT_S):
                     peer = await self._identify(decode(await reader.readline(), Entry))
@@ -144,15 +157,24 @@ class TlsLink:
                 writer.write(b"\n")
                 raise
             finally:
-                pending -= Counter([source])
-            await accept(peer.name, stream)
+                self._handshakes.pop(writer, None)
+            await self._accept(peer.name, stream)
         except (OSError, ValueError, LucError) as error:
-            log.debug("the site link from %s ended: %s", source, _reason(error))
+            log.debug("the site link from %s ended: %s", source, reason_of(error))
         finally:
             if not writer.is_closing():
                 writer.close()
 
-    async def _encrypt(self, writer: asyncio.StreamWriter, peer: Cell, *, server: bool) -> ByteStream:
+    def _count_handshake(self, writer: asyncio.StreamWriter, source: str) -> None:
+        """Many sites may share a carrier's address, so the busiest address yields only in a full table."""
+        self._handshakes[writer] = source
+        if len(self._handshakes) > HANDSHAKES_MAX:
+            ((busiest, _),) = Counter(self._handshakes.values()).most_common(1)
+            oldest = next(each for each, address in self._handshakes.items() if address == busiest)
+            del self._handshakes[oldest]
+            oldest.transport.abort()
+
+    def _context(self, peer: Cell, *, server: bool) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
@@ -161,6 +183,10 @@ class TlsLink:
         context.load_cert_chain(security.certificate, security.key)
         if server:
             context.num_tickets = 0
+        return context
+
+    async def _encrypt(self, writer: asyncio.StreamWriter, peer: Cell, *, server: bool) -> ByteStream:
+        context = self._context(peer, server=server)
         connection = writer.get_extra_info("socket")
         keep_alive(connection, idle_s=20, interval_s=_PROBE_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES_MAX)
@@ -180,6 +206,7 @@ class _TlsStream(SocketStream):
     ) -> None:
         super().__init__(reader, writer)
         self._plain = plain  # a writer that is garbage collected closes its socket
+        self.ends = _ends(plain)
         self._silent_max_s = SILENT_MAX_S
         self._abort_if_silent()
 
@@ -203,9 +230,55 @@ class _TlsStream(SocketStream):
         self._plain.close()
 
 
-def _reason(error: Exception) -> str:
-    if isinstance(error, TimeoutError):
-        return "no answer"
-    if isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and error.errno:
-        return os.strerror(error.errno)
-    return str(error) or "it hung up"
+class _InnerTls:
+    """TLS between the two ends of a spliced connection."""
+
+    def __init__(self, carrier: ByteStream, context: ssl.SSLContext) -> None:
+        self._carrier, self._incoming, self._outgoing = carrier, ssl.MemoryBIO(), ssl.MemoryBIO()
+        is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
+
+    async def shake_hands(self) -> ByteStream:
+        while True:
+            try:
+                self._tls.do_handshake()
+            except ssl.SSLWantReadError:
+                await self._flush()
+                if not await self._fill():
+                    raise ConnectionResetError("it hung up") from None
+            else:
+                await self._flush()
+                return self
+
+    async def read(self) -> bytes:
+        while True:
+            try:
+                return self._tls.read(READ_BYTES)
+            except ssl.SSLWantReadError:
+                if not await self._fill():
+                    return b""
+
+    async def write(self, data: bytes) -> None:
+        self._tls.write(data)
+        await self._flush()
+
+    def limit_silence(self, limit_s: float) -> None:
+        tolerate_outage(self._carrier, limit_s)
+
+    async def finish(self) -> None:
+        """TLS has no half-close."""
+
+    async def close(self) -> None:
+        await self._carrier.close()
+
+    async def _fill(self) -> int:
+        return self._incoming.write(await self._carrier.read())
+
+    async def _flush(self) -> None:
+        # One frame at a time, so that concurrent writers keep the order of the records.
+        while data := self._outgoing.read(FRAME_BYTES_MAX * 3 // 4):
+            await self._carrier.write(data)
+
+
+def _ends(writer: asyncio.StreamWriter) -> Ends:
+    return Ends(*((writer.get_extra_info(end) or ("",))[0] for end in ("sockname", "peername")))

@@ -52,9 +52,9 @@ class Story(Federation):
         agent = super()._start(name)
         connect = agent.sites.open
 
-        def counted(cell, service, address=""):
+        def counted(cell, service, address="", **options):
             self.calls += [(name, service)] * (service in (HOSTS, UPDATE))
-            return connect(cell, service, address)
+            return connect(cell, service, address, **options)
 
         agent.sites.open = counted
         return agent

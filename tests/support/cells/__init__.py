@@ -25,9 +25,9 @@ class Cells(dict):
         self._made += 1
         return f"127.{128 + os.getpid() // 256 % 127}.{os.getpid() % 256}.{self._made}"
 
-    async def create(self, site):
+    async def create(self, site, address=""):
         """Start a cluster that has not joined."""
-        address = self.address()
+        address = address or self.address()
         agent = self[site] = CellAgent(self._folder / str(self._made), site, address, self._hosts)
         agent.sites.link.connect = partial(self._connect, site, agent.sites.link.connect)
         self._stack.push_async_callback(agent.sites.close)
@@ -38,10 +38,12 @@ class Cells(dict):
             self._stack.push_async_callback(controller.close)
         return agent
 
-    async def join(self, site, inviter=""):
+    async def join(self, site, inviter="", *, hidden=False):
         """Join by an invitation of the first cell. Returns the lines that the command would print."""
         agent, other = self.get(site) or await self.create(site), self[inviter or next(iter(self))]
-        return await admission.join(agent, agent.sites, partial(admission.admit, other, other.sites))
+        return await admission.join(
+            agent, agent.sites, partial(admission.admit, other, other.sites), hidden=hidden
+        )
 
     async def invite(self, site):
         """Open the site's join port. Returns the address and the token."""

@@ -72,6 +72,16 @@ def meet(place: Place, token: Token) -> tuple[Greeting, str]:
 
     Raises if the server is not of the token's cluster, or if the clocks are far apart. No secret is sent.
     """
+    return _meet(place, token)[:2]
+
+
+def find_route(place: Place, token: Token) -> tuple[str, bool]:
+    """The IP address at which the server answers, and whether this host is behind NAT."""
+    greeting, source, target = _meet(place, token)
+    return target, greeting.source not in ("", source)
+
+
+def _meet(place: Place, token: Token) -> tuple[Greeting, str, str]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     # The token authenticates the server, not TLS: the fingerprint is checked below.
@@ -79,7 +89,7 @@ def meet(place: Place, token: Token) -> tuple[Greeting, str]:
     before_s = time.time()
     with _connected(place, context) as connection:
         greeting = _read(connection, Greeting)
-        source = str(connection.getsockname()[0])
+        source, target = connection.getsockname()[0], connection.getpeername()[0]
     now_s = (before_s + time.time()) / 2
     try:
         authorities = parse_authorities(greeting.ca.encode())
@@ -98,7 +108,7 @@ def meet(place: Place, token: Token) -> tuple[Greeting, str]:
     if is_before(greeting.version, PREVIOUS_RELEASE):
         raise Refused(f"LUC OS on {greeting.node} is older than {PREVIOUS_RELEASE}", hint=upgrade_paths())
     _check_clocks(greeting, now_s)
-    return greeting, source
+    return greeting, source, target
 
 
 def join(

@@ -30,6 +30,7 @@ class Greeting(msgspec.Struct, frozen=True):
 
     `former` is the id of the cluster from which this one was recreated. `sites`: an autonomous site can join.
     Hosts of 0.4.0 join behind NAT only with `relays`, and as a witness only with `witnesses`.
+    `source` is the address from which the server sees the client.
     """
 
     node: str
@@ -40,6 +41,7 @@ class Greeting(msgspec.Struct, frozen=True):
     relays: bool = False
     witnesses: bool = False
     sites: bool = False
+    source: str = ""
 
 
 @ready

@@ -193,6 +193,7 @@ class JoinServer:
                     True,
                     witnesses=True,
                     sites=bool(self._sites),
+                    source=(writer.get_extra_info("peername") or ("",))[0],
                 )
             )
         )

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar, runtime_checkable
+import asyncio
+import os
+import re
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
+from typing import NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
@@ -37,7 +42,13 @@ class Link(Protocol):
     async def listen(self, accept: Handler) -> None: ...
 
     async def connect(self, cell: Cell) -> ByteStream:
-        """Connect to any host of the cell. Raises `Unreachable`."""
+        """Dial any of the cell's `addresses`. Raises `Unreachable`."""
+
+    async def connect_over(self, carrier: ByteStream, cell: Cell) -> ByteStream:
+        """Shake hands with the cell through a relay."""
+
+    async def accept_over(self, carrier: ByteStream) -> None:
+        """Serve the caller of `connect_over` as any other caller."""
 
     async def close(self) -> None: ...
 
@@ -48,7 +59,7 @@ class FramedStream:
     def __init__(self, peer: str, raw: ByteStream) -> None:
         self._peer, self._raw = peer, raw
         self._buffer = bytearray()
-        self._ended = self._finished = False
+        self._ended = self._finished = self._closed = False
 
     async def read(self) -> bytes:
         if self._ended:
@@ -78,9 +89,12 @@ class FramedStream:
         await self._send(msgspec.json.encode(Failure.of(error_of(Failure.of(error)))), failed=True)
 
     async def close(self) -> None:
+        self._closed = True
         await self._raw.close()
 
     async def _send(self, data: bytes, *, failed: bool = False) -> None:
+        if self._closed:
+            raise self._lost()
         try:
             await self._raw.write(_FRAMES.encode(data, failed))
         except OSError:
@@ -97,8 +111,68 @@ class _TcpStream(Protocol):
 
 def tolerate_outage(stream: ByteStream, outage_s: float) -> None:
     """Keep a stream of the site link open through an outage of this length. Each end has its own limit."""
-    if isinstance(stream, FramedStream) and isinstance(stream._raw, _TcpStream):
-        stream._raw.limit_silence(outage_s)
+    if isinstance(raw := stream._raw if isinstance(stream, FramedStream) else stream, _TcpStream):
+        raw.limit_silence(outage_s)
+
+
+class Ends(NamedTuple):
+    """The IP addresses of a connection, as this host sees them. Empty through a relay."""
+
+    local: str = ""
+    remote: str = ""
+
+
+def ends_of(stream: ByteStream) -> Ends:
+    return getattr(stream._raw, "ends", Ends()) if isinstance(stream, FramedStream) else Ends()
+
+
+@asynccontextmanager
+async def closed_on_error(stream: ByteStream) -> AsyncIterator[ByteStream]:
+    try:
+        yield stream
+    except BaseException:
+        await stream.close()
+        raise
+
+
+async def start_service(peer: str, raw: ByteStream, service: str) -> ByteStream:
+    async with closed_on_error(FramedStream(peer, raw)) as stream:
+        await stream.write(service.encode())
+        return stream
+
+
+async def first_of(
+    attempts: Mapping[T, Callable[[], Awaitable[ByteStream]]], head_start_s: float, errors: dict[T, Exception]
+) -> tuple[T, ByteStream] | None:
+    """Start the attempts in turn, and return the first that connects. Adds the failures to `errors`."""
+    waiting, started = [*attempts], dict[T, asyncio.Future[ByteStream]]()
+    try:
+        while waiting or started:
+            if waiting:
+                key = waiting.pop(0)
+                started[key] = asyncio.ensure_future(attempts[key]())
+            await asyncio.wait(started.values(), timeout=head_start_s, return_when=asyncio.FIRST_COMPLETED)
+            for key in [key for key, task in started.items() if task.done()]:
+                try:
+                    return key, started.pop(key).result()
+                except (OSError, ValueError, LucError) as error:
+                    errors[key] = error
+    finally:
+        for task in started.values():
+            if not task.cancel() and not task.cancelled() and not task.exception():
+                await task.result().close()
+    return None
+
+
+def reason_of(error: Exception) -> str:
+    """Why a connection failed, without the site's name."""
+    if isinstance(error, LucError):
+        return re.sub(r"^the site \S+ is unreachable: ", "", error.message)
+    if isinstance(error, TimeoutError):
+        return "no answer"
+    if isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and error.errno:
+        return os.strerror(error.errno)
+    return str(error) or "it hung up"
 
 
 def unreachable(cell: str, why: str) -> Unreachable:

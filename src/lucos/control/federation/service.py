@@ -29,8 +29,11 @@ from lucos.control.federation.link import (
     Handler,
     Link,
     read_message,
+    start_service,
     unreachable,
 )
+from lucos.control.federation.relay import CALL
+from lucos.control.federation.router import Router
 from lucos.control.federation.summary import CONFIRMED, OUTAGES, SUMMARIES
 from lucos.networks.allotments import CELLS_MAX
 from lucos.registry.client import ask
@@ -71,7 +74,7 @@ class Sites:
     def __init__(self, agent: AgentContext, open_link: OpenLink) -> None:
         self._agent = agent
         self.link: Link = open_link(
-            agent, lambda: self.entries[self.name], self._identify, lambda: self.has_registry
+            agent, lambda: self.entries[self.name], self.identify, lambda: self.has_registry
         )
         self.has_registry = True
         self.name = ""
@@ -88,6 +91,8 @@ class Sites:
         self._streams = defaultdict[str, set[FramedStream]](set)
         self._version = self._reads = self._applied = 0
         self._listening = False
+        self.relays = Router(agent, self)
+        self.on_new_route: Callable[[], object] = lambda: None
 
     @property
     def federated(self) -> bool:
@@ -149,6 +154,7 @@ class Sites:
                     await stream.close()
         if self.federated:
             await self.listen()
+            self.relays.adjust()
 
     async def listen(self) -> None:
         if not self._listening:
@@ -161,6 +167,7 @@ class Sites:
 
     async def close(self) -> None:
         await self.link.close()
+        await self.relays.close()
         self._listening = False
 
     async def install(self, copy: Directory, entries: Iterable[Entry]) -> None:
@@ -203,13 +210,17 @@ class Sites:
         await change_directory(self._agent, change)
         await self.refresh()
 
-    async def _identify(self, entry: Entry) -> Cell:
+    async def identify(self, entry: Entry) -> Cell:
         name, number = (cell := entry.cell).name, cell.number
         if number in self._removed:
             return replace(newest(self._removed[number], entry).cell, name=f"{_REMOVED}{number}")
-        if name == self.name or (known := self.entries.get(name)) is None:
+        if name == self.name:  # a host of this cell, which needs a relay
+            return self.cells[name]
+        if (known := self.entries.get(name)) is None:
             raise Refused(f"{name} is not another site of this cluster")
         if (current := newest(known, entry)) is not known:
+            if current.cell.relayed and not self.cells[name].relayed and name not in self._unsaved:
+                asyncio.get_running_loop().call_later(RETRY_S, self.on_new_route)
             self.entries[name], self.cells[name] = current, current.cell
             self._unsaved[name] = current
         return current.cell
@@ -240,18 +251,15 @@ class Sites:
 
         self.serve(service, handle)
 
-    async def open(self, cell: str, service: str, address: str = "") -> ByteStream:
-        """Connect to a service on any host of another cell, or at `IP:PORT`. Raises `Unreachable`."""
+    async def open(self, cell: str, service: str, address: str = "", *, direct: bool = False) -> ByteStream:
+        """Connect to a service on any host of another cell, or at `IP:PORT`. Raises `Unreachable`.
+
+        Only a `direct` connection, which uses no relay, proves that the cell has the address.
+        """
         if cell not in self.cells:
             raise UnknownObject(f"there is no site {cell!r}", hint="luc site ls lists the sites")
-        target = replace(self.cells[cell], addresses=(address,)) if address else self.cells[cell]
-        stream = FramedStream(cell, await self.link.connect(target))
-        try:
-            await stream.write(service.encode())
-        except BaseException:
-            await stream.close()
-            raise
-        return stream
+        connect = self.relays.dial if direct else self.relays.connect
+        return await start_service(cell, await connect(self.cells[cell], address), service)
 
     async def call(
         self,
@@ -261,11 +269,13 @@ class Sites:
         kind: type[T],
         timeout_s: float = CALL_S,
         address: str = "",
+        *,
+        direct: bool = False,
     ) -> T:
         """After `Unreachable`, the request may still have taken effect."""
         try:
             async with asyncio.timeout(timeout_s):
-                stream = await self.open(cell, service, address)
+                stream = await self.open(cell, service, address, direct=direct)
                 try:
                     await stream.write(msgspec.json.encode(request))
                     await stream.finish()
@@ -280,7 +290,8 @@ class Sites:
         streams.add(stream)
         try:
             with suppress(Unreachable, OSError):
-                if len(streams) > STREAMS_PER_CELL_MAX:
+                own_streams = len(streams) - self.relays.server.streams_for(peer)
+                if own_streams > STREAMS_PER_CELL_MAX and peer != self.name:
                     return await stream.fail(Busy(f"{self.name} has too many connections from {peer}"))
                 await self._handle(peer, stream)
                 # Closing a socket with unread data resets the connection, and could lose the answer.
@@ -298,7 +309,7 @@ class Sites:
             if peer.startswith(_REMOVED):
                 if service not in self.open_to_removed:
                     raise unreachable(self.name, UNKNOWN_THERE)
-            elif peer not in self.cells:
+            elif peer not in self.cells or (peer == self.name and service != CALL):
                 raise Refused(f"{self.name} does not know the site {peer}, or has removed it")
             if service not in self._handlers:
                 why = f"the site {self.name} has no service {service!r}"
@@ -326,6 +337,7 @@ class DirectoryWatcher(Controller):
 
     def start(self) -> None:
         super().start()
+        self._sites.on_new_route = self.wake
         self._agent.runtime.register_port(SITES, lambda _message, _sender: self.wake())
 
     async def step(self) -> None:

@@ -139,7 +139,7 @@ def join(
     address: Annotated[str, "The host that printed this line, with :PORT if not 7410."],
     token: Annotated[str, "The join token."],
     host: _Host,
-    nat: Annotated[bool, "This host is behind NAT: the host at ADDRESS relays for it."] = False,
+    nat: Annotated[bool, "This host is behind NAT: ADDRESS relays for it. --autonomous detects NAT."] = False,
     witness: Annotated[bool, "Only vote in the registry: no VMs, images or CA key."] = False,
     autonomous: Annotated[bool, "Start a new --site that keeps working without its uplink."] = False,
 ) -> None:
@@ -148,9 +148,6 @@ def join(
     if autonomous and witness:
         hint = "join the site's first host with --autonomous, then invite the witness from that host"
         raise InputError("a witness cannot start an autonomous site", hint=hint)
-    if autonomous and nat:
-        hint = "connect the sites by a VPN, or leave out --autonomous"
-        raise InputError("an autonomous site cannot be behind NAT: other sites must reach it", hint=hint)
     if autonomous:
         _join_site(admin.init_site(DIRECTORY, options, address, token, print), address, token, site)
         return

@@ -68,12 +68,15 @@ def list_sites(
 ) -> None:
     """List the sites, and whether each survives the loss of a host, its uplink or itself."""
     rows = cli.call(requests.SiteLs(cached))
-    columns = COLUMNS + ([LAG] if any(row.lag_s is not None for row in rows) else [])
+    columns = COLUMNS + ([LINK] if any(row.relayed for row in rows) else [])
+    columns += [LAG] if any(row.lag_s is not None for row in rows) else []
     cli.show(rows, lambda: [*rows_for_people(rows, columns), "", *_reasons(rows)])
 
 
 def _state(row: SiteRow) -> str:
     seen = "never seen" if row.age_s is None else f"seen {lasted(row.age_s)} ago"
+    if row.relay_lost:
+        return f"relay lost, {seen}"
     if row.error:
         return f"unreachable, {seen}"
     if row.age_s is None or row.age_s > CURRENT_S:
@@ -100,6 +103,7 @@ def _reasons(rows: Sequence[SiteRow]) -> Iterator[str]:
 
 
 LAG = Column("LAG", lambda row: "" if row.lag_s is None else lasted(row.lag_s), right=True, keep=True)
+LINK = Column("LINK", lambda row: "relayed" if row.relayed else "direct")
 COLUMNS = [
     Column("SITE", lambda row: row.name or NO_SITE, keep=True),
     Column("REGISTRY", lambda row: row.registry + (" (primary)" if row.primary else "")),

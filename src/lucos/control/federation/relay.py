@@ -1,0 +1,306 @@
+"""Connects callers to hosts that they cannot dial.
+
+1. Each host of a relayed cell stays attached to two relays, and sends heartbeats.
+2. A caller asks a relay for the cell, or for one host of the cell.
+3. The relay sends a ticket to an attached host, which opens a new connection with the ticket.
+4. The relay splices both connections, and the two ends shake hands as on a direct connection.
+
+A host also relays to the other hosts of its own cell, which a port forward does not reach.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import partial
+from itertools import count
+from typing import Annotated, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.common.errors import Busy, LucError, Refused, Unreachable
+from lucos.common.streams import ByteStream, copy_stream
+from lucos.common.tasks import Tasks, running
+from lucos.control.agent import AgentContext
+from lucos.control.federation.directory import Cell
+from lucos.control.federation.link import (
+    FRAME_BYTES_MAX,
+    LINK_OFFSET,
+    Handler,
+    Link,
+    closed_on_error,
+    decode,
+    first_of,
+    start_service,
+    tolerate_outage,
+)
+from lucos.control.federation.routes import Relay
+from lucos.model.host_port import at_port
+
+ATTACH, CALL, ANSWER = "relay.attach", "relay.call", "relay.answer"
+HEARTBEAT_S = 4.0
+REPLY_S = 6.0
+NEXT_ROUTE_S = 1.0
+"""The head start of each route over the next route."""
+HOSTS_PER_CELL_MAX = 256
+OUTAGE_MAX_S = 3600
+ALIVE = b"."
+_LIMIT = struct.Struct("!H")
+
+
+class Cells(Protocol):
+    """What relays need of `Sites`."""
+
+    link: Link
+    name: str
+    cells: dict[str, Cell]
+    has_registry: bool
+
+    @property
+    def primary(self) -> str: ...
+
+    def serve(self, service: str, handler: Handler) -> None: ...
+
+
+class Heartbeat(msgspec.Struct, frozen=True, array_like=True):
+    address: Annotated[str, msgspec.Meta(max_length=64)]
+    has_registry: bool
+    has_ca_key: bool
+
+
+class Call(msgspec.Struct, frozen=True):
+    """Without `address`, any host of the cell may answer."""
+
+    cell: str
+    address: str = ""
+
+
+class Outcome(StrEnum):
+    CONNECTED = "connected"
+    ABSENT = "absent"
+    UNKNOWN = "unknown"
+    """Absent, but perhaps no port forward leads to this relay."""
+
+
+class NotAttached(Unreachable):
+    def __init__(self, outcome: Outcome) -> None:
+        super().__init__("it is not connected to its relays")
+        self.outcome = outcome
+
+
+@dataclass
+class _Attachment:
+    stream: ByteStream
+    host: Heartbeat
+
+
+class Carrier:
+    """One end of a spliced connection. Each frame starts with the outage that this end tolerates.
+
+    A relay's error becomes a lost connection, so that it cannot pass for an answer of the other end.
+    """
+
+    def __init__(self, stream: ByteStream) -> None:
+        self._stream, self._header, self._sending = stream, _LIMIT.pack(0), Tasks()
+
+    async def read(self) -> bytes:
+        with suppress(LucError):
+            while frame := await self._stream.read():
+                if data := frame[_LIMIT.size :]:
+                    return data
+        return b""
+
+    async def write(self, data: bytes) -> None:
+        size = FRAME_BYTES_MAX - _LIMIT.size
+        frames = (self._header + data[start : start + size] for start in range(0, len(data), size))
+        try:
+            await self._stream.write(b"".join(frames))
+        except LucError:
+            raise ConnectionResetError from None
+
+    def limit_silence(self, limit_s: float) -> None:
+        async def tell_relay() -> None:
+            with suppress(LucError):
+                await self._stream.write(self._header)
+
+        tolerate_outage(self._stream, limit_s)
+        self._header = _LIMIT.pack(int(min(limit_s, OUTAGE_MAX_S)))
+        self._sending.spawn(tell_relay())
+
+    async def finish(self) -> None:
+        await self._stream.finish()
+
+    async def close(self) -> None:
+        await self._stream.close()
+
+
+async def _splice(one: ByteStream, other: ByteStream) -> None:
+    outage_s = 0
+
+    async def forward(target: ByteStream, frame: bytes) -> None:
+        nonlocal outage_s
+        if (asked_s := min(int.from_bytes(frame[: _LIMIT.size]), OUTAGE_MAX_S)) > outage_s:
+            outage_s = asked_s
+            tolerate_outage(one, outage_s)
+            tolerate_outage(other, outage_s)
+        await target.write(frame)
+
+    copies = copy_stream(one.read, partial(forward, other)), copy_stream(other.read, partial(forward, one))
+    async with running(*copies) as tasks:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
+
+class _Borrowed:
+    """The stream of a handler, which waits for `returned`."""
+
+    def __init__(self, stream: ByteStream) -> None:
+        self._stream, self.returned = stream, asyncio.Event()
+
+    async def read(self) -> bytes:
+        return await self._stream.read()
+
+    async def write(self, data: bytes) -> None:
+        await self._stream.write(data)
+
+    def limit_silence(self, limit_s: float) -> None:
+        tolerate_outage(self._stream, limit_s)
+
+    async def finish(self) -> None:
+        await self._stream.finish()
+
+    async def close(self) -> None:
+        await self._stream.close()
+        self.returned.set()
+
+
+def own_address(agent: AgentContext) -> str:
+    return at_port(agent.config.agent.listen, agent.config.agent.transport_port + LINK_OFFSET)
+
+
+async def dial(sites: Cells, relay: Relay, service: str) -> ByteStream:
+    if relay.site not in sites.cells:
+        raise Unreachable(f"the site {relay.site} was removed")
+    raw = await sites.link.connect(replace(sites.cells[relay.site], addresses=(relay.address,)))
+    return await start_service(relay.site, raw, service)
+
+
+async def call_through(sites: Cells, relay: Relay, call: Call) -> ByteStream:
+    async with closed_on_error(await dial(sites, relay, CALL)) as stream, answer_within(3 * REPLY_S):
+        await stream.write(msgspec.json.encode(call))
+        if (outcome := decode(await stream.read(), Outcome)) is not Outcome.CONNECTED:
+            raise NotAttached(outcome)
+        return stream
+
+
+@asynccontextmanager
+async def answer_within(limit_s: float) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(limit_s):
+            yield
+    except TimeoutError:
+        raise Unreachable("no answer") from None
+
+
+class RelayServer:
+    def __init__(self, agent: AgentContext, sites: Cells) -> None:
+        self._agent, self._sites = agent, sites
+        self._attached = defaultdict[str, list[_Attachment]](list)
+        self._tickets: dict[tuple[str, bytes], asyncio.Future[ByteStream]] = {}
+        self._numbers = count()
+        self._answers = Counter[str]()
+        sites.serve(ATTACH, self._serve_attachment)
+        sites.serve(CALL, self._serve_call)
+        sites.serve(ANSWER, self._serve_answer)
+
+    def streams_for(self, cell: str) -> int:
+        """The streams that the cell has opened only for its callers, who must not use up its limit."""
+        return len(self._attached.get(cell, ())) + self._answers[cell]
+
+    def hosts_for(self, call: Call) -> list[_Attachment]:
+        """Best first. Of two attachments of one host, the older is probably dead."""
+        newest = {each.host.address: each for each in self._attached.get(call.cell, ())}
+        found = (each for address, each in sorted(newest.items()) if call.address in ("", address))
+        return sorted(found, key=lambda each: (not each.host.has_registry, not each.host.has_ca_key))
+
+    async def connect(self, call: Call) -> ByteStream:
+        """A new connection from an attached host."""
+        attempts: dict[str, Callable[[], Awaitable[ByteStream]]] = {
+            each.host.address: partial(self._summon, call.cell, each) for each in self.hosts_for(call)
+        }
+        if found := await first_of(attempts, NEXT_ROUTE_S, {}):
+            return found[1]
+        is_reachable = self._attached or not self._sites.cells[self._sites.name].forwarded
+        raise NotAttached(Outcome.ABSENT if is_reachable else Outcome.UNKNOWN)
+
+    async def _summon(self, cell: str, attachment: _Attachment) -> ByteStream:
+        ticket = b"%d" % next(self._numbers)
+        answer = self._tickets[cell, ticket] = asyncio.get_running_loop().create_future()
+        try:
+            async with answer_within(2 * REPLY_S):
+                await attachment.stream.write(ticket)
+                return await asyncio.shield(answer)
+        except BaseException:
+            if answer.done():
+                await answer.result().close()
+            raise
+        finally:
+            self._tickets.pop((cell, ticket), None)
+
+    async def _serve_answer(self, peer: str, stream: ByteStream) -> None:
+        async with answer_within(REPLY_S):
+            ticket = await stream.read()
+        if (answer := self._tickets.pop((peer, ticket), None)) is None:
+            raise Refused("the caller has left")
+        answer.set_result(borrowed := _Borrowed(stream))
+        self._answers[peer] += 1
+        try:
+            await borrowed.returned.wait()
+        finally:
+            self._answers[peer] -= 1
+
+    async def _serve_attachment(self, peer: str, stream: ByteStream) -> None:
+        async def heartbeat() -> Heartbeat:
+            async with answer_within(HEARTBEAT_S + REPLY_S):
+                host = decode(await stream.read(), Heartbeat)
+                await stream.write(ALIVE)
+                return host
+
+        attachment, attached = _Attachment(stream, await heartbeat()), self._attached[peer]
+        if len(attached) >= HOSTS_PER_CELL_MAX:
+            raise Busy(f"{self._agent.node} relays for {HOSTS_PER_CELL_MAX} hosts of {peer} already")
+        attached.append(attachment)
+        try:
+            while True:
+                attachment.host = await heartbeat()
+        finally:
+            attached.remove(attachment)
+            await stream.close()
+
+    async def _serve_call(self, peer: str, stream: ByteStream) -> None:
+        async with answer_within(REPLY_S):
+            call = decode(await stream.read(), Call)
+        if call == Call(self._sites.name, own_address(self._agent)):
+            await stream.write(msgspec.json.encode(Outcome.CONNECTED))
+            return await self._sites.link.accept_over(Carrier(stream))
+        try:
+            if peer != self._sites.name and self._is_for_own_host(call):
+                target = await call_through(self._sites, Relay(call.cell, call.address), call)
+            else:
+                target = await self.connect(call)
+        except NotAttached as error:
+            return await stream.write(msgspec.json.encode(error.outcome))
+        try:
+            await stream.write(msgspec.json.encode(Outcome.CONNECTED))
+            await _splice(stream, target)
+        finally:
+            await target.close()
+
+    def _is_for_own_host(self, call: Call) -> bool:
+        own = (at_port(host.address, host.transport_port + LINK_OFFSET) for host in self._agent.members())
+        return call.cell == self._sites.name and call.address in own
