@@ -117,7 +117,7 @@ def story(folder):
     assert (lyon.log_in(NEW, new_password=OLD), lyon.log_in(NEW)) == (503, 200)
     lyon.luc("site revoke anna")
     assert lyon.log_in(NEW) == 401
-    lyon.luc("site promote --yes")
+    lyon.luc("site promote --force --yes")
     lyon.luc("user add bob")
 
     lyon.kill()

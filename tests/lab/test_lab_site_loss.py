@@ -93,7 +93,8 @@ def test_a_guest_restarts_in_another_site_with_its_disks_as_of_one_instant(tmp_p
         assert len(json.loads(luc("h2", "image", "log", f"{name}.db", "--format", "json"))) <= 5
         lab_kill(name, "h2")
 
-        assert "missing writes" in luc("h1", "site", "recover", "s2", "--yes")
+        recover = "h1", "site", "recover", "s2", "--yes"
+        assert poll(lambda: "missing writes" in luc(*recover, check=False), 10.0, 60.0 + PATIENCE_S)
         root, data = numbers("h1")
         assert written[1] <= data <= root <= data + 1
 

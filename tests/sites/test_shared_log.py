@@ -110,6 +110,41 @@ def test_a_cell_catches_up_after_a_week_with_more_changes_than_are_kept():
     assert "expired" in pulled(FIRST, paris, NOW_S + 40 * DAY_S)[1]
 
 
+def test_the_time_of_a_cut_does_not_count_against_a_credential():
+    paris, now_s = changed(FIRST, {"user/anna": None}), NOW_S + 400 * DAY_S
+    offer = offer_for(paris.log, FIRST.log.head)
+    assert follow(FIRST, offer, (), now_s, {"paris": NOW_S}) == (paris, "")
+    assert "expired" in follow(FIRST, offer, (), now_s, {"paris": now_s, "nice": NOW_S})[1]
+
+
+def rotated(copy, old, new):
+    """The admin token `new` is created by `old`, and then revokes `old`."""
+    copy = changed(copy, entries.of_access(Access().with_token(new, TOKEN)), token_signer(old))
+    return changed(copy, {f"token/{digest(old)}": None}, token_signer(new))
+
+
+def met(copy, source):
+    return follow(copy, offer_for(source.log, log.START), (), NOW_S)[0]
+
+
+def test_a_cell_catches_up_over_rotations_that_are_no_longer_kept(monkeypatch):
+    monkeypatch.setattr(log, "CHANGES_MAX", 3)
+    paris = rotated(rotated(FIRST, "luc_root", "luc_2"), "luc_2", "luc_3")
+    for number in range(3):
+        paris = changed(paris, user("bob", stamp=str(number)), token_signer("luc_3"))
+    assert pulled(FIRST, paris) == (paris, "")
+    assert pulled(FIRST, Copy(replace(paris.log, grants=paris.log.grants[1:])))[0] == FIRST
+
+
+def test_a_promotion_yields_only_to_the_revocation_of_its_signer_by_an_admin_who_still_counts():
+    paris, lyon = rotated(FIRST, "luc_root", "luc_2"), changed(FIRST, {}, promote="lyon")
+    assert met(paris, lyon) == paris
+    assert (met(lyon, paris).log, len(met(lyon, paris).lost)) == (paris.log, 1)
+    assert met(lyon, changed(FIRST, user("bob"))) == lyon
+    for stays in (changed(lyon, user("bob"), ANNA), rotated(lyon, "luc_root", "luc_3")):
+        assert met(stays, paris) == stays
+
+
 def test_a_removed_admin_cannot_return_by_a_promotion_from_an_older_copy():
     paris, lyon = changed(FIRST, {"user/anna": None}), changed(FIRST, {}, ANNA, "lyon")
     assert pulled(paris, lyon)[0] == paris
@@ -208,7 +243,7 @@ class Site:
     set_primary = emit = refresh
 
     async def contact(self, cell):
-        await replication.catch_up(self, cell, await replication.head_of(self, cell))
+        await replication.reconcile(self, cell, await replication.head_of(self, cell))
 
 
 async def history(seed):
@@ -231,7 +266,7 @@ async def history(seed):
                 site.cut = not site.cut
             elif dice < 0.75 and promotes:
                 context = Context(site, Caller("root", signer=ROOT), site.emit)
-                await operations.promote_site(context, requests.PromoteSite())
+                await operations.promote_site(context, requests.PromoteSite(force=True))
             else:
                 await site.contact(other.name)
         except (Crash, LucError) as error:

@@ -2,13 +2,16 @@
 
 import asyncio
 import json
+import time
 from datetime import datetime
+from itertools import permutations
 
 import pytest
 from msgspec.structs import replace
 
-from lucos.access.records import ACCESS
+from lucos.access.signatures import token_signer
 from lucos.api import requests
+from lucos.api.web import Role
 from lucos.cli.main import main
 from lucos.common.errors import OperationFailed
 from lucos.environments import tracker
@@ -17,8 +20,9 @@ from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.tracker import Environments
 from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.alerts.messages import AskAlerts
-from lucos.sites.copies import boot_gate, controller, holder, recovery, transfer
-from lucos.sites.copies.records import PROTECTED, RECOVERIES
+from lucos.sites import liveness
+from lucos.sites.copies import boot_gate, controller, holder, messages, recovery, transfer
+from lucos.sites.copies.records import PROTECTED, RECOVERIES, Recovery
 from lucos.sites.health import examine_sites
 from lucos.storage.copies.protocol import Copy
 from support.cells.served import served_cells
@@ -81,7 +85,7 @@ class Story:
         return self.run(STANDBYS.get(self.net["lyon"], "0/shop"))
 
     def recover(self, options="", *, fails=False):
-        with self.cells.lyon_cut():
+        with self.cells.lyon_cut(exchange=False):
             return self.luc(f"site recover paris --yes {options}", at="lyon", fails=fails)
 
     def power_cycle(self, monkeypatch):
@@ -145,11 +149,11 @@ def test_a_lost_site_is_recovered_and_stops_its_ve_only_for_an_admins_signature(
         assert "its own uplink" in story.luc("site recover paris", at="lyon", fails=True)
         assert not story.states("lyon")
         assert "missing writes: at least" in story.luc("site recover paris --yes", at="lyon")
+        signed = story.run(RECOVERIES.get(lyon, "0/shop"))
+        story.run(RECOVERIES.update(lyon, "0/shop", lambda _: replace(signed, time_s=signed.time_s + 1)))
     assert story.states("lyon") == {"shop.db": "running"}
     assert "recovered already" in story.recover(fails=True)
 
-    signed = story.run(RECOVERIES.get(lyon, "0/shop"))
-    story.run(RECOVERIES.update(lyon, "0/shop", lambda _: replace(signed, time_s=signed.time_s + 1)))
     story.period()
     assert story.states("paris") == {"shop.db": "running"}
     assert "without a valid signature" in story.luc("info shop")
@@ -185,15 +189,15 @@ def test_only_the_first_copy_waits_for_an_approval(story):
 
 
 def test_a_third_site_vetoes_and_a_taken_name_needs_another(story, monkeypatch):
-    async def only_nantes(sites, cell, answers=recovery.answers):
-        return sites.name == "nantes" and await answers(sites, cell)
+    async def only_nantes(agent, cell, is_alive=liveness.is_alive):
+        return agent.sites.name == "nantes" and await is_alive(agent, cell)
 
     story.run(story.net.join("nantes"))
     story.run(story.net.exchange())
     story.luc(f"run {story.file('')}", at="lyon")
     assert "lyon could not start shop now" in story.luc(f"run {story.file()}")
     story.period()
-    monkeypatch.setattr(recovery, "answers", only_nantes)
+    monkeypatch.setattr(liveness, "is_alive", only_nantes)
     assert "paris answers nantes" in story.luc("site recover paris --yes", at="lyon", fails=True)
     with story.cells.lyon_cut():
         assert "exists already" in story.luc("site recover paris --yes", at="lyon", fails=True)
@@ -219,7 +223,7 @@ def test_a_returning_site_boots_no_recovered_vm(story, monkeypatch, restart, rem
     story.period()
     assert story.power_cycle(monkeypatch)()
     assert "may not know" not in story.recover()
-    with story.cells.lyon_cut():
+    with story.cells.lyon_cut(exchange=False):
         assert story.power_cycle(monkeypatch)()
     if removed:
         story.run(story.net["lyon"].sites.remove(0, "paris"))
@@ -229,17 +233,16 @@ def test_a_returning_site_boots_no_recovered_vm(story, monkeypatch, restart, rem
     assert story.states("paris") == {"shop.db": "running"}
 
 
-def test_only_a_signature_holds_boots_for_long_even_if_revoked(story, monkeypatch):
-    paris, lyon = story.net.values()
+def test_only_a_signature_holds_boots_for_long(story, monkeypatch):
+    lyon = story.net["lyon"]
     story.luc(f"run {story.file()}")
     story.period()
     story.run(STANDBYS.update(lyon, "0/shop", lambda it: replace(it, admin_keys=())))
     assert "may not know your token" in story.recover()
-    story.run(ACCESS.delete(paris))
-    monkeypatch.setattr(boot_gate, "UNKNOWN_SIGNER_S", 0.0)
-    boots = story.power_cycle(monkeypatch)
-    assert [boots(), boots()] == [False, False]
     story.run(RECOVERIES.update(lyon, "0/shop", lambda it: replace(it, time_s=it.time_s + 1)))
+    boots = story.power_cycle(monkeypatch)
+    assert not boots()
+    monkeypatch.setattr(boot_gate, "UNKNOWN_SIGNER_S", 0.0)
     assert boots()
 
 
@@ -292,3 +295,95 @@ def test_the_copy_outlasts_a_checkpoint_restore_and_waits_for_its_successor(stor
     assert not story.standby().ended_s
     story.period()
     assert story.standby().ended_s
+
+
+def rotate(story, site, old, new):
+    agent = story.net[site]
+    secret = story.run(agent.call(requests.CreateToken(new, Role.GOVERN))).secret
+    story.run(agent.call(requests.SiteLogin(secret)))
+    story.luc(f"token rm {old}", at=site)
+
+
+def test_a_site_that_only_calls_out_is_not_lost(story):
+    story.run(story.net.join("nantes"))
+    story.luc(f"run {story.file()}")
+    story.period()
+    story.run(story.net.exchange())
+    for hears, deaf in (("lyon", "nantes"), ("nantes", "lyon")):
+        story.net[deaf].sites.heard_s.clear()
+        story.net.one_way = {("lyon", "paris"), ("nantes", "paris"), ("paris", deaf)}
+        story.run(story.net.exchange())
+        for command in ("site recover paris --yes", "site promote --yes"):
+            assert f"paris answers {hears}, or has called" in story.luc(command, at="lyon", fails=True)
+    story.luc("site promote --force --yes", at="lyon")
+    story.run(story.net.exchange())
+    assert story.net["paris"].sites.primary == "lyon"
+
+
+@pytest.mark.parametrize("calls", ["paris>lyon", "lyon>paris", "lyon>nantes paris>nantes"])
+def test_a_recovery_arrives_by_any_way_after_60_days_and_a_rotation(story, monkeypatch, calls):
+    story.run(story.net.join("nantes"))
+    story.luc(f"run {story.file()}")
+    story.period()
+    story.run(story.net.exchange())
+    story.recover()
+    story.net.one_way = {*permutations(story.net, 2)}
+    rotate(story, "paris", "sites-admin", "second")
+    monkeypatch.setattr(time, "time", lambda real=time.time: real() + 60 * 86_400)
+    story.net.one_way -= {tuple(each.split(">")) for each in calls.split()}
+    for _ in range(2):
+        story.run(story.net.exchange())
+    assert (story.states("paris"), story.states("lyon")) == ({"shop.db": "stopped"}, {"shop.db": "running"})
+    assert "sites-admin" not in story.luc("token ls", at="lyon")
+
+
+def test_a_token_that_lived_only_during_the_cut_has_recovered(story):
+    story.luc(f"run {story.file()}")
+    story.period()
+    story.run(story.net.exchange())
+    with story.cells.lyon_cut():
+        story.luc("site promote --yes", at="lyon")
+        rotate(story, "lyon", "sites-admin", "second")
+        story.luc("site recover paris --yes", at="lyon")
+        rotate(story, "lyon", "second", "third")
+    assert story.states("paris") == {"shop.db": "stopped"}
+
+
+def test_a_revoked_token_signs_no_new_recovery(story):
+    story.luc(f"run {story.file()}")
+    story.period()
+    before_s, standby_id = time.time(), story.standby().id
+    rotate(story, "paris", "sites-admin", "second")
+    story.run(story.net.exchange())
+    assert "was revoked" in story.recover(fails=True)
+    signed = messages.signed_bytes("paris", "lyon", "shop", standby_id, before_s)
+    proof = token_signer(story.cells.token).sign(messages.PURPOSE, signed)
+    story.run(
+        RECOVERIES.put(story.net["lyon"], "0/shop", Recovery(standby_id, "shop", before_s, proof, True))
+    )
+    story.run(story.net.exchange())
+    assert story.states("paris") == {"shop.db": "running"}
+
+
+@pytest.mark.parametrize("blocked", [("paris", "lyon"), ("lyon", "paris")])
+def test_one_primary_remains_if_the_promoters_token_was_rotated(story, blocked):
+    with story.cells.lyon_cut():
+        story.luc("site promote --yes", at="lyon")
+        rotate(story, "paris", "sites-admin", "second")
+        story.net.one_way = {blocked}
+    paris, lyon = (it.call(requests.SiteSettings()) for it in (story.cells.paris, story.cells.lyon))
+    assert (paris.primary, lyon.primary, paris.troubles, lyon.troubles) == ("paris", "paris", (), ())
+    assert "site promote lyon" in lyon.lost[0]
+
+
+def test_a_site_without_the_new_services_still_gets_settings_and_reports_recoveries(story):
+    story.luc(f"run {story.file()}")
+    story.period()
+    for service in ("verdicts", "settings.push"):
+        del story.net["lyon"].sites._handlers[service]
+    story.recover()
+    with story.cells.lyon_cut(exchange=False):
+        rotate(story, "paris", "sites-admin", "second")
+    story.run(story.net.exchange("paris"))
+    assert story.states("paris") == {"shop.db": "stopped"}
+    assert "second" in story.luc("token ls", at="lyon")

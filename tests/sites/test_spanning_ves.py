@@ -270,6 +270,24 @@ def test_a_lost_site_is_dropped_and_returns_only_without_duplicates(story):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("mutual", [False, True])
+def test_a_dropped_site_that_only_calls_out_stops_its_part(story, mutual):
+    story.luc(f"run {story.file()}")
+    story.net.one_way = {("paris", "lyon")}
+    story.run(story.net.exchange())
+    assert "has called" in story.luc("ve drop-site shop lyon --lost", fails=True)
+    with story.cells.lyon_cut():
+        story.luc("ve drop-site shop lyon --lost")
+        story.luc(f"apply {story.file('', web='', db='')} --yes")
+        if mutual:
+            story.luc("ve drop-site shop paris --lost", at="lyon")
+    for _ in range(2):
+        assert story.vms() == {"paris/web": "running", "paris/db": "running", "lyon/db": "stopped"}
+        story.net.one_way = set()
+        story.run(story.net.exchange())
+
+
+@pytest.mark.slow
 def test_rules_across_sites_hold_or_are_refused(story):
     def ruled(rule, **vms):
         return story.file(more=f'[constraints]\nplasma = "{rule}({{web, db}});"', **vms)

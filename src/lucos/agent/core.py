@@ -34,8 +34,8 @@ from lucos.sites.copies.controller import SiteCopies
 from lucos.sites.exchange import SiteExchange
 from lucos.sites.handover.controller import SiteHandover
 from lucos.sites.shared.controller import SettingsSync
-from lucos.sites.spans.lost_parts import LostParts
 from lucos.sites.tls_link import TlsLink
+from lucos.sites.verdicts import Verdicts
 
 
 class Agent(AgentComponents):
@@ -80,9 +80,9 @@ class Agent(AgentComponents):
             SiteCopies(self),
             DirectoryWatcher(self, self.sites),
             SiteExchange(self, self.sites),
-            SettingsSync(self, enforce_script),
+            verdicts := Verdicts(self),
+            SettingsSync(self, enforce_script, verdicts.exchange),
             SiteHandover(self),
-            LostParts(self),
             PowerSaver(self),
         ]
 

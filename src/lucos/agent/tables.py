@@ -46,9 +46,11 @@ from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS
 from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
 from lucos.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER
+from lucos.sites.shared.horizon import HORIZONS
 from lucos.sites.shared.store import SHARED_COPY, SHARED_LEASE
 from lucos.sites.spans.records import LOSSES
 from lucos.sites.split.record import REPORTS, SPLIT
+from lucos.sites.verdicts import RELAYED
 from lucos.storage.source_records import IMAGE_SOURCES
 from lucos.volumes.records import VOLUMES
 

@@ -1,6 +1,7 @@
 """Long operations between sites, and upgrades."""
 
 import re
+import time
 
 from loaded_servers import MEMORY
 from machines import TRANSFER_PORT
@@ -9,6 +10,8 @@ from store_cases import imported
 from waves import Command, wave
 
 from lucos.api import requests
+from lucos.sites.exchange import PERIOD_S
+from lucos.sites.liveness import MARGIN_S
 from sites import wait
 
 AGENT_PORT, SITE_PORT = 7410, 7416
@@ -68,6 +71,7 @@ def standby_copy(luc, size_mib):
     file = luc.describe("spare", ve='durability = "every 5 min to lyon"')
     yield Command("h1", f"apply --yes {file}", pending)
     luc.machines["h1"].cut()
+    time.sleep(MARGIN_S + PERIOD_S)  # the silence that a recovery needs
     luc.luc("h2", "site recover paris --ve spare --yes")
     luc.check_vm("spare", data, "h2")
 

@@ -20,6 +20,7 @@ class Cells(dict):
     def __init__(self, folder, stack, hosts):
         self._folder, self._stack, self._hosts = folder, stack, hosts
         self._cut, self._streams, self._made = set(), [], 0
+        self.one_way = set()  # pairs of a site and a site that it cannot call
 
     def address(self):
         self._made += 1
@@ -30,6 +31,7 @@ class Cells(dict):
         address = address or self.address()
         agent = self[site] = CellAgent(self._folder / str(self._made), site, address, self._hosts)
         agent.sites.link.connect = partial(self._connect, site, agent.sites.link.connect)
+        agent.sites.open = partial(self._open, site, agent.sites.open)
         self._stack.push_async_callback(agent.sites.close)
         await agent.api.start()
         self._stack.push_async_callback(agent.api.close)
@@ -63,14 +65,25 @@ class Cells(dict):
             await controllers["site-exchange"].settle()
 
     def cut(self, site):
-        """Refuse new connections from and to the site, and reset its open connections."""
+        """Refuse new connections from and to the site, and reset its open connections.
+
+        The cut is minutes old at once: no site has heard across it recently.
+        """
         self._cut.add(site)
+        self[site].sites.heard_s.clear()
+        for agent in self.values():
+            agent.sites.heard_s.pop(site, None)
         for ends, stream in self._streams:
             if site in ends:
                 stream._plain.transport.abort()
 
     def heal(self, site):
         self._cut.discard(site)
+
+    async def _open(self, site, open_stream, cell, *args, **options):
+        if (site, cell) in self.one_way:
+            raise unreachable(cell, "no answer")
+        return await open_stream(cell, *args, **options)
 
     async def _connect(self, site, connect, cell):
         if self._cut & (ends := {site, cell.name}):

@@ -32,13 +32,14 @@ class ServedCells:
         return f"https://{agent.config.agent.listen}:{port}"
 
     @contextmanager
-    def lyon_cut(self):
+    def lyon_cut(self, *, exchange=True):
         self._loop.call_soon_threadsafe(self.net.cut, "lyon")
         try:
             yield
         finally:
             self._loop.call_soon_threadsafe(self.net.heal, "lyon")
-            self.run(self.net.exchange())
+            if exchange:
+                self.run(self.net.exchange())
 
 
 @contextmanager

@@ -106,7 +106,12 @@ class DismissLostChanges(Request[None], frozen=True):
 
 
 class PromoteSite(Request[None], frozen=True):
-    """Make this site the primary. Changes that only unreachable sites have are lost."""
+    """Make this site the primary. Changes that only unreachable sites have are lost.
+
+    `force`: also if the primary site is alive, and does not hand over.
+    """
+
+    force: bool = False
 
 
 class ResetSiteAdmin(Request[str], frozen=True):

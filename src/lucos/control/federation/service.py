@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Message, address
 from lucos.actors.ports import Record, RegistryGet
+from lucos.common.clock import now_s
 from lucos.common.errors import Busy, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.jsonlines import defect
 from lucos.common.plain import listed
@@ -85,6 +86,8 @@ class Sites:
         self.on_admit: dict[str, Callable[[Cell], Awaitable[bytes]]] = {}
         self.on_joined: dict[str, Callable[[bytes], Awaitable[str]]] = {}
         self.open_to_removed: set[str] = set()
+        self.heard_s: dict[str, float] = {}
+        """When each cell last called this host, by `now_s`."""
         self._removed: dict[int, Entry] = {}
         self._unsaved: dict[str, Entry] = {}
         self._handlers: dict[str, Handler] = {}
@@ -288,6 +291,7 @@ class Sites:
     async def _accept(self, peer: str, raw: ByteStream) -> None:
         stream, streams = FramedStream(peer, raw), self._streams[peer]
         streams.add(stream)
+        self.heard_s[peer] = now_s()
         try:
             with suppress(Unreachable, OSError):
                 own_streams = len(streams) - self.relays.server.streams_for(peer)

@@ -12,7 +12,6 @@ from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
 from lucos.model import VirtualEnvironment
 from lucos.sites.copies import origin
-from lucos.sites.copies.messages import is_signed_by
 from lucos.sites.copies.records import Protected, Recovery
 from lucos.sites.copies.renames import protected_ves
 
@@ -72,9 +71,6 @@ class BootGate(Controller):
         try:
             await origin.check_signature(self._agent, record, recovery)
         except Refused:
-            signed = origin.signed_part(self._agent, record, recovery)
-            if is_signed_by(record.admin_keys, recovery.proof, signed):
-                return f"{record.site} has recovered it, with a credential that is no longer valid"
             patient = now_s() < self._asked_s + UNKNOWN_SIGNER_S
             return f"{record.site} reports a recovery by an unknown admin" if patient else ""
         if not recovery.finished:

@@ -54,7 +54,6 @@ class SiteCopies(Controller):
         sites.answer(messages.RELEASE, messages.Release, partial(holder.release, agent))
         sites.answer(messages.RECOVERED, NoneType, partial(holder.recoveries, agent))
         sites.open_to_removed.add(messages.RECOVERED)
-        sites.answer(messages.PROBE, str, lambda _, cell: recovery.answers(sites, cell))
 
     @property
     def enabled(self) -> bool:

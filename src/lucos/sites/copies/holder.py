@@ -27,6 +27,7 @@ from lucos.environments.records.standbys import STANDBYS, Arrived, Standby, pack
 from lucos.environments.records.ves import VES
 from lucos.environments.validation import checked_ve
 from lucos.model import VeState, VirtualEnvironment
+from lucos.registry.client import Caller
 from lucos.registry.releases import all_upgraded
 from lucos.sites.copies import messages, transfer
 from lucos.sites.copies.images import other_cell
@@ -281,7 +282,7 @@ async def release(agent: AgentComponents, peer: str, request: Release) -> bool:
     return True
 
 
-async def has_finished(agent: AgentComponents, recovery: Recovery) -> bool:
+async def has_finished(agent: Caller, recovery: Recovery) -> bool:
     """Also true if the command was interrupted after it had created the VE."""
     if recovery.finished:
         return True

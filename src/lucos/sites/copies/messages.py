@@ -15,7 +15,7 @@ from lucos.model.names import VeName
 from lucos.model.vm.durability import TO_SITE
 
 UPDATE, RELEASE = "standby.update", "standby.release"
-RECOVERED, PROBE = "standby.recovered", "standby.probe"
+RECOVERED = "standby.recovered"
 PURPOSE = "site recovery"
 ADMIN_KEYS_MAX = 64
 

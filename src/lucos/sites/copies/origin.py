@@ -10,10 +10,8 @@ from msgspec.structs import replace
 
 from lucos.access.orders import managed
 from lucos.access.records import ACCESS, Access
-from lucos.access.signatures import verify
-from lucos.api.web import Role
 from lucos.common.clock import now_s, unix_s
-from lucos.common.errors import Forbidden, LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.common.plain import amount
 from lucos.control.components import AgentComponents
 from lucos.control.context import Caller, Context, Permission, drop_event
@@ -32,10 +30,11 @@ from lucos.sites.copies import messages, transfer
 from lucos.sites.copies.messages import Release, Update, layout_of
 from lucos.sites.copies.records import PROTECTED, Protected, Recovery
 from lucos.sites.copies.renames import protected_ves
+from lucos.sites.shared.entries import admin_keys
+from lucos.sites.shared.horizon import check_verdict
 from lucos.storage.copies.protocol import Source
 
 REPORT_S = 15.0
-CLOCK_SKEW_S = 3600.0
 
 
 def own_context(agent: AgentComponents) -> Context:
@@ -62,7 +61,7 @@ async def update(context: Context, record: Protected, ve: VirtualEnvironment, th
         with suppress(UnknownObject):  # the holder refuses the update, unless this is a CD
             await agent.check_image(image)
             disks[IMAGE + image] = image
-    keys = _admin_keys(await ACCESS.get(agent) or Access())
+    keys = admin_keys(await ACCESS.get(agent) or Access(), unix_s())[: messages.ADMIN_KEYS_MAX]
     age_s = max(unix_s() - time_s, 0.0)
     request = Update(
         ve.name, record.id, ve.owner, layout_of(ve), (*disks,), frozenset(ve.off), age_s, keys, as_new(ve)
@@ -113,28 +112,11 @@ async def _release_names(agent: AgentComponents, record: Protected, names: tuple
         await agent.sites.call(record.site, messages.RELEASE, Release(name, record.id), bool, REQUEST_S)
 
 
-def _admin_keys(access: Access) -> tuple[bytes, ...]:
-    keys = [user.public_key for user in access.users.values() if user.role == Role.GOVERN]
-    for digest, token in access.tokens.items():
-        if unix_s() < token.expires_s and access.in_force(token).role == Role.GOVERN:
-            keys.append(access.token_keys.get(digest, b""))
-    return (*filter(None, keys),)[: messages.ADMIN_KEYS_MAX]
-
-
-def signed_part(agent: AgentComponents, record: Protected, recovery: Recovery) -> bytes:
-    name = recovery.held_as or next(iter(record.former_names), record.ve)
-    return messages.signed_bytes(agent.sites.name, record.site, name, record.id, recovery.time_s)
-
-
 async def check_signature(agent: AgentComponents, record: Protected, recovery: Recovery) -> None:
-    signed = signed_part(agent, record, recovery)
-    # The session may have expired since the recovery, but not before the last copy.
-    time_s = max(recovery.time_s, max(record.since_s, record.copied_s) - CLOCK_SKEW_S)
+    name = recovery.held_as or next(iter(record.former_names), record.ve)
+    signed = messages.signed_bytes(agent.sites.name, record.site, name, record.id, recovery.time_s)
     try:
-        access = await ACCESS.get(agent) or Access()
-        user, role, _ = verify(access, recovery.proof, messages.PURPOSE, signed, time_s)
-        if role != Role.GOVERN:
-            raise Forbidden(f"{user} is no admin")
+        await check_verdict(agent, record.site, recovery.proof, messages.PURPOSE, signed, recovery.time_s)
     except Refused as error:
         why = f"{record.site} reports a recovery without a valid signature: {error.message}"
         raise Refused(why, hint=f"if {record.ve} runs there: luc stop {record.ve}") from None

@@ -29,7 +29,7 @@ class Protected(msgspec.Struct, frozen=True):
 
     `id` is random, so a recovery's signature works once. `checkpoint` is the last one that has arrived, and
     has the data of `copied_s`. `superseded`: the VE was stopped here, because `site` has recovered it.
-    `admin_keys` were valid at the last copy. `progress` describes a long copy that is under way.
+    Only 0.4.0 reads `admin_keys`. `progress` describes a long copy that is under way.
     A rename to `next_name` may have begun. The holder may still know the VE by one of its `former_names`.
     """
 

@@ -15,7 +15,7 @@ from lucos.access.owners.ledger import accounts_of
 from lucos.access.site_login import signer_of
 from lucos.api import requests
 from lucos.api.answers import RecoveryRow
-from lucos.common.clock import rng, unix_s
+from lucos.common.clock import unix_s
 from lucos.common.errors import (
     AlreadyExists,
     Busy,
@@ -23,13 +23,11 @@ from lucos.common.errors import (
     InputError,
     LucError,
     Refused,
-    UnknownObject,
     Unreachable,
 )
 from lucos.common.plain import lasted, listed
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
-from lucos.control.federation.service import Sites
 from lucos.control.federation.summary import State, last_known
 from lucos.control.image_worker import run_copy_job
 from lucos.control.queries.vjobs import check_name
@@ -43,10 +41,10 @@ from lucos.model import VirtualEnvironment
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.sites.copies import holder, messages
 from lucos.sites.copies.records import RECOVERIES, Recovery
+from lucos.sites.liveness import answers, check_silent, is_alive
+from lucos.sites.shared.horizon import check_admin
 from lucos.storage.copies.jobs import Publish
 
-PROBERS_MAX = 8
-PROBE_S = 30.0
 PROBE_PAUSE_S = 2.0
 
 
@@ -61,8 +59,8 @@ async def recover_site(context: Context, request: requests.RecoverSite) -> list[
     standbys = await holder.standbys_of(agent, site, request.ve)
     if context.caller.from_site:
         raise Forbidden("a forwarded request cannot sign a recovery", hint=f"run it on a host of {here}")
-    signer_of(context)
-    if site in agent.sites.cells and not await check_silent(agent.sites, site) and not request.site_is_off:
+    await check_admin(agent, signer_of(context).sign(messages.PURPOSE, b""), messages.PURPOSE, b"")
+    if site in agent.sites.cells and not await check_silent(agent, site) and not request.site_is_off:
         await context.warn(
             site, f"{here} reaches no other site: if its own uplink is down, {site} still runs"
         )
@@ -72,7 +70,7 @@ async def recover_site(context: Context, request: requests.RecoverSite) -> list[
         spanning = f"for a VE that spans sites: luc ve drop-site VE {site} --lost"
         await context.warn(site, f"this site has no standby copy of {listed(sorted(others))}; {spanning}")
     standbys = await _chosen(context, request, standbys)
-    returned = asyncio.create_task(_await_return(agent.sites, site))
+    returned = asyncio.create_task(_await_return(agent, site))
     try:
         for standby in _in_boot_order(standbys):
             row = RecoveryRow(standby.ve.name)
@@ -138,40 +136,11 @@ async def expire(agent: AgentComponents) -> None:
                 await holder.delete(agent, it)
 
 
-async def _await_return(sites: Sites, site: str) -> None:
+async def _await_return(agent: AgentComponents, site: str) -> None:
     while True:
         await asyncio.sleep(PROBE_PAUSE_S)
-        if await answers(sites, site):
+        if site in agent.sites.cells and await is_alive(agent, site):
             return
-
-
-async def answers(sites: Sites, cell: str) -> bool:
-    """Whether any host of the cell accepts a connection. That needs no quorum."""
-    try:
-        await (await sites.open(cell, messages.PROBE)).close()
-    except (Unreachable, UnknownObject):
-        return False
-    return True
-
-
-async def check_silent(sites: Sites, site: str) -> bool:
-    """Raises `Refused` if the site answers. Returns whether a third site has confirmed the silence."""
-
-    async def reaches(prober: str) -> bool | None:
-        if prober == sites.name:
-            return await answers(sites, site)
-        with suppress(LucError):
-            return await sites.call(prober, messages.PROBE, site, bool, PROBE_S)
-        return None
-
-    others = [name for name in sites.others if name != site]
-    probers = [sites.name, *rng().sample(others, min(len(others), PROBERS_MAX))]
-    results = await asyncio.gather(*map(reaches, probers))
-    for prober, reached in zip(probers, results, strict=True):
-        if reached:
-            why = f"{site} answers {prober}, so its VMs would run twice"
-            raise Refused(why, hint=f"switch all hosts of {site} off; if they are stolen: luc site rm {site}")
-    return False in results[1:]
 
 
 def _in_boot_order(standbys: list[Standby]) -> list[Standby]:

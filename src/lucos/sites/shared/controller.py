@@ -22,7 +22,7 @@ from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.model.rules.script import ClusterRules, RulesChange
 from lucos.sites.shared import quotas, replication
 from lucos.sites.shared.entries import RULES, accounts_in, of_accounts, script_in
-from lucos.sites.shared.log import Log, first_log
+from lucos.sites.shared.log import Log, Position, first_log
 from lucos.sites.shared.projection import export_tables
 from lucos.sites.shared.replica import Copy
 from lucos.sites.shared.store import (
@@ -49,10 +49,13 @@ class SettingsSync(Controller):
     lease = SHARED_LEASE.prefix
 
     def __init__(
-        self, agent: AgentComponents, enforce_script: Callable[[Context, RulesChange], Awaitable[None]]
+        self,
+        agent: AgentComponents,
+        enforce_script: Callable[[Context, RulesChange], Awaitable[None]],
+        exchange_verdicts: Callable[[str], Awaitable[Position]],
     ) -> None:
         super().__init__()
-        self._enforce_script = enforce_script
+        self._enforce_script, self._exchange_verdicts = enforce_script, exchange_verdicts
         self._agent, self._cache = agent, CopyCache(agent)
         self._has_rules = False
         self._applied: object = None
@@ -80,6 +83,8 @@ class SettingsSync(Controller):
         if (state := (copy.log.head, copy.revoked)) != self._applied or now_s() >= self._repeat_s:
             await replication.apply(self._agent)
             self._applied, self._repeat_s, self._has_rules = state, now_s() + REPEAT_S, False
+        for cell in self._agent.sites.directory.removed.values():
+            await replication.end_trouble(self._agent, copy, cell)
         if self._has_rules or (self._enforcing and not self._enforcing.done()):
             return
         text = script_in(copy.log.entries).text
@@ -108,11 +113,12 @@ class SettingsSync(Controller):
     async def _contact(self, cell: str) -> None:
         if (copy := await self._cache.read()) is None:
             return
-        head = await replication.head_of(self._agent, cell)
+        head = await self._exchange_verdicts(cell)
         state = (head, copy.log.head, copy.revoked, now_s() // REPEAT_S)
-        if head > copy.log.head and self._fetched.get(cell) != state:
-            await replication.catch_up(self._agent, cell, head)
+        if head != copy.log.head and self._fetched.get(cell) != state:
+            await replication.reconcile(self._agent, cell, head)
             self._fetched[cell] = state
+            await self._exchange_verdicts(cell)  # the new settings may have a verdict's signer
 
     async def _admit(self, new: Cell) -> bytes:
         agent = self._agent

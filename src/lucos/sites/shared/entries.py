@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from lucos.access.quotas.shares import capped, is_frozen
 from lucos.access.records import NO_ROLE, Access, Group, User, digest
 from lucos.api.auth.sessions import OidcClient
-from lucos.api.web import GROUP, TokenRow
+from lucos.api.web import GROUP, Role, TokenRow
 from lucos.common.errors import Refused
 from lucos.environments.accounts import Account
 from lucos.sites.shared.log import Entries, edited, edits_between
@@ -84,6 +84,14 @@ def access_in(entries: Entries, revoked: Collection[str] = (), local: Access | N
         if TOKEN + key in revoked or USER + token.user in revoked:
             tokens[key] = replace(token, role=NO_ROLE, expires_s=0.0)
     return Access(users, tokens, oidc, section(entries, TOKEN_KEY, bytes), section(entries, GROUPS, Group))
+
+
+def admin_keys(access: Access, at_s: float) -> tuple[bytes, ...]:
+    keys = [user.public_key for user in access.users.values() if user.role == Role.GOVERN]
+    for key, token in access.tokens.items():
+        if at_s < token.expires_s and access.in_force(token).role == Role.GOVERN:
+            keys.append(access.token_keys.get(key, b""))
+    return (*filter(None, keys),)
 
 
 def with_access(entries: Entries, before: Access, after: Access) -> Entries:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cached_property
 from hashlib import sha256
 from typing import Annotated, NamedTuple
@@ -19,6 +19,7 @@ TERMS_MAX = 16
 TEXT_MAX = 200
 # Together below the 1.5 MiB that etcd takes in one request.
 CHANGES_BYTES_MAX = 256 * 1024
+GRANTS_BYTES_MAX = 64 * 1024
 ENTRIES_BYTES_MAX = 896 * 1024
 
 Entries = dict[str, str]
@@ -47,6 +48,10 @@ class Position(NamedTuple):
     def promotion(self) -> str:
         """Identifies the last promotion; empty under the first primary."""
         return f"{self.epoch} {self.primary}" if self.epoch > 1 else ""
+
+
+START = Position(0, "", 0, "")
+"""Before all changes."""
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -81,10 +86,14 @@ class Signed(msgspec.Struct, frozen=True, dict=True):
 
 
 class Log(msgspec.Struct, frozen=True, dict=True):
-    """The latest `changes`, and the entries before these changes."""
+    """The latest `changes`, and the entries before these changes.
+
+    `grants` are earlier changes that made admins. They lead a lagging cell to the signers of `changes`.
+    """
 
     base: Entries
     changes: Annotated[tuple[Signed, ...], Meta(min_length=1, max_length=CHANGES_MAX)]
+    grants: tuple[Signed, ...] = ()
 
     @property
     def head(self) -> Position:
@@ -105,12 +114,16 @@ class Log(msgspec.Struct, frozen=True, dict=True):
         terms = [term for term in self.changes[-1].change.terms if term.first <= position.number]
         return bool(terms) and terms[-1][:2] == position[:2]
 
-    def compacted(self) -> Log:
-        sizes_bytes = [size_bytes(each) for each in self.changes]
-        cut = max(0, len(sizes_bytes) - CHANGES_MAX)
-        while sum(sizes_bytes[cut:]) > CHANGES_BYTES_MAX:
-            cut += 1
-        return Log(Log(self.base, self.changes[:cut]).entries, self.changes[cut:])
+    def count_shared(self, other: Log) -> int:
+        """The number of kept changes that are in both histories."""
+        counts = range(len(self.changes), 0, -1)
+        return next((count for count in counts if other.includes(self.changes[count - 1].position)), 0)
+
+    def compacted(self, is_grant: Callable[[Signed], bool]) -> Log:
+        kept = _latest(self.changes, CHANGES_BYTES_MAX)
+        dropped = self.changes[: len(self.changes) - len(kept)]
+        grants = _latest((*self.grants, *filter(is_grant, dropped)), GRANTS_BYTES_MAX)
+        return Log(Log(self.base, dropped).entries, kept, grants)
 
     def propose(self, after: Entries, text: str, signer: Signer, now_s: float, promote: str = "") -> Signed:
         """Sign the next change. With `promote`, the change makes that cell the primary."""
@@ -121,6 +134,14 @@ class Log(msgspec.Struct, frozen=True, dict=True):
         change = Change(head.number + 1, head.id, terms, edits, digest_of(after), now_s, text[:TEXT_MAX])
         payload = msgspec.json.encode(change)
         return Signed(payload.decode(), signer.sign(PURPOSE, payload))
+
+
+def _latest(changes: tuple[Signed, ...], bytes_max: int) -> tuple[Signed, ...]:
+    sizes_bytes = [size_bytes(each) for each in changes]
+    cut = max(0, len(changes) - CHANGES_MAX)
+    while sum(sizes_bytes[cut:]) > bytes_max:
+        cut += 1
+    return changes[cut:]
 
 
 def first_log(entries: Entries, primary: str, now_s: float) -> Log:

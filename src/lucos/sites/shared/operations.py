@@ -14,12 +14,13 @@ from lucos.api.requests.rules import SettingsStatus
 from lucos.api.requests.web import VALID_MAX_S
 from lucos.api.web import TOKEN_PREFIX, Role, TokenRow
 from lucos.common.clock import unix_s
-from lucos.common.errors import InputError, Refused, UnknownObject
+from lucos.common.errors import InputError, LucError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.control.context import Context, Permission
 from lucos.control.federation.directory import Cell
 from lucos.control.table import operation
 from lucos.environments.name_lookup import unknown
+from lucos.sites.liveness import check_silent
 from lucos.sites.shared import entries, replica, replication
 from lucos.sites.shared.changes import publish, warn_of_behind
 from lucos.sites.shared.log import Entries, Log, check_size
@@ -52,10 +53,12 @@ async def dismiss_lost_changes(context: Context, _: requests.DismissLostChanges)
 
 
 @operation(requests.PromoteSite, needs=Permission.GOVERN, always_audited=True)
-async def promote_site(context: Context, _: requests.PromoteSite) -> None:
+async def promote_site(context: Context, request: requests.PromoteSite) -> None:
     agent = context.agent
     await require_copy(agent)
     signer = signer_of(context)
+    if not request.force:
+        await _check_no_second_primary(context)
     await _collect_changes(context)
     cell = agent.sites.name
 
@@ -92,6 +95,18 @@ async def reset_site_admin(context: Context, _: requests.ResetSiteAdmin) -> str:
     return secret
 
 
+async def _check_no_second_primary(context: Context) -> None:
+    """A primary that answers this cell hands over. Any other one must be silent."""
+    agent = context.agent
+    await agent.sites.refresh()
+    if (primary := (await require_copy(agent)).log.head.primary) in agent.sites.others:
+        try:
+            await replication.head_of(agent, primary)
+        except LucError:
+            risk = f"it would stay the primary: it does not hand its settings over to {agent.sites.name}"
+            await check_silent(agent, primary, risk, "if they are stolen or broken: luc site promote --force")
+
+
 async def _collect_changes(context: Context) -> None:
     """Pull from all reachable cells, so that a promotion loses as little as possible."""
     agent = context.agent
@@ -119,7 +134,8 @@ async def follow_site(context: Context, request: requests.FollowSite) -> None:
     def change(copy: Copy) -> Copy:
         if offer.head == copy.log.head:
             return copy
-        if (log := replica.offered_log(copy.log, offer)) is None:
+        replication.check_primary_exists(copy, cell, offer)
+        if (log := replica.offered_log(copy.log, offer)) is None or log.head < copy.log.head:
             why = f"this site has later shared settings than {cell}"
             raise Refused(why, hint=f"to discard them, first run luc site promote in {cell}")
         check_size(log.entries)

@@ -19,20 +19,22 @@ from lucos.control.components import AgentComponents
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.registry.client import retry_conflicts
-from lucos.sites.shared import replica
+from lucos.sites.shared import horizon, replica
 from lucos.sites.shared.entries import RULES, removed_cells_in
-from lucos.sites.shared.log import Entries, Position, Signed
+from lucos.sites.shared.log import START, Entries, Position, Signed
 from lucos.sites.shared.projection import project
 from lucos.sites.shared.replica import Copy, Offer
 from lucos.sites.shared.store import CopyCache, amend_copy, require_copy, with_trouble
 
-PULL, SUBMIT, NOTIFY = "settings.pull", "settings.submit", "settings.notify"
+PULL, PUSH, SUBMIT, NOTIFY = "settings.pull", "settings.push", "settings.submit", "settings.notify"
 ANSWER_S = 10.0
 TRANSFER_S = 60.0
 """Enough for the largest copy at 200 kbit/s."""
 NOTIFY_S = 5.0
 TRIES_MAX = 10
 AT_ONCE = 64
+ABOUT_CELL = "site "
+"""With the name of a cell, the subject of a trouble."""
 
 
 class Pull(msgspec.Struct, frozen=True):
@@ -52,6 +54,9 @@ def serve(agent: AgentComponents, cache: CopyCache) -> None:
         log = (await cache.read() or await require_copy(agent)).log
         return replica.offer_for(log, request.known or log.head)
 
+    async def on_push(peer: str, offer: Offer) -> bool:
+        return (await _take_and_apply(agent, peer, offer)).log.includes(offer.head)
+
     async def on_submit(_peer: str, signed: Signed) -> bool:
         return await _order(agent, signed)
 
@@ -60,6 +65,7 @@ def serve(agent: AgentComponents, cache: CopyCache) -> None:
         return (await apply(agent)).log.includes(request.head)
 
     agent.sites.answer(PULL, Pull, on_pull)
+    agent.sites.answer(PUSH, Offer, on_push)
     agent.sites.answer(SUBMIT, Signed, on_submit)
     agent.sites.answer(NOTIFY, Notify, on_notify)
 
@@ -99,29 +105,36 @@ async def head_of(agent: AgentComponents, cell: str) -> Position:
     return (await agent.sites.call(cell, PULL, Pull(), Offer, ANSWER_S)).head
 
 
-async def fetch_offer(agent: AgentComponents, cell: str) -> Offer:
-    log = (await require_copy(agent)).log
-    offer = await agent.sites.call(cell, PULL, Pull(log.head), Offer, TRANSFER_S)
-    removed = removed_cells_in(log.entries).values()
+async def fetch_offer(agent: AgentComponents, cell: str, *, whole: bool = False) -> Offer:
+    known = START if whole else (await require_copy(agent)).log.head
+    return await agent.sites.call(cell, PULL, Pull(known), Offer, TRANSFER_S)
+
+
+def check_primary_exists(copy: Copy, cell: str, offer: Offer) -> None:
+    removed = removed_cells_in(copy.log.entries).values()
     if offer.changes and (primary := offer.changes[-1].position.primary) in removed:
         raise Refused(f"{cell} follows the removed site {primary}", hint=f"run luc site promote in {cell}")
-    return offer
 
 
 async def pull(agent: AgentComponents, cell: str, *, promoting: bool = False) -> Copy:
     """Take the verifiable changes that `cell` has."""
-    offer = await fetch_offer(agent, cell)
+    return await _take(agent, cell, await fetch_offer(agent, cell), promoting=promoting)
+
+
+async def _take(agent: AgentComponents, cell: str, offer: Offer, *, promoting: bool = False) -> Copy:
+    horizons_s = await horizon.horizons_s(agent)
     orderers = {*agent.sites.cells} if promoting else {cell, agent.sites.name}
 
     async def attempt() -> bool:
         copy = await require_copy(agent)
-        steps = replica.follow_in_steps(copy, offer, orderers, unix_s())
+        check_primary_exists(copy, cell, offer)
+        steps = replica.follow_in_steps(copy, offer, orderers, unix_s(), horizons_s)
         while (result := next(steps)) is None:
             await asyncio.sleep(0)  # a stalled agent would be declared dead
         after, why = result
         if why:
             way_on = f"another admin's change resolves this; or, if you trust {cell}: luc site follow {cell}"
-            after = with_trouble(after, f"site {cell}", f"from {cell}, {why}; {way_on}")
+            after = with_trouble(after, ABOUT_CELL + cell, f"from {cell}, {why}; {way_on}")
         elif after.log.head != copy.log.head:
             after = without_rejections(after)
         return await commit(agent, lambda now: after if now == copy else now) == after
@@ -139,15 +152,46 @@ def without_rejections(copy: Copy) -> Copy:
     return replace(copy, troubles={key: why for key, why in copy.troubles.items() if key == RULES})
 
 
+async def end_trouble(agent: AgentComponents, copy: Copy, cell: str) -> None:
+    if (subject := ABOUT_CELL + cell) in copy.troubles:
+        await commit(agent, lambda now: with_trouble(now, subject, ""))
+
+
 async def catch_up(agent: AgentComponents, cell: str, head: Position) -> Copy:
     """Pull from a cell that has `head`. Changes that a relay cannot vouch for come from their primary."""
-    before = copy = await require_copy(agent)
+    copy = await require_copy(agent)
     for source in dict.fromkeys((cell, head.primary)):
         if copy.log.head < head and source != agent.sites.name and source in agent.sites.cells:
-            copy = await pull(agent, source)
-            if copy.log.head != before.log.head:
-                before = await apply(agent)
+            copy = await _take_and_apply(agent, source, await fetch_offer(agent, source))
     return copy
+
+
+async def _take_and_apply(agent: AgentComponents, cell: str, offer: Offer) -> Copy:
+    before, after = await require_copy(agent), await _take(agent, cell, offer)
+    return after if after.log.head == before.log.head else await apply(agent)
+
+
+async def reconcile(agent: AgentComponents, cell: str, head: Position) -> None:
+    """Bring this cell and a cell that has `head` to one history. Only this cell has to be able to call."""
+    copy = await catch_up(agent, cell, head)
+    if head < copy.log.head and not copy.log.includes(head):
+        with suppress(Refused):  # the cell still gets this history
+            copy = await _take_and_apply(agent, cell, await fetch_offer(agent, cell, whole=True))
+    log, subject, here = copy.log, ABOUT_CELL + cell, agent.sites.name
+    offer = replica.offer_for(log, head if head < log.head else START)
+    if head == log.head or await _push(agent, cell, offer):
+        return
+    if log.head.primary == here and subject not in copy.troubles:
+        why = f"{cell} rejects the shared settings of {here}; luc site settings in {cell} says why"
+        await commit(agent, lambda now: with_trouble(now, subject, why))
+
+
+async def _push(agent: AgentComponents, cell: str, offer: Offer) -> bool:
+    """Returns whether the cell has the offer's head now."""
+    for service, request in ((PUSH, offer), (NOTIFY, Notify(offer.head))):  # 0.4.0 only pulls
+        with suppress(Refused):
+            return await agent.sites.call(cell, service, request, bool, TRANSFER_S)
+    return False
 
 
 async def submit(
@@ -172,8 +216,8 @@ async def _in_sync_with_primary(agent: AgentComponents) -> Copy:
         asked.add(primary)
         try:
             head = await head_of(agent, primary)
-            if head < copy.log.head:  # the primary's registry was recovered from an outdated voter
-                await agent.sites.call(primary, NOTIFY, Notify(copy.log.head), bool, TRANSFER_S)
+            if head < copy.log.head:  # the primary has yielded, or was recovered from an outdated voter
+                await reconcile(agent, primary, head)
             copy = await catch_up(agent, primary, head)
         except Unreachable as error:
             why = error.message.removeprefix(f"the site {primary} is unreachable: ")

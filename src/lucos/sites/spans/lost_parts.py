@@ -5,22 +5,20 @@ from __future__ import annotations
 from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
-from lucos.access.records import ACCESS, Access
-from lucos.access.signatures import verify
 from lucos.access.site_login import signer_of
 from lucos.api.requests import Stop
-from lucos.api.web import Role
 from lucos.common.clock import unix_s
-from lucos.common.errors import Forbidden, LucError
+from lucos.common.errors import LucError
 from lucos.control.components import AgentComponents
 from lucos.control.context import Caller, Context, Permission, drop_event
-from lucos.control.controller import Controller
 from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.ves import VES
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.sites.shared.replica import BACKDATED_MAX_S
+from lucos.registry import client
+from lucos.sites.shared.horizon import check_admin, check_verdict
 from lucos.sites.spans.coordinator import ask
 from lucos.sites.spans.records import LOSSES, Loss, SignedLoss
 
@@ -29,53 +27,52 @@ SERVICE, PURPOSE = "spans.lost", "lost part"
 
 async def declare_lost(context: Context, span: Span, site: str) -> None:
     loss = Loss(site, span.ve.name, span.id, unix_s())
-    signed = SignedLoss(loss, signer_of(context).sign(PURPOSE, msgspec.json.encode(loss)))
-    await LOSSES.update(context.agent, loss.name, lambda _: signed)
+    proof = signer_of(context).sign(PURPOSE, payload := msgspec.json.encode(loss))
+    await check_admin(context.agent, proof, PURPOSE, payload)
+    await LOSSES.update(context.agent, loss.name, lambda _: SignedLoss(loss, proof, span.revision))
 
 
-class LostParts(Controller):
-    name = "site-lost-parts"
-    period_s = 86_400.0
+async def stands(agent: client.Caller, loss: Loss) -> bool:
+    """False if the drop has failed, or was undone."""
+    span = await SPANS.get(agent, loss.ve)
+    return not (span and loss.site in span.members)
 
-    def __init__(self, agent: AgentComponents) -> None:
-        super().__init__()
-        self._agent = agent
-        agent.sites.answer(SERVICE, SignedLoss, self._stop_part)
-        agent.sites.on_contact.append(self._tell)
 
-    async def step(self) -> None:
-        for signed in await LOSSES.values(self._agent) if self._agent.sites.directory.removed else ():
-            if signed.loss.site in self._agent.sites.directory.removed.values():
-                await LOSSES.delete(self._agent, signed.loss.name)
+async def confirm(agent: AgentComponents, signed: SignedLoss) -> None:
+    """Forget a loss once its site has stopped the part."""
+    with suppress(LucError):  # the next contact tries again
+        if await agent.sites.call(signed.loss.site, SERVICE, signed, bool):
+            await LOSSES.update(agent, signed.loss.name, lambda now: None if now == signed else now)
 
-    async def _tell(self, cell: str) -> None:
-        agent = self._agent
-        for signed in map(LOSSES.value, await LOSSES.records(agent, f"{cell}/")):
-            span = await SPANS.get(agent, signed.loss.ve)
-            if not (span and cell in span.members):  # else the drop has failed, or was undone
-                with suppress(LucError):  # the next contact tries again
-                    if await agent.sites.call(cell, SERVICE, signed, bool):
-                        await LOSSES.delete(agent, signed.loss.name)
 
-    async def _stop_part(self, peer: str, signed: SignedLoss) -> bool:
-        """Returns whether nothing is left to do. The peer's certificate alone stops no VM."""
-        agent, loss = self._agent, signed.loss
-        span, last = await SPANS.get(agent, loss.ve), await LOSSES.get(agent, loss.name)
-        if not (span and span.id == loss.span_id and peer in span.members and loss.site == agent.sites.name):
-            return True
-        if last and last.loss.time_s >= loss.time_s:
-            return True
-        access, at_s = await ACCESS.get(agent) or Access(), max(loss.time_s, unix_s() - BACKDATED_MAX_S)
-        user, role, _ = verify(access, signed.proof, PURPOSE, msgspec.json.encode(loss), at_s)
-        if role != Role.GOVERN:
-            raise Forbidden(f"{user} is no admin")
-        if (part := await VES.get(agent, loss.ve)) and part.on:
-            context = Context(agent, Caller(user, None, frozenset(Permission)), drop_event)
-            if not all(each.ok for each in await ask(context, loss.site, Stop(loss.ve))):
-                return False
-        if span.moving:  # a VM may still arrive
-            return False
-        await LOSSES.update(agent, loss.name, lambda _: signed)
-        text = f"stopped here, because {user} has declared {loss.site} lost in {peer}; the disks stay"
-        agent.events.record(Event(unix_s(), agent.node, EventKind.WARNING, loss.ve, text))
+async def stop_part(
+    agent: AgentComponents, issuer: str, signed: SignedLoss, *, relayed: bool = False
+) -> bool:
+    """Returns whether nothing is left to do. A peer's certificate alone stops no VM."""
+    loss, here = signed.loss, agent.sites.name
+    span, last = await SPANS.get(agent, loss.ve), await LOSSES.get(agent, loss.name)
+    if loss.site != here or (span and span.id != loss.span_id) or (last and last.loss.time_s >= loss.time_s):
         return True
+    if span and issuer in span.members:
+        if relayed and span.revision != signed.revision:  # the issuer may have added this site again
+            return True
+        judged_as = issuer
+    else:
+        own = await LOSSES.get(agent, f"{issuer}/{loss.ve}")
+        if not own or own.loss.span_id != loss.span_id:
+            return True
+        # Each site has dropped the other. The first verdict wins, unless its credential is revoked here.
+        if (own.loss.time_s, here) < (loss.time_s, issuer):
+            return False
+        judged_as = here
+    await check_verdict(agent, judged_as, signed.proof, PURPOSE, msgspec.json.encode(loss), loss.time_s)
+    if (part := await VES.get(agent, loss.ve)) and part.on:
+        context = Context(agent, Caller(f"site:{issuer}", None, frozenset(Permission)), drop_event)
+        if not all(each.ok for each in await ask(context, here, Stop(loss.ve))):
+            return False
+    if span and span.moving:  # a VM may still arrive
+        return False
+    await LOSSES.update(agent, loss.name, lambda _: replace(signed, revision=span.revision if span else ""))
+    text = f"stopped here, because an admin has declared {here} lost in {issuer}; the disks stay"
+    agent.events.record(Event(unix_s(), agent.node, EventKind.WARNING, loss.ve, text))
+    return True

@@ -15,7 +15,7 @@ from lucos.environments.records.spans import Span, check_divisible, described, u
 from lucos.environments.records.ves import VES
 from lucos.model import VeState
 from lucos.model.ve.span import SpanChange
-from lucos.sites.copies.recovery import check_silent
+from lucos.sites.liveness import check_silent
 from lucos.sites.spans.coordinator import (
     Parts,
     ask,
@@ -88,7 +88,7 @@ async def drop_members(context: Context, name: str, sites: Collection[str], *, l
                 hint = f"if {site} is off permanently, --lost gives up its VMs"
                 raise Refused(f"{site} may still run VMs of {name}: {part.message}", hint=hint)
             if site in context.agent.sites.cells:
-                await check_silent(context.agent.sites, site)
+                await check_silent(context.agent, site)
                 await declare_lost(context, span, site)
         elif part.span and part.span.id == span.id and here in part.members:
             if part.vms:

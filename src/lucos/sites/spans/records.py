@@ -23,8 +23,11 @@ class Loss(msgspec.Struct, frozen=True):
 
 
 class SignedLoss(msgspec.Struct, frozen=True):
+    """`revision` is the span's last one before the loss, in the cell that has the record."""
+
     loss: Loss
     proof: Proof
+    revision: str = ""
 
 
 LOSSES = Table("sites/lost-part/", SignedLoss)

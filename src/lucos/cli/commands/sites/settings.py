@@ -44,6 +44,7 @@ def _status_lines(status: SettingsStatus) -> list[str]:
 def promote(
     cli: Cli,
     new_token: Annotated[bool, "If no admin can log in: replace the token sites-admin."] = False,
+    force: Annotated[bool, "Also if the primary site is alive, and does not hand over."] = False,
     yes: Yes = False,
 ) -> None:
     """Make this site the primary, which orders the changes of shared settings."""
@@ -54,7 +55,7 @@ def promote(
         say(f"{site} is the primary site; the new admin token is shown only once")
         cli.show(secret, lambda: [secret])
     else:
-        cli.act(requests.PromoteSite(), "promoting")
+        cli.act(requests.PromoteSite(force), "promoting")
         cli.show(None, lambda: [f"{site} is the primary site"])
 
 
