@@ -237,7 +237,7 @@ def test_https_callers_keep_their_roles_and_own_ves(cluster, luc):
     assert http(anna, "/sites/lyon/v1/launch", image="mini", name="wiki", memory_mib=64)["owner"] == "anna"
     assert [row["ve"] for row in http(anna, "/v1/sitevms")] == ["lyon/wiki"]
     assert [row["name"] for row in http(anna, "/v1/siteves")] == ["lyon/wiki"]
-    assert "did you mean lyon/wiki?" in luc("pause wiki", 2)
+    assert [row["ve"] for row in http(anna, "/v1/ps?ve=wiki")] == ["wiki"]
     assert "SITE/debian" in luc("image show lyon/debian", 2)
     cluster.run(sample(cluster.net["lyon"], int(time.time()) + 60))
     assert [row["ve"] for row in http(anna, "/v1/usage")] == ["lyon/wiki"]

@@ -266,7 +266,7 @@ def test_kill_and_leave_ask_first(agent: FakeAgent, luc: Luc) -> None:
         ran = luc(*command)
         assert ran.code == 2
         assert "--yes" in ran.err
-    assert agent.requests == []
+    assert agent.requests == [requests.Info("shop.db")]
     assert luc("node", "leave", "--yes").code == 0
     assert agent.asked(requests.Leave)
     assert luc("node", "remove", "h3", "--yes").code == 0

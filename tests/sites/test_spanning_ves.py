@@ -84,7 +84,8 @@ class Story:
 def story(tmp_path_factory, capfd, monkeypatch):
     monkeypatch.setattr("lucos.agent.operations.access.other_sites.ANSWER_S", 60.0)
     monkeypatch.setattr("lucos.sites.exchange.FRESH_AGE_S", 0.0)
-    monkeypatch.setattr("lucos.sites.spans.routing.LOOKUP_S", 60.0)
+    monkeypatch.setattr("lucos.sites.names.routing.LOOKUP_S", 60.0)
+    monkeypatch.setattr("lucos.sites.spans.coordinator.PROBE_S", 60.0)
     with served_cells(folder := tmp_path_factory.mktemp("span")) as cells:
         cells.lyon.call(requests.SiteLogin(cells.token))
         yield Story(cells, folder, capfd)
@@ -103,7 +104,10 @@ def test_set_reaches_all_sites_and_undoes_nothing(story):
     assert "is protected" in story.luc(f"apply {story.file(web='')} --yes", fails=True)
     story.luc("disk create data --size 1", at="lyon")
     story.luc("disk attach data shop.db", at="lyon")
-    assert "disk data" in story.luc("set shop.web --notes a", fails=True)
+    story.luc("set shop.web --notes b --publish 81")
+    story.luc("set shop.db --cpu 2")
+    assert story.vms("cpu")["lyon/db"] == 2
+    assert "disk data" in story.luc("set shop.db")
     story.luc("set shop.db --no-protect", at="lyon")
     story.luc("set shop.web --notes a")
     assert all(text in story.luc("set shop.db") for text in ("disk data", "128 MiB", "port 80"))
@@ -152,10 +156,13 @@ def test_each_part_keeps_its_vms_stopped_or_their_changes_pending(story):
 
 
 @pytest.mark.slow
-def test_a_cut_blocks_the_whole_and_leaves_each_part_operable(story):
+def test_a_cut_blocks_changes_of_the_whole_and_leaves_each_part_operable(story):
     story.luc(f"run {story.file()}")
     with story.cells.lyon_cut():
-        for line in ("stop shop", "rm shop --yes", f"apply {story.file(web='')} --yes"):
+        assert "failed for 1 of 2 VMs, lyon/shop" in story.luc("stop shop", fails=True)
+        assert story.vms() == {"paris/web": "stopped", "lyon/db": "running"}
+        story.luc("start shop", fails=True)
+        for line in ("rm shop --yes", f"apply {story.file(web='')} --yes"):
             assert "nothing was changed" in story.luc(line, fails=True)
         assert "unreachable" in story.luc("stop shop.db", fails=True)
         assert "concerns all sites" in story.luc(f"--site paris apply {story.file(web='')} --yes", fails=True)
@@ -215,10 +222,9 @@ def test_nothing_recreates_a_vm_that_has_left_or_is_leaving(story):
         assert "is migrating" in story.luc(f"{line} --yes", fails=True)
     story.hand_over("shop.web")
     assert "has joined or left" in story.luc("checkpoint restore paris/shop --yes", fails=True)
-    assert "has joined or left" in story.luc("trash restore ve shop --yes", fails=True)
+    assert "has joined or left" in story.luc("trash restore ve paris/shop --yes", fails=True)
     story.luc("start paris/shop")
-    with pytest.raises(Refused, match="no VM in this site"):
-        story.cells.paris.call(requests.Exec("shop", "id"), answer_timeout_s=None)
+    assert [ran.vm for ran in story.cells.paris.call(requests.Exec("shop", "id"))] == ["shop.web"]
     story.luc(f"apply {file} --yes")
     assert story.vms() == {"lyon/web": "running"}
     story.luc("ve drop-site shop paris", at="lyon")
@@ -470,6 +476,6 @@ def test_a_removed_site_is_dropped_during_a_move(story):
     story.begin_move("shop.web")
     assert "drop-site shop lyon --lost" in story.luc("stop shop", fails=True)
     story.luc("site rm lyon --yes")
-    assert "--lost" in story.luc("stop shop", fails=True)
+    assert "--lost" in story.luc("rm shop --yes", fails=True)
     story.luc("ve drop-site shop lyon --lost")
     assert story.span().members == ("paris",)

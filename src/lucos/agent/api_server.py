@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from lucos.access.dispatch import check_permission, for_owner
-from lucos.access.forwarding.origin import forward, is_other_site
+from lucos.access.forwarding.origin import forward
 from lucos.agent.catalog import TABLE, answer
 from lucos.agent.operations.records import repeated
 from lucos.agent.requested_images import with_images
@@ -32,7 +32,8 @@ from lucos.control.context import Caller, Context
 from lucos.control.journal import Run
 from lucos.model import Event
 from lucos.sites.copies.forwarded import ApprovingStream, kept_here
-from lucos.sites.spans.routing import site_of_vm
+from lucos.sites.names.routing import Route, route_of
+from lucos.sites.names.subjects import without_site
 
 CONNECTIONS_MAX = 64
 # A separate limit for connections to VMs, since a browser opens many, and for operations, which may queue.
@@ -146,13 +147,17 @@ class Api:
                 except (ValueError, TimeoutError) as error:
                     raise InputError(f"not a request: {error}") from None
                 self.received(request)
-                envelope, request = kept_here(envelope, request)
+                is_addressed = bool(envelope.site)
+                envelope, request = kept_here(*_with_site_of_name(envelope, request))
                 asked = Context(self._agent, caller, emit, connection=SocketStream(reader, writer))
-                if envelope.site or caller.from_site:
-                    asked = replace(asked, one_site=True)
-                elif site := await site_of_vm(asked, request):
-                    envelope = msgspec.structs.replace(envelope, op=op_at(site, request.op, envelope.owner))
-                if envelope.site and await is_other_site(self._agent.sites, envelope.site):
+                asked = replace(asked, one_site=bool(envelope.site or caller.from_site))
+                route = await route_of(asked, request, envelope.site)
+                if route.site:
+                    envelope, request = kept_here(_addressed(envelope, request, route.site), request)
+                    route = Route(envelope.site)
+                if route.site:
+                    if envelope.tell_id and not is_addressed:
+                        await line({"site": route.site})
                     if envelope.owner:
                         asked = await for_owner(asked, request, envelope.owner)
                     with self._carrying():
@@ -168,13 +173,15 @@ class Api:
                             raise InputError(
                                 f"{request.op} takes no key, as it lasts as long as its connection"
                             )
-                        await self._carry(context, request, tell_id)
+                        await self._carry(context, request, route, tell_id)
                         return
                     with (
                         _heartbeats(writer) if envelope.heartbeat else nullcontext(),
                         self._carrying() if TABLE[type(request)].recorded else nullcontext(),
                     ):
-                        result = await _result(context, request, envelope, reader, tell_id, self.started)
+                        result = await _result(
+                            context, request, route, envelope, reader, tell_id, self.started
+                        )
         except LucError as error:
             await line({"ok": False, "error": Failure.of(error)})
         except ConnectionError:
@@ -196,16 +203,30 @@ class Api:
         finally:
             self._carried -= 1
 
-    async def _carry(self, context: Context, request: Request[Any], tell_id: Callable[[str], None]) -> None:
+    async def _carry(
+        self, context: Context, request: Request[Any], route: Route, tell_id: Callable[[str], None]
+    ) -> None:
         """Serve a streaming request. The handler writes the reply itself, then the raw bytes."""
         with self._carrying():
             if TABLE[type(request)].recorded:
-                run = await _started(context, request, "")
+                run = await _started(context, request, route, "")
                 assert isinstance(run, Run)  # it has no key
                 tell_id(run.row.id)
                 await run.result()
             else:
-                await _answer_ignoring_case(context, request)
+                await _answer_ignoring_case(context, request, route)
+
+
+def _with_site_of_name(envelope: Envelope, request: Request[T]) -> tuple[Envelope, Request[T]]:
+    site, request = without_site(request)
+    if site and envelope.site.lower() not in ("", site.lower()):
+        raise InputError(f"the request names two sites, {envelope.site} and {site}", hint="name only one")
+    return _addressed(envelope, request, site) if site else envelope, request
+
+
+def _addressed(envelope: Envelope, request: Request[Any], site: str) -> Envelope:
+    args = msgspec.Raw(msgspec.json.encode(request.args))
+    return msgspec.structs.replace(envelope, op=op_at(site, request.op, envelope.owner), args=args)
 
 
 @contextmanager
@@ -237,6 +258,7 @@ def _peer(writer: asyncio.StreamWriter) -> Caller:
 async def _result(
     context: Context,
     request: Request[T],
+    route: Route,
     envelope: Envelope,
     reader: asyncio.StreamReader,
     tell_id: Callable[[str], None],
@@ -244,8 +266,8 @@ async def _result(
 ) -> T:
     entry, key = TABLE[type(request)], envelope.key
     if entry.reads or not (entry.recorded or key):
-        return await _while_connected(_answer_ignoring_case(context, request), reader)
-    run = await _started(context, request, key)
+        return await _while_connected(_answer_ignoring_case(context, request, route), reader)
+    run = await _started(context, request, route, key)
     if isinstance(run, str):
         tell_id(run)
         return await _while_connected(repeated(context, request, run), reader)
@@ -261,7 +283,7 @@ async def _result(
     return result
 
 
-async def _started(context: Context, request: Request[Any], key: str) -> Run | str:
+async def _started(context: Context, request: Request[Any], route: Route, key: str) -> Run | str:
     """Check permissions and start the request as a journaled operation; see `Journal.start`."""
     entry = TABLE[type(request)]
     check_permission(context, request)
@@ -272,7 +294,7 @@ async def _started(context: Context, request: Request[Any], key: str) -> Run | s
             await context.emit(event)
 
         own = replace(context, id=run.row.id, emit=emit, cancellation=run.cancellation)
-        return await _answer_ignoring_case(own, request)
+        return await _answer_ignoring_case(own, request, route)
 
     run = await context.agent.journal.start(
         context.caller.name,
@@ -287,18 +309,18 @@ async def _started(context: Context, request: Request[Any], key: str) -> Run | s
     return run
 
 
-async def _answer_ignoring_case(context: Context, request: Request[T]) -> T:
+async def _answer_ignoring_case(context: Context, request: Request[T], route: Route) -> T:
     """If a name is unknown, retry with its letter case corrected."""
     request = await with_images(context, request)
     try:
-        return await answer(context, request)
+        return await answer(context, request, route)
     except UnknownObject:
         if context.caller.confined_to:  # already tried, among the caller's own objects
             raise
         corrected = await respelled(context, request)
         if corrected == request:
             raise
-        return await answer(context, corrected)
+        return await answer(context, corrected, route)
 
 
 async def _while_connected(answering: Awaitable[T], reader: asyncio.StreamReader) -> T:

@@ -1,6 +1,5 @@
 """The complete table of operations. Importing a topic registers its handlers."""
 
-from lucos.access.dispatch import answer as answer
 from lucos.agent.clones import operations as clones  # noqa: F401
 from lucos.agent.operations import access as web  # noqa: F401
 from lucos.agent.operations import checkpoints as checkpoints
@@ -36,5 +35,7 @@ from lucos.sites import operations as sites  # noqa: F401
 from lucos.sites.copies import images as image_pulls  # noqa: F401
 from lucos.sites.copies import recovery as site_recovery  # noqa: F401
 from lucos.sites.copies import site_images as site_images
+from lucos.sites.names.routing import answer as answer
 from lucos.sites.shared import operations as shared_settings  # noqa: F401
+from lucos.sites.spans import checkpoints as spanning_checkpoints  # noqa: F401
 from lucos.sites.split import operations as split  # noqa: F401

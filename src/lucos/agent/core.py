@@ -9,6 +9,7 @@ from lucos.agent.operations.rules import enforce_script
 from lucos.agent.tables import TABLES
 from lucos.agent.web.service import DeviceGranter, UsageMeter, WebService
 from lucos.agent.web.site_gateway import SiteGateway
+from lucos.backups.control.health import troubles_of
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.etcd.health import probe
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
@@ -79,7 +80,7 @@ class Agent(AgentComponents):
             SiteGateway(self),
             SiteCopies(self),
             DirectoryWatcher(self, self.sites),
-            SiteExchange(self, self.sites),
+            SiteExchange(self, self.sites, troubles_of),
             verdicts := Verdicts(self),
             SettingsSync(self, enforce_script, verdicts.exchange),
             SiteHandover(self),

@@ -203,6 +203,7 @@ class CheckpointRow(msgspec.Struct, frozen=True):
     `time_s`: Unix time.
     `images`: the version that each VM's disk and each data disk became.
     `memory`: whether memory was kept too.
+    `group`: the same in all parts of one checkpoint of a spanning VE.
     """
 
     ve: str
@@ -211,6 +212,7 @@ class CheckpointRow(msgspec.Struct, frozen=True):
     note: str = ""
     images: dict[str, str] = {}
     memory: bool = False
+    group: str | msgspec.UnsetType = msgspec.UNSET
 
 
 @ready

@@ -54,6 +54,7 @@ ready(Event)
 class _Line(msgspec.Struct):
     item: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     operation: str = ""
+    site: str = ""
     ok: bool | None = None
     result: msgspec.Raw = msgspec.Raw(b"null")
     error: Failure = Failure()
@@ -63,7 +64,7 @@ class Client:
     """Requests to one agent. `path` is its socket, or the address of `luc login`.
 
     Empty means the agent that `find_socket` finds. With a `site`, the agent forwards each request to that
-    autonomous site.
+    autonomous site. Without one, the agent finds the site of the VE, VM or disk that a request names.
     """
 
     default_site: ClassVar[str] = ""
@@ -72,12 +73,27 @@ class Client:
     """Set while `luc` runs a command with `--owner`."""
     default_on_event: ClassVar[OnEvent | None] = None
     """Set while `luc` runs. It gets the events of calls that have no `on_event`."""
+    default_on_site: ClassVar[Callable[[str], None] | None] = None
+    """Set while `luc` runs. It gets the other site in which the agent has found a name."""
 
     def __init__(self, path: str | os.PathLike[str] = "", site: str = "") -> None:
-        self.site = site or self.default_site
+        self._site = site
         self.path = os.fspath(path) or find_socket()
         self._latest: _Connection | None = None
         self._patience_s = 0.0
+
+    @property
+    def site(self) -> str:
+        return self._site or self.default_site
+
+    @site.setter
+    def site(self, site: str) -> None:
+        self._site = site
+
+    @property
+    def found_site(self) -> str:
+        """The other site in which the agent has found the name in the latest call; else ""."""
+        return self._latest.found_site if self._latest else ""
 
     @property
     def operation_id(self) -> str:
@@ -195,7 +211,7 @@ class _Connection:
         self, path: str, timeout_s: Timeout, site: str = "", opened: socket.socket | None = None
     ) -> None:
         self._path, self._site = path, site
-        self.operation_id = ""
+        self.operation_id = self.found_site = ""
         self.socket = opened or _connect(path)
         self._wants_heartbeat, self._has_heartbeat = timeout_s is msgspec.UNSET, False
         self.socket.settimeout(OUTAGE_S if timeout_s is msgspec.UNSET else timeout_s)
@@ -225,7 +241,12 @@ class _Connection:
             self.socket.sendall(line)
         while (answer := self._line(op)).ok is None:
             self._has_heartbeat |= answer == _Line()
-            self.operation_id = answer.operation or self.operation_id
+            if answer.site and not (self._site or self.found_site):  # later lines are the other site's
+                self.found_site = answer.site
+                if Client.default_on_site:
+                    Client.default_on_site(answer.site)
+            if answer.operation:
+                self.operation_id = op_at(self.found_site, answer.operation)
             if on_event and answer.item is not msgspec.UNSET:
                 on_event(self._decoded(op, answer.item, Event))
         if not answer.ok:

@@ -9,6 +9,7 @@ With `"heartbeat": true` beside `"op"`, other requests also get a line `{}` ever
 Any agent answers for the whole cluster. `lucos.api.requests` has the operations; many send events as items
 while they work, and `ps` and `nodes` send warnings.
 The op `SITE/NAME` goes to that autonomous site, and `NAME@OWNER` acts for that owner.
+With `"tell_id": true`, a line `{"site": SITE}` says that a name has led the request to another site.
 """
 
 from __future__ import annotations

@@ -177,9 +177,11 @@ _OWNER_HELP = "Act for this owner: your name, or group:NAME."
 def _showing_delays() -> Iterator[None]:
     """Any request may wait in a queue, also that of a command without a progress display."""
     from lucos.api.client import Client
-    from lucos.cli.output.render import delay_printer
+    from lucos.cli.output.render import delay_printer, warn
+    from lucos.model.events import EventKind
 
-    Client.default_on_event = delay_printer()
+    delays = delay_printer()
+    Client.default_on_event = lambda event: warn(event) if event.kind == EventKind.WARNING else delays(event)
     try:
         yield
     finally:

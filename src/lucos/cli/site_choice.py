@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 
 from lucos.common.errors import InputError, LucError, UnknownObject
+from lucos.common.site_commands import at_site
 
 _SITE = r"[A-Za-z0-9][\w.-]*"
 _QUALIFIED = re.compile(rf"([^/:]*@)?({_SITE})/([^/:]+(?::.*)?)", re.DOTALL)
@@ -22,30 +24,16 @@ _LOCAL = (
     "image commit",
     "image prefetch",
 )
-_NAMED = ("info", "launch", "give", "ve ", "host ")
+_NAMED = ("info", "launch", "give", "ve ", "host ", "disk ")
 """In these commands, the argument `name` may have a site."""
-_SENT = (
-    "adopt|alert|apply|audit|backup|cdrom|checkpoint|console|cp|deploy|disk|doctor|events|exec|forward|give|"
-    "clone|template|rename|set|"
-    "host|image|import|info|job|keys|kill|launch|load|metrics|migrate|near|network|operation|pause|plan|ps|"
-    "reboot|release|reset|resume|rm|rules show|run|screen|ssh|start|stop|suspend|top|trash|usage|ve|web"
-    "|lan"
-)
-_QUOTE_OR_COMMAND = re.compile(
-    r"""(?<!\w)(?:'(?:\\.|[^'\\\n])*'|"(?:\\.|[^"\\\n])*")"""
-    rf"|(?<![^\s(`])(luc )(?=(?:{_SENT})(?![\w-]))"
-)
+_UNKNOWN = re.compile(r"no (?:image|.*(?:host|node) is called) ([^\s/]+)")
 
 
 def with_site(text: str, site: str = "") -> str:
-    """Add the site to suggested commands, which would otherwise act on local objects of the same name.
-
-    Only for messages and hints. Quoted text is the user's, and stays unchanged.
-    """
+    """Add the command's site to suggested commands, which could otherwise act on local namesakes."""
     from lucos.api.client import Client
 
-    site = site or Client.default_site
-    return _QUOTE_OR_COMMAND.sub(lambda it: f"luc --site {site} " if site and it[1] else it[0], text)
+    return at_site(text, site or Client.default_site)
 
 
 def site_note(result: str) -> str:
@@ -66,17 +54,6 @@ def add_site_choice(command: Any, path: str, asking: Callable[[], AbstractContex
     invoke = command.invoke
     asks_agent = path.startswith(_WITHOUT_SOCKET) or any(each.name == "socket" for each in command.params)
 
-    def invoke_with_hint(context: Any, site: str | None) -> Any:
-        try:
-            with asking() if asks_agent else nullcontext():
-                return invoke(context)
-        except UnknownObject as error:
-            if site or "socket" in context.params:  # image commands may use a private store
-                from lucos.cli.site_hints import point_to_site
-
-                point_to_site(error, context.params.get("socket") or "")
-            raise
-
     def invoke_at_site(context: Any) -> Any:
         site = context.find_root().params.get("site")
         if asks_agent and not path.startswith(_LOCAL):
@@ -86,23 +63,50 @@ def add_site_choice(command: Any, path: str, asking: Callable[[], AbstractContex
             raise InputError(
                 f"luc {path} cannot be sent to a site", hint="leave out the --site before the command"
             )
-        if site is None:
-            return invoke_with_hint(context, site)
-        if not re.fullmatch(_SITE, site):
+        if not asks_agent:
+            return invoke(context)
+        if site is not None and not re.fullmatch(_SITE, site):
             raise InputError(f"{site!r} is not the name of a site", hint="luc site ls lists the sites")
-        from lucos.api.client import Client
-
-        Client.default_site = site
-        try:
-            return invoke_with_hint(context, site)
-        except LucError as error:
-            error.hint = with_site(error.hint)
-            error.message = with_site(error.message)
-            raise
-        finally:
-            Client.default_site = ""
+        # Each connection of `luc forward` finds its VM again, which may have migrated.
+        with _sent_to(site or "", stays=path != "forward"), asking():
+            try:
+                return invoke(context)
+            except UnknownObject as error:
+                if site or "socket" in context.params:  # image commands may use a private store
+                    _mention_sites(error, context.params.get("socket") or "")
+                raise
 
     command.invoke = invoke_at_site
+
+
+@contextmanager
+def _sent_to(site: str, *, stays: bool) -> Iterator[None]:
+    """Without a `site`, a command `stays` in the first other site in which the agent finds a name."""
+    from lucos.api.client import Client
+
+    def found(other: str) -> None:
+        Client.default_site = other
+        print(f"at the site {other}", file=sys.stderr, flush=True)
+
+    Client.default_site, Client.default_on_site = site, found if stays else None
+    try:
+        yield
+    except LucError as error:
+        error.message, error.hint = with_site(error.message), with_site(error.hint)
+        if site and isinstance(error, UnknownObject) and error.message.startswith("no "):
+            error.message = f"at the site {site}: {error.message}"
+        raise
+    finally:
+        Client.default_site, Client.default_on_site = "", None
+
+
+def _mention_sites(error: UnknownObject, socket: str) -> None:
+    """The names of hosts and images do not find their site."""
+    from lucos.api import Client, requests
+
+    with suppress(LucError):
+        if (unknown := _UNKNOWN.fullmatch(error.message)) and Client(socket).call(requests.WhoAmI()).sites:
+            error.hint += f"; that of another site is SITE/{unknown[1]}"
 
 
 def _qualifiable(path: str, arguments: list[str], values: dict[str, Any]) -> list[str]:
@@ -114,7 +118,7 @@ def _qualifiable(path: str, arguments: list[str], values: dict[str, Any]) -> lis
         return ["reference"]
     if path.startswith("network "):  # 192.0.2.0/24
         return []
-    names = ("name",) if path.startswith(_NAMED) else ("ve", "vm", "target", "there")
+    names = ("name", "vm", "saved") if path.startswith(_NAMED) else ("ve", "vm", "target", "there")
     return [name for name in arguments if name in names]
 
 

@@ -157,6 +157,7 @@ class CheckpointVe(Ask["Managed"], frozen=True):
     memory: bool = False
     time_s: float = 0.0
     seal: bool = False
+    group: str = ""
 
 
 class RemoveCheckpoint(Ask["Managed"], frozen=True):

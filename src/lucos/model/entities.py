@@ -476,6 +476,7 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     of `disks`. An entry without an id refers to the volume that has the name now.
     `booted` has the running specs of the VMs that had pending changes.
     `superseded`: a user or a program has since requested a backup of the VE.
+    `group`: the same in all parts of one checkpoint of a spanning VE.
     """
 
     number: int
@@ -488,6 +489,7 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     volumes: dict[str, str] = {}
     booted: tuple[VmSpec, ...] | msgspec.UnsetType = msgspec.UNSET
     superseded: bool | msgspec.UnsetType = msgspec.UNSET
+    group: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def as_they_ran(self) -> dict[str, VmSpec]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -68,6 +68,8 @@ LOADS_AGE_S = 300.0
 ENTRIES_MAX = 8
 CALLS_MAX = 32
 EXCHANGE, INTRODUCE = "exchange", "introduce"
+
+Troubles = Callable[[AgentContext], Awaitable[dict[str, str]]]
 
 log = logging.getLogger("lucos.sites")
 
@@ -185,8 +187,9 @@ class SiteExchange(Controller):
     period_s = PERIOD_S
     lease = EXCHANGER.prefix
 
-    def __init__(self, agent: AgentContext, sites: Sites) -> None:
+    def __init__(self, agent: AgentContext, sites: Sites, backup_troubles: Troubles | None = None) -> None:
         super().__init__()
+        self._backup_troubles = backup_troubles
         self._agent, self._sites = agent, sites
         self._last = ""
         self._ranges_revision = -1
@@ -268,7 +271,10 @@ class SiteExchange(Controller):
     async def _current_rows(self) -> Report:
         async with self._listing:
             if now_s() >= self._listed_s + FRESH_AGE_S:
-                self._rows, self._listed_s = pack(await summarise(self._agent, rows_only=True)), now_s()
+                summary = await summarise(self._agent, rows_only=True)
+                late = await self._backup_troubles(self._agent) if self._backup_troubles else {}
+                vms = tuple(replace(vm, backup=late.get(vm.ve, "")) for vm in summary.vms)
+                self._rows, self._listed_s = pack(replace(summary, vms=vms)), now_s()
         return Report(self._rows)
 
     async def _report(self, _peer: str, query: Query) -> Report:

@@ -27,18 +27,22 @@ READ_BYTES = 256 * 1024
 class _Line(msgspec.Struct):
     item: Event | None = None
     operation: str = ""
+    site: str = ""
     ok: bool | None = None
     result: msgspec.Raw = msgspec.Raw(b"null")
     error: Failure = Failure()
 
 
 class AgentLink:
-    """`operation` is the id of the request's operation, once the agent has told it."""
+    """`operation` is the id of the request's operation, once the agent has told it.
+
+    `site` is the other site in which the agent has found the request's name.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._pending = bytearray()
-        self.operation = ""
+        self.operation = self.site = ""
         self.begun = asyncio.Event()
         self.warnings: list[str] = []
 
@@ -53,8 +57,9 @@ class AgentLink:
 
     async def answer(self) -> msgspec.Raw:
         while (line := await self._line()).ok is None:
+            self.site = self.site or line.site
             if line.operation:
-                self.operation = line.operation
+                self.operation = op_at(self.site, line.operation)
                 self.begun.set()
             if line.item and line.item.kind == EventKind.WARNING and len(self.warnings) < WARNINGS_MAX:
                 self.warnings.append(line.item.text)

@@ -225,6 +225,8 @@ def _answer(endpoint: Endpoint, link: AgentLink, result: msgspec.Raw, paging: Pa
     headers = {}
     if link.operation:
         body["operation"] = link.operation
+    if link.site:
+        body["site"] = link.site
     if endpoint.listing or endpoint.gives_revision:
         value = msgspec.json.decode(result, type=endpoint.kind.result_type())
         if endpoint.listing:

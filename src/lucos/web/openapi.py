@@ -137,7 +137,12 @@ def _login(login: LoginRoute, form: Json, result: Json) -> Json:
 
 
 def _answer(description: str, fields: Json) -> Json:
-    schema = {"type": "object", "properties": {"operation": _OPERATION} | fields, "required": [*fields]}
+    site = {"type": "string", "description": "The other autonomous site in which the name was found."}
+    schema = {
+        "type": "object",
+        "properties": {"operation": _OPERATION, "site": site} | fields,
+        "required": [*fields],
+    }
     return {"description": description, "content": _json(schema)}
 
 

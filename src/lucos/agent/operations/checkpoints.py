@@ -24,17 +24,18 @@ from lucos.control.table import operation
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, choose, locate
+from lucos.environments.records.spans import check_rollback
+from lucos.environments.records.ves import VES
 from lucos.model import VeCheckpoint
 from lucos.model.vm.volume import seal_of
 from lucos.resources.host.orders import SILENCE_S
-from lucos.sites.spans.routing import check_one_site
 from lucos.volumes.seals import with_numbers
 
 
 @operation(
     requests.Checkpoint,
     needs=Permission.OPERATE,
-    owners=rule("note memory tags", growth.keep, target=Scope.target),
+    owners=rule("note memory tags group", growth.keep, target=Scope.target),
 )
 async def checkpoint(context: Context, request: requests.Checkpoint) -> list[Outcome]:
     return await for_each(context, request.target, request.tags, partial(_checkpoint, context, request))
@@ -43,12 +44,13 @@ async def checkpoint(context: Context, request: requests.Checkpoint) -> list[Out
 async def _checkpoint(context: Context, request: requests.Checkpoint, target: str) -> list[Outcome]:
     """Checkpoint the disk of one VM, or all VMs of a VE at one instant."""
     note, memory = request.note, request.memory
-    await check_one_site(context, target)
     survey = await survey_of(context.agent, ve_of(target))
     where = locations(survey)
     vms = resolve_target(survey, target, request.tags)
     if find_ve(survey, target) is not None:
-        question = partial(CheckpointVe, ve=target, note=note, memory=memory, time_s=unix_s(), seal=True)
+        question = partial(
+            CheckpointVe, ve=target, note=note, memory=memory, time_s=unix_s(), seal=True, group=request.group
+        )
         return await managed(context, question, {target, *vms})
     if memory:
         raise Refused("--memory needs a VE, not a VM", hint=f"luc checkpoint create {ve_of(target)} --memory")
@@ -64,7 +66,13 @@ async def checkpoints(context: Context, request: requests.Checkpoints) -> list[C
     lineages = await lineages_of(context.agent) if found else {}
     return [
         CheckpointRow(
-            c.ve.name, c.number, c.time_s, c.note, with_numbers(locate(c, lineages), lineages), c.memory
+            c.ve.name,
+            c.number,
+            c.time_s,
+            c.note,
+            with_numbers(locate(c, lineages), lineages),
+            c.memory,
+            c.group,
         )
         for c in found
     ]
@@ -78,11 +86,12 @@ async def forget(context: Context, request: requests.Forget) -> None:
     await managed(context, question, {ve})
 
 
-@operation(requests.Restore, needs=Permission.OPERATE, owners=rule("checkpoint", growth.restore, ve=Scope.ve))
+@operation(
+    requests.Restore, needs=Permission.OPERATE, owners=rule("checkpoint dry_run", growth.restore, ve=Scope.ve)
+)
 async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
     """Stop the VMs of a VE and start them from a checkpoint."""
     ve = request.ve
-    await check_one_site(context, ve)
     found = await _found(context, ve)
     chosen, warning = choose(found, ve, request.checkpoint), ""
     if chosen.superseded and (not request.checkpoint or chosen is found[-1]):
@@ -102,6 +111,9 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
         except UnknownObject as error:
             why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"
             raise Refused(why, hint=f"luc checkpoint ls {ve} shows the others") from None
+    if request.dry_run:
+        await check_rollback(context.agent, await VES.get(context.agent, ve), chosen.ve)
+        return []
     question = partial(RestoreVe, ve=ve, number=chosen.number)
     outcomes = await placed(context, question, {ve, *chosen.disks})
     shown = with_numbers({each.vm: each.image for each in outcomes}, lineages)

@@ -36,7 +36,6 @@ from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vm.workload import check_workload
-from lucos.sites.spans.routing import warn_of_other_parts
 
 RETRY_S = 0.5
 LOADS_AT_ONCE = 8
@@ -55,8 +54,6 @@ async def execute(context: Context, request: requests.Exec) -> list[GuestRan]:
         request = replace(request, vms=tuple(vm.id for ve in ves for vm in ve.vms if vm.id not in ve.off))
         if not request.vms:
             raise UnknownObject("no VM of the selected VEs runs", hint="luc ps -a lists stopped VMs, too")
-    if not request.vms and "." not in request.target:
-        await warn_of_other_parts(context, request.target)
     return await run_in_guests(context.agent, request, context.progress)
 
 

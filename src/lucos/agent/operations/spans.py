@@ -14,7 +14,7 @@ from lucos.access.owners.admission import admitted
 from lucos.access.owners.ledger import accounts_of, take_names
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
-from lucos.agent.operations.ves import checked, proposal_for
+from lucos.agent.operations.ves import checked, missing_backup_target, proposal_for
 from lucos.api import requests
 from lucos.common.errors import InputError, Refused, Stale
 from lucos.control.calls import call
@@ -112,6 +112,11 @@ async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outc
     part = _own_part(context, request.ve)
     # `after` may name VEs that only other members have.
     part = replace(await checked(context, replace(part, after=UNSET), warn=False), after=part.after)
+    here = context.agent.sites.name
+    if part.vms and context.caller.from_site != here and (why := await missing_backup_target(context, part)):
+        await context.warn(
+            name, f"{here}/{name} gets no backups: {why}; see luc --site {here} backup target ls"
+        )
     question = partial(
         ApplyVe, ve=part, plan=request.plan, revision=request.revision, keep_stopped=request.keep_stopped
     )

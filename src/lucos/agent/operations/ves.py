@@ -60,7 +60,6 @@ from lucos.monitoring.doctor.checks.replicas import examine_replicas
 from lucos.sites.copies.approval import approve_standby, check_standby
 from lucos.sites.spans import files as spanning
 from lucos.sites.spans.coordinator import repeat_in_other_parts
-from lucos.sites.spans.routing import on_all_parts
 
 
 @operation(requests.Ves, needs=Permission.LOOK, owners=rule("tags"))
@@ -207,7 +206,7 @@ async def apply_checked(
 @operation(requests.Suspend, needs=Permission.OPERATE, owners=rule("tags", growth.keep, ve=Scope.ve))
 async def suspend(context: Context, request: requests.Suspend) -> list[Outcome]:
     act = partial(switch, context, "suspend")
-    return await for_each(context, request.ve, request.tags, on_all_parts(context, request, act))
+    return await for_each(context, request.ve, request.tags, act)
 
 
 @operation(requests.TagVe, needs=Permission.OPERATE, owners=rule("add remove", ve=Scope.ve))

@@ -56,7 +56,8 @@ from lucos.model import VeState, VmState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.resources.host.orders import SILENCE_S
 from lucos.sites.handover.command import destination_of, migrate_to_site
-from lucos.sites.spans.routing import on_all_parts
+from lucos.sites.spans.coordinator import is_local, span_of
+from lucos.sites.spans.removal import remove
 from lucos.volumes.records import VOLUMES
 
 
@@ -105,13 +106,13 @@ async def _manage(
 @operation(requests.Pause, needs=Permission.OPERATE, owners=rule("tags", target=Scope.target))
 async def pause(context: Context, request: requests.Pause) -> list[Outcome]:
     act = partial(_manage, context, "pause", request.tags)
-    return await for_each(context, request.target, request.tags, on_all_parts(context, request, act))
+    return await for_each(context, request.target, request.tags, act)
 
 
 @operation(requests.Resume, needs=Permission.OPERATE, owners=rule("tags", target=Scope.target))
 async def resume(context: Context, request: requests.Resume) -> list[Outcome]:
     act = partial(_resume, context, request.tags)
-    return await for_each(context, request.target, request.tags, on_all_parts(context, request, act))
+    return await for_each(context, request.target, request.tags, act)
 
 
 async def _resume(context: Context, tags: tuple[str, ...], target: str) -> list[Outcome]:
@@ -127,15 +128,13 @@ async def stop(context: Context, request: requests.Stop) -> list[Outcome]:
     act = partial(
         _manage, context, "shutdown", request.tags, shutdown_s=request.timeout_s, store=request.store
     )
-    return await for_each(context, request.target, request.tags, on_all_parts(context, request, act))
+    return await for_each(context, request.target, request.tags, act)
 
 
 @operation(requests.Kill, needs=Permission.OPERATE, owners=rule("tags confirmed", target=Scope.target))
 async def kill(context: Context, request: requests.Kill) -> list[Outcome]:
     act = partial(_manage, context, "kill", request.tags)
-    return await for_each(
-        context, request.target, request.tags, on_all_parts(context, request, act), request.confirmed
-    )
+    return await for_each(context, request.target, request.tags, act, request.confirmed)
 
 
 @operation(
@@ -145,7 +144,7 @@ async def kill(context: Context, request: requests.Kill) -> list[Outcome]:
 )
 async def start(context: Context, request: requests.Start) -> list[Outcome]:
     act = partial(_start, context, request)
-    return await for_each(context, request.target, request.tags, on_all_parts(context, request, act))
+    return await for_each(context, request.target, request.tags, act)
 
 
 async def _start(context: Context, request: requests.Start, target: str) -> list[Outcome]:
@@ -173,12 +172,12 @@ async def _start(context: Context, request: requests.Start, target: str) -> list
 )
 async def delete(context: Context, request: requests.Delete) -> list[Outcome]:
     act = partial(_delete, context, request)
-    return await for_each(
-        context, request.target, request.tags, on_all_parts(context, request, act), request.confirmed
-    )
+    return await for_each(context, request.target, request.tags, act, request.confirmed)
 
 
 async def _delete(context: Context, request: requests.Delete, target: str) -> list[Outcome]:
+    if (span := await span_of(context, target)) and (not context.one_site or await is_local(context, span)):
+        return await remove(context, span, requests.Delete(target, request.keep_disks))
     if not request.keep_disks:
         return await _manage(context, "remove", request.tags, target)
     survey = await survey_of(context.agent, ve_of(target))
@@ -208,9 +207,7 @@ async def _volume_names(context: Context, prefix: str = "") -> dict[str, str]:
 @operation(requests.Reboot, needs=Permission.OPERATE, owners=rule("tags confirmed hard", target=Scope.target))
 async def reboot(context: Context, request: requests.Reboot) -> list[Outcome]:
     act = partial(_reboot, context, request)
-    return await for_each(
-        context, request.target, request.tags, on_all_parts(context, request, act), request.confirmed
-    )
+    return await for_each(context, request.target, request.tags, act, request.confirmed)
 
 
 async def _reboot(context: Context, request: requests.Reboot, target: str) -> list[Outcome]:

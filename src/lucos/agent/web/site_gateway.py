@@ -12,6 +12,7 @@ from lucos.common.plain import one_line
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
 from lucos.control.federation.directory import Cell
+from lucos.sites.names.search import serve_names
 from lucos.sites.shared.store import read_copy
 
 _HOOK = "login"
@@ -26,6 +27,7 @@ class SiteGateway(Controller):
         super().__init__()
         self._agent, self._gate = agent, SiteGate(agent)
         agent.sites.serve(SERVICE, self._gate.serve)
+        serve_names(agent)
         agent.sites.answer(
             second_factor.SERVICE, second_factor.CodeUsed, partial(second_factor.mark_used, agent)
         )

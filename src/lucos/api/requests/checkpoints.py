@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from lucos.api.answers import (
@@ -13,10 +15,13 @@ from lucos.model.tags import Tags
 
 
 class Checkpoint(Request[list[Outcome]], frozen=True):
+    """`group`: the agent gives the checkpoints of a spanning VE's parts the same value."""
+
     target: str = ""
     note: str = ""
     memory: bool = False
     tags: Tags = ()
+    group: Annotated[str, msgspec.Meta(max_length=32)] = ""
 
 
 class Checkpoints(Request[list[CheckpointRow]], frozen=True):
@@ -31,10 +36,11 @@ class Forget(Request[None], frozen=True):
 
 
 class Restore(Request[list[Outcome]], frozen=True):
-    """`checkpoint`: 0 is the newest."""
+    """`checkpoint`: 0 is the newest. A `dry_run` only checks that the checkpoint is usable."""
 
     ve: str
     checkpoint: int = 0
+    dry_run: bool = False
 
 
 class Cloned(msgspec.Struct, frozen=True):

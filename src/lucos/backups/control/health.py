@@ -75,7 +75,7 @@ async def _restoring(agent: AgentContext, seen: Overview) -> dict[str, tuple[Sta
     return found
 
 
-async def troubles_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) -> dict[str, str]:
+async def troubles_of(agent: AgentContext, ves: Iterable[VirtualEnvironment] | None = None) -> dict[str, str]:
     """By VE, any overdue or failed backup or unfinished restore. Empty if the registry is unreachable."""
     found: dict[str, list[str]] = {}
     with suppress(LucError):

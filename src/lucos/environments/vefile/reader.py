@@ -216,6 +216,10 @@ def check_shape(text: str) -> None:
     _vm_names(content.vm, places)
 
 
+def name_in(file: VeFile) -> str:
+    return _decode(file.text, file.name)[0].ve.name
+
+
 def remote_images(file: VeFile) -> dict[str, str]:
     """The `SITE/NAME` and `NAME:RELEASE` references, each with its VE. The agent fetches them first."""
     content, _ = _decode(file.text, file.name)

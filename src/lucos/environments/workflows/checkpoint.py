@@ -194,7 +194,8 @@ async def _make(
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
         here, pending = instances_of(survey, name), pending_in(survey, name)
         booted = tuple(as_booted(here[vm.id].spec, vm) for vm in running.vms if vm.id in pending)
-        checkpoint = await with_ids(ctx.calls, replace(checkpoint, booted=booted or UNSET, void=void))
+        checkpoint = replace(checkpoint, booted=booted or UNSET, void=void, group=request.group or UNSET)
+        checkpoint = await with_ids(ctx.calls, checkpoint)
         current = await ves.VES.get(ctx.calls, name)
         if current is None or await located(ctx.calls, checkpoint) != disks:
             why = f"{name} or one of its disks was removed meanwhile"

@@ -39,6 +39,7 @@ from lucos.model.ve.span import MEMBERS_MAX, PartState, SpanChange, SpanRef
 from lucos.resources.vm_orders import Wait
 
 STATE_S = 30.0
+PROBE_S = 5.0
 
 T = TypeVar("T")
 Parts = Mapping[str, PartState]
@@ -176,7 +177,8 @@ async def _read_parts(context: Context, name: str, members: Iterable[str], disks
     except LucError as error:
         why = f"{name} needs all its sites for this, and nothing was changed: {error.message}"
         ways = (
-            f"; luc --site {here} acts on this site's VMs only; luc ve drop-site --lost gives up a lost site"
+            f"; --site {here} after luc limits a command to this site's VMs"
+            f"; luc ve drop-site {name} SITE --lost gives up a lost site"
         )
         local = ways if await span_of(context, name) else ""
         raise type(error)(why, hint=error.hint + local) from None
@@ -187,18 +189,67 @@ async def _read_parts(context: Context, name: str, members: Iterable[str], disks
                 f"{site} has another VE called {name}, and both VEs are kept",
                 hint=f"choose another name; or, to change that VE, run the command on a host of {site}",
             )
+    check_not_dropped(context, name, parts)
+    return parts
+
+
+def check_not_dropped(context: Context, name: str, parts: Parts) -> None:
+    here = context.agent.sites.name
+    for site, part in parts.items():
         if part.members and here not in part.members:
             raise Refused(
                 f"{site} has dropped {here} from {name}",
                 hint=f"luc ve add-site {name} {here}, on a host of {site}, takes this site back",
             )
-    return parts
+
+
+async def is_local(context: Context, span: Span) -> bool:
+    """Whether this site has all VMs. No other site gets one without this site's consent."""
+    part = await VES.get(context.agent, span.ve.name)
+    own = {vm.id for vm in part.vms} if part else set()
+    return not (span.pending or span.moving) and own.issuperset(vm.id for vm in span.ve.vms)
+
+
+async def reaches(context: Context, name: str, sites: Iterable[str]) -> bool:
+    """Whether the request can change the VE in these sites now."""
+    if context.one_site:
+        return False
+    others = {site: GetPart(name) for site in sites if site != context.agent.sites.name}
+    with suppress(TimeoutError):
+        answers = await asyncio.wait_for(try_each(context, others), PROBE_S)
+        return not any(isinstance(each, LucError) for each in answers.values())
+    return False
+
+
+async def without_absent(context: Context, span: Span) -> Span:
+    """A VE whose VMs are all local drops its other sites if it cannot tell them of a change."""
+    name, here = span.ve.name, context.agent.sites.name
+    if (
+        span.members == (here,)
+        or not await is_local(context, span)
+        or await reaches(context, name, span.members)
+    ):
+        return span
+    parts = await read_parts(context, name, [here])
+    whole = next_revision(span.ve, parts, {})
+    await ask(context, here, RecordPart(whole, revision=span.revision, vms=tuple(vm.id for vm in whole.vms)))
+    await warn_of_absent(context, name, span.members)
+    return await span_of(context, name) or span
+
+
+async def warn_of_absent(context: Context, name: str, sites: Iterable[str]) -> None:
+    if others := sorted({*sites} - {context.agent.sites.name}):
+        why = "which has none of its VMs, and cannot be asked now"
+        await context.warn(
+            name, f"{name} leaves {listed(others)}, {why}; applying its file adds the site again"
+        )
 
 
 async def repeat_in_other_parts(context: Context, name: str, request: Request[T]) -> None:
     """For an idempotent request about a whole VE. Does nothing unless the VE spans sites."""
     if context.one_site or (span := await span_of(context, name)) is None:
         return
+    span = await without_absent(context, span)
     parts, here = await read_parts(context, name, span.members), context.agent.sites.name
     for part in parts.values():
         check_not_moving(part.moving)

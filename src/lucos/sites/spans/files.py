@@ -31,12 +31,15 @@ from lucos.sites.spans.coordinator import (
     ask_each,
     changing,
     finish,
+    is_local,
     next_revision,
     owners_of,
+    reaches,
     read_parts,
     revision_of,
     site_named,
     span_of,
+    warn_of_absent,
 )
 from lucos.sites.spans.images import Copies, check_members, copy_images
 from lucos.sites.spans.removal import roll_back
@@ -186,11 +189,16 @@ async def _draft(
     here, span = context.agent.sites.name, await span_of(context, ve.name)
     if not (span or named):
         raise Stale(f"{ve.name} no longer spans sites", hint="repeat the command")
-    if not span and here not in named:
-        hint = f"run the command on a host of {min(named)}, or add {here} to sites"
-        raise Refused(f"this site, {here}, is not among the sites of {ve.name}", hint=hint)
-    local = span is not None and context.one_site
-    members = (here,) if local else (*(span.members if span else [here]), *named)
+    local, members = span is not None and context.one_site, (*(span.members if span else [here]), *named)
+    if await _stays_local(context, ve, span, named) and not await reaches(context, ve.name, members):
+        local = span is not None and {vm.id for vm in ve.vms} == {vm.id for vm in span.ve.vms}
+        if not local:
+            await warn_of_absent(context, ve.name, members)
+        named, members = {}, (here,)
+    elif local:
+        members = (here,)
+    elif not span and here not in named:
+        await context.warn(ve.name, f"{here} becomes a site of {ve.name} too, so that it can manage the VE")
     parts = await read_parts(context, ve.name, members, (disk.name for vm in ve.vms for disk in vm.disks))
     if not span and (unasked := {site for part in parts.values() for site in part.members} - parts.keys()):
         raise Refused(f"{min(unasked)} may have VMs of {ve.name} too", hint="add that site to sites")
@@ -213,6 +221,17 @@ async def _draft(
         Change(ve.name, f"image in {site}", "", image, note="the image is copied") for site, image in copies
     ]
     return _Draft(whole, parts, proposals, merged(ve.name, proposals, settings), copies, local, keep_stopped)
+
+
+async def _stays_local(
+    context: Context, ve: VirtualEnvironment, span: Span | None, named: Mapping[str, Sequence[str]]
+) -> bool:
+    """Whether all VMs are in this site, before and after the change."""
+    record = await VES.get(context.agent, ve.name)
+    elsewhere = {vm for site, vms in named.items() if site != context.agent.sites.name for vm in vms}
+    if elsewhere.difference(vm.id for vm in (record.vms if record else ())):
+        return False
+    return await is_local(context, span) if span else not (record and record.span)
 
 
 def _check_local(span: Span, ve: VirtualEnvironment, named: Mapping[str, object]) -> None:

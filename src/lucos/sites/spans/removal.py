@@ -17,7 +17,9 @@ from lucos.sites.spans.coordinator import (
     act_on_each,
     ask_each,
     changing,
+    is_local,
     next_revision,
+    reaches,
     read_parts,
     revision_of,
     try_each,
@@ -26,6 +28,8 @@ from lucos.sites.spans.coordinator import (
 
 async def remove(context: Context, span: Span, request: Delete) -> list[Outcome]:
     name, here = span.ve.name, context.agent.sites.name
+    if await is_local(context, span) and not await reaches(context, name, span.members):
+        span = replace(span, members=(here,))  # the other sites delete their empty parts themselves
     parts = await read_parts(context, name, span.members, (d.name for vm in span.ve.vms for d in vm.disks))
     for part in parts.values():
         check_not_moving(part.moving)

@@ -19,7 +19,7 @@ from lucos.control.federation.summary import State, Summary, last_known, unpack
 from lucos.control.table import OwnerAccess, operation
 from lucos.model.tags import has_tags
 from lucos.sites.exchange import CALLS_MAX, EXCHANGE, Query, Report
-from lucos.sites.spans.coordinator import span_of
+from lucos.sites.spans.coordinator import is_local, span_of
 
 ANSWER_S = 2.0
 REGISTRY_S = 3.0
@@ -32,7 +32,7 @@ async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRo
     if request.ve:
         with suppress(TimeoutError, Unreachable):
             span = await asyncio.wait_for(span_of(context, request.ve), REGISTRY_S)
-        if span is None:
+        if span is None or await is_local(context, span):
             return []
     may_see = await _visibility(context)
     return [

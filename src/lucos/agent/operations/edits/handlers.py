@@ -9,12 +9,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from lucos.access.dispatch import answer
 from lucos.access.owners import growth
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.access.quotas.fields import check_ve
 from lucos.agent.operations import ves
-from lucos.agent.operations.edits.subject import Subject, subject_of
+from lucos.agent.operations.edits.subject import Subject, is_same_everywhere, subject_of
 from lucos.api import requests
 from lucos.common.errors import Refused, Stale, UnknownObject
 from lucos.control.arguments.ve_files import drafted
@@ -26,9 +27,14 @@ from lucos.model.ve.edits import Edited, Edits, VeSettings
 from lucos.model.ve.span import SpanChange
 from lucos.sites.copies.approval import approve_standby
 from lucos.sites.spans import files as spanning
-from lucos.sites.spans.coordinator import owners_of, read_parts
+from lucos.sites.spans.coordinator import ask, ask_each, is_local, owners_of, read_parts, span_of
+from lucos.sites.spans.spread import Spread, across, collect, outcomes_of, read_each
 
 ATTEMPTS_MAX = 16
+
+
+class _Diverged(Refused):
+    """An edit of this site's file would undo a change that only another site has."""
 
 
 @operation(requests.GetSettings, needs=Permission.LOOK, owners=rule("target"))
@@ -74,7 +80,8 @@ async def _as_owner(scope: Scope, request: requests.Edit) -> Any:
 )
 async def edit(context: Context, request: requests.Edit) -> Edited:
     async def attempt(subject: Subject) -> Edited:
-        if subject.ve.is_part and not context.one_site:
+        span = await span_of(context, subject.ve.name) if subject.ve.is_part else None
+        if span and not (context.one_site or await is_local(context, span)):
             subject = await _in_all_sites(context, subject)
         draft = await drafted(context, subject.ve, subject.vms, request.edits)
         # A VE that its standby site has recovered takes no other change, and must stay removable.
@@ -107,7 +114,7 @@ async def edit(context: Context, request: requests.Edit) -> Edited:
 
 
 async def _in_all_sites(context: Context, subject: Subject) -> Subject:
-    """Leave out the VMs that were removed. Refuse if the edit would undo a change in one site."""
+    """Leave out the VMs that were removed. Raises `_Diverged`."""
     ve = subject.ve
     owners = owners_of(await read_parts(context, ve.name, ve.sites or ()))
     if not ve.settled and any(vm.id not in owners for vm in ve.vms):
@@ -115,11 +122,40 @@ async def _in_all_sites(context: Context, subject: Subject) -> Subject:
     if not (vms := [vm for vm in subject.vms if vm.id in owners]):
         raise UnknownObject(f"{subject.vms[0].id} was removed", hint=f"luc ps {ve.name} lists the VMs")
     ve = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id in owners))
-    if ve.settled:
-        same = await drafted(context, ve, (), Edits())
-        for change in (await spanning.plan(context, same.ve, keep_stopped=True)).diff:
-            if change.field != "file":
-                await _unchanged(context, ve.name, subject.revision)
-                hint = "repeat the command in that site; or luc --site SITE set changes only one site's VMs"
-                raise Refused(f"this edit would undo a change in another site: {change}", hint=hint)
+    if ve.settled and not await is_same_everywhere(context, ve):
+        await _unchanged(context, ve.name, subject.revision)
+        raise _Diverged(f"another site has changed {ve.name} meanwhile", hint="repeat the command")
     return Subject(ve, vms, subject.revision)
+
+
+@across(requests.GetSettings)
+async def _settings_of_parts(context: Context, request: requests.GetSettings, spread: Spread) -> VeSettings:
+    """Each VM's site knows the VM's settings best."""
+    here = context.agent.sites.name
+    found = await read_each(context, request, spread) if spread.holders else {}
+    current = {it.vm: it for site in found for it in found[site].vms if it.vm in spread.parts[site].vms}
+    if here in spread.parts:
+        known = found[here] if here in found else await ask(context, here, request)
+    else:
+        known = replace(found[min(found)], revision="")
+    return replace(known, vms=tuple(current.get(each.vm, each) for each in known.vms))
+
+
+@across(requests.Edit)
+async def _edit_parts(context: Context, request: requests.Edit, spread: Spread) -> Edited:
+    """Without one file that all sites can take, each site edits its own."""
+    here, edits = context.agent.sites.name, request.edits
+    if here in spread.parts and not spread.silent:
+        with suppress(_Diverged):
+            return await answer(context, request)
+    of_ve = Edits(ports=edits.ports, restart=edits.restart, backup=edits.backup) != Edits()
+    spread.require(spread.silent if of_ve else spread.missing)
+    each = {
+        site: replace(request, revision=request.revision if site == here else "")
+        for site in (spread.parts if of_ve else spread.holders or [here])
+    }
+    drafts = await ask_each(context, {site: replace(it, dry_run=True) for site, it in each.items()})
+    proposal = spanning.merged(spread.ve, {site: it.proposal for site, it in drafts.items()}, ())
+    results, left_out = await collect(context, {} if request.dry_run else each, {})
+    outcomes = outcomes_of(spread.ve, {site: it.outcomes for site, it in results.items()}, left_out)
+    return Edited(proposal, request.revision, (*outcomes,))

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from lucos.common.errors import Refused
+from lucos.control.arguments.ve_files import drafted
 from lucos.control.context import Context
 from lucos.control.queries.trackers import documents_of
 from lucos.environments.messages import Surveyed
@@ -14,7 +15,9 @@ from lucos.environments.name_lookup import find_ve, resolve_target, ve_of
 from lucos.environments.records.ves import VES, revision_of
 from lucos.environments.vefile.recorded import staying
 from lucos.model import VirtualEnvironment, VmSpec
+from lucos.model.ve.edits import Edits
 from lucos.model.ve.network import TCP, UDP, of_protocol
+from lucos.sites.spans import files as spanning
 from lucos.sites.spans.coordinator import span_of
 
 
@@ -54,3 +57,13 @@ async def whole_of(context: Context, record: VirtualEnvironment) -> VirtualEnvir
         publish=of_protocol(ports, TCP),
         publish_udp=of_protocol(ports, UDP),
     )
+
+
+async def is_same_everywhere(context: Context, whole: VirtualEnvironment) -> bool:
+    """Whether all parts are as this site knows them."""
+    same = await drafted(context, whole, (), Edits())
+    try:
+        proposal = await spanning.plan(context, same.ve, keep_stopped=True)
+    except Refused:  # such as the loss of a protected VM's disk
+        return False
+    return all(change.field == "file" for change in proposal.diff)

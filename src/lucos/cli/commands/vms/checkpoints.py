@@ -46,7 +46,10 @@ def checkpoint(
     cli.report(kept)
     if cli.for_people and kept and kept[0].vm.startswith(f"{vms.target}."):
         rows = cli.call(requests.Checkpoints(vms.target))
-        if number := max((row.number for row in rows if kept[0].image in row.images.values()), default=0):
+        if number := max(
+            (row.number for row in rows if "/" not in row.ve and kept[0].image in row.images.values()),
+            default=0,
+        ):
             way_back = with_site(f"luc checkpoint restore {vms.target} --checkpoint {number}")
             print(f"checkpoint {number}: {way_back} goes back to it")
 
@@ -76,7 +79,7 @@ def rm(
     yes: Yes = False,
 ) -> None:
     """Remove a checkpoint."""
-    confirm(f"remove checkpoint {number} of {ve}?", yes)
+    _confirm(cli, ve, f"remove checkpoint {number} of {ve}?", yes)
     cli.call(requests.Forget(ve, number))
     say(f"removed checkpoint {number} of {ve}")
 
@@ -98,10 +101,16 @@ def restore(
     checkpoint = number or checkpoint
     to = f"checkpoint {checkpoint}" if checkpoint else "its newest checkpoint"
     lost = "what its VMs wrote since goes to the trash, on data disks too; their settings go back as well"
-    confirm(f"take {ve} back to {to}? {lost}", yes)
+    _confirm(cli, ve, f"take {ve} back to {to}? {lost}", yes)
     request = requests.Restore(ve, checkpoint or 0)
     cli.report(cli.act(request, f"restoring {ve}", watch))
     print_undo(ve, cli.output)
+
+
+def _confirm(cli: PlainCli, ve: str, question: str, yes: bool) -> None:
+    if not yes:  # the question must name the VE's site
+        cli.call(requests.Checkpoints(ve))
+    confirm(question, yes)
 
 
 @command(from_trash, "luc trash restore ve shop", name="ve")

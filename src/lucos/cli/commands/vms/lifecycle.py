@@ -212,8 +212,7 @@ def reset(cli: Cli, vms: Selection, yes: Yes = False, watch: Watch = False) -> N
 @command(app, "luc kill shop.web1 --yes")
 def kill(cli: Cli, vms: Selection, yes: Yes = False, watch: Watch = False) -> None:
     """Power VMs off immediately. Their disks are kept for luc start."""
-    seen = _show_selected(cli, vms.tags) if vms.tags else ()
-    confirm(f"cut the power of {vms}?", yes)
+    seen = confirm_selection(cli, vms, f"cut the power of {vms}?", yes)
     cli.report(cli.act(requests.Kill(vms.target, vms.tags, seen), f"killing {vms}", watch))
 
 

@@ -1,0 +1,282 @@
+"""Decides which sites answer a request.
+
+1. A request that names a site goes there.
+2. A name of this site stays here, without the WAN. For a spanning VE, the sites with its VMs answer.
+3. A name that a command of this site has removed keeps meaning the site where it was.
+4. Any other name goes to the one site that has it. An unreachable site counts with its last known state.
+5. A deletion or a VE file goes only to a site to which this site has sent that name before. Any site can
+   claim a name, and shops have VEs of the same names.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
+
+from lucos.access import dispatch
+from lucos.access.forwarding.origin import is_other_site
+from lucos.access.site_login import signer_of
+from lucos.api import requests as r
+from lucos.common.errors import Forbidden, LucError, Refused, UnknownObject, Unreachable
+from lucos.common.plain import listed
+from lucos.control.context import Context, Permission
+from lucos.control.queries.trackers import survey_of
+from lucos.control.queries.vjobs import vjobs_of
+from lucos.control.table import TABLE
+from lucos.environments.name_lookup import locations, ve_of
+from lucos.environments.records.checkpoints import CHECKPOINTS
+from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.undo_log import UNDO
+from lucos.environments.records.ves import VES
+from lucos.sites.names.memory import Place, recall, remember
+from lucos.sites.names.search import Match, Matches, ask_sites, last_matches, matches_here
+from lucos.sites.names.subjects import WITH_FILE, Kind, Subject, subject_of, with_name
+from lucos.sites.spans.coordinator import ask, is_local, span_of
+from lucos.sites.spans.spread import ACROSS, Spread, read_spread, vms_meant, with_tagged_parts
+
+T = TypeVar("T")
+
+LOOKUP_S = 1.0
+"""Consoles of local VMs must open without a quorum, so their lookup gives up on a slow registry."""
+
+_DELETIONS = (r.Delete, r.DeleteDisk)
+_OF_BACKUPS = (r.Backups, r.VerifyBackups, r.RestoreBackup)
+"""This site's target may have backups of a VE whose site is lost."""
+_BY_HANDLER = (*WITH_FILE, r.AddSite, r.DropSite, r.Give, r.TagVe, r.Ps, r.Info, r.Delete, r.Migrate)
+"""Given a whole spanning VE, their handlers deal with the other members."""
+_OF_FILE = (r.Edit, r.GetSettings, r.Rename)
+"""These concern the VE's file, which all members have, even if they name one VM."""
+
+
+class Route(NamedTuple):
+    """One other `site`, or the parts of a spanning VE. By default this site answers alone."""
+
+    site: str = ""
+    spread: Spread | None = None
+
+
+async def answer(context: Context, request: r.Request[T], route: Route | None = None) -> T:
+    """Carry out a request, wherever its subject is."""
+    dispatch.check_permission(context, request)
+    site, spread = route or await route_of(context, request)
+    if site:
+        return await ask(context, site, request)
+    if spread and spread.target != spread.ve and spread.target.lower() == spread.ve.lower():
+        spread, request = spread._replace(target=spread.ve), with_name(request, spread.ve)
+    if spread is None:
+        return await with_tagged_parts(context, request)
+    if across := ACROSS.get(type(request)):
+        result: T = await across(context, request, spread)
+        return result
+    for other in (each for each in spread.sites if each != context.agent.sites.name):
+        await context.warn(spread.ve, f"this leaves out {other}: repeat the command with {other}/{spread.ve}")
+    return await dispatch.answer(context, request)
+
+
+async def route_of(context: Context, request: r.Request[Any], named_site: str = "") -> Route:
+    sites, route = context.agent.sites, Route()
+    if named_site and await is_other_site(sites, named_site):
+        route = Route(sites.cell_of(named_site).name)
+    if not sites.maybe_federated or not context.may(TABLE[type(request)].needs):
+        return route
+    subject = await subject_of(request)
+    if subject and not (named_site or context.one_site or _is_for_this_site(request)):
+        route = await _find(context, request, subject)
+    if sites.federated and sites.has_registry and TABLE[type(request)].recorded:
+        with suppress(Unreachable):
+            await _note(context, request, subject, route.site or sites.name, is_named=bool(named_site))
+    return route
+
+
+def _is_for_this_site(request: r.Request[Any]) -> bool:
+    match request:
+        case r.Launch() | r.CreateDisk() | r.Run() | r.RestoreBackup(name=""):
+            return True
+        case r.ProtectVe():
+            return request.undo or bool(request.site)
+        case _:
+            return False
+
+
+async def _find(context: Context, request: r.Request[Any], subject: Subject) -> Route:
+    agent, limit_s = context.agent, None if TABLE[type(request)].recorded else LOOKUP_S
+    try:
+        async with asyncio.timeout(limit_s):
+            own = [each for each in await matches_here(agent, subject) if _may_see(context, each)]
+    except (TimeoutError, Unreachable):
+        if limit_s is None:
+            raise
+        return Route()
+    if len(own) == 1 and own[0].span_id:
+        route = await _among_members(context, request, subject, own[0].ve)
+    elif own or await _is_host_or_job(context, request, subject):
+        return Route()
+    else:
+        route = await _elsewhere(context, request, subject)
+    if isinstance(request, r.AttachDisk) and route.site:
+        await _check_disk(context, request, route.site)
+    return route
+
+
+async def _among_members(context: Context, request: r.Request[Any], subject: Subject, ve: str) -> Route:
+    span, part = await span_of(context, ve), await VES.get(context.agent, ve)
+    is_whole = subject.name.lower() == ve.lower()
+    if (
+        not (span and part)
+        or await is_local(context, span)
+        or (is_whole and isinstance(request, _BY_HANDLER))
+    ):
+        return Route()
+    foreign = {vm.id for vm in span.ve.vms} - {vm.id for vm in part.vms}
+    if not (is_whole or vms_meant(subject.name, foreign) or isinstance(request, _OF_FILE)):
+        return Route()
+    spread = await read_spread(context, ve, subject.name, span.id, span.members)
+    is_own_trash = isinstance(request, r.Undo) and is_whole and await UNDO.records(context.agent, f"{ve}/")
+    if is_own_trash or isinstance(request, _OF_FILE):
+        return Route(spread=spread)
+    return _to_parts(context, request, spread)
+
+
+def _to_parts(context: Context, request: r.Request[Any], spread: Spread) -> Route:
+    here, holders, ve = context.agent.sites.name, spread.holders, spread.ve
+    if not holders and spread.missing:
+        error = spread.missing[min(spread.missing)]
+        raise type(error)(f"{spread.target} is not in this site: {error.message}", hint=error.hint)
+    if type(request) in ACROSS and (len(spread.sites) > 1 or spread.moving):
+        return Route(spread=spread)
+    if len(spread.sites) <= 1 or isinstance(request, r.Migrate | r.DropSite):
+        return Route(holders[0] if holders and here not in holders else "")
+    if here in holders:
+        return Route(spread=spread)
+    hint = f"name one part, such as {holders[0]}/{ve}; or type the command on a host of {holders[0]}"
+    raise Refused(f"{ve} spans {listed(spread.sites)}, and has no VM in {here}", hint=hint)
+
+
+async def _elsewhere(context: Context, request: r.Request[Any], subject: Subject) -> Route:
+    sites, is_file = context.agent.sites, isinstance(request, WITH_FILE)
+    place = await recall(context.agent, subject.keys, _operator(context))
+    if place and place.removed and not is_file:
+        await _mention_namesakes(context, subject, place.sites[0])
+        return Route(place.sites[0] if place.sites[0] in sites.others else "")
+    if (place and place.removed) or (not place and (is_file or await _has_remains(context, subject))):
+        await _mention_namesakes(context, subject, sites.name)
+        return Route()
+    try:
+        return await _search(context, request, subject, place)
+    except LucError as error:
+        if not isinstance(request, _OF_BACKUPS):
+            raise
+        await context.warn(subject.name, f"only the backup target of {sites.name} is used: {error.message}")
+        return Route()
+
+
+async def _search(context: Context, request: r.Request[Any], subject: Subject, place: Place | None) -> Route:
+    agent, name, known = context.agent, subject.name, place.sites if place else ()
+    answers = await ask_sites(agent, subject)
+    silent = [site for site in agent.sites.others if site not in answers]
+    found = _best(context, subject, answers | await last_matches(agent, subject, silent))
+    if found.keys().isdisjoint(known):  # the summary may be older than a move
+        found |= {site: Match(ve_of(name), "") for site in silent if site in known}
+    if not found:
+        if name in agent.sites.others:
+            raise UnknownObject(f"{name} is a site", hint=f"luc --site {name} ps lists its VMs")
+        if silent:
+            await context.warn(name, f"{listed(silent, 3)} did not answer the search for {name}")
+        return Route()
+    site, match = _only(name, found, silent)
+    if isinstance(request, (*_DELETIONS, *WITH_FILE)) and found.keys().isdisjoint(known):
+        how = f"write {site}/{name}" if isinstance(request, _DELETIONS) else f"add --site {site} after luc"
+        raise UnknownObject(
+            f"{agent.sites.name} has no {name}, but {site} has", hint=f"if you mean that, {how}"
+        )
+    if isinstance(request, _OF_BACKUPS) and site in silent:
+        raise Unreachable(f"{name} is in {site}, which did not answer")
+    try:
+        signer_of(context)
+    except Forbidden as error:
+        raise UnknownObject(f"{name} is in {site}; {error.message}", hint=error.hint) from None
+    if not match.span_id:
+        return Route(site)
+    return _to_parts(
+        context, request, await read_spread(context, match.ve, name, match.span_id, match.members)
+    )
+
+
+def _best(context: Context, subject: Subject, matches: Matches) -> dict[str, Match]:
+    """One match of each site. As within a site, a VE's name hides a VM's short name."""
+    seen = {site: each for site in sorted(matches) for each in matches[site] if _may_see(context, each)}
+    return {site: each for site, each in seen.items() if subject.is_in(each.ve)} or seen
+
+
+def _only(name: str, found: dict[str, Match], silent: list[str]) -> tuple[str, Match]:
+    """Raises unless all sites have parts of one VE."""
+    found = {site: each for site, each in found.items() if not each.is_empty} or found
+    site = min(found, key=lambda each: each in silent)
+    match = found[site]
+    parts = {
+        it for it in match.members if it in silent or (it in found and found[it].span_id == match.span_id)
+    }
+    if found.keys() - parts - {site}:
+        names = [f"{each}/{name}" for each in found]
+        raise UnknownObject(f"{name} is ambiguous: {listed(names, 5)}", hint=f"name one, such as {names[0]}")
+    return site, match
+
+
+async def _mention_namesakes(context: Context, subject: Subject, meant: str) -> None:
+    others = (site for site in context.agent.sites.others if site != meant)
+    if found := _best(context, subject, await last_matches(context.agent, subject, others)):
+        names = listed([f"{site}/{subject.name}" for site in found], 3)
+        await context.warn(subject.name, f"{subject.name} means {meant}/{subject.name} here, not {names}")
+
+
+async def _is_host_or_job(context: Context, request: r.Request[Any], subject: Subject) -> bool:
+    if isinstance(request, r.Info | r.Workload) and await context.agent.roster.knows(subject.name.lower()):
+        return True
+    return any(map(subject.is_in, await vjobs_of(context)))
+
+
+async def _has_remains(context: Context, subject: Subject) -> bool:
+    """Whether this site has trash, checkpoints or unrecorded VMs under the name."""
+    agent, ve = context.agent, ve_of(subject.name)
+    if subject.kind is Kind.DISK:
+        return False
+    earlier = [it.ve for it in await UNDO.values(agent, f"{ve}/")]
+    earlier += [it.ve for it in await CHECKPOINTS.values(agent, f"{ve}/") if not it.void]
+    if any(_may_see(context, Match(ve, each.owner)) for each in earlier):
+        return True
+    vms = () if context.caller.confined_to else locations(await survey_of(agent, ve))
+    return subject.name in vms or subject.is_short_for(vms)
+
+
+async def _check_disk(context: Context, request: r.AttachDisk, site: str) -> None:
+    disk = await DISKS.get(context.agent, request.disk)
+    if disk and _may_see(context, Match("", disk.owner)):
+        why = f"the disk {request.disk} is in {context.agent.sites.name}, and {request.vm} is in {site}"
+        raise Refused(why, hint=f"luc --site {site} disk ls lists the disks that it can have")
+
+
+async def _note(
+    context: Context, request: r.Request[Any], subject: Subject | None, site: str, *, is_named: bool
+) -> None:
+    agent, operator, keys = context.agent, _operator(context), subject.keys if subject else ()
+    match request:
+        case r.Delete(confirmed=ves) if ves:
+            await remember(agent, ves, [site], operator, removed=True)
+        case r.Delete() | r.DeleteDisk() | r.Release() | r.Rename(dry_run=False) if keys:
+            await remember(agent, keys[:1], [site], operator, removed=True)
+        case r.Migrate(node=node) if (target := node.partition("/")[0].lower()) in agent.sites.cells:
+            await remember(agent, keys, [site, target], operator)
+        case _ if keys and is_named and site != agent.sites.name:
+            place = await recall(agent, keys, operator)
+            # A change of a namesake must not redirect a repeated removal.
+            if not place or (site in place.sites if place.removed else site not in place.sites):
+                await remember(agent, keys, [site], operator)
+
+
+def _operator(context: Context) -> str:
+    return "" if context.may(Permission.GOVERN) else context.caller.name
+
+
+def _may_see(context: Context, match: Match) -> bool:
+    return not context.caller.confined_to or match.owner in context.caller.owners
