@@ -77,6 +77,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Lost redundancy ({{ $labels.part }}); luc alert ls says why"
+      - alert: LucSiteFault
+        expr: max by (site, kind, subject) (luc_site_fault) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.site }}: {{ $labels.kind }} ({{ $labels.subject }}); luc alert ls says why"
       - alert: LucBackupTrouble
         expr: max by (ve, target) (luc_backup_trouble) == 1
         for: 30m

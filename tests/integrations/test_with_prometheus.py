@@ -105,7 +105,8 @@ def test_prometheus_scrapes_all_metrics_and_answers_the_dashboard(luc, tmp_path)
     data, listen = f"--storage.tsdb.path={tmp_path / 'data'}", f"--web.listen-address={LOOPBACK}:{port}"
     with running("prometheus", f"--config.file={file}", data, listen):
         scraped = answered('{__name__=~"luc_.+",instance="h1"}')
-        assert {each["metric"]["__name__"] for each in scraped} == {f"luc_{name}" for name in MEANINGS}
+        of_one_site = {f"luc_{name}" for name in MEANINGS.keys() - {"site_fault"}}
+        assert {each["metric"]["__name__"] for each in scraped} == of_one_site
         assert answered("luc_host_drive_free_bytes")[0]["metric"]["folder"] == FOLDER
         assert answered('ALERTS{alertname="LucHostDown"}')[0]["metric"]["instance"] == "h2"
         for panel in json.loads(DASHBOARD.read_text())["panels"]:

@@ -20,6 +20,7 @@ from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.tracker import Environments
 from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.alerts.messages import AskAlerts
+from lucos.monitoring.alerts.status import examine_alerts
 from lucos.sites import liveness
 from lucos.sites.copies import boot_gate, controller, holder, messages, recovery, transfer
 from lucos.sites.copies.records import PROTECTED, RECOVERIES, Recovery
@@ -374,6 +375,47 @@ def test_one_primary_remains_if_the_promoters_token_was_rotated(story, blocked):
     paris, lyon = (it.call(requests.SiteSettings()) for it in (story.cells.paris, story.cells.lyon))
     assert (paris.primary, lyon.primary, paris.troubles, lyon.troubles) == ("paris", "paris", (), ())
     assert "site promote lyon" in lyon.lost[0]
+
+
+def alerts(story, at="paris"):
+    story.luc("site ls", at=at)
+    told = story.run(Alerter(story.net[at]).status(AskAlerts(1, look=True)))
+    return {(it.kind, it.subject): it for it in told.rows}
+
+
+def test_the_primary_site_shows_the_faults_of_the_others(story):
+    paris = story.net["paris"]
+    story.run(story.net.join("nantes"))
+    with story.cells.lyon_cut():
+        story.luc(f"run {story.file(TO_LYON.replace('lyon', 'paris'))}", at="lyon")
+    alert = alerts(story)["standby", "lyon/shop"]
+    assert alert.text.startswith("lyon: shop: ")
+    assert alert.text in str(story.run(examine_alerts(paris)))
+    metrics = story.cells.paris.call(requests.Metrics())
+    assert 'luc_site_fault{site="lyon",kind="standby",subject="shop"} 1' in metrics
+    assert not alerts(story, "nantes")
+    with story.cells.lyon_cut():
+        assert alerts(story).keys() == {("standby", "lyon/shop"), ("site-lost", "lyon")}
+    story.luc(alert.fix.removeprefix("luc "))
+    assert not alerts(story)
+
+
+def test_a_second_primary_and_a_ve_that_runs_twice_are_alerts(story):
+    story.luc(f"run {story.file()}")
+    story.period()
+    with story.cells.lyon_cut():
+        story.luc("site promote --yes", at="lyon")
+        rotate(story, "lyon", "sites-admin", "of-lyon")
+        rotate(story, "paris", "sites-admin", "of-paris")
+        story.luc("site recover paris --yes", at="lyon")
+    found = alerts(story)
+    assert "is rejected" in found["diverged", "settings (site lyon)"].text
+    story.luc("site ls", at="lyon")
+    assert "running twice" in alerts(story)["diverged", "lyon/shop in paris"].text
+    story.luc("site follow lyon --yes")
+    story.luc("site settings --dismiss")
+    story.run(story.net.exchange())
+    assert not any(kind == "diverged" for kind, _ in alerts(story, "lyon"))
 
 
 def test_a_site_without_the_new_services_still_gets_settings_and_reports_recoveries(story):

@@ -71,7 +71,7 @@ class Agent(AgentComponents):
     def cluster_controllers(self, serves_web: Callable[[], bool]) -> list[Controller]:
         """In start order. The daemon adds the controllers that need a real host's devices and services."""
         return [
-            Alerter(self),
+            alerter := Alerter(self),
             UsageMeter(self, lambda: serves_web() or self.sites.federated),
             DeviceGranter(self),
             self.backups,
@@ -80,7 +80,7 @@ class Agent(AgentComponents):
             SiteGateway(self),
             SiteCopies(self),
             DirectoryWatcher(self, self.sites),
-            SiteExchange(self, self.sites, troubles_of),
+            SiteExchange(self, self.sites, alerter.faults, troubles_of),
             verdicts := Verdicts(self),
             SettingsSync(self, enforce_script, verdicts.exchange),
             SiteHandover(self),

@@ -22,6 +22,7 @@ class AlertKind(StrEnum):
     HOST_LOST = "host-lost"
     WAKE_FAILED = "wake-failed"
     SITE_LOST = "site-lost"
+    DIVERGED = "diverged"
     REGISTRY = "registry"
     DISK = "disk"
     CONDITION = "condition"
@@ -70,7 +71,7 @@ class AlertRow(msgspec.Struct, frozen=True):
 
     `id`: stable for the lifetime of the alert.
     `state`: `pending` (it has not lasted long enough), `firing` or `over`.
-    `subject`: the host, VM, backup or receiver.
+    `subject`: the host, VM, backup or receiver; after `SITE/` if another site reports the alert.
     `fix`: the command to run.
     `since_s`: Unix time.
     `over_s`: Unix time; 0 until it is over.

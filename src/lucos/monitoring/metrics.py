@@ -59,6 +59,7 @@ MEANINGS = {
     "ve_expected_vms": "number of the VE's VMs that should be on a host",
     "backup_last_success_timestamp_seconds": "when the last good backup began; 0 if there is none",
     "backup_trouble": "1 while the backup is old, has failed or is damaged",
+    "site_fault": "1 while the autonomous `site` has a fault, with the `kind` and `subject` of its alert",
 }
 
 
@@ -135,6 +136,11 @@ def of_records(ves: Sequence[VirtualEnvironment], backups: Overview, now_s: floa
         yield Series("backup_trouble", labels, bool(backups.trouble(duty, now_s)))
         if duty.state.name not in UPKEEP:
             yield Series("backup_last_success_timestamp_seconds", labels, duty.state.done_s)
+
+
+def of_sites(faults: Iterable[tuple[str, str, str]]) -> Iterator[Series]:
+    for site, kind, subject in sorted({(site, kind, one_line(subject)) for site, kind, subject in faults}):
+        yield Series("site_fault", {"site": site, "kind": kind, "subject": subject}, 1)
 
 
 def of_sleep(power: Mapping[str, HostPower], accounts: Mapping[str, EnergyAccount]) -> Iterator[Series]:

@@ -38,6 +38,7 @@ from lucos.control.federation.summary import (
     OUTAGES,
     SUMMARIES,
     Confirmed,
+    Fault,
     Outage,
     Packed,
     Received,
@@ -145,8 +146,7 @@ async def contact(agent: AgentContext, sites: Sites, cell: str, query: Query) ->
         query = replace(query, digest=confirmed.digest)
     try:
         report = await sites.call(cell, EXCHANGE, query, Report, CALL_S * (1 if query.fresh else 2))
-        if report.summary or not confirmed:
-            unpack(report.summary)
+        faults = confirmed.faults if confirmed and not report.summary else unpack(report.summary).faults
     except LucError as error:
         why = one_line(reason_of(error))[:300]
         await OUTAGES.update(agent, name, lambda old: Outage(cell, old.failed_s if old else unix_s(), why))
@@ -154,7 +154,7 @@ async def contact(agent: AgentContext, sites: Sites, cell: str, query: Query) ->
     heard_s, digest = unix_s() - report.age_s, digest_of(report.summary) if report.summary else query.digest
     if report.summary:
         await SUMMARIES.update(agent, name, lambda _: Received(report.summary, heard_s))
-    await CONFIRMED.update(agent, name, lambda _: Confirmed(digest, heard_s))
+    await CONFIRMED.update(agent, name, lambda _: Confirmed(digest, heard_s, faults))
     await OUTAGES.delete(agent, name)
     for entry in report.entries:
         try:
@@ -187,10 +187,16 @@ class SiteExchange(Controller):
     period_s = PERIOD_S
     lease = EXCHANGER.prefix
 
-    def __init__(self, agent: AgentContext, sites: Sites, backup_troubles: Troubles | None = None) -> None:
+    def __init__(
+        self,
+        agent: AgentContext,
+        sites: Sites,
+        faults: Callable[[], Awaitable[tuple[Fault, ...]]],
+        backup_troubles: Troubles,
+    ) -> None:
         super().__init__()
+        self._agent, self._sites, self._faults = agent, sites, faults
         self._backup_troubles = backup_troubles
-        self._agent, self._sites = agent, sites
         self._last = ""
         self._ranges_revision = -1
         self._lost: set[str] = set()
@@ -272,10 +278,16 @@ class SiteExchange(Controller):
         async with self._listing:
             if now_s() >= self._listed_s + FRESH_AGE_S:
                 summary = await summarise(self._agent, rows_only=True)
-                late = await self._backup_troubles(self._agent) if self._backup_troubles else {}
+                late = await self._backup_troubles(self._agent)
                 vms = tuple(replace(vm, backup=late.get(vm.ve, "")) for vm in summary.vms)
                 self._rows, self._listed_s = pack(replace(summary, vms=vms)), now_s()
         return Report(self._rows)
+
+    async def _summarise(self, previous: Summary | None) -> Summary:
+        """A fault's text may have an age, so a new text alone makes no new summary."""
+        summary, faults = await asyncio.gather(summarise(self._agent, previous), self._faults())
+        before, now = ({(it.kind, it.subject) for it in each} for each in (summary.faults, faults))
+        return summary if before == now else replace(summary, faults=faults)
 
     async def _report(self, _peer: str, query: Query) -> Report:
         if query.rows_only:
@@ -284,7 +296,7 @@ class SiteExchange(Controller):
         async with self._summarising:
             if now_s() >= self._summarised_s + (FRESH_AGE_S if query.fresh else SUMMARY_AGE_S):
                 outdated = query.fresh or now_s() >= self._changed_s + LOADS_AGE_S
-                summary = await summarise(self._agent, None if outdated else self._summary)
+                summary = await self._summarise(None if outdated else self._summary)
                 if summary is not self._summary:
                     self._summary, self._packed, self._changed_s = summary, pack(summary), now_s()
                 self._summarised_s = now_s()

@@ -18,10 +18,22 @@ from lucos.control.federation.link import decode
 from lucos.registry.table import Table
 
 ROWS_MAX = 2000
+FAULTS_MAX, FAULT_CHARS_MAX = 20, 400
 PACKED_BYTES_MAX = 64 * 1024
 UNPACKED_BYTES_MAX = 2 * 2**20
 
 Packed = Annotated[bytes, msgspec.Meta(max_length=PACKED_BYTES_MAX)]
+_Text = Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)]
+
+
+class Fault(msgspec.Struct, frozen=True):
+    """A current problem of a cell. It becomes an alert once it has lasted `hold_s`."""
+
+    kind: Annotated[str, msgspec.Meta(pattern=r"^[a-z-]{1,32}\Z")]
+    subject: _Text
+    text: _Text
+    fix: _Text
+    hold_s: float
 
 
 class Summary(msgspec.Struct, frozen=True):
@@ -39,6 +51,7 @@ class Summary(msgspec.Struct, frozen=True):
     omitted: int = 0
     silent: int = 0
     accounts: dict[str, float] = {}
+    faults: Annotated[tuple[Fault, ...], msgspec.Meta(max_length=FAULTS_MAX)] = ()
 
     def without_loads(self) -> Summary:
         hosts = (
@@ -46,7 +59,7 @@ class Summary(msgspec.Struct, frozen=True):
             for host in self.hosts
         )
         vms = (replace(vm, cpu_demand_pct=0.0, cpu_used_pct=0.0) for vm in self.vms)
-        return replace(self, sites=(), hosts=(*hosts,), vms=(*vms,))
+        return replace(self, sites=(), hosts=(*hosts,), vms=(*vms,), faults=())
 
 
 class Received(msgspec.Struct, frozen=True):
@@ -57,10 +70,11 @@ class Received(msgspec.Struct, frozen=True):
 
 
 class Confirmed(msgspec.Struct, frozen=True):
-    """The summary with this `digest` was still current at `heard_s`."""
+    """The summary with this `digest` was still current at `heard_s`. Alerts read its `faults` from here."""
 
     digest: bytes
     heard_s: float
+    faults: tuple[Fault, ...] = ()
 
 
 class Outage(msgspec.Struct, frozen=True):

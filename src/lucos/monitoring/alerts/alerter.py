@@ -23,6 +23,7 @@ from lucos.common.errors import LucError, Unreachable
 from lucos.control.agent import AgentContext
 from lucos.control.calls import Handlers, call_each, try_call
 from lucos.control.controller import Controller
+from lucos.control.federation.summary import Fault
 from lucos.control.power_states import POWER
 from lucos.control.roster import NAMES, is_joining
 from lucos.environments.messages import ENVIRONMENTS, Survey
@@ -48,7 +49,9 @@ from lucos.overlay.messages import MEMBERSHIP, MembersChanged, SetTags, Watch
 from lucos.overlay.ring import Ring
 from lucos.registry.client import TIMEOUT_S
 from lucos.sites.copies.lag import lags_of
+from lucos.sites.divergence import divergences, reported_faults
 from lucos.sites.health import outages_of
+from lucos.sites.shared.store import CopyCache
 from lucos.volumes.records import VOLUMES
 
 TAG = "alerts"
@@ -90,6 +93,8 @@ class Alerter(Controller):
         self._failing: dict[str, str] = {}
         self._deliveries: dict[str, asyncio.Task[None]] = {}  # by receiver
         self._reading: asyncio.Task[None] | None = None
+        self._settings = CopyCache(agent)
+        self._faults: tuple[Fault, ...] = ()
         self._stale = True
         self._watching = self._sends = False
 
@@ -218,7 +223,7 @@ class Alerter(Controller):
             power = await POWER.values(self._agent) if roster else []
         except Unreachable:  # sleeping hosts would seem lost
             roster, power = None, []
-        backups = outages = lags = lineages = None
+        backups = outages = lags = lineages = diverged = reported = None
         if roster is not None and not survey.error:
             self._read()
             with suppress(Unreachable):
@@ -228,9 +233,31 @@ class Alerter(Controller):
                 lags = await lags_of(self._agent, survey.ves)
             with suppress(LucError):  # a damaged record must not stop other alerts
                 lineages = await VOLUMES.values(self._agent)
+            with suppress(LucError):
+                copy = await self._settings.read()
+                diverged = await divergences(self._agent, copy)
+                reported = await reported_faults(self._agent) if copy else []
         return Sight(
-            self._node, unix_s(), survey, roster, backups, self._failing, outages, lags, power, lineages
+            self._node,
+            unix_s(),
+            survey,
+            roster,
+            backups,
+            self._failing,
+            outages,
+            lags,
+            power,
+            lineages,
+            diverged,
+            reported,
         )
+
+    async def faults(self) -> tuple[Fault, ...]:
+        """For the summary that other sites get. This site needs no receiver."""
+        with suppress(LucError):  # the site must not seem unreachable
+            if sight := await self._poll():
+                self._faults = sight.faults(self._faults)
+        return self._faults
 
     async def _round(self, sight: Sight) -> None:
         await self._share()

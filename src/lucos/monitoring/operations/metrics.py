@@ -6,12 +6,14 @@ import asyncio
 from contextlib import suppress
 
 from lucos.api import requests
+from lucos.api.alerts import AlertKind
 from lucos.api.metrics import ScrapeTarget
 from lucos.backups.control.health import overview
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
 from lucos.control.agent import AgentContext
 from lucos.control.calls import call
+from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import power_records
 from lucos.control.queries.data_at_risk import ClusterRedundancy
@@ -21,10 +23,13 @@ from lucos.environments.records.ves import VES
 from lucos.model.host_port import at_port
 from lucos.model.vm.redundancy import Degradation
 from lucos.monitoring.energy.report import read_accounts
-from lucos.monitoring.metrics import Series, exposition, of_host, of_records, of_sleep
+from lucos.monitoring.metrics import Series, exposition, of_host, of_records, of_sites, of_sleep
 from lucos.overlay.ring import Ring
 from lucos.resources.host.snapshots import AskLastSample
 from lucos.resources.messages import HOST
+from lucos.sites.divergence import divergences, reported_faults
+from lucos.sites.health import outages_of
+from lucos.sites.shared.store import read_copy
 
 # The sum stays below Prometheus's scrape timeout of 10 s.
 SAMPLE_S, RECORDS_S = 3.0, 5.0
@@ -37,8 +42,10 @@ async def metrics(context: Context, _: requests.Metrics) -> str:
     sample = await call(agent, HOST, AskLastSample, SAMPLE_S)
     if Ring(agent.present()).names[0] != agent.node:
         return exposition(of_host(sample))
-    missing, records = await asyncio.gather(_missing_copies(agent), _of_registry(agent))
-    return exposition([*of_host(sample, missing), *records])
+    missing, records, sites = await asyncio.gather(
+        _missing_copies(agent), _of_registry(agent), _of_sites(agent)
+    )
+    return exposition([*of_host(sample, missing), *records, *sites])
 
 
 async def _missing_copies(agent: AgentContext) -> list[Degradation]:
@@ -51,6 +58,19 @@ async def _missing_copies(agent: AgentContext) -> list[Degradation]:
                 reachable = (await survey_of(agent)).snapshots  # a host may know only a part of the ring
                 missing = ClusterRedundancy({}, lineages, reachable=reachable).degradations()
     return missing
+
+
+async def _of_sites(agent: AgentComponents) -> list[Series]:
+    if not agent.sites.federated:
+        return []
+    faults: list[tuple[str, str, str]] = []
+    with suppress(LucError, TimeoutError):
+        async with asyncio.timeout(RECORDS_S):
+            faults += [(it.cell, AlertKind.SITE_LOST, it.cell) for it in await outages_of(agent)]
+            faults += [(site, it.kind, it.subject) for site, it, _ in await reported_faults(agent)]
+            own = await divergences(agent, await read_copy(agent))
+            faults += [(agent.sites.name, it.kind, it.subject) for it in own]
+    return [*of_sites(faults)]
 
 
 async def _of_registry(agent: AgentContext) -> list[Series]:
