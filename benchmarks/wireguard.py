@@ -20,6 +20,7 @@ sys.path.append(str(Path(__file__).parents[1] / "tests"))
 from hostnet.namespaces import ip, machine, python, reaches
 from lucos.hostnet.wireguard import userspace_program
 from lucos.lab.processes import PATIENCE_S, wait_until
+from support.routed_sites import Site, federate, share_network
 from support.sites import Host
 
 TURNS, TURN_S = 21, 1.0
@@ -69,6 +70,14 @@ def ours(stack: ExitStack, folder: Path, first: int, mtu: int) -> list[int]:
     return [host.guest(mtu) for host in hosts]
 
 
+def relayed(stack: ExitStack, folder: Path) -> list[int]:
+    """The guests of two autonomous sites behind NAT."""
+    shops = [Site(stack, folder, f"shop{n}", n, hidden=True) for n in (2, 3)]
+    federate(Site(stack, folder, "hq", 1), *shops)
+    share_network(*shops, mtu=MTU)
+    return [shop.guest for shop in shops]
+
+
 def by_hand(stack: ExitStack, folder: Path, first: int) -> list[int]:
     guests = []
     for me in (first, first + 1):
@@ -89,6 +98,7 @@ def measure(stack: ExitStack) -> None:
         "by hand": (by_hand(stack, folder, 1), "10.1.0.3"),
         "LUC OS": (ours(stack, folder, 3, MTU), "10.1.0.5"),
         f"LUC OS, guests with an MTU of {OLD_MTU}": (ours(stack, folder, 5, OLD_MTU), "10.1.0.7"),
+        "LUC OS, through a relay": (relayed(stack, folder), "10.1.0.3"),
     }
     for name, ((sender, guest), to) in ways.items():
         wait_until(partial(reaches, sender, to), PATIENCE_S, f"a handshake, {name}")

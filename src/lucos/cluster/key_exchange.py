@@ -19,9 +19,18 @@ from lucos.common.clock import now_s
 from lucos.common.errors import LucError, Refused
 from lucos.control.config import AgentConfig
 from lucos.control.controller import Controller
+from lucos.hostnet.datagrams import UdpSocket
 from lucos.hostnet.firewall.table_watch import TableWatch
 from lucos.hostnet.links import link_mtu
-from lucos.hostnet.wireguard import TABLE, WireGuard, device_index, handshakes, hold_address, inside_address
+from lucos.hostnet.wireguard import (
+    TABLE,
+    WireGuard,
+    device_index,
+    handshakes,
+    hold_address,
+    inside_address,
+    missing_firewall_rule,
+)
 from lucos.model.host_port import at_port, is_address
 from lucos.networks.encryption import KEY_BYTES, RENEW_S, Endpoint, Keys, Offer, Plan
 from lucos.networks.underlay import MTU_USUAL
@@ -175,6 +184,12 @@ class KeyExchange(Controller):
 
     async def handshakes(self) -> dict[bytes, float]:
         return await handshakes()
+
+    async def missing_firewall_rule(self) -> str:
+        return await missing_firewall_rule()
+
+    def open_udp(self, address: str, port: int) -> UdpSocket:
+        return UdpSocket(address, port)
 
     async def _arrange(self) -> None:
         async with self._turn:

@@ -4,6 +4,9 @@ A host's VMs attach to the bridge `luc-NUMBER`, and `lucvx-NUMBER` carries their
 is no MAC learning: forwarding entries say where each VM is, and the bridge answers ARP and neighbour
 discovery for remote VMs. Broadcasts and frames without an entry go to all hosts of the network. A host talks
 to VMs through `luc-NUMBERh`, which is attached to the bridge like a VM (through `lucp-NUMBER`).
+
+Frames to the alias of a host leave through a second VXLAN device, `lucva-NUMBER`, as they need another source
+address. The bridge passes no frames between the two.
 """
 
 from __future__ import annotations
@@ -51,6 +54,7 @@ from lucos.hostnet.firewall import allow_rules, mss_clamp
 from lucos.hostnet.firewall.antispoofing import tap_rules
 from lucos.hostnet.firewall.forwarding import IPV6, Forwarding, switch_on
 from lucos.hostnet.firewall.host_rules import (
+    ALIAS_PORT,
     DEFAULT_FILTER,
     HOST_PORTS,
     NOTHING,
@@ -75,6 +79,7 @@ from lucos.hostnet.vm_connections import answers, listeners, takes_udp
 from lucos.model import mac_at, mac_of
 from lucos.model.host_port import is_address
 from lucos.model.ve.network import UDP
+from lucos.networks.aliases import is_alias
 from lucos.networks.settings import HostNetworks
 from lucos.networks.traffic import NEAR
 from lucos.networks.underlay import MTU_USUAL
@@ -82,13 +87,13 @@ from lucos.networks.underlay import MTU_USUAL
 log = logging.getLogger("lucos.links")
 
 GATEWAY = 1
-_OURS = re.compile(r"luc(vx|p)?-\d+h?\Z")
+_OURS = re.compile(r"luc(vx|va|p)?-\d+h?\Z")
 _ALL_HOSTS_MAC = "00:00:00:00:00:00"
 _TRIES = 3
 _REPORTED_MAX = 256
 # Shorter prefixes stand for a default route, as 0.0.0.0/1 of a VPN does.
 _ROUTE_PREFIX_MIN = 8
-_DEVICES = ("bridge", "vxlan", "host")
+_DEVICES = ("bridge", "vxlan", "aliases", "host")
 # Prefer the host device: from the gateway address a host reaches only its own VMs.
 # A LAN with the same IPv6 range keeps it: routes from advertisements have 1024.
 _METRICS = {"host": 1000, "gateway": 2000, "host6": 2000}
@@ -181,8 +186,12 @@ def entries_of(address: str, segments: Iterable[Segment]) -> Entries:
         for neighbour in segment.neighbours:
             if not is_address(neighbour.host):
                 continue
-            found["flood", vxlan, neighbour.host] = ""
-            found["mac", vxlan, neighbour.mac] = neighbour.host
+            device = vxlan
+            if is_alias(neighbour.host, address):
+                device = f"lucva-{segment.network}"
+                found["aliases", device] = str(segment.mtu)
+            found["flood", device, neighbour.host] = ""
+            found["mac", device, neighbour.mac] = neighbour.host
             found.update({("ip", bridge, ip): neighbour.mac for ip in neighbour.addresses})
     return found
 
@@ -239,11 +248,12 @@ def _with(key: Entry, value: str) -> Iterator[tuple[str, str]]:
             yield "links", f"link add {device} address {mac} mtu {mtu} {kind}"
             yield "links", f"link set {device} up addrgenmode none"
         case "vxlan", device:
-            (address, mtu), network = value.split(), device.partition("-")[2]
-            vxlan = f"type vxlan id {network} local {address} dstport {VXLAN_PORT} nolearning"
-            yield "links", f"link add {device} mtu {mtu} {vxlan}"
-            yield "links", f"link set {device} master {bridge_of(int(network))} up addrgenmode none"
-            yield "forwarding", f"link set dev {device} neigh_suppress on learning off"
+            address, mtu = value.split()
+            yield from _vxlan(device, mtu, f"local {address} dstport {VXLAN_PORT}")
+        case "aliases", device:
+            # Release 0.4.0 did not isolate its device.
+            yield "forwarding", f"link set dev {device.replace('lucva', 'lucvx')} isolated on"
+            yield from _vxlan(device, value, f"dstport {ALIAS_PORT}")
         case "host", device:
             (mac, mtu), port = value.split(), device.replace("luc-", "lucp-").rstrip("h")
             yield "links", f"link add {device} address {mac} mtu {mtu} type veth peer name {port}"
@@ -261,6 +271,13 @@ def _with(key: Entry, value: str) -> Iterator[tuple[str, str]]:
             yield "forwarding", f"fdb replace {mac} dev {device} dst {value} self master static"
         case _:
             pass
+
+
+def _vxlan(device: str, mtu: str, options: str) -> Iterator[tuple[str, str]]:
+    network = int(device.partition("-")[2])
+    yield "links", f"link add {device} mtu {mtu} type vxlan id {network} {options} nolearning"
+    yield "links", f"link set {device} master {bridge_of(network)} up addrgenmode none"
+    yield "forwarding", f"link set dev {device} neigh_suppress on learning off isolated on"
 
 
 class LinuxLinks:
@@ -510,6 +527,8 @@ async def _observe() -> Entries:
             )
         elif device.startswith("lucvx-") and _OURS.match(device):
             found["vxlan", device] = f"{link['linkinfo']['info_data'].get('local')} {mtu}"
+        elif device.startswith("lucva-") and _OURS.match(device):
+            found["aliases", device] = str(mtu)
     for entry in await read("bridge", "fdb", "show"):
         device, mac = entry["ifname"], entry["mac"]
         if _OURS.match(device) and "dst" in entry:

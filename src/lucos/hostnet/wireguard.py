@@ -13,6 +13,7 @@ A host behind NAT tunnels all traffic from its cluster address, and its connecti
 other hosts. Only connections to its relay's agent bypass the tunnel, because they deliver the keys.
 
 A host of another cell may send only VXLAN of the networks that it shares, and not to their gateways.
+VXLAN between aliases is always IPv4, and has its own port and routing table.
 """
 
 from __future__ import annotations
@@ -29,18 +30,19 @@ from shutil import which
 from lucos.common.atomic_files import write_durably
 from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, OperationFailed
-from lucos.hostnet.firewall.host_rules import HOST_PORTS, TUNNEL, VXLAN_PORT
+from lucos.hostnet.firewall.host_rules import ALIAS_PORT, HOST_PORTS, TUNNEL, VXLAN_PORT
 from lucos.hostnet.lan_bridges import ip
 from lucos.hostnet.programs import read, run
 from lucos.model.host_port import at_port
+from lucos.networks.aliases import ALIASES, is_alias
 from lucos.networks.encryption import Peer, Plan
 from lucos.networks.underlay import WIREGUARD_BYTES
 
 DEVICE = TUNNEL
 TABLE = "luc_wg"
 INSTALL = "apt install wireguard-tools wireguard-go"
-_VXLAN_ROUTES, _TUNNEL_ROUTES, _NAT_ROUTES = _TABLES = 7410, 7411, 7412
-_PRIORITIES = range(7409, 7416)
+_VXLAN_ROUTES, _TUNNEL_ROUTES, _NAT_ROUTES, _ALIAS_ROUTES = _TABLES = 7410, 7411, 7412, 7413
+_PRIORITIES, _ALIAS_PRIORITIES = range(7409, 7416), range(7416, 7418)
 _LONG_MARK = 0x4C5543
 # Any reverse path filter drops all packets that arrive on a device without an address.
 _OWN_ADDRESS = "169.254.74.10/32"
@@ -49,36 +51,47 @@ _KEPT = "protocol kernel"
 
 _NO_RULES = "".join(f"table {kind} {TABLE}\ndelete table {kind} {TABLE}\n" for kind in ("inet", "bridge"))
 _RULES = """table inet {table} {{
-  set encrypted {{ type {kind}; elements = {{ {addresses} }} }}
+  set {name} {{ type {kind}; flags interval; elements = {{ {addresses} }} }}
   chain received {{
     type filter hook input priority filter - 20
-    udp dport {port} iifname != "{device}" {ip} saddr @encrypted drop
+    udp dport {port} iifname != "{device}" {ip} saddr @{name} drop
   }}
   chain sent {{
     type filter hook postrouting priority filter - 20
-    udp dport {port} oifname != "{device}" {ip} daddr @encrypted drop
+    udp dport {port} oifname != "{device}" {ip} daddr @{name} drop
   }}
+}}
+"""
+_LONG_RULES = """table inet {table} {{
   chain long {{
     type route hook output priority mangle
-    oifname "{device}" meta nfproto ipv4 udp dport {port} meta length > {mtu} meta mark set {mark}
+    oifname "{device}" udp dport {{ {ports} }} meta length > {mtu} meta mark set {mark}
   }}
+}}
+"""
+# Before and after the host's own firewall.
+_COUNTERS = f"""table inet {TABLE} {{
+  counter arrived {{}}
+  counter admitted {{}}
+  chain early {{ type filter hook input priority filter - 5; udp dport {ALIAS_PORT} counter name arrived; }}
+  chain late {{ type filter hook input priority 1000; udp dport {ALIAS_PORT} counter name admitted; }}
 }}
 """
 # The input hook sees reassembled packets. Bits 96 to 127 are the VXLAN id and a reserved byte (RFC 7348).
 # Each host is the gateway of its own guests, so no frame from another host needs the bridge's own port.
 _FOREIGN_RULES = """table inet {table} {{
-  set foreign {{ type {kind}; elements = {{ {addresses} }} }}
-  chain shared {{
+  set foreign_{name} {{ type {kind}; elements = {{ {addresses} }} }}
+  chain shared_{name} {{
     {ip} daddr {own} udp dport {port} {ip} saddr . @th,96,32 {{ {shared} }} accept
     drop
   }}
   chain foreign_input {{
     type filter hook input priority filter - 20
-    iifname "{device}" {ip} saddr @foreign jump shared
+    iifname "{device}" {ip} saddr @foreign_{name} jump shared_{name}
   }}
   chain foreign_forward {{
     type filter hook forward priority filter - 20
-    iifname "{device}" {ip} saddr @foreign drop
+    iifname "{device}" {ip} saddr @foreign_{name} drop
   }}
 }}
 table bridge {table} {{
@@ -125,12 +138,13 @@ class WireGuard:
             for to in addresses
             if 2 not in have.get(to, ())
         ]
-        await self._ip([*lines, *await self._rule_changes(self._rules(plan))])
+        await self._ip([*lines, *await _rule_changes(self._family, _PRIORITIES, self._rules(plan))])
+        await _guard_aliases(plan)
         restricted, before = {address for address, _ in plan.shared}, self._restricted
         if (before is None or before - restricted) and device_index() and which("wg"):
             await _remove_peers(plan.peers)  # before their restrictions end
         self._restricted = restricted
-        await _must("nft", "-f", "-", given=_NO_RULES + self._table(addresses, plan.shared))
+        await _must("nft", "-f", "-", given=_NO_RULES + self._tables(plan))
 
     async def connect(self, plan: Plan, private_key: bytes) -> None:
         """Set up the device with the plan's peers, and route VXLAN into it. An empty plan removes it."""
@@ -158,6 +172,10 @@ class WireGuard:
         )
 
         await self._route_behind_nat(plan, way)
+        if plan.alias:
+            route = f"{ALIASES} dev {DEVICE} src {plan.alias} metric 1 mtu {self._link_mtu} {_KEPT}"
+            address = f"{plan.alias} dev {DEVICE} scope host"
+            await _batch("-4", [f"address replace {address}", f"route replace {route} table {_ALIAS_ROUTES}"])
 
     async def _route_behind_nat(self, plan: Plan, into_tunnel: str) -> None:
         want = dict.fromkeys(self._reachable(plan.relayed), into_tunnel)
@@ -188,18 +206,16 @@ class WireGuard:
         same = (address for address in addresses if (":" in address) == (":" in self._address))
         return [str(ip_network(address).network_address) for address in same]
 
-    def _table(self, addresses: Sequence[str], shared: Sequence[tuple[str, int]]) -> str:
-        kind, header = ("ipv6_addr", "ip6") if self._family == "-6" else ("ipv4_addr", "ip")
-        values = {"table": TABLE, "device": DEVICE, "port": VXLAN_PORT, "mtu": self._mtu, "mark": _LONG_MARK}
-        values |= {"kind": kind, "ip": header}
-        text = _RULES.format(addresses=", ".join(addresses), **values) if addresses else ""
-        if shared:
-            text += _FOREIGN_RULES.format(
-                own=self._address,
-                addresses=", ".join(dict(shared)),
-                shared=", ".join(f"{address} . {network << 8:#x}" for address, network in shared),
-                devices=", ".join(sorted({f'"lucvx-{network}"' for _, network in shared})),
-                **values,
+    def _tables(self, plan: Plan) -> str:
+        aliased = [pair for pair in plan.shared if is_alias(pair[0], self._address)]
+        others = [pair for pair in plan.shared if not is_alias(pair[0], self._address)]
+        text = _filters("lucvx", self._address, VXLAN_PORT, self._reachable(plan.encrypted), others)
+        if plan.alias:
+            text += _filters("lucva", plan.alias, ALIAS_PORT, ["0.0.0.0/0"], aliased) + _COUNTERS
+        if text and self._family == "-4":
+            ports = f"{VXLAN_PORT}, {ALIAS_PORT}"
+            text += _LONG_RULES.format(
+                table=TABLE, device=DEVICE, ports=ports, mtu=self._mtu, mark=_LONG_MARK
             )
         return text
 
@@ -212,20 +228,8 @@ class WireGuard:
                 found.setdefault(route["dst"], set()).add(route.get("metric", 0))
         return found
 
-    async def _rule_changes(self, want: dict[int, str]) -> list[str]:
-        rules = await read("ip", "-d", self._family, "rule", "show")
-        ours = [
-            rule for rule in rules if rule["priority"] in _PRIORITIES and rule.get("protocol") == "kernel"
-        ]
-        # The address of the relay may have changed since the last agent.
-        same = {r["priority"] for r in ours if r.get("dst", "") in ("", *want.get(r["priority"], "").split())}
-        have = same & want.keys()
-        lines = [f"rule del priority {r['priority']} {_KEPT}" for r in ours if r["priority"] not in have]
-        return lines + [f"rule add priority {p} {rule} {_KEPT}" for p, rule in want.items() if p not in have]
-
     async def _ip(self, lines: Sequence[str]) -> None:
-        if lines:
-            await _must("ip", self._family, "-batch", "-", given="".join(f"{line}\n" for line in lines))
+        await _batch(self._family, lines)
 
     async def _configure(self, peers: Sequence[Peer], private_key: bytes) -> None:
         """Set only what differs: wireguard-go loses packets when its port is set again."""
@@ -245,6 +249,49 @@ class WireGuard:
                 self._file.unlink()
 
 
+def _filters(
+    name: str, own: str, port: int, encrypted: Sequence[str], shared: Sequence[tuple[str, int]]
+) -> str:
+    """The nftables rules for the VXLAN devices `name-NUMBER`, which receive at `own` and `port`."""
+    kind, header = ("ipv6_addr", "ip6") if ":" in own else ("ipv4_addr", "ip")
+    values = {"table": TABLE, "device": DEVICE, "name": name, "port": port, "kind": kind, "ip": header}
+    text = _RULES.format(addresses=", ".join(encrypted), **values) if encrypted else ""
+    if shared:
+        text += _FOREIGN_RULES.format(
+            own=own,
+            addresses=", ".join(dict(shared)),
+            shared=", ".join(f"{address} . {network << 8:#x}" for address, network in shared),
+            devices=", ".join(sorted({f'"{name}-{network}"' for _, network in shared})),
+            **values,
+        )
+    return text
+
+
+async def _guard_aliases(plan: Plan) -> None:
+    """Route VXLAN between aliases into the device, or nowhere. Reverse path filters need rule two."""
+    selectors = (f"ipproto {socket.IPPROTO_UDP:d} dport {ALIAS_PORT}", f"from {ALIASES}")
+    rules = {p: f"{s} lookup {_ALIAS_ROUTES}" for p, s in zip(_ALIAS_PRIORITIES, selectors, strict=True)}
+    lines = (
+        [f"route replace unreachable {ALIASES} metric 2 table {_ALIAS_ROUTES} {_KEPT}"] if plan.alias else []
+    )
+    await _batch("-4", lines + await _rule_changes("-4", _ALIAS_PRIORITIES, rules if plan.alias else {}))
+
+
+async def _rule_changes(family: str, priorities: range, want: dict[int, str]) -> list[str]:
+    rules = await read("ip", "-d", family, "rule", "show")
+    ours = [rule for rule in rules if rule["priority"] in priorities and rule.get("protocol") == "kernel"]
+    # The address of the relay may have changed since the last agent.
+    same = {r["priority"] for r in ours if r.get("dst", "") in ("", *want.get(r["priority"], "").split())}
+    have = same & want.keys()
+    lines = [f"rule del priority {r['priority']} {_KEPT}" for r in ours if r["priority"] not in have]
+    return lines + [f"rule add priority {p} {rule} {_KEPT}" for p, rule in want.items() if p not in have]
+
+
+async def _batch(family: str, lines: Sequence[str]) -> None:
+    if lines:
+        await _must("ip", family, "-batch", "-", given="".join(f"{line}\n" for line in lines))
+
+
 async def _remove_peers(kept: Sequence[Peer]) -> None:
     """Remove all other peers, and the peers whose addresses have all changed."""
     want = {_text(peer.public_key): {*_ranges(peer)} for peer in kept}
@@ -257,6 +304,14 @@ async def handshakes() -> dict[bytes, float]:
     """The Unix time of each peer's latest handshake, by public key; 0 before the first."""
     output = await _must("wg", "show", DEVICE, "latest-handshakes")
     return {b64decode(key): float(at_s) for key, at_s in map(str.split, output.splitlines())}
+
+
+async def missing_firewall_rule() -> str:
+    """A command that admits VXLAN between aliases, if the host's firewall has lately dropped all of it."""
+    listed = json.loads(await _must("nft", "-j", "list", "counters", "table", "inet", TABLE))["nftables"]
+    counted = {each["counter"]["name"] for each in listed if each.get("counter", {}).get("packets")}
+    rule = f"iifname {DEVICE} udp dport {ALIAS_PORT} accept"
+    return f"nft insert rule inet filter input {rule}" if counted == {"arrived"} else ""
 
 
 def _text(key: bytes) -> str:
@@ -325,7 +380,9 @@ def inside_address(relay: str) -> str:
 def remove_all(held: str = "") -> None:
     """Remove the device, the routes, the rules and the `held` address, whichever of them exist."""
     lines = "".join(f"route flush table {table}\n" for table in _TABLES)
-    lines += "".join(f"rule del priority {priority} {_KEPT}\n" for priority in _PRIORITIES)
+    lines += "".join(
+        f"rule del priority {priority} {_KEPT}\n" for priority in (*_PRIORITIES, *_ALIAS_PRIORITIES)
+    )
     lines += f"link del {DEVICE}\n" + (f"address del {held}/32 dev lo\n" if held else "")
     commands = {"ip -4 -force -batch -": lines, "ip -6 -force -batch -": lines, "nft -f -": _NO_RULES}
     for command, given in commands.items():

@@ -21,6 +21,7 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 
 from lucos.model.host_port import is_address
+from lucos.networks.aliases import is_alias
 from lucos.overlay.members import Member
 
 ENCRYPT_TAG = "wg"
@@ -113,12 +114,16 @@ class Agreement(msgspec.Struct, frozen=True):
 
 
 class ForeignPeer(msgspec.Struct, frozen=True):
-    """A host of another cell, which may send into these `networks` only."""
+    """A host of another cell, which may send into these `networks` only.
+
+    A peer with an alias is called at `endpoint`, or else calls this host.
+    """
 
     public_key: bytes
     preshared_key: bytes
     port: int
     networks: tuple[int, ...]
+    endpoint: tuple[str, int] | None = None
 
 
 class Peer(NamedTuple):
@@ -137,6 +142,7 @@ class Plan(NamedTuple):
     All traffic to the `relayed` addresses goes through it. `beside` has the addresses that are reached at
     another one, on this host's own subnet. A host behind NAT has the address and port of its `relay`.
     `shared` pairs the address of each foreign peer with each of its networks.
+    `alias` is this host's alias, if a current or recent peer has one.
     """
 
     encrypted: tuple[str, ...] = ()
@@ -146,6 +152,7 @@ class Plan(NamedTuple):
     relay: tuple[str, int] | None = None
     forwards: bool = False
     shared: tuple[tuple[str, int], ...] = ()
+    alias: str = ""
 
 
 class Keys(msgspec.Struct):
@@ -163,9 +170,10 @@ class Keys(msgspec.Struct):
     addresses: tuple[str, ...] = ()
     relay: tuple[str, int] | None = None
     foreign: dict[str, ForeignPeer] = {}
-    """By address."""
+    """By address or alias."""
     retired_s: dict[str, float | None] = {}
     """Since when the address of each former foreign peer is unused."""
+    alias: str = ""
 
     def renew(self, secret: bytes, now_s: float) -> None:
         """Take a new secret. Each pair keeps its key until both hosts have exchanged offers again."""
@@ -257,17 +265,21 @@ class Keys(msgspec.Struct):
         foreign = self.admitted()
         sealed = {*self.foreign, *self.retired_s} - {host.address for host in (me, *hosts)}
         peers = [self._peer(node, relayed) for node in sorted(self._partners() & self.agreements.keys())]
-        peers += [
-            Peer(p.public_key, p.preshared_key, (at,), (at, p.port), KEEPALIVE_S) for at, p in foreign.items()
-        ]
+        aliases = {at for at in sealed if is_alias(at, me.address)}
+        for at, peer in foreign.items():
+            endpoint = peer.endpoint if at in aliases else (at, peer.port)
+            peers.append(
+                Peer(peer.public_key, peer.preshared_key, (at,), endpoint, KEEPALIVE_S if endpoint else 0)
+            )
         return Plan(
-            (*(host.address for host in hosts if encrypts(me, host)), *sorted(sealed)),
+            (*(host.address for host in hosts if encrypts(me, host)), *sorted(sealed - aliases)),
             tuple(peers),
             tuple(host.address for host in relayed),
             tuple((h.address, str(ip_interface(h.inside).ip)) for h in hosts if side_by_side(me, h)),
             self.relay,
             any(host.relay == me.node for host in relayed),
             tuple((at, network) for at, peer in foreign.items() for network in peer.networks),
+            self.alias if aliases else "",
         )
 
     def _partners(self) -> set[str]:

@@ -37,13 +37,19 @@ class Slot(NamedTuple):
 
 
 class ListedHost(msgspec.Struct, frozen=True):
-    """A host as its cell lists it to another cell. `networks` says whether it has or expects VMs of each."""
+    """A host as its cell lists it to another cell. `networks` says whether it has or expects VMs of each.
+
+    Release 0.4.0 knows no aliases. A host that `has_relay` has joined its own cell from behind NAT.
+    """
 
     address: Annotated[str, msgspec.Meta(max_length=45)]
     port: Annotated[int, msgspec.Meta(ge=1, le=65529)]
     public_key: Annotated[bytes, msgspec.Meta(max_length=32)]
     networks: dict[int, bool]
     present: bool = True
+    knows_aliases: bool = False
+    needs_alias: bool = False
+    has_relay: bool = False
 
 
 class Presence(msgspec.Struct, frozen=True):
@@ -80,7 +86,7 @@ class LocalNetworks(Message, frozen=True):
 
 
 class ForeignNic(msgspec.Struct, frozen=True):
-    """`host` is an IP address. The NIC is `up` if its VM runs, and its cell and its host answer."""
+    """`host` is an address or alias. The NIC is `up` if its VM runs, and its cell and its host answer."""
 
     link: Interface
     host: str

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import combinations, starmap
 
-from lucos.common.errors import Refused
-from lucos.common.plain import listed
-from lucos.networks.encryption import ENCRYPT_TAG, RELAY_TAG, encrypts, endpoint_of
+from lucos.networks.encryption import ENCRYPT_TAG, encrypts, endpoint_of
 from lucos.overlay.members import Member
 
 MTU_TAG = "mtu"
@@ -30,13 +28,8 @@ def guest_mtu(members: Iterable[Member]) -> int:
 
 
 def spanning_mtu(members: Iterable[Member]) -> int:
-    """The largest guest MTU between these hosts and another cell. Raises `Refused` if they cannot tunnel."""
+    """The largest guest MTU between these hosts and another cell."""
     hosts = [host for host in members if not host.witness]
-    if behind := sorted(host.node for host in hosts if host.present and RELAY_TAG in host.tags):
-        raise Refused(
-            f"a VE's network cannot span autonomous sites with hosts behind NAT: {listed(behind)}",
-            hint="run the VE in one site, or in sites without such hosts",
-        )
     # A WAN rarely carries the jumbo frames of a LAN.
     return _encrypted_bytes(_plain_bytes(hosts, MTU_USUAL))
 

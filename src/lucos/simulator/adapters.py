@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from typing import Any, NoReturn
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from lucos.api.answers import KeyState
+from lucos.common.clock import unix_s
 from lucos.common.errors import Refused
 from lucos.control.controller import Controller
 from lucos.networks.encryption import KEY_BYTES, Endpoint, Keys
@@ -46,6 +48,19 @@ class NoGuests:
     console = screen = migration_progress = unsaved = tunnel = _refuse
 
 
+class _SilentUdp:
+    port = 1
+
+    async def receive(self) -> list[bytes]:
+        return await asyncio.Future[list[bytes]]()
+
+    def send(self, datagram: bytes) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
 class SimulatedTunnels:
     """Real keys without a WireGuard device."""
 
@@ -58,7 +73,13 @@ class SimulatedTunnels:
         pass
 
     async def handshakes(self) -> dict[bytes, float]:
-        return {}
+        return {peer.public_key: unix_s() for peer in self.keys.foreign.values()}
+
+    async def missing_firewall_rule(self) -> str:
+        return ""
+
+    def open_udp(self, _address: str, _port: int) -> _SilentUdp:
+        return _SilentUdp()
 
 
 @dataclass

@@ -15,6 +15,8 @@ from lucos.environments.addresses.ve_networks import with_addresses
 from lucos.environments.records.spans import SPANS, Span, part_of
 from lucos.environments.records.ves import VES
 from lucos.model import Boot, Kill, Migrate, Network, Resources, VirtualEnvironment, VmSpec, mac_of
+from lucos.model.ve.span import SpanChange
+from lucos.networks.aliases import alias_of
 from lucos.networks.messages import NETWORKS, PORTS, Departed, Entrance, Prepare, TakePorts
 from lucos.networks.spanning import HostReport
 from lucos.resources.messages import HOST, Execute
@@ -29,11 +31,11 @@ SITES = {"paris": ["h1", "h2", "h3"], "lyon": ["h4", "h5", "h6"], "nice": ["h7"]
 A, B, C = "shop.a", "shop.b", "shop.c"  # 10.1.0.2 to 10.1.0.4
 VMS = tuple(VmSpec(vm, "shop", "mini", fresh=True) for vm in (A, B, C))
 SHOP = with_addresses(VirtualEnvironment("shop", VMS, network=Network("10.1.0.0/24", number=7)), {})
-SPAN = Span("1", ("paris", "lyon"), SHOP)
+SPAN = Span("1", ("paris", "lyon"), SHOP, pending=SpanChange.APPLY)  # else sites without a part would leave
 
 
 class Story(Federation):
-    def __init__(self):
+    def __init__(self, hidden=()):
         room = Resources(800.0, 4096.0)
         hosts = tuple(HostPlan(host, site, room) for site, hosts in SITES.items() for host in hosts)
         sites = tuple(SitePlan(site, autonomous=True) for site in SITES)
@@ -41,8 +43,11 @@ class Story(Federation):
         self.luc = SimulatedCluster(1, platform, overlay="oracle")
         self.arranged, self.calls = {}, []
         self.luc.simulation.observers.append(self._observe)
-        super().__init__(self.luc)
+        super().__init__(self.luc, hidden)
         self.names = {address: name for name, address in self._addresses.items()}
+        for name, address in self._addresses.items():
+            sites = self.agents["h1"].sites
+            self.names[alias_of(sites.cells[self.luc.cell_of[name].name].number, address)] = name
 
     def _observe(self, _now_s, to, _sender, message):
         if isinstance(message, Arrange):
@@ -243,3 +248,37 @@ async def test_published_ports_prefer_the_own_cell_and_leave_out_a_cut_one(story
     story.luc.heal()
     await story.do("h2", Kill(A, "h2"), then_s=20.0)
     assert targets() == [[3], [3]]
+
+
+@pytest.mark.slow
+def test_frames_follow_a_vm_between_hidden_sites_whose_relay_is_no_member():
+    async def history():
+        await asyncio.sleep(30.0)
+        await story.share(replace(SPAN, members=("lyon", "nice")), "h4", "h7")
+        await asyncio.gather(story.do("h7", Boot(A, "h7")), story.do("h5", Boot(B, "h5"), then_s=20.0))
+        assert (story.routes("h7"), story.routes("h5")) == ({3: "h5"}, {2: "h7"})
+        story.wan.reset_router("lyon")
+        await story.do("h5", Migrate(B, "h5", "h6"), then_s=50.0)
+        assert (story.routes("h7"), story.routes("h6")) == ({3: "h6"}, {2: "h7"})
+        assert story.key("h6", "h7")
+        assert (story.peers("h7")["h6"].endpoint[0], story.peers("h6")["h7"].endpoint) == ("127.0.0.1", None)
+        assert (await story.networks["h6"].findings())[0].text.endswith("of nice, over the site link")
+        assert not story.networks["h5"]._paths._callees
+        assert not any(map(story.peers, SITES["paris"]))
+
+    with closing(Story(hidden=["lyon", "nice"])) as story:
+        story.run(history())
+
+
+@pytest.mark.slow
+@simulated
+async def test_a_site_that_starts_to_need_relays_changes_to_aliases_once(story):
+    story.wan.firewalled.add(("nice", "paris"))
+    await asyncio.sleep(90.0)
+    aliases = [(story.tunnels[host].keys.alias,) for host in ("h2", "h5")]
+    assert [story.peers("h5")["h2"].addresses, story.peers("h2")["h5"].addresses] == aliases
+    story.arranged["h2"].clear()
+    story.wan.firewalled.clear()
+    await asyncio.sleep(90.0)
+    assert not story.agents["h2"].sites.cells["paris"].relayed
+    assert (story.routes("h2"), story.arranged["h2"]) == ({3: "h5"}, [])

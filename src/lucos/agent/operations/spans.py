@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from functools import partial
 
 from msgspec import UNSET
@@ -16,7 +16,7 @@ from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.agent.operations.ves import checked, missing_backup_target, proposal_for
 from lucos.api import requests
-from lucos.common.errors import InputError, Refused, Stale
+from lucos.common.errors import InputError, Stale
 from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.queries.vjobs import check_name
@@ -32,7 +32,7 @@ from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.ve.proposal import Proposal
 from lucos.model.ve.span import MEMBERS_MAX, PartState, PartVm, SpanRef
 from lucos.model.vm.near import site_in
-from lucos.networks.underlay import guest_mtu, spanning_mtu
+from lucos.networks.underlay import spanning_mtu
 from lucos.sites.networks.hooks import spans_changed
 from lucos.sites.spans.images import missing_images
 from lucos.sites.spans.members import add_member, drop_members
@@ -60,9 +60,7 @@ async def drop_site(context: Context, request: requests.DropSite) -> list[str]:
 async def get_part(context: Context, request: requests.GetPart) -> PartState:
     agent = context.agent
     span, part = await SPANS.get(agent, request.ve), await VES.get(agent, request.ve)
-    state = PartState(mtu=guest_mtu(agent.members()))
-    with suppress(Refused):  # admission reports that
-        state = PartState(mtu=spanning_mtu(agent.members()))
+    state = PartState(mtu=spanning_mtu(agent.members()))
     if part:
         vms = {
             v.id: PartVm(v.interface.mac if v.interface else "", v.uuid, v.memory_mib, v.protected)
@@ -87,8 +85,6 @@ async def record_part(context: Context, request: requests.RecordPart) -> list[st
     span = replace(_span_in(context, ve), pending=request.pending)
     if not await SPANS.record(agent, ve.name):
         await check_name(context, ve.name)
-        if ve.network:
-            spanning_mtu(agent.members())
     async with AsyncExitStack() as held:
         if not await VES.record(agent, ve.name):
             if context.caller.confined_to or ve.owner in await accounts_of(agent):

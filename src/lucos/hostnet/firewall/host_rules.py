@@ -21,6 +21,8 @@ from lucos.hostnet.firewall.published_rules import published_rules
 from lucos.networks.settings import LINK_LOCAL
 
 VXLAN_PORT = 4789
+ALIAS_PORT = 7415
+"""VXLAN between aliases. Linux allows only one device for each VXLAN id and port."""
 TUNNEL = "lucwg"
 HOST_PORTS = range(7410, 7416)
 

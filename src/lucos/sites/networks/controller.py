@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import Annotated, Protocol
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
@@ -18,8 +18,7 @@ from msgspec.structs import replace
 from lucos.actors import node_of
 from lucos.api.answers import Finding, Status
 from lucos.common.atomic_files import write_durably
-from lucos.common.backoff import Backoff
-from lucos.common.clock import now_s, rng, unix_s
+from lucos.common.clock import now_s, rng
 from lucos.common.errors import Busy, LucError
 from lucos.common.plain import counted
 from lucos.control.agent import AgentContext
@@ -29,29 +28,18 @@ from lucos.control.federation.service import Sites
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
 from lucos.model.host_port import at_port
-from lucos.networks.encryption import Keys
 from lucos.networks.messages import NETWORKS
 from lucos.networks.spanning import PRESENCE, SITE_NETWORKS, ListedHost, LocalNetworks, Presence
 from lucos.registry.client import ask, in_batches
 from lucos.sites.networks.hooks import ReadSpans
+from lucos.sites.networks.paths import RETRIES, Paths, Tunnels, has_session
 from lucos.sites.networks.peers import Grant, Known, Peers, Update, grant_of
 
 HOSTS, UPDATE = "networks.hosts", "networks.update"
 PERIOD_S = 10.0
 LIST_S, LIST_MIN_S = 20.0, 0.5
-RETRIES = Backoff(1.0, 8.0)
 HOSTS_MAX = 4096
 CALLS_PER_CELL_MAX = 16
-SESSION_S = 180.0
-"""WireGuard rejects older session keys. Keepalives renew them after two minutes."""
-
-
-class Tunnels(Protocol):
-    keys: Keys
-
-    def wake(self) -> None: ...
-
-    async def handshakes(self) -> dict[bytes, float]: ...
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -91,12 +79,14 @@ class SiteNetworks(Controller):
         self._presence: dict[str, ListedHost] | None = None
         self._versions: dict[int, int] = {}
         self._cells: dict[str, _Cell] = {}
+        self._paths = Paths(sites, tunnels, self._peers, self.spawn, self._apply)
 
     def start(self) -> None:
         super().start()
         self.listen(self._agent, SITE_NETWORKS, {ReadSpans: self._read_again, LocalNetworks: self._set_local})
         self._sites.answer(HOSTS, bytes, self._list_hosts)
         self._sites.answer(UPDATE, Update, self._answer)
+        self._paths.start()
 
     def _read_again(self, _message: ReadSpans, _sender: str) -> None:
         self._versions = {}
@@ -150,7 +140,7 @@ class SiteNetworks(Controller):
 
     async def _write_presence(self) -> None:
         """Write first and list then, so that of two new hosts at least one finds the other."""
-        presence = {} if self._tunnels.keys.relay else self._peers.presence()
+        presence = self._peers.presence()
         if presence or presence != self._presence:
             await PRESENCE.update(
                 self._agent, self._agent.node, lambda _: Presence(presence) if presence else None
@@ -189,6 +179,7 @@ class SiteNetworks(Controller):
                     digest, retry_s = listing.digest, 0.0
                     self._peers.unreachable.pop(name, None)
                     if listing.hosts is not None:
+                        self._read_directory()
                         self._peers.set_listed(name, listing.hosts)
                         cell.told = {at: cell.told[at] for at in self._known.listed[name] if at in cell.told}
                 self._apply()
@@ -214,7 +205,7 @@ class SiteNetworks(Controller):
                         if self._cells.get(name) is not cell or not self._is_due(name, cell, address):
                             return
                         cell.told[address] = self._peers.news_for(name, address)
-                        await self._exchange(name, self._known.listed[name][address])
+                        await self._exchange(name, address)
                 except LucError as error:
                     cell.told.pop(address, None)
                     cell.errors[address] = error.message
@@ -223,14 +214,16 @@ class SiteNetworks(Controller):
             cell.telling.remove(address)
             cell.errors.pop(address, None)
 
-    async def _exchange(self, name: str, host: ListedHost) -> None:
+    async def _exchange(self, name: str, address: str) -> None:
+        host = self._known.listed[name][address]
         request = self._peers.request(name, host, now_s())
         where = at_port(host.address, host.port + LINK_OFFSET)
-        answer = await self._sites.call(name, UPDATE, request, Update, address=where)
-        self._peers.answered(name, host.address, request, answer, now_s())
-        self._tunnels.keys.moved(host.address, self._agent.members())
+        direct = address == host.address  # the answer must prove that the host owns the address
+        answer = await self._sites.call(name, UPDATE, request, Update, address=where, direct=direct)
+        self._peers.answered(name, address, request, answer, now_s())
+        self._tunnels.keys.moved(address, self._agent.members())
         self._apply()
-        if any(local.address == host.address for local in self._tunnels.keys.hosts.values()):
+        if any(local.address == address for local in self._tunnels.keys.hosts.values()):
             raise Busy("a host of this site has the same address")
         if request.reports and answer.reports is None:
             raise Busy("it has not yet reached this host in turn")
@@ -238,7 +231,8 @@ class SiteNetworks(Controller):
     async def _answer(self, name: str, request: Update) -> Update:
         if self._local is None:
             raise Busy("its agent is starting")
-        answer, address = self._peers.answer(name, request, now_s()), request.offer.host.address
+        answer = self._peers.answer(name, request, now_s())
+        address = self._peers.address_with(name, request.offer.public_key)
         if cell := self._cells.get(name):
             if answer.reports is None:
                 cell.relist.set()
@@ -248,11 +242,18 @@ class SiteNetworks(Controller):
             self._apply()
         return answer
 
+    def _read_directory(self) -> None:
+        needed_alias = self._known.needs_alias
+        self._peers.set_directory(self._sites.name, self._sites.cells)
+        if self._known.needs_alias != needed_alias:
+            self.wake()
+
     def _apply(self) -> None:
         """Pass the state on to WireGuard, to the tracker, and to the peers."""
         if self._local is None or not self.running:
             return
-        if (tunnels := self._peers.tunnels()) != self._tunnels.keys.foreign:
+        self._read_directory()
+        if (tunnels := self._peers.tunnels(self._paths.update())) != self._tunnels.keys.foreign:
             self._tunnels.keys.set_foreign(tunnels)
             self._tunnels.wake()
         if (networks := self._peers.networks()) != self._sent:
@@ -275,37 +276,49 @@ class SiteNetworks(Controller):
         if self._sent.hosts:
             with suppress(LucError):
                 handshakes_s = await self._tunnels.handshakes()
+                if fix := await self._tunnels.missing_firewall_rule():
+                    text = "this host's firewall drops the frames of VMs in other sites"
+                    return [Finding(self._agent.node, "encryption", Status.ERROR, text, fix)]
         return [Finding(self._agent.node, "encryption", *found) for found in self._judged(handshakes_s)]
 
     def _judged(self, handshakes_s: dict[bytes, float]) -> Iterator[tuple[Status, str, str]]:
         keys = self._tunnels.keys
         admitted = keys.admitted()
-        if keys.relay and self._known.grants:
-            text = "VMs do not reach autonomous sites, as this host is behind NAT"
-            yield Status.ERROR, text, "luc migrate moves the VMs of spanning VEs to another host"
         for name, cell in self._cells.items():
             if error := self._peers.unreachable.get(name):
                 yield Status.WARNING, f"VMs may not reach {name}: {error}", "luc site ls"
                 continue
             working = []
             for at, host in self._known.listed.get(name, {}).items():
-                fault = f"VMs may not reach the host {at} of {name}"
+                where = f"the host {host.address} of {name}"
+                fault = f"VMs may not reach {where}"
                 if at in cell.errors and host.present:
-                    fix = f"open {host.port + LINK_OFFSET}/tcp between all hosts of both sites"
-                    yield Status.ERROR, f"{fault}: {cell.errors[at]}", fix
+                    yield Status.ERROR, f"{fault}: {cell.errors[at]}", self._fix(name, at, host, "tcp")
                 elif not (host.present and at in keys.foreign and keys.foreign[at].networks):
                     continue
                 elif at not in admitted:
                     fix = "give the hosts of both sites different addresses"
                     yield Status.ERROR, f"{fault}: a host of this site has the same address", fix
-                elif unix_s() > handshakes_s.get(host.public_key, 0.0) + SESSION_S:
-                    fix = f"open {host.port}/udp between all hosts of both sites"
-                    yield Status.ERROR, f"{fault}: WireGuard gets no answer", fix
+                elif (error := self._paths.error(at)) or not has_session(handshakes_s, host.public_key):
+                    why = error or "WireGuard gets no answer"
+                    yield Status.ERROR, f"{fault}: {why}", self._fix(name, at, host, "udp")
+                elif blocked := self._paths.blocked(at):
+                    text = f"the traffic of VMs to {where} takes the slower site link, as UDP gets no answer"
+                    yield Status.WARNING, text, f"let UDP to {at_port(*blocked)} reach that host"
                 else:
                     working.append(at)
             if working:
+                text = f"the traffic of VMs is encrypted to {counted(len(working), 'host')} of {name}"
                 yield (
                     Status.OK,
-                    f"the traffic of VMs is encrypted to {counted(len(working), 'host')} of {name}",
+                    f"{text}, over the site link" if any(map(self._paths.carries, working)) else text,
                     "",
                 )
+
+    def _fix(self, name: str, address: str, host: ListedHost, protocol: str) -> str:
+        if self._peers.needs_upgrade(address, host):
+            return "luc cluster upgrade"
+        if address != host.address:
+            return f"luc --site {name} doctor"
+        port = host.port + LINK_OFFSET if protocol == "tcp" else host.port
+        return f"open {port}/{protocol} between all hosts of both sites"

@@ -3,23 +3,31 @@
 Each cell lists its hosts in those networks. Two hosts exchange `Update`s with their keys and NICs, and then
 only changes. A listed host becomes a peer once it has answered at its address, and has proved that it owns
 its WireGuard key. A cell can therefore take neither the address nor the key of a host of another cell.
+
+Two hosts use their own addresses in the tunnel only if each dials the other directly. Otherwise they use
+aliases. Here, the *address* of a host is the one in the tunnel.
 """
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from enum import IntEnum
 from ipaddress import IPv4Network, ip_address, ip_network
+from typing import NamedTuple
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from msgspec.structs import replace
 
 from lucos.common.errors import Refused
+from lucos.control.federation.directory import Cell, endpoint
+from lucos.control.federation.link import LINK_OFFSET
 from lucos.environments.records.spans import Span
 from lucos.model import Interface, mac_of
 from lucos.model.host_port import is_address
+from lucos.networks.aliases import alias_of, is_alias
 from lucos.networks.encryption import Agreement, ForeignPeer, Keys, Offer
 from lucos.networks.spanning import (
     ForeignNetworks,
@@ -72,6 +80,7 @@ class Update(msgspec.Struct, frozen=True):
     proof: bytes
     sent_s: float
     reports: Reports | None
+    aliased: bool = False
 
 
 class Peer(msgspec.Struct, frozen=True):
@@ -91,6 +100,34 @@ class Known(msgspec.Struct):
     grants: dict[int, Grant] = {}
     listed: dict[str, dict[str, ListedHost]] = {}
     peers: dict[str, Peer] = {}
+    needs_alias: bool = False
+    """Never reset: a change interrupts the tunnels, and any cell can claim that it cannot dial this one."""
+
+
+class Reach(IntEnum):
+    """How hard a host is to reach. Of two hosts, the harder one calls."""
+
+    OPEN = 0
+    FORWARDED = 1
+    FIREWALLED = 2
+    HIDDEN = 3
+
+
+def reach_of(cell: Cell, has_relay: bool) -> Reach:
+    if cell.hidden or has_relay:
+        return Reach.HIDDEN
+    if cell.relayed:
+        return Reach.FIREWALLED
+    return Reach.FORWARDED if cell.forwarded else Reach.OPEN
+
+
+class Route(NamedTuple):
+    """A peer with an alias that this host calls. `direct` has the UDP addresses that may lead to the peer."""
+
+    cell: str
+    address: str
+    public_key: bytes
+    direct: tuple[tuple[str, int], ...]
 
 
 class Peers:
@@ -101,6 +138,41 @@ class Peers:
         self.known = known if known.public_key == keys.public_key else Known(keys.public_key)
         self.own: Reports = {}
         self.unreachable: dict[str, str] = {}
+        self._cells: dict[str, Cell] = {}
+        self._name = ""
+
+    def set_directory(self, name: str, cells: Mapping[str, Cell]) -> None:
+        """The tunnels of a cell that starts to need relays change to aliases."""
+        if name not in cells or cells == self._cells:
+            return
+        self._name, self._cells = name, dict(cells)
+        self._keys.alias = alias_of(cells[name].number, self._keys.me.address)
+        self.known.needs_alias |= self._reach > Reach.OPEN
+        for cell, hosts in self.known.listed.items():
+            if cell in cells:
+                self.set_listed(cell, tuple(hosts.values()))
+
+    @property
+    def _reach(self) -> Reach:
+        return reach_of(self._cells[self._name], bool(self._keys.me.relay))
+
+    def _address_of(self, cell: Cell, host: ListedHost) -> str:
+        """An answer through a relay does not prove that a host owns its address, so it gets an alias."""
+        own = self._keys.me.address
+        aliased = reach_of(cell, host.has_relay) > Reach.OPEN or (":" in host.address) != (":" in own)
+        if host.knows_aliases:
+            aliased |= host.needs_alias or self.known.needs_alias
+        elif self.peer(cell.name, host.address):
+            aliased = False
+        return alias_of(cell.number, host.address) if aliased or is_alias(host.address, own) else host.address
+
+    def address_with(self, cell: str, public_key: bytes) -> str:
+        """The address of the cell's host that has this key, or ""."""
+        hosts = self.known.listed.get(cell, {}).items()
+        return next((at for at, host in hosts if host.public_key == public_key), "")
+
+    def needs_upgrade(self, address: str, host: ListedHost) -> bool:
+        return not host.knows_aliases and (address != host.address or self._reach is Reach.HIDDEN)
 
     def reports_for(self, cell: str) -> Reports:
         return self._granted(cell, self.own)
@@ -112,15 +184,25 @@ class Peers:
     def presence(self) -> dict[str, ListedHost]:
         """How this cell lists this host to each other cell."""
         me, cells = self._keys.me, {cell for grant in self.known.grants.values() for cell in grant.cells}
+        host = ListedHost(
+            me.address,
+            me.port,
+            self._keys.public_key,
+            {},
+            knows_aliases=True,
+            needs_alias=self.known.needs_alias,
+            has_relay=bool(me.relay),
+        )
         return {
-            cell: ListedHost(me.address, me.port, self._keys.public_key, _with_vms(reports))
+            cell: replace(host, networks=_with_vms(reports))
             for cell in sorted(cells)
             if (reports := self.reports_for(cell))
         }
 
     def set_listed(self, cell: str, hosts: tuple[ListedHost, ...]) -> None:
         """Also drops the peers that the cell no longer lists with their key."""
-        listed = self.known.listed[cell] = {host.address: host for host in hosts if is_address(host.address)}
+        valid = (host for host in hosts if is_address(host.address) and cell in self._cells)
+        listed = self.known.listed[cell] = {self._address_of(self._cells[cell], host): host for host in valid}
         kept = {(at, host.public_key) for at, host in listed.items()}
         self.known.peers = {
             at: peer
@@ -155,34 +237,40 @@ class Peers:
     # --- the exchange -------------------------------------------------------------------------------------
 
     def request(self, cell: str, host: ListedHost, now_s: float) -> Update:
-        address = ip_address(host.address)
-        if address.version != ip_address(self._keys.me.address).version or str(address) != host.address:
-            raise Refused("the addresses of the two hosts are not of one IP version")
+        if self.needs_upgrade(self.address_with(cell, host.public_key), host):
+            raise Refused("its release has no tunnels through NAT, or between IP versions")
+        if str(ip_address(host.address)) != host.address:
+            raise Refused("its address is not in canonical form")
         return self._update(cell, host.public_key, now_s)
 
     def answer(self, cell: str, request: Update, now_s: float) -> Update:
         self._check_proof(request)
-        offer = request.offer
-        answer, peer = self._update(cell, offer.public_key, now_s), self.peer(cell, offer.host.address)
-        if peer is None or peer.agreement.theirs.public_key != offer.public_key:
+        offer, address = request.offer, self.address_with(cell, request.offer.public_key)
+        answer, peer = self._update(cell, offer.public_key, now_s), self.peer(cell, address)
+        if (
+            peer is None
+            or peer.agreement.theirs.public_key != offer.public_key
+            or request.aliased != answer.aliased
+        ):
             return replace(answer, reports=None)
-        self._store(cell, answer.offer, request, now_s)
+        self._store(cell, address, answer.offer, request, now_s)
         return answer
 
     def answered(self, cell: str, address: str, request: Update, answer: Update, now_s: float) -> None:
         """Make a peer of the host that has answered at this address."""
         self._check_proof(answer)
         host, key = self.known.listed.get(cell, {}).get(address), answer.offer.public_key
-        if host is None or (address, host.public_key) != (answer.offer.host.address, key):
+        if host is None or (host.address, host.public_key) != (answer.offer.host.address, key):
             raise Refused("its site lists another address or key")
         for at, peer in self.known.peers.items():
             if at != address and peer.agreement.theirs.public_key == key:
                 raise Refused(f"it has the key of {at}")
-        self._store(cell, request.offer, answer, now_s)
+        self._store(cell, address, request.offer, answer, now_s)
 
     def _update(self, cell: str, public_key: bytes, now_s: float) -> Update:
         offer = replace(self._keys.offer(f"{cell}/{public_key.hex()}"), addresses=())
-        return Update(offer, self._proof(public_key, offer), now_s, self.reports_for(cell))
+        aliased = is_alias(self.address_with(cell, public_key), self._keys.me.address)
+        return Update(offer, self._proof(public_key, offer), now_s, self.reports_for(cell), aliased)
 
     def _proof(self, public_key: bytes, offer: Offer) -> bytes:
         """Only the owners of the two WireGuard keys can compute the proof."""
@@ -198,8 +286,8 @@ class Peers:
         if not hmac.compare_digest(update.proof, self._proof(update.offer.public_key, update.offer)):
             raise Refused("a host does not have the WireGuard key that its site lists")
 
-    def _store(self, cell: str, ours: Offer, update: Update, now_s: float) -> None:
-        address, agreement = update.offer.host.address, Agreement(update.offer, ours)
+    def _store(self, cell: str, address: str, ours: Offer, update: Update, now_s: float) -> None:
+        agreement = Agreement(update.offer, ours)
         peer = self.peer(cell, address) or Peer(cell, agreement)
         peer = replace(peer, agreement=agreement.after(peer.agreement))
         if update.reports is not None and update.sent_s >= peer.sent_s:
@@ -210,13 +298,27 @@ class Peers:
 
     # --- what follows for the kernel ----------------------------------------------------------------------
 
-    def tunnels(self) -> dict[str, ForeignPeer]:
+    def routes(self) -> Iterator[Route]:
+        for at, peer in self.known.peers.items():
+            host, cell = self.known.listed[peer.cell][at], self._cells.get(peer.cell)
+            if (
+                cell
+                and is_alias(at, self._keys.me.address)
+                and self._common(peer.cell, _with_vms(peer.reports))
+            ):
+                reach = reach_of(cell, host.has_relay)
+                if (self._reach, self._name) > (reach, cell.name):
+                    direct = () if reach is Reach.HIDDEN else _udp_addresses(cell, host)
+                    yield Route(cell.name, at, host.public_key, direct)
+
+    def tunnels(self, endpoints: Mapping[str, tuple[str, int] | None]) -> dict[str, ForeignPeer]:
         return {
             at: ForeignPeer(
                 peer.agreement.theirs.public_key,
                 peer.agreement.preshared_key,
                 self.known.listed[peer.cell][at].port,
                 tuple(sorted(self._common(peer.cell, _with_vms(peer.reports)))),
+                endpoints.get(at),
             )
             for at, peer in self.known.peers.items()
         }
@@ -246,6 +348,11 @@ class Peers:
             runs = link.mac in peer.running_s
             rank = runs, present, peer.running_s.get(link.mac, 0.0)
             yield rank, ForeignNic(link, address, runs and present, report.silent)
+
+
+def _udp_addresses(cell: Cell, host: ListedHost) -> tuple[tuple[str, int], ...]:
+    forwards = ((ip, port - LINK_OFFSET) for ip, port in map(endpoint, cell.forwarded) if port > LINK_OFFSET)
+    return tuple(forwards) if cell.forwarded else ((host.address, host.port),)
 
 
 def _with_vms(reports: Reports) -> dict[int, bool]:

@@ -20,7 +20,9 @@ def ranges_of(sites: Sites) -> OtherSites:
     hosts: dict[str, str] = {}
     pools = {}
     for cell in (sites.cells[name] for name in sites.others):
-        hosts |= {ip: cell.name for ip, _ in map(endpoint, cell.addresses) if ":" not in ip}
+        is_private = cell.forwarded and sites.cells[sites.name].hidden
+        dialled = cell.forwarded if is_private else cell.forwarded + cell.addresses
+        hosts |= {ip: cell.name for ip, _ in map(endpoint, dialled) if ":" not in ip}
         with suppress(InputError):
             pools[cell.name] = NetworkSettings().with_pool(cell.pool or "default").pools_of(cell.number)
     return OtherSites(sites.cells[sites.name].number, hosts, pools)
