@@ -114,6 +114,38 @@ def test_set_reaches_all_sites_and_undoes_nothing(story):
     story.luc("rm shop --yes")
 
 
+@pytest.mark.slow
+def test_a_spanning_ve_gains_and_loses_its_network(story, monkeypatch):
+    def file(network=""):
+        (path := story.file()).write_text(path.read_text().replace("[network]", network))
+        return path
+
+    def networks():
+        return [story.run(VES.get(agent, "shop")).network for agent in story.net.values()]
+
+    async def only_in_lyon(context, name, steps):
+        await coordinator.act_on_each(context, name, {"lyon": steps["lyon"]})
+        raise Refused("interrupted")
+
+    story.luc(f"run {file()}")
+    routed = file("[network]\nuplink = true")
+    assert "concerns all sites" in story.luc(f"--site lyon apply {routed} --yes", fails=True)
+    assert "shop.db" in story.luc(f"plan {routed}")
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "act_on_each", only_in_lyon)
+        story.luc(f"apply {routed} --yes", fails=True)
+    missing, gained = networks()
+    story.luc(f"apply {routed} --yes")
+    assert (missing, networks(), gained.mtu) == (None, [gained, gained], 1370)
+
+    story.luc("stop shop.web")
+    assert "luc stop shop first" in story.luc(f"apply {file()} --yes", fails=True)
+    story.luc("stop shop")
+    story.luc(f"apply {file()} --yes")
+    assert networks() == [None, None]
+    assert story.vms() == {"paris/web": "running", "lyon/db": "running"}
+
+
 def test_one_ve_runs_changes_stops_and_ends_in_two_sites(story):
     assert "lyon/shop.db" in story.luc(f"run {story.file()}")
     assert story.vms() == {"paris/web": "running", "lyon/db": "running"}

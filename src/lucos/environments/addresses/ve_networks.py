@@ -190,21 +190,26 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
     Raises `Refused` when the range of its network would change.
     """
     known, wanted, ve = find_ve(survey, ve.name), ve.network, with_lans(survey, ve)
-    if known is None or ve.is_part:  # a part has the addresses of the whole VE
+    if known is None:
         return ve
-    ve = _with_seed_of(known, ve)
     had = known.network
-    if had and wanted and not wanted.subnet:
-        wanted = replace(wanted, subnet=had.subnet)
-    if had and wanted and not wanted.subnet6 and (_takes_ipv6(ve) or had.subnet6 == range6_of(had.number)):
-        wanted = replace(wanted, subnet6=had.subnet6 or range6_of(had.number))
     if had and not wanted and had.uplink and instances_of(survey, ve.name):
         # Hosts would still route the subnet, which another VE could take.
         why = f"{ve.name} runs, and its network cannot change from one with an uplink to none"
         raise Refused(why, hint=f"luc stop {ve.name} first, or keep [network]")
-    if _range(had) != _range(wanted) and ((had and wanted) or known.is_part or ve.sites):
+    if ve.is_part:  # a part has the addresses of the whole VE
+        if had and wanted and had.number != wanted.number:
+            why = f"{ve.name} still has an earlier network in this site"
+            raise Refused(why, hint="luc apply the file without [network] first")
+        return ve
+    ve = _with_seed_of(known, ve)
+    if had and wanted and not wanted.subnet:
+        wanted = replace(wanted, subnet=had.subnet)
+    if had and wanted and not wanted.subnet6 and (_takes_ipv6(ve) or had.subnet6 == range6_of(had.number)):
+        wanted = replace(wanted, subnet6=had.subnet6 or range6_of(had.number))
+    if had and wanted and _range(had) != _range(wanted):
         hint = f"luc rm {ve.name} --keep-disks keeps its disks as images; luc run then starts a new VE"
-        what = " without IPv6" if had and not had.subnet6 and _takes_ipv6(ve) else ""
+        what = " without IPv6" if not had.subnet6 and _takes_ipv6(ve) else ""
         raise Refused(f"{ve.name} exists{what}, and its network cannot change", hint=hint)
     if had is None or wanted is None:
         return ve
@@ -240,7 +245,7 @@ async def planned_addresses(
 ) -> VirtualEnvironment:
     """As `keep_addresses`. In a network that an existing VE gains, the VMs get placeholders for NICs."""
     ve, known = keep_addresses(survey, ve), find_ve(survey, ve.name)
-    if known is None or known.network or ve.network is None or ve.is_part:
+    if known is None or known.network or ve.network is None or (ve.is_part and ve.network.number):
         return ve
     _check_network(ve.network)
     await check_range(ctx, survey, ve)

@@ -76,7 +76,7 @@ async def lay_out(ctx: TrackerContext, request: LayOut) -> VirtualEnvironment:
     if request.dry_run:
         return keep_addresses(survey, ve)
     ve = await give_addresses(ctx, survey, with_boards(survey, ve, ctx.calls.number()))
-    if ve.network and not known:
+    if ve.network and not (known and known.network):
         return with_addresses(replace(ve, network=replace(ve.network, mtu=request.mtu)), {})
     return ve
 
@@ -124,8 +124,9 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
 
 
 def _joined(empty: VirtualEnvironment, part: VirtualEnvironment) -> VirtualEnvironment:
-    network = part.network and empty.network and replace(part.network, fixed=empty.network.fixed)
-    return replace(part, span=empty.span, network=network)
+    if part.network and empty.network:
+        part = replace(part, network=replace(part.network, fixed=empty.network.fixed))
+    return replace(part, span=empty.span)
 
 
 async def _check_free(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> None:

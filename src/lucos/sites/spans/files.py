@@ -237,8 +237,9 @@ async def _stays_local(
 def _check_local(span: Span, ve: VirtualEnvironment, named: Mapping[str, object]) -> None:
     if span.pending is SpanChange.REMOVE:
         raise unfinished(ve.name, span.pending)
-    if {vm.id for vm in ve.vms} != {vm.id for vm in span.ve.vms} or named.keys() - span.members:
-        why = f"the file adds or removes VMs or sites, which concerns all sites of {ve.name}"
+    same_vms = {vm.id for vm in ve.vms} == {vm.id for vm in span.ve.vms}
+    if not same_vms or named.keys() - span.members or bool(ve.network) != bool(span.ve.network):
+        why = f"the file adds or removes VMs, sites or the network, which concerns all sites of {ve.name}"
         raise Refused(why, hint="repeat the command without --site")
 
 
@@ -266,6 +267,8 @@ def _known(
     """The VE with its existing VMs, whose addresses, UUIDs and sizes must stay."""
     if (known := record or (span.ve if span else None)) is None:
         return None
+    if span and not known.network:  # other parts may have gained it in an interrupted change
+        known = replace(known, network=span.ve.network)
     specs = {vm.id: vm for vm in (*(span.ve.vms if span else ()), *known.vms)}
     existing = (
         replace(
