@@ -1,6 +1,7 @@
 """Joins autonomous sites through the join port, and lists them."""
 
 import asyncio
+import re
 from ipaddress import IPv4Network
 from pathlib import Path
 
@@ -85,7 +86,7 @@ async def test_refused_joins_change_nothing(tmp_path, monkeypatch):
 
     async with cells(tmp_path, "paris", "lyON") as net:
         paris, lyon = await net.invite("paris"), await net.invite("lyON")
-        with pytest.raises(Refused, match="only the primary site, paris"):
+        with pytest.raises(Refused, match="lyon needs an admin's login"):
             await begin("nice", lyon)
         for site in ("paris", "lyon", "LYON"):
             with pytest.raises(AlreadyExists):
@@ -109,6 +110,22 @@ async def test_refused_joins_change_nothing(tmp_path, monkeypatch):
         with pytest.raises(Refused, match="site of another cluster"):
             await net["lyON"].call(requests.SiteJoin(*await net.invite("used")))
         assert net["paris"].sites.others == ["lyon"]
+
+
+@in_loop
+async def test_a_site_joins_through_any_site_where_an_admin_is_logged_in(tmp_path):
+    async with cells(tmp_path, "paris", "lyon") as net:
+        nice, request = await net.create("nice"), requests.SiteJoin(*await net.invite("lyon"))
+        viewer = await net["paris"].call(requests.CreateToken("guest"))
+        await net.exchange("lyon")
+        await net["lyon"].call(requests.SiteLogin(viewer.secret))
+        with pytest.raises(Refused, match="needs an admin's login"):
+            await nice.call(request)
+        await net["lyon"].call(requests.SiteLogin(*re.findall(r"luc_\w+", "".join(net.printed))))
+        await nice.call(request)
+        rows = await nice.call(requests.SiteLs())
+        assert [(row.primary, row.error) for row in rows] == [(False, ""), (False, ""), (True, "")]
+        assert not any(cell.forwarded or cell.relayed for cell in nice.sites.cells.values())
 
 
 @in_loop

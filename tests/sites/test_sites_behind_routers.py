@@ -117,6 +117,17 @@ def story(stack, folder):
     office.run(office.hosts[0].refresh())
     wait_until(connected, PATIENCE_S, "the restarted relay")
 
+    for host in sites.pop(0).hosts:
+        office.run(host.close())
+    for shop in shops:
+        shop.run(shop.agent.sites.set_primary("shop1"))
+    nft(shops[0].router, f"add rule ip router in {forward}")
+    _, token = shops[0].run(shops[0].net.invite("shop1"))
+    shops[1].run(shops[1].agent.call(requests.SiteJoin("203.0.113.99", token)))
+    for shop in shops:
+        shop.run(shop.hosts[1].refresh())
+    wait_until(connected, PATIENCE_S, "a shop in place of the lost office")
+
 
 if __name__ == "__main__":
     relay.HEARTBEAT_S, relay.REPLY_S = 0.5, 2.0

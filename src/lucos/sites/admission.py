@@ -13,16 +13,21 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
+from lucos.access.forwarding.calls import call_site
 from lucos.access.records import ACCESS
+from lucos.api import requests
 from lucos.cluster.authorities import parse_authorities, read_authorities
 from lucos.cluster.join import client
 from lucos.cluster.join.protocol import Application
 from lucos.cluster.join.token import Token
 from lucos.cluster.site_entry import describe, publish
-from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
+from lucos.common.errors import Busy, Forbidden, InputError, LucError, Refused, Unauthenticated, UnknownObject
 from lucos.common.plain import listed
 from lucos.control.agent import AgentContext
+from lucos.control.components import AgentComponents
+from lucos.control.context import Caller, Context, drop_event
 from lucos.control.federation.directory import (
     NAME,
     Cell,
@@ -180,7 +185,7 @@ async def join(
     if not (entry := sites.entries.get(site)):
         await _check_unused(agent)
         number = (await propose(Proposal(site, await describe(agent, site, 0), dry_run=True))).number
-        entry = await describe(agent, site, number, change=partial(msgspec.structs.replace, hidden=hidden))
+        entry = await describe(agent, site, number, change=partial(replace, hidden=hidden))
         await sites.listen()
     welcome = await propose(Proposal(site, entry))
     if welcome.directory is None or welcome.directory.numbers.get(site) != entry.cell.number:
@@ -188,7 +193,7 @@ async def join(
     numbers = allotments.numbers_of(entry.cell.number)
     await LAST_NUMBER.update(agent, "", lambda last: last if (last or 0) in numbers else numbers.start)
     if not sites.federated:
-        await sites.install(msgspec.structs.replace(welcome.directory, me=site), welcome.entries)
+        await sites.install(replace(welcome.directory, me=site), welcome.entries)
     for other in welcome.entries:
         with suppress(LucError):  # a removed cell stays removed
             await learn(sites, sites.primary, other)
@@ -220,13 +225,33 @@ def send(place: client.Place, token: Token, proposal: Proposal) -> Welcome:
 class Admissions:
     """The decisions of the join server that concern sites."""
 
-    def __init__(self, agent: AgentContext, sites: Sites) -> None:
+    def __init__(self, agent: AgentComponents, sites: Sites) -> None:
         self._agent, self._sites = agent, sites
         self._admitting = asyncio.Lock()
 
     async def admit_site(self, proposal: bytes) -> bytes:
+        await self._sites.refresh()
+        if self._sites.name != self._sites.primary:
+            return msgspec.json.encode(await self._ask_primary(decode(proposal, Proposal)))
         async with self._admitting:
             return msgspec.json.encode(await admit(self._agent, self._sites, decode(proposal, Proposal)))
+
+    async def _ask_primary(self, proposal: Proposal) -> Welcome:
+        """The primary wants an admin's signature, so that a stolen host cannot add sites."""
+        agent, sites = self._agent, self._sites
+        request = requests.AdmitSite(msgspec.json.encode(replace(proposal, dialled="")).decode())
+        try:
+            answer = await call_site(Context(agent, Caller("root"), drop_event), sites.primary, request)
+        except (Forbidden, Unauthenticated) as error:
+            raise Refused(
+                f"{sites.name} needs an admin's login to add a site: {error.message}",
+                hint=f"luc site login on {agent.node} in {sites.name}, then repeat this command",
+            ) from None
+        welcome = decode(answer.encode(), Welcome)
+        if welcome.directory is None:
+            return welcome
+        await _publish_forward(agent, sites, proposal.dialled)
+        return replace(welcome, entries=(*welcome.entries, sites.entries[sites.name]))
 
     async def check_host(self, application: Application) -> str:
         sites, site = self._sites, application.site

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 from msgspec.structs import replace
 
 from lucos.api import requests
@@ -14,7 +15,7 @@ from lucos.cluster.join.token import read_token
 from lucos.common.clock import unix_s
 from lucos.common.errors import Refused
 from lucos.control.context import Context, Permission
-from lucos.control.federation.link import LINK_OFFSET, RELAY_LOST
+from lucos.control.federation.link import LINK_OFFSET, RELAY_LOST, decode
 from lucos.control.federation.summary import State, last_known
 from lucos.control.table import operation
 from lucos.environments.records.standbys import STANDBYS
@@ -43,6 +44,12 @@ async def site_join(context: Context, request: requests.SiteJoin) -> list[str]:
 
     texts = await admission.join(agent, agent.sites, propose, hidden=hidden)
     return [*await check_new_link(agent, agent.sites, dialled), *texts]
+
+
+@operation(requests.AdmitSite, needs=Permission.GOVERN, recorded=False, local=True, forwarded=True)
+async def admit_site(context: Context, request: requests.AdmitSite) -> str:
+    proposal = decode(request.proposal.encode(), admission.Proposal)
+    return msgspec.json.encode(await admission.admit(context.agent, context.agent.sites, proposal)).decode()
 
 
 @operation(requests.SiteLs, needs=Permission.LOOK)

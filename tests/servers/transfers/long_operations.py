@@ -55,6 +55,7 @@ NO_TRANSFER = """
     ReleaseOrphans Remove RemoveBmc RemoveDevices RemoveGroup RemoveLan RemovePool RemoveQuota
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser
     RenewKeys ResetSiteAdmin ResizeDisk RevokeInSite Screen SetBmc SetGroup SetPassword
+    AdmitSite
     SetPowerSaving SetQuota SetRole SetSubnetPool ShowTargetKey SiteJoin SiteLogin SiteLogout TagDisk
     TagImage TagVe TryReceiver Undrain UndrainPool Workload"""
 

@@ -134,6 +134,12 @@ class SiteJoin(Request[list[str]], frozen=True):
     token: str
 
 
+class AdmitSite(Request[str], frozen=True):
+    """A step of `SiteJoin`: the inviting site passes the proposal to the primary. Both texts are JSON."""
+
+    proposal: str
+
+
 class PlanSplit(Request[answers.SplitPlan], frozen=True):
     """What `SplitSite` would move, and what blocks it."""
 

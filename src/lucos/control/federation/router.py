@@ -29,6 +29,8 @@ RETRIES, SPARE_RETRIES = Backoff(0.5, 4.0), Backoff(0.5, 30.0)
 """The pauses without any relay, and with one."""
 LINGER_S = 900.0
 """A host stays attached this long after its cell needs no relay, until all cells have its new entry."""
+PREFER_S = 60.0
+"""How long the route that has worked goes before better routes."""
 CALLS_MAX = 1024
 _DIRECT = Relay("", "")
 _TUNNEL_PREFIXES = ("198.18.", "198.19.")
@@ -50,7 +52,7 @@ class Router:
         self._attaching: dict[Relay, asyncio.Task[None]] = {}
         self._tasks = Tasks()
         self._needed_until_s = -inf
-        self._preferred: dict[str, Relay] = {}
+        self._preferred: dict[str, tuple[Relay, float]] = {}
 
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)
@@ -77,7 +79,9 @@ class Router:
         errors: dict[Relay, Exception] = {}
         if not (first := await first_of(attempts, protocol.NEXT_ROUTE_S, errors)):
             raise unreachable(cell.name, _diagnosis(cell, errors))
-        self._preferred[cell.name], stream = first
+        route, stream = first
+        if route != found[0]:
+            self._preferred[cell.name] = route, now_s() + PREFER_S
         return stream
 
     def _routes(self, cell: Cell, call: Call) -> list[Relay]:
@@ -86,10 +90,11 @@ class Router:
         if call.address and (cell.forwarded or call.address.startswith(_TUNNEL_PREFIXES)):
             found += routes.candidates([cell], cell.name, self._sites.name, self.attached)
         if cell.relayed:
-            found += self._candidates(cell.name)
+            found += sorted(self._candidates(cell.name), key=lambda relay: relay.site != self._sites.name)
             if self.server.hosts_for(call):
                 found.insert(0, self._here)
-        return sorted(found, key=lambda route: route not in (self._here, self._preferred.get(cell.name)))
+        preferred, until_s = self._preferred.get(cell.name, (None, -inf))
+        return sorted(found, key=lambda route: route != preferred) if now_s() < until_s else found
 
     @property
     def _here(self) -> Relay:
