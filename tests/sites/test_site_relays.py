@@ -15,6 +15,11 @@ from lucos.sites.reachability import examine_relays
 from support.cells import cells, in_loop
 
 
+@pytest.fixture(autouse=True)
+def no_wait_for_lost_sites(monkeypatch):
+    monkeypatch.setattr(relay, "RETURN_S", 0.0)
+
+
 async def echo(_peer, stream):
     while data := await stream.read():
         await stream.write(data)

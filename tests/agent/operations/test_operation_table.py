@@ -33,6 +33,7 @@ INTERNAL = {
     "screen": ("screen", "api/client.py"),
     **dict.fromkeys(("offerstandby", "holdstandby", "confirmstandby"), ("apply", "sites/copies/*.py")),
     "leadupgrade": ("upgrade", "control/maintenance.py"),
+    "admitsite": ("cluster join", "sites/admission.py"),
     "depart": ("leave", "cluster/**/*.py"),
     **dict.fromkeys(
         ("sitestoupgrade", "showpackage", "stagepackage", "passpackage"), ("upgrade", "cluster/upgrade/*.py")

@@ -54,8 +54,7 @@ NO_TRANSFER = """
     InstallPackage Invite Kill Leave Load Login Pause Prioritize PromoteSite Purge RecordPart Release
     ReleaseOrphans Remove RemoveBmc RemoveDevices RemoveGroup RemoveLan RemovePool RemoveQuota
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser
-    RenewKeys ResetSiteAdmin ResizeDisk RevokeInSite Screen SetBmc SetGroup SetPassword
-    AdmitSite
+    RenewKeys ResetSiteAdmin ResizeDisk RevokeInSite Screen SetBmc SetGroup SetPassword AdmitSite
     SetPowerSaving SetQuota SetRole SetSubnetPool ShowTargetKey SiteJoin SiteLogin SiteLogout TagDisk
     TagImage TagVe TryReceiver Undrain UndrainPool Workload"""
 

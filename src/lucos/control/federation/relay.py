@@ -13,17 +13,19 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from itertools import count
+from math import inf
 from typing import Annotated, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.clock import now_s
 from lucos.common.errors import Busy, LucError, Refused, Unreachable
 from lucos.common.streams import ByteStream, copy_stream
 from lucos.common.tasks import Tasks, running
@@ -36,7 +38,6 @@ from lucos.control.federation.link import (
     Link,
     closed_on_error,
     decode,
-    first_of,
     start_service,
     tolerate_outage,
 )
@@ -48,6 +49,8 @@ HEARTBEAT_S = 4.0
 REPLY_S = 6.0
 NEXT_ROUTE_S = 1.0
 """The head start of each route over the next route."""
+RETURN_S = 6.0
+"""Calls wait this long for a cell that has lost its attachment, as after a restart of either host."""
 HOSTS_PER_CELL_MAX = 256
 OUTAGE_MAX_S = 3600
 ALIVE = b"."
@@ -212,6 +215,8 @@ class RelayServer:
         self._agent, self._sites = agent, sites
         self._attached = defaultdict[str, list[_Attachment]](list)
         self._tickets: dict[tuple[str, bytes], asyncio.Future[ByteStream]] = {}
+        self.started_s = -inf
+        self._left_s: dict[str, float] = {}
         self._numbers = count()
         self._answers = Counter[str]()
         sites.serve(ATTACH, self._serve_attachment)
@@ -230,27 +235,35 @@ class RelayServer:
 
     async def connect(self, call: Call) -> ByteStream:
         """A new connection from an attached host."""
-        attempts: dict[str, Callable[[], Awaitable[ByteStream]]] = {
-            each.host.address: partial(self._summon, call.cell, each) for each in self.hosts_for(call)
-        }
-        if found := await first_of(attempts, NEXT_ROUTE_S, {}):
-            return found[1]
-        is_reachable = self._attached or not self._sites.cells[self._sites.name].forwarded
-        raise NotAttached(Outcome.ABSENT if is_reachable else Outcome.UNKNOWN)
-
-    async def _summon(self, cell: str, attachment: _Attachment) -> ByteStream:
         ticket = b"%d" % next(self._numbers)
-        answer = self._tickets[cell, ticket] = asyncio.get_running_loop().create_future()
+        answer = self._tickets[call.cell, ticket] = asyncio.Future[ByteStream]()
         try:
-            async with answer_within(2 * REPLY_S):
-                await attachment.stream.write(ticket)
-                return await asyncio.shield(answer)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(2 * REPLY_S):
+                    await self._offer(call, ticket, answer)
         except BaseException:
             if answer.done():
                 await answer.result().close()
             raise
         finally:
-            self._tickets.pop((cell, ticket), None)
+            self._tickets.pop((call.cell, ticket), None)
+        if answer.done():
+            return answer.result()
+        is_reachable = self._attached or not self._sites.cells[self._sites.name].forwarded
+        raise NotAttached(Outcome.ABSENT if is_reachable else Outcome.UNKNOWN)
+
+    async def _offer(self, call: Call, ticket: bytes, answer: asyncio.Future[ByteStream]) -> None:
+        """Send the ticket to one host after another, also to hosts that attach meanwhile."""
+        asked: list[_Attachment] = []
+        while not answer.done():
+            hosts = self.hosts_for(call)
+            if not hosts and now_s() >= self._left_s.get(call.cell, self.started_s) + RETURN_S:
+                return
+            if host := next((each for each in hosts if each not in asked), None):
+                asked.append(host)
+                with suppress(Unreachable):
+                    await host.stream.write(ticket)
+            await asyncio.wait([answer], timeout=NEXT_ROUTE_S)
 
     async def _serve_answer(self, peer: str, stream: ByteStream) -> None:
         async with answer_within(REPLY_S):
@@ -280,6 +293,7 @@ class RelayServer:
                 attachment.host = await heartbeat()
         finally:
             attached.remove(attachment)
+            self._left_s[peer] = now_s()
             await stream.close()
 
     async def _serve_call(self, peer: str, stream: ByteStream) -> None:

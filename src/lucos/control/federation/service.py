@@ -164,6 +164,7 @@ class Sites:
             self._listening = True
             try:
                 await self.link.listen(self._accept)
+                self.relays.server.started_s = now_s()
             except BaseException:
                 self._listening = False
                 raise
