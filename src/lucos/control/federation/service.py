@@ -143,6 +143,7 @@ class Sites:
         self._reads = read = self._reads + 1
         if changed and (record := await DIRECTORY.record(self._agent)):
             copy, entries = DIRECTORY.value(record), await ENTRIES.records(self._agent)
+            before = self.directory.numbers
             if read > self._applied:  # else a later read has overtaken this one
                 self._applied = read
                 pairs = [_decoded(entry.key, entry.value) for entry in entries]
@@ -152,7 +153,8 @@ class Sites:
                 self.cells = {cell.name: cell for cell, _ in pairs}
                 self.entries = {cell.name: entry for cell, entry in pairs}
                 self.directory, self.name, self._version = copy, copy.me, record.version
-            for removed in self._streams.keys() - self.cells.keys():
+            replaced = {name for name, _ in before.items() - self.directory.numbers.items()}
+            for removed in sorted((self._streams.keys() - self.cells.keys()) | replaced):
                 for stream in () if removed.startswith(_REMOVED) else [*self._streams.pop(removed, ())]:
                     await stream.close()
         if self.federated:
