@@ -8,8 +8,8 @@ from itertools import combinations
 
 import pytest
 
-from lucos.simulator.explore.handover import Faults, HandoverExplorer
-from lucos.sites.handover import protocol
+from lucos.simulator.explore.handover import SOURCE, TARGET, Case, Faults, HandoverExplorer
+from lucos.sites.handover import ending, protocol
 from lucos.volumes.lineage import Lineage
 
 SINGLES = [(kind,) for kind in Faults._fields if kind != "crashes"]
@@ -30,6 +30,45 @@ def test_one_site_runs_the_vm_with_all_its_writes(faults, request):
     result = HandoverExplorer().explore(faults)
     print(result.states, "states")
     assert not result.violation, "\n".join((result.violation, *result.path))
+
+
+CASES = {
+    "the only VM": Case(temporary=True),
+    "the first VM": Case(temporary=True, others=(SOURCE,)),
+    "the last VM": Case(temporary=True, others=(TARGET,)),
+    "a stopped VM": Case(temporary=True, stopped=True),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("kinds", [("crashes",), *SINGLES, *PAIRS], ids="+".join)
+def test_a_whole_ve_ends_up_ordinary_in_one_site(case, kinds, request):
+    if len(kinds) > 1 and not request.config.getoption("--explore-long"):
+        pytest.skip("make explore checks pairs of faults")
+    result = HandoverExplorer(CASES[case]).explore(Faults(**Counter(kinds)))
+    print(result.states, "states")
+    assert not result.violation, "\n".join((result.violation, *result.path))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "violation"),
+    [
+        ("standing is Standing.LEFT", "standing is not Standing.OWNER", "the VE is ordinary"),
+        ("len(left) == len(peers)", "left and not peers", "the span remains"),
+        ("await member.hand_history(heirs[0])", "pass", "the span remains"),
+    ],
+)
+def test_a_broken_end_of_the_span_is_found(old, new, violation, monkeypatch):
+    mutate(monkeypatch, ending, "shrink", old, new)
+    assert violation in HandoverExplorer(Case(temporary=True)).explore(Faults()).violation
+
+
+def mutate(monkeypatch, module, function, old, new):
+    source, mutated = inspect.getsource(getattr(module, function)), {}
+    assert old in source
+    exec(source.replace(old, new), vars(module), mutated)
+    monkeypatch.setattr(module, function, mutated[function])
 
 
 OFFER, RECORD = "await cell.change_handover(offered)", "await cell.change_move(partial(_created, move))"
@@ -76,10 +115,7 @@ MUTATIONS = {
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_a_broken_protocol_is_found(name, monkeypatch):
     faults, function, old, new = MUTATIONS[name]
-    source, mutated = inspect.getsource(getattr(protocol, function)), {}
-    assert old in source
-    exec(source.replace(old, new), vars(protocol), mutated)
-    monkeypatch.setattr(protocol, function, mutated[function])
+    mutate(monkeypatch, protocol, function, old, new)
     result = HandoverExplorer().explore(faults)
     print(f"{name}: {result.violation}")
     assert result.violation

@@ -221,7 +221,7 @@ def test_a_checkpoint_restores_the_data_disk_of_a_vm_that_has_returned():
     play(story)
 
 
-def test_a_vm_leaves_only_for_a_site_that_continues_its_backups():
+def test_a_migration_says_if_scheduled_backups_end():
     async def schedule(agent):
         await VES.update(agent, "shop", lambda ve: replace(ve, tags=("prod",)))
         await SCHEDULES.put(agent, "/prod", TagSchedule("prod", Schedule()))
@@ -232,11 +232,11 @@ def test_a_vm_leaves_only_for_a_site_that_continues_its_backups():
     async def story(history):
         paris = history.agent("paris")
         await schedule(paris), await add_target(paris)
-        for step in (schedule, add_target):
-            with pytest.raises(LucError, match="on a schedule, and lyon would not"):
-                await paris.call(requests.Migrate("shop.db", "lyon"))
-            await step(history.agent("lyon"))
-        assert (await paris.call(requests.Migrate("shop.db", "lyon"))).ok
+        assert (
+            "lyon makes no scheduled backup" in (await paris.call(requests.Migrate("shop.db", "lyon"))).note
+        )
+        await schedule(history.agent("lyon")), await add_target(history.agent("lyon"))
+        assert not (await paris.call(requests.Migrate("shop.web", "lyon"))).note
 
     play(story)
 
@@ -342,9 +342,6 @@ def test_a_refusal_names_the_next_step():
         paris = history.agent("paris")
         with pytest.raises(LucError, match="h5 is neither a site nor a host of paris"):
             await paris.call(requests.Migrate("shop.db", "h5"))
-        assert await history.type("paris", requests.Stop("shop.db"))
-        with pytest.raises(LucError, match="is stopped"):
-            await paris.call(requests.Migrate("shop.db", "lyon"))
 
     play(story)
 

@@ -34,6 +34,7 @@ class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the source chose when it booted the VM. The fields are as in `VmSpec` and `Platform`.
 
     `addresses` has the bus address of each device, and `disks` the names of the data disks.
+    A `paused` guest stays paused, wherever it ends up.
     """
 
     cpu: int
@@ -47,6 +48,7 @@ class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
     accel: _Name = ""
     processor: Annotated[str, Meta(pattern=r"^[ -~]{0,4000}\Z")] = ""
     addresses: Annotated[dict[_Name, dict[_Part, _Name]], Meta(max_length=256)] = {}
+    paused: bool = False
 
     @classmethod
     def of(cls, spec: VmSpec) -> Machine:
@@ -55,8 +57,6 @@ class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
             raise Refused(f"{spec.id} was adopted from libvirt, so it cannot leave its site")
         if spec.devices:
             raise Refused(has_devices(spec.id, "migrate live"))
-        if any(spec.cdroms):
-            raise Refused(f"{spec.id} cannot leave its site with a CD", hint=f"luc cdrom eject {spec.id}")
         disks = tuple(sorted(disk.name for disk in spec.disks))
         return cls(spec.cpu, spec.memory_mib, disks, spec.cpu_model, spec.machine, spec.hardware, spec.uuid)
 
@@ -88,6 +88,9 @@ class Arrival(msgspec.Struct, frozen=True):
     machine: Machine
     leftovers: dict[str, str] = {}
 
+    def hold(self) -> Crossing:
+        return Crossing(self.key, self.cell, leftovers=self.leftovers, paused=self.machine.paused)
+
 
 class DescribeVm(Ask["VmDescribed"], frozen=True):
     """Check that a VM can cross."""
@@ -108,7 +111,7 @@ class VmDescribed(Answer, frozen=True):
 
 
 class SendVm(Ask[Performed], frozen=True):
-    """Send a running VM to the `host` of `cell` that awaits it; answered by `UnderWay` and `Performed`.
+    """Send a live VM to the `host` of `cell` that awaits it; answered by `UnderWay` and `Performed`.
 
     After a success the guest is paused, and the target has its memory and has flushed all its blocks.
     `address` is that host's site link, if known. `AbortMigration` makes the transfer fail.
@@ -124,7 +127,7 @@ class SendVm(Ask[Performed], frozen=True):
 
 
 class ContinueVm(Ask[Performed], frozen=True):
-    """End the hold and any transfer, and run the guest. Idempotent.
+    """End the hold and any transfer, and run the guest unless a user had paused it. Idempotent.
 
     Refused for another key, and for an arrival whose transfer is incomplete. A VM that a power cut has
     stopped is not started.
@@ -142,6 +145,7 @@ class Crossing(msgspec.Struct):
     begun: bool = False
     complete: bool = False
     leftovers: dict[str, str] = {}
+    paused: bool = False
 
     @property
     def sends_only_disks(self) -> bool:

@@ -32,6 +32,7 @@ from lucos.control.context import Caller, Context
 from lucos.control.journal import Run
 from lucos.model import Event
 from lucos.sites.copies.forwarded import ApprovingStream, kept_here
+from lucos.sites.handover.command import coordinated_here
 from lucos.sites.names.routing import Route, route_of
 from lucos.sites.names.subjects import without_site
 
@@ -152,7 +153,9 @@ class Api:
                 asked = Context(self._agent, caller, emit, connection=SocketStream(reader, writer))
                 asked = replace(asked, one_site=bool(envelope.site or caller.from_site))
                 route = await route_of(asked, request, envelope.site)
-                if route.site:
+                if migration := coordinated_here(asked, request, route.site):
+                    request, route = migration, Route()
+                elif route.site:
                     envelope, request = kept_here(_addressed(envelope, request, route.site), request)
                     route = Route(envelope.site)
                 if route.site:

@@ -14,6 +14,7 @@ from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Managed
 from lucos.environments.name_lookup import ve_of
+from lucos.environments.publishing.ports import publish
 from lucos.environments.records import disk_claims
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES, Move, Owner
@@ -21,7 +22,7 @@ from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.parts import add_vm, drop_vm
 from lucos.environments.workflows.remove import retire
-from lucos.model import Boot, Outcome, VeState, VmSpec
+from lucos.model import Boot, Outcome, VeState, VirtualEnvironment, VmSpec
 from lucos.resources import ownership
 from lucos.resources.messages import Execute
 from lucos.volumes.handover import Handover
@@ -29,17 +30,34 @@ from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.records import change
 from lucos.volumes.transfers import notify
 
+_TAKES_RUNNING = VeState.RUNNING, VeState.STOPPED
+
 
 class BootArrival(Reminder, Ask[Managed], frozen=True):
-    """Boot a held VM on this host, outside its VE's part."""
+    """Boot a held VM on this host, outside its VE's part. A stopped VM has no `arrival`."""
 
     spec: VmSpec
-    arrival: Arrival
+    arrival: Arrival | None
     overbook: bool
 
 
 class ApplyMove(Reminder, Ask[Managed], frozen=True):
     move: Move
+
+
+class CheckPorts(Reminder, Ask[Managed], frozen=True):
+    ve: VirtualEnvironment
+    force: bool
+
+
+async def check_ports(ctx: TrackerContext, request: CheckPorts) -> tuple[Outcome, ...]:
+    await publish(ctx, request.ve, may_be_taken=True, dry_run=True)
+    try:
+        await publish(ctx, request.ve, may_be_taken=request.force, dry_run=True)
+    except Refused as error:
+        error.hint += "; if the sites share a LAN, --force takes the address once the source has released it"
+        raise
+    return ()
 
 
 async def boot_arrival(ctx: TrackerContext, request: BootArrival) -> tuple[Outcome, ...]:
@@ -48,7 +66,8 @@ async def boot_arrival(ctx: TrackerContext, request: BootArrival) -> tuple[Outco
         part = await VES.get(ctx.calls, spec.ve)
         if part is None or any(vm.id == spec.id for vm in part.vms):
             raise Refused(f"this site has {spec.id} already, or has no part of its VE", hint="see luc ps")
-        if part.vms and part.state not in (VeState.RUNNING, VeState.STOPPED):
+        runs = request.arrival and not request.arrival.machine.paused
+        if part.vms and part.state not in (_TAKES_RUNNING if runs else (*_TAKES_RUNNING, VeState.PAUSED)):
             raise Refused(f"{part.name} is {part.state} in this site", hint=f"luc resume {part.name}")
         for disk in spec.disks:
             record = disk_claims.DiskRecord(
@@ -59,6 +78,8 @@ async def boot_arrival(ctx: TrackerContext, request: BootArrival) -> tuple[Outco
         await retire(ctx, [disk.kept for disk in spec.disks], Why.ORPHAN)
         await ownership.free(ctx.calls, spec.id)
         await change(ctx.calls, spec.id, partial(replace, handover=None))
+    if request.arrival is None:
+        return ()
     order = partial(Execute, action=Boot(spec.id, here), cause=f"it migrates from {request.arrival.cell}")
     order = partial(order, spec=spec, overbook=request.overbook, arrival=request.arrival)
     answer = await ctx.ask_host(spec.id, here, order, ACTION_TIMEOUT_S)
@@ -77,9 +98,9 @@ async def apply_move(ctx: TrackerContext, request: ApplyMove) -> tuple[Outcome, 
         listed = any(vm.id == move.vm for vm in part.vms)
         if move.owner is Owner.HERE:
             spec, arrived = span.spec(move.vm), partial(Lineage.with_current, came_from=move.peer)
-            for volume in () if listed else volumes_of([spec]):  # first: a listed VM can fail over
+            for volume in () if listed or move.is_cold else volumes_of([spec]):  # a listed VM can fail over
                 notify(ctx.world, await change(ctx.calls, volume, arrived))
-            await add_vm(ctx, spec)
+            await add_vm(ctx, span, move)
         elif listed != move.incoming:
             aborted = move.incoming and move.peer in span.members
             await _give_up(ctx, move, span, Why.RM if aborted else Why.REPLACED)

@@ -101,6 +101,7 @@ class MigrateToSite(Ask["Managed"], frozen=True):
     """To `HANDOVER` on a VM's host: migrate the VM to another autonomous site.
 
     An empty `host` lets that site choose. `home` is set for an overflow and its return.
+    `along` has all VMs that the same command moves.
     The other fields are as in `Execute`.
     """
 
@@ -111,6 +112,7 @@ class MigrateToSite(Ask["Managed"], frozen=True):
     overbook: bool = False
     by: By = UNSET
     home: Home | None = None
+    along: tuple[str, ...] = ()
 
 
 class AdoptVm(Ask["Managed"], frozen=True):

@@ -28,7 +28,14 @@ from lucos.environments.cluster_rules.followers import catch_up, follow
 from lucos.environments.cluster_rules.messages import ApplyRules, CatchUp, FollowRules, PlanRules
 from lucos.environments.context import BootHold, TrackerContext
 from lucos.environments.drive_relief import DriveRelief
-from lucos.environments.handover import ApplyMove, BootArrival, apply_move, boot_arrival
+from lucos.environments.handover import (
+    ApplyMove,
+    BootArrival,
+    CheckPorts,
+    apply_move,
+    boot_arrival,
+    check_ports,
+)
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,
@@ -107,6 +114,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     ApplyVe: apply,
     BootArrival: boot_arrival,
     ChangeCd: change_cd,
+    CheckPorts: check_ports,
     CheckNewVe: check_new_ve,
     CheckpointVe: make_checkpoint,
     CatchUp: catch_up,

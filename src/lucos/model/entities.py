@@ -453,6 +453,11 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
         return bool(self.span and self.span.revision)
 
     @property
+    def sites_in_file(self) -> dict[str, tuple[str, ...]] | msgspec.UnsetType:
+        """Naming the sites of a temporary span would make it permanent."""
+        return msgspec.UNSET if self.span and self.span.temporary else self.sites
+
+    @property
     def published(self) -> tuple[Publish, ...]:
         return (*self.publish, *self.publish_udp)
 

@@ -44,7 +44,7 @@ BY_PACKS = {"backup_create", "backup_verify", "backup_export"}
 # These can move data too, mostly by the transfer of a case, but have no case of their own.
 UNTESTED = """
     ApplyPart AttachDisk BrowseBackup CollectImages Deploy Disk Edit HostPowerOff PassPackage PruneBackups
-    Reboot RecoverSite Rename RestoreLuc RevertDisk RevertImage ScrubDisk TagVersion Undo"""
+    Reboot RecoverSite Rename RestoreLuc RevertDisk RevertImage ScrubDisk SendPart TagVersion Undo"""
 NO_TRANSFER = """
     AbortSplit AddDevices AddGroup AddLan AddPool AddReceiver AddSchedule AddSource AddTarget AddUser Adopt
     AllowNetwork Cancel CancelOperation Cdrom CheckBmc Connect Console CreateDisk CreateToken DeleteDisk
@@ -56,7 +56,7 @@ NO_TRANSFER = """
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser
     RenewKeys ResetSiteAdmin ResizeDisk RevokeInSite Screen SetBmc SetGroup SetPassword AdmitSite
     SetPowerSaving SetQuota SetRole SetSubnetPool ShowTargetKey SiteJoin SiteLogin SiteLogout TagDisk
-    TagImage TagVe TryReceiver Undrain UndrainPool Workload"""
+    TagImage TagVe TryReceiver Undrain UndrainPool Workload DescribePart"""
 
 
 def test_each_operation_that_changes_something_has_a_case_or_is_listed():

@@ -17,7 +17,7 @@ EXCLUDED = _by_name(
             AdmitSite OfferStandby ConfirmStandby
             DismissLostChanges PromoteSite ResetSiteAdmin FollowSite RevokeInSite RemoveSite DivideQuotas
             AddSite DropSite RecordPart ApplyPart DetachPart PlanPart SplitSite AbortSplit PlanSplit
-            SiteSettings""",
+            SiteSettings DescribePart CheckPart SendPart""",
         "needs a BMC; see the power histories": """
             SetBmc CheckBmc RemoveBmc BmcCertificate HostPowerOff HostPowerOn SetPowerSaving""",
         "needs PCI devices; see the device histories": "AddDevices RemoveDevices",

@@ -118,7 +118,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         **_free("cpu_pct disk_iops disk_mibps network_mbps"),
         **dict.fromkeys(("cpu_shares", "disk_shares", "network_shares"), _shares),
     },
-    SpanRef: _closed("id revision"),
+    SpanRef: _closed("id revision temporary"),
     Hardware: _of_settings(Hardware),
     CloudInit: {
         **_free("user_data ssh_keys user"),

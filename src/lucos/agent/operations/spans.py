@@ -28,11 +28,16 @@ from lucos.environments.records.spans import SPANS, Span, check_not_moving, part
 from lucos.environments.records.ves import VES
 from lucos.environments.validation import checked_ve
 from lucos.environments.workflows.parts import LeaveSpan, RecordSpan
-from lucos.model import Outcome, VirtualEnvironment
+from lucos.model import Outcome, VirtualEnvironment, VmSpec
+from lucos.model.ve.departure import Departure
 from lucos.model.ve.proposal import Proposal
 from lucos.model.ve.span import MEMBERS_MAX, PartState, PartVm, SpanRef
 from lucos.model.vm.near import site_in
 from lucos.networks.underlay import spanning_mtu
+from lucos.registry.releases import all_upgraded
+from lucos.sites.handover import arrival, departure
+from lucos.sites.handover.command import empty_sites
+from lucos.sites.handover.span_cell import shrink_everywhere
 from lucos.sites.networks.hooks import spans_changed
 from lucos.sites.spans.images import missing_images
 from lucos.sites.spans.members import add_member, drop_members
@@ -53,7 +58,15 @@ async def add_site(context: Context, request: requests.AddSite) -> list[str]:
     always_audited=True,
 )
 async def drop_site(context: Context, request: requests.DropSite) -> list[str]:
-    return await drop_members(context, request.ve, request.members.lower().split(","), lost=request.lost)
+    sites, before = request.members.lower().split(","), await SPANS.get(context.agent, request.ve)
+    if not (request.lost or context.caller.confined_to):
+        await empty_sites(context, request.ve, sites)
+    if before and not await SPANS.record(context.agent, request.ve):  # the migration has ended the span
+        return [site for site in before.members if site not in sites]
+    members = await drop_members(context, request.ve, sites, lost=request.lost)
+    if after := await SPANS.get(context.agent, request.ve):
+        await shrink_everywhere(context.whole_agent, after)
+    return members
 
 
 @_step(requests.GetPart, needs=Permission.LOOK, owners=rule("disks", ve=owned.own_or_free))
@@ -68,8 +81,9 @@ async def get_part(context: Context, request: requests.GetPart) -> PartState:
         }
         state = replace(state, span=SpanRef(part.span.id if part.span else ""), vms=vms, stopped=not part.on)
     if span:
-        ref = SpanRef(span.id, span.revision)
+        ref = SpanRef(span.id, span.revision, span.temporary or UNSET)
         state = replace(state, span=ref, members=span.members, pending=span.pending, moving=span.moving)
+    state = replace(state, moves_whole=await all_upgraded(context.whole_agent))
     return replace(state, disks=tuple([disk for disk in request.disks if await DISKS.record(agent, disk)]))
 
 
@@ -79,10 +93,16 @@ async def plan_part(context: Context, request: requests.PlanPart) -> Proposal:
     return await proposal_for(context, _own_part(context, request.ve), keep_stopped=request.keep_stopped)
 
 
-@_step(requests.RecordPart, owners=rule("ve pending revision vms dry_run", owned.record), recorded=False)
+@_step(
+    requests.RecordPart,
+    owners=rule("ve pending revision vms dry_run", owned.record, booted=None),
+    recorded=False,
+)
 async def record_part(context: Context, request: requests.RecordPart) -> list[str]:
     agent, ve, dry_run = context.whole_agent, request.ve, request.dry_run
-    span = replace(_span_in(context, ve), pending=request.pending)
+    span = replace(_span_in(context, ve), pending=request.pending, booted=request.booted)
+    if request.booted:
+        checked_ve(VirtualEnvironment(ve.name, tuple(map(_without_rules, request.booted))))
     if not await SPANS.record(agent, ve.name):
         await check_name(context, ve.name)
     async with AsyncExitStack() as held:
@@ -126,12 +146,32 @@ async def detach_part(context: Context, request: requests.DetachPart) -> None:
     spans_changed(context.agent)
 
 
+@_step(requests.DescribePart, recorded=False)
+async def describe_part(context: Context, request: requests.DescribePart) -> Departure:
+    return await departure.describe(context, request.ve, request.vms)
+
+
+@_step(requests.CheckPart, reads=True)
+async def check_part(context: Context, request: requests.CheckPart) -> dict[str, str]:
+    _span_in(context, request.ve)
+    return await arrival.check_part(context, request)
+
+
+@_step(requests.SendPart)
+async def send_part(context: Context, request: requests.SendPart) -> list[Outcome]:
+    return await departure.send_part(context, request)
+
+
+def _without_rules(vm: VmSpec) -> VmSpec:
+    return replace(vm, constraints=(), near=UNSET)
+
+
 def _span_in(context: Context, ve: VirtualEnvironment) -> Span:
     members = (*(ve.sites or ()),)
     if not (ve.span and ve.is_part) or context.agent.sites.name not in members[:MEMBERS_MAX]:
         raise InputError(f"{ve.name} does not span this site", hint="send a VE file with sites to apply")
     # Rules and ports may still name VMs that `luc rm` has removed.
-    checked_ve(VirtualEnvironment(ve.name, tuple(replace(vm, constraints=(), near=UNSET) for vm in ve.vms)))
+    checked_ve(VirtualEnvironment(ve.name, tuple(map(_without_rules, ve.vms))))
     return Span(ve.span.id, members, ve, ve.span.revision)
 
 

@@ -55,7 +55,7 @@ from lucos.environments.workflows.power import moves_of
 from lucos.model import VeState, VmState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.resources.host.orders import SILENCE_S
-from lucos.sites.handover.command import destination_of, migrate_to_site
+from lucos.sites.handover.command import between_sites, own_host
 from lucos.sites.spans.coordinator import is_local, span_of
 from lucos.sites.spans.removal import remove
 from lucos.volumes.records import VOLUMES
@@ -263,13 +263,14 @@ async def release(context: Context, request: requests.Release) -> Outcome:
 async def migrate(context: Context, request: requests.Migrate) -> Outcome:
     if request.force:
         context.require(Permission.GOVERN, "a forced migration")
+    if migration := await between_sites(context, request):
+        return await migration.run()
     survey = await survey_of(context.agent, request.vm.rpartition(".")[0])
     full = resolve_vm(survey, request.vm)
-    site, node = await destination_of(context, survey, full, request.node)
+    node = await own_host(context, survey, full, request.node)
     question = partial(MoveVm, vm=full, node=node, force=request.force)
     source = locations(survey).get(full, "")
-    work = migrate_to_site(context, survey, full, site, node) if site else placed(context, question, {full})
-    moving = asyncio.create_task(work)
+    moving = asyncio.create_task(placed(context, question, {full}))
     try:
         if not await until_abort(context, moving):
             return (await moving)[0]
@@ -280,7 +281,7 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
                 survey = await survey_of(context.agent, ve_of(full))
                 if going := moves_of(survey).get(full, ""):
                     source = locations(survey)[full]  # the request may have waited for another migration
-            await abort_moves(context, source, [full] if going and (site or node in ("", going)) else [])
+            await abort_moves(context, source, [full] if going and node in ("", going) else [])
         (outcome,) = await moving
     finally:
         moving.cancel()
@@ -288,7 +289,7 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
         context.cancellation.outcome = f"too late to cancel: {full} runs on {outcome.node}"
         return outcome
     survey = await survey_of(context.agent, ve_of(full))
-    if (site and outcome.node != source) or locations(survey).get(full) != source or full in moves_of(survey):
+    if locations(survey).get(full) != source or full in moves_of(survey):
         return outcome
     context.cancellation.outcome = f"{full} stays on {source}"
     raise asyncio.CancelledError

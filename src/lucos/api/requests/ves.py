@@ -12,9 +12,10 @@ from lucos.api.answers import (
     VeRow,
 )
 from lucos.api.requests.base import Command, Request
+from lucos.model import Instance, Restart, VirtualEnvironment, VmSpec
 from lucos.model import Plan as PlanToApply
-from lucos.model import Restart, VirtualEnvironment
 from lucos.model.tags import Tags
+from lucos.model.ve.departure import Departure
 from lucos.model.ve.edits import Edited, Edits, VeSettings
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
@@ -190,6 +191,7 @@ class RecordPart(Request[list[str]], frozen=True):
     """Store the whole `ve`, if this site's part is still at `revision` and owns exactly `vms` (null: any).
 
     A `dry_run` only checks the VE, and returns the images that this site lacks.
+    `booted` has the running specs of migrating VMs with pending changes.
     """
 
     ve: VirtualEnvironment
@@ -197,6 +199,36 @@ class RecordPart(Request[list[str]], frozen=True):
     revision: str = ""
     vms: tuple[str, ...] | None = None
     dry_run: bool = False
+    booted: tuple[VmSpec, ...] = ()
+
+
+class DescribePart(Request[Departure], frozen=True):
+    """Check that these `vms` can leave this site, and describe them."""
+
+    ve: str
+    vms: tuple[str, ...]
+
+
+class CheckPart(Request[dict[str, str]], frozen=True):
+    """Check that `site`, or its `host`, can take these `vms` of `ve`. Returns the hosts that rules need.
+
+    With `force`, their floating IPs may be in use.
+    """
+
+    ve: VirtualEnvironment
+    vms: tuple[Instance, ...]
+    site: str
+    host: str = ""
+    force: bool = False
+
+
+class SendPart(Request[list[Outcome]], frozen=True):
+    """Migrate `vms` to a `site` of their VE, each to its host ("": any). `overbook` ignores CPU load."""
+
+    ve: str
+    site: str
+    vms: dict[str, str] = {}
+    overbook: bool = False
 
 
 class ApplyPart(Request[list[Outcome]], frozen=True):

@@ -103,7 +103,7 @@ class Release(Request[Outcome], frozen=True):
 class Migrate(Request[Outcome], frozen=True):
     """Live-migrate a VM. The default `node` is its replica's host, or else the least loaded eligible host.
 
-    `node` may also be an autonomous site, or SITE/HOST.
+    `node` may also be an autonomous site, or SITE/HOST. Then `vm` may be a whole VE, and need not run.
     """
 
     vm: str

@@ -117,10 +117,13 @@ class _Taken(Refused):
         self.ve = ve
 
 
-async def publish(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
+async def publish(
+    ctx: TrackerContext, ve: VirtualEnvironment, *, may_be_taken: bool = False, dry_run: bool = False
+) -> None:
     """Publish exactly the ports that `ve` lists, on all hosts.
 
     Raises `Refused` if another VE or a host's program has a port, or another machine has an address.
+    A host takes an address that `may_be_taken` once that is free.
     """
     if any(entry.ipv6 for entry in ve.published):
         check_subnet6(ctx, ve)
@@ -140,7 +143,11 @@ async def publish(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
             await _check_programs(calls, tuple(sorted(new)), protocol, nodes)
     new_addresses = wanted.addresses.keys() - had.addresses.keys()
     for place in sorted(new_addresses):
-        await _check_address(calls, place, nodes)
+        await _check_address(calls, place, nodes, may_be_taken=may_be_taken)
+    if dry_run:
+        _with_ports(had, ve.name, wanted)
+        return
+    for place in sorted(new_addresses):
         await ADDRESSES.put(calls, place, b"")
     try:
         await _claim_from_lost(calls, ve.name, wanted)
@@ -183,30 +190,34 @@ async def _published(calls: Calls) -> Published:
     return await PUBLISHED.get(calls) or Published()
 
 
-async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
+def _with_ports(known: Published, ve: str, wanted: Published) -> Published:
     ranges = {ip_network(subnet) for _, subnet in _ranges(wanted.entrances)}
+    ports = {port: e for port, e in known.ports.items() if e.ve != ve}
+    at = {place: e for place, e in known.at.items() if e.ve != ve}
+    udp = {place: e for place, e in known.udp.items() if e.ve != ve}
+    others = Published(ports, at, udp=udp).entrances
+    for other, subnet in _ranges(others):
+        check_apart(ranges, {other: ip_network(subnet)})
+    for port in sorted(wanted.ports.keys() & ports.keys()):
+        raise _Taken(str(port), ports[port].ve)
+    for mine, theirs in ((wanted.at, at), (wanted.udp, udp)):
+        for place in sorted(mine.keys() & theirs.keys()):
+            where, _, number = place.rpartition(":")
+            raise _Taken(port_name(int(number), mine[place].protocol, where), theirs[place].ve)
+    vms = {name: rows for name, rows in known.vms.items() if name != ve}
+    after = Published(ports | wanted.ports, at | wanted.at, vms | wanted.vms, udp | wanted.udp)
+    if wanted != Published():
+        _check_space(after, len(others))
+    return after
+
+
+async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
     had: set[str] = set()
 
     def claimed(before: Published | None) -> Published | None:
         known = before or Published()
         had.update(known.addresses)
-        ports = {port: e for port, e in known.ports.items() if e.ve != ve}
-        at = {place: e for place, e in known.at.items() if e.ve != ve}
-        udp = {place: e for place, e in known.udp.items() if e.ve != ve}
-        others = Published(ports, at, udp=udp).entrances
-        for other, subnet in _ranges(others):
-            check_apart(ranges, {other: ip_network(subnet)})
-        for port in sorted(wanted.ports.keys() & ports.keys()):
-            raise _Taken(str(port), ports[port].ve)
-        for mine, theirs in ((wanted.at, at), (wanted.udp, udp)):
-            for place in sorted(mine.keys() & theirs.keys()):
-                where, _, number = place.rpartition(":")
-                raise _Taken(port_name(int(number), mine[place].protocol, where), theirs[place].ve)
-        vms = {name: rows for name, rows in known.vms.items() if name != ve}
-        after = Published(ports | wanted.ports, at | wanted.at, vms | wanted.vms, udp | wanted.udp)
-        if wanted != Published():
-            _check_space(after, len(others))
-        return after
+        return _with_ports(known, ve, wanted)
 
     after = await PUBLISHED.update(calls, "", claimed)
     await _free(calls, had - (after or Published()).addresses.keys())
@@ -244,7 +255,7 @@ async def _check_programs(
             raise Refused(why, hint="choose another port")
 
 
-async def _check_address(calls: Calls, place: str, nodes: Iterable[str]) -> None:
+async def _check_address(calls: Calls, place: str, nodes: Iterable[str], *, may_be_taken: bool) -> None:
     """Raise `Refused` if no host is on the address's subnet, or if another machine has it."""
     questions = {node: (address(node, PORTS), partial(FindPlace, address=place, ask=True)) for node in nodes}
     answers: dict[str, Place | None] = await calls.replies(questions, PLACE_S)
@@ -252,7 +263,7 @@ async def _check_address(calls: Calls, place: str, nodes: Iterable[str]) -> None
     if any(answer.ours for answer in found.values()):
         return  # a host still holds it from an earlier publication
     for node, answer in found.items():
-        if answer.taken:
+        if answer.taken and not may_be_taken:
             raise Refused(f"{place} is taken ({node}: {answer.taken})", hint="choose another address")
     if found and not any(answer.device for answer in found.values()):
         hint = "choose an address in a subnet of the hosts; ip address shows these"

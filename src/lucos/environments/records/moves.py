@@ -1,4 +1,4 @@
-"""The unfinished migrations between this cell and others. `cluster.sites.handover.protocol` writes them."""
+"""The unfinished migrations between this cell and others. `sites.handover.protocol` writes them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from enum import StrEnum
 
 import msgspec
 
+from lucos.model import VmState
 from lucos.registry.table import Table
 
 
@@ -18,6 +19,7 @@ class Move(msgspec.Struct, frozen=True, omit_defaults=True):
     """One cell's record of a migration between its `host` and the cell `peer`. `key` is a random secret.
 
     `owner` is the outcome, and is written once. `applied`: the host and the VE's part reflect the outcome.
+    `state` is the VM's. A stopped VM has no guest, and any host manages its move.
     """
 
     vm: str
@@ -27,6 +29,11 @@ class Move(msgspec.Struct, frozen=True, omit_defaults=True):
     incoming: bool = False
     owner: Owner | None = None
     applied: bool = False
+    state: VmState = VmState.RUNNING
+
+    @property
+    def is_cold(self) -> bool:
+        return self.state is VmState.READY
 
 
 MOVES = Table("move/", Move)

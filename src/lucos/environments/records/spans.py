@@ -19,7 +19,8 @@ from lucos.environments.machine_state import cold
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
-from lucos.model import Constraint, Publish, VirtualEnvironment, VmSpec
+from lucos.environments.vefile.pending import as_booted
+from lucos.model import Constraint, Publish, VeState, VirtualEnvironment, VmSpec
 from lucos.model.rules.script import uses_names
 from lucos.model.ve.span import Home, SpanChange
 from lucos.model.vm.durability import HOST
@@ -34,6 +35,7 @@ class Span(msgspec.Struct, frozen=True):
     """`members` have the same order in all sites. `moving` has the other site of each migrating VM.
 
     `homes` has the VMs whose last migration to this site was an overflow, or the return from one.
+    `booted` has the running specs of the VMs that may migrate with pending changes.
     """
 
     id: str
@@ -43,6 +45,14 @@ class Span(msgspec.Struct, frozen=True):
     pending: SpanChange = SpanChange.NONE
     moving: dict[str, str] = {}
     homes: dict[str, Home] = {}
+    booted: tuple[VmSpec, ...] = ()
+
+    @property
+    def temporary(self) -> bool:
+        return bool(self.ve.span and self.ve.span.temporary)
+
+    def booted_spec(self, vm: str) -> VmSpec:
+        return next((as_booted(each, self.spec(vm)) for each in self.booted if each.id == vm), self.spec(vm))
 
     def spec(self, vm: str) -> VmSpec:
         for spec in self.ve.vms:
@@ -72,12 +82,11 @@ async def begin_move(caller: Caller, vm: str, span_id: str, revision: str, peer:
     if span.moving.get(vm) == peer:
         return span
     spec, part = span.spec(vm), await VES.get(caller, name) or part_of(span.ve, ())
-    check_movable(span.ve, vm)
-    check_movable(part, vm)
-    for disk in () if any(each.id == vm for each in part.vms) else spec.disks:
-        if await DISKS.record(caller, disk.name):
-            why = f"{vm} has the disk {disk.name}, and the target site has another disk of that name"
-            raise Refused(why, hint="luc disk ls in that site shows the disk")
+    if not span.temporary:  # else the source knows which VMs follow
+        check_movable(span.ve, vm)
+        check_movable(part, vm)
+    if all(each.id != vm for each in part.vms):
+        await check_disk_names(caller, spec)
 
     def begun(record: Span | None) -> Span:
         now = _shared(record, name, span_id, peer)
@@ -87,6 +96,13 @@ async def begin_move(caller: Caller, vm: str, span_id: str, revision: str, peer:
         return replace(now, moving=now.moving | {vm: peer})
 
     return await SPANS.update(caller, name, begun) or span
+
+
+async def check_disk_names(caller: Caller, arriving: VmSpec) -> None:
+    for disk in arriving.disks:
+        if await DISKS.record(caller, disk.name):
+            why = f"{arriving.id} has the disk {disk.name}, and the target site has another disk of that name"
+            raise Refused(why, hint="luc disk ls in that site shows the disk")
 
 
 async def end_move(caller: Caller, vm: str) -> None:
@@ -132,6 +148,27 @@ def described(vm: VmSpec) -> VmSpec:
     return replace(cold(vm), machine="", leases=(), durability=durability)
 
 
+def described_ve(span: Span | None, part: VirtualEnvironment) -> VirtualEnvironment:
+    """The whole VE with this site's current specs, and without the state of this site's part."""
+    specs = {vm.id: described(vm) for vm in (*(span.ve.vms if span else ()), *part.vms)}
+    whole = part
+    if span and span.temporary and len(part.vms) == len(specs):
+        whole = with_fixed_addresses_of(span.ve, part)
+    elif span:
+        whole = replace(span.ve, owner=part.owner, tags=part.tags)
+    whole = replace(whole, vms=tuple(specs.values()), state=VeState.WAITING, settled=True)
+    whole = replace(whole, off=(), stopping=(), deleting=(), leaving=(), life=0, restored=0, sleep=0)
+    return replace(whole, rebooting=msgspec.UNSET, booted_mib=msgspec.UNSET)
+
+
+def with_fixed_addresses_of(whole: VirtualEnvironment, part: VirtualEnvironment) -> VirtualEnvironment:
+    """The part with only those addresses fixed that the VE file names."""
+    if not (whole.network and part.network):
+        return part
+    fixed = {vm: address for vm, address in part.network.fixed.items() if vm in whole.network.fixed}
+    return replace(part, network=replace(part.network, fixed=fixed))
+
+
 def part_of(whole: VirtualEnvironment, vms: Collection[str]) -> VirtualEnvironment:
     """The part with these VMs. Its network lists the addresses of all VMs."""
     own = {*vms}
@@ -162,17 +199,28 @@ def _ties(ve: VirtualEnvironment) -> Iterator[tuple[str, Collection[str]]]:
         yield f"the address {address}", [vm for e in ve.published if e.address == address for vm in e.vms]
 
 
-def check_movable(ve: VirtualEnvironment, vm: str) -> None:
+def is_tied_to_site(ve: VirtualEnvironment, vm: str) -> bool:
+    return any(vm in vms for _, vms in _ties(ve))
+
+
+def check_movable(ve: VirtualEnvironment, vm: str, staying: Collection[str] | None = None) -> None:
+    """Tied VMs leave together, and only in a temporary span. There, `staying` has the site's other VMs."""
     for what, vms in _ties(ve):
-        if vm in vms:
+        if vm in vms and staying is None:
             raise Refused(f"{what} keeps {vm} in its site", hint="change the VE file, then run luc apply")
+        if vm in vms and (others := {*vms}.intersection(staying or ())):
+            hint = f"luc migrate {ve.name} SITE moves the whole VE"
+            raise Refused(f"{what} keeps {vm} in the site of {min(others)}", hint=hint)
 
 
-def check_divisible(whole: VirtualEnvironment, owners: Mapping[str, str]) -> None:
-    """Raise `Refused` unless each site can enforce its share of the rules. `owners` has each VM's site."""
-    if whole.reliability.standby:
+def check_divisible(whole: VirtualEnvironment, owners: Mapping[str, str], *, is_whole: bool = False) -> None:
+    """Raise `Refused` unless each site can enforce its share of the rules. `owners` has each VM's site.
+
+    A VE that `is_whole` spans sites only until its migration ends.
+    """
+    if whole.reliability.standby and not is_whole:
         why = f"{whole.name} has a standby copy in another site, so its VMs must stay in one site"
-        raise Refused(why, hint="take the site out of its durability, and apply the file")
+        raise Refused(why, hint=f"luc migrate {whole.name} SITE moves all of them")
     for vm in whole.vms:
         if vm.adopted:
             raise Refused(f"{vm.id} was adopted from libvirt, and cannot span sites", hint="use luc import")
@@ -190,7 +238,7 @@ def check_divisible(whole: VirtualEnvironment, owners: Mapping[str, str]) -> Non
 
 async def check_rollback(caller: Caller, now: VirtualEnvironment | None, then: VirtualEnvironment) -> None:
     """Refuse to roll a part back to other VMs or addresses than it has now."""
-    if not (now or then).span:
+    if not ((now or then).span or then.is_part):
         return
     has, had = (
         {(vm.id, vm.interface and vm.interface.mac) for vm in vms}

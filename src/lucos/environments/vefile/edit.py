@@ -75,6 +75,7 @@ def edited(record: VirtualEnvironment, vms: Sequence[VmSpec], edits: Edits) -> D
     specs = (_merged_vm(vm, old[vm.id], new[vm.id], edits.nics) for vm in staying(record))
     blank = VirtualEnvironment(record.name, ())
     state = {field: getattr(blank, field) for field in (*_STATE, *_UNDER_WAY)}
+    state["sites"] = record.sites_in_file
     return Draft(replace(_merged(record, before, after), vms=tuple(specs), **state), before, after)
 
 

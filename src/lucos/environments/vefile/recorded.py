@@ -51,7 +51,7 @@ def current_text(ve: VirtualEnvironment) -> str:
         return ve.source  # the record lacks the VMs of other sites
     if not staying(ve) or any(vm.adopted for vm in ve.vms):
         return ve.source
-    ve = replace(ve, vms=staying(ve))
+    ve = replace(ve, vms=staying(ve), sites=ve.sites_in_file)
     try:
         check_shape(ve.source)
         text = VeText(ve.source)

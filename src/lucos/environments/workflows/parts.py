@@ -25,12 +25,22 @@ from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.ownership import with_owner
 from lucos.environments.placement import with_rules
 from lucos.environments.publishing.ports import publish, unpublish
-from lucos.environments.records import disk_claims
-from lucos.environments.records.spans import SPANS, Span, check_not_moving, described, part_of
+from lucos.environments.records import checkpoints, disk_claims
+from lucos.environments.records.moves import Move
+from lucos.environments.records.spans import (
+    SPANS,
+    Span,
+    check_not_moving,
+    described,
+    is_tied_to_site,
+    part_of,
+    with_fixed_addresses_of,
+)
 from lucos.environments.records.undo_log import drop_undo, park_checkpoints, read_undos
 from lucos.environments.records.ves import VES, Gone, amend, create
 from lucos.environments.workflows.remove import only
-from lucos.model import Outcome, VeState, VirtualEnvironment, VmSpec
+from lucos.model import Outcome, VeState, VirtualEnvironment, VmSpec, VmState
+from lucos.model.events import EventKind
 from lucos.model.ve.span import SpanChange, SpanRef
 from lucos.volumes.records import clear_tombstones
 
@@ -61,11 +71,15 @@ class RecordSpan(Reminder, Ask[Managed], frozen=True):
 
 
 class LeaveSpan(Reminder, Ask[Managed], frozen=True):
-    """Turn a part that is at `revision` with exactly `vms` into an ordinary VE. An empty part is deleted."""
+    """Turn a part that is at `revision` with exactly `vms` into an ordinary VE. An empty part is deleted.
+
+    A span that ends `by_itself` deletes no checkpoint, and leaves no trace in the VE.
+    """
 
     ve: str
     revision: str
     vms: tuple[str, ...]
+    by_itself: bool = False
 
 
 async def lay_out(ctx: TrackerContext, request: LayOut) -> VirtualEnvironment:
@@ -88,7 +102,7 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
         return ()
     async with ctx.lock(name):
         survey = await ctx.survey()
-        part, ref = find_ve(survey, name), SpanRef(span.id, span.revision)
+        part, ref = find_ve(survey, name), SpanRef(span.id, span.revision, span.temporary or UNSET)
         _check_owned(name, part, request.vms)
         if not (part and part.is_part):
             await _check_free(ctx, survey, span.ve)
@@ -97,7 +111,7 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
 
         def recorded(before: Span | None) -> Span:
             if (before.revision if before else "") != request.revision:
-                raise _changed(name)
+                raise changed_meanwhile(name)
             moving = before.moving if before else {}
             # A hand-over with a lost site must not keep that site from being dropped.
             if span.revision != request.revision and span.pending is not SpanChange.DROP_SITE:
@@ -124,6 +138,8 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
 
 
 def _joined(empty: VirtualEnvironment, part: VirtualEnvironment) -> VirtualEnvironment:
+    if not part.vms and empty.span and empty.span.temporary:
+        return replace(empty, life=part.life)
     if part.network and empty.network:
         part = replace(part, network=replace(part.network, fixed=empty.network.fixed))
     return replace(part, span=empty.span)
@@ -145,10 +161,10 @@ async def _check_free(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironm
 
 def _check_owned(name: str, part: VirtualEnvironment | None, vms: tuple[str, ...] | None) -> None:
     if vms is not None and {*vms} != {vm.id for vm in (part.vms if part else ())}:
-        raise _changed(name)
+        raise changed_meanwhile(name)
 
 
-def _changed(name: str) -> Stale:
+def changed_meanwhile(name: str) -> Stale:
     return Stale(f"another command has changed {name} meanwhile", hint="repeat the command")
 
 
@@ -157,7 +173,7 @@ async def leave_span(ctx: TrackerContext, request: LeaveSpan) -> tuple[Outcome, 
 
     def leaving(span: Span | None) -> Span:
         if span is None or span.revision != request.revision:
-            raise _changed(name)
+            raise changed_meanwhile(name)
         check_not_moving(span.moving)
         return replace(span, pending=span.pending or SpanChange.DROP_SITE)
 
@@ -166,7 +182,9 @@ async def leave_span(ctx: TrackerContext, request: LeaveSpan) -> tuple[Outcome, 
 
     async with ctx.lock(name):
         _check_owned(name, await VES.get(ctx.calls, name), request.vms)
-        await SPANS.update(ctx.calls, name, leaving)
+        if request.by_itself and not request.vms:
+            await _check_no_history(ctx, name)
+        span = await SPANS.update(ctx.calls, name, leaving)
         await clear_tombstones(ctx.calls, name)
         if not request.vms:  # the part's history describes VMs that other sites may own
             await park_checkpoints(ctx.calls, name, "")
@@ -174,29 +192,70 @@ async def leave_span(ctx: TrackerContext, request: LeaveSpan) -> tuple[Outcome, 
                 await drop_undo(ctx.calls, key)
             await unpublish(ctx, name)
         with suppress(Gone):
-            await amend(ctx.calls, name, detached)
+            if span and request.by_itself and request.vms:
+                await _make_ordinary(ctx, span.ve)
+            else:
+                await amend(ctx.calls, name, detached)
         await SPANS.delete(ctx.calls, name)
     return ()
 
 
-async def add_vm(ctx: TrackerContext, spec: VmSpec) -> None:
+async def _check_no_history(ctx: TrackerContext, name: str) -> None:
+    if any(not each.void for each in await checkpoints.read(ctx.calls, name)):
+        raise Refused(f"this site still has checkpoints of {name}", hint="they follow the VE by themselves")
+
+
+async def _make_ordinary(ctx: TrackerContext, whole: VirtualEnvironment) -> None:
+    absent = {name for name in whole.after or () if not await VES.record(ctx.calls, name)}
+
+    def ordinary(part: VirtualEnvironment) -> VirtualEnvironment:
+        order = {vm.id: number for number, vm in enumerate(whole.vms)}
+        vms = tuple(sorted(part.vms, key=lambda vm: order.get(vm.id, len(order))))
+        after = tuple(name for name in part.after or () if name not in absent)
+        return replace(with_fixed_addresses_of(whole, part), vms=vms, span=UNSET, after=after or UNSET)
+
+    await amend(ctx.calls, whole.name, ordinary)
+
+
+def _with_vm(part: VirtualEnvironment, spec: VmSpec, state: VmState) -> VirtualEnvironment:
+    if not part.vms:
+        part = replace(part, state=VeState.STOPPED, settled=True, sleep=0)
+    if state is VmState.READY:
+        part = replace(part, off=(*part.off, spec.id))
+    elif part.state is VeState.STOPPED:
+        stopping = tuple(vm.id for vm in part.vms if vm.id not in part.off)
+        goal = VeState.PAUSED if state is VmState.PAUSED else VeState.RUNNING
+        part = replace(part, state=goal, settled=True, stopping=stopping)
+    return replace(part, vms=(*part.vms, spec))
+
+
+def _with_ties(part: VirtualEnvironment, whole: VirtualEnvironment) -> VirtualEnvironment:
+    """The part with the rules and floating IPs of its VMs."""
+    tied = part_of(whole, [vm.id for vm in part.vms])
+    return replace(part, constraints=tied.constraints, publish=tied.publish, publish_udp=tied.publish_udp)
+
+
+async def add_vm(ctx: TrackerContext, span: Span, move: Move) -> None:
     """Record an arrived VM and its data disks. Idempotent. The caller holds the VE's lock."""
+    spec = span.spec(move.vm)
+    is_tied = span.temporary and is_tied_to_site(span.ve, spec.id)
 
     def added(part: VirtualEnvironment) -> VirtualEnvironment:
         if any(vm.id == spec.id for vm in part.vms):
             return part
-        if not part.vms:
-            part = replace(part, state=VeState.RUNNING, settled=True, sleep=0)
-        elif part.state is VeState.STOPPED:
-            stopping = tuple(vm.id for vm in part.vms if vm.id not in part.off)
-            part = replace(part, state=VeState.RUNNING, settled=True, stopping=stopping)
-        return replace(part, vms=(*part.vms, spec))
+        part = _with_vm(part, spec, move.state)
+        return _with_ties(part, span.ve) if is_tied else part
 
     if spec.disks and (part := await VES.get(ctx.calls, spec.ve)):
         for disk in spec.disks:
             await disk_claims.create(ctx, replace(disk, serial=""), tags=part.tags or (), owner=part.owner)
             await disk_claims.claim_one(ctx, disk, spec.id)
     await amend(ctx.calls, spec.ve, added)
+    if is_tied and (part := await VES.get(ctx.calls, spec.ve)):
+        try:
+            await publish(ctx, part, may_be_taken=True)
+        except Refused as error:  # the VM is here for good
+            ctx.world.emit(EventKind.WARNING, spec.ve, f"its ports are not published: {error.in_full}")
 
 
 async def drop_vm(ctx: TrackerContext, vm: str) -> None:

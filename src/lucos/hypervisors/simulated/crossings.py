@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from msgspec.structs import replace
+
 from lucos.actors.crossing import ContinueVm, Crossing, Machine, SendVm
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors.simulated.disks import STEP_S, Disks
@@ -25,9 +27,9 @@ class Crossings:
 
     def describe(self, host: Host, vm: str) -> Machine:
         domain = host.idle_domain(vm, uploaded=True)
-        if domain.state is not RUNNING:
-            raise Refused(f"{vm} is {domain.state}", hint="only a running VM migrates live between sites")
-        return Machine.of(domain.spec)
+        if domain.state not in (RUNNING, VmState.PAUSED):
+            raise Refused(f"{vm} is {domain.state}", hint="only a running or paused VM migrates live")
+        return replace(Machine.of(domain.spec), paused=domain.state is VmState.PAUSED)
 
     def send(self, host: Host, request: SendVm, finish: Finish, tell: OnProgress) -> None:
         steps = self._transfer(host, request, tell)
@@ -57,15 +59,15 @@ class Crossings:
         domain.crossing, domain.incoming = None, False
         host.changed(domain)
         if crossing.begun and not domain.cold:
-            self._guests.enter(domain, RUNNING)
+            self._guests.enter(domain, VmState.PAUSED if crossing.paused else RUNNING)
             if crossing.source:
                 host.notify(domain, "arrived", crossing.source)
 
     def _transfer(self, host: Host, request: SendVm, tell: OnProgress) -> Iterator[float]:
         vm = request.vm
-        self.describe(host, vm)
+        machine = self.describe(host, vm)
         leaving, target = host.domains[vm], self._guests.hosts.get(request.host)
-        leaving.crossing = crossing = Crossing(request.key)
+        leaving.crossing = crossing = Crossing(request.key, paused=machine.paused)
         host.changed(leaving)
         arriving = target.domains.get(vm) if target else None
         awaited = arriving.crossing if arriving and arriving.incoming else None

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from lucos.actors.crossing import Crossing
 from lucos.actors.disks import Attachment
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, Perform, Performed, VmSample
 from lucos.actors.simulated import Simulation
@@ -450,7 +449,7 @@ class SimulatedFleet:
             if change == "stopped":
                 self._guests.remove(domain, change)
             elif request.arrival:
-                domain.incoming, domain.crossing = True, Crossing(request.arrival.key, request.arrival.cell)
+                domain.incoming, domain.crossing = True, request.arrival.hold()
                 self._guests.enter(domain, VmState.PAUSED)
                 host.notify(domain, "incoming", request.arrival.cell)
             elif request.clones:

@@ -17,10 +17,12 @@ class SpanRef(msgspec.Struct, frozen=True):
 
     `id`: distinguishes the VE from unrelated VEs of the same name.
     `revision`: identifies the last change of the whole VE; empty if the part was detached.
+    `temporary`: only migrations have made the span, which ends when one site has all VMs.
     """
 
     id: str
     revision: str = ""
+    temporary: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class SpanChange(StrEnum):
@@ -73,6 +75,7 @@ class PartState(msgspec.Struct, frozen=True):
     `moving`: the VMs that migrate from or to this site, each with the other site.
     `mtu`: the largest MTU that this site allows for a new network.
     `disks`: the data disks that this site has, among those asked for.
+    `moves_whole`: whether all hosts of this site know temporary spans. Release 0.4.0 does not.
     """
 
     span: SpanRef | None = None
@@ -83,3 +86,4 @@ class PartState(msgspec.Struct, frozen=True):
     moving: dict[VmId, str] = {}
     mtu: int = 0
     disks: tuple[str, ...] = ()
+    moves_whole: bool = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from lucos.access.owners.admission import admitted
 from lucos.access.owners.stock import images_in, sizes_of
 from lucos.access.quotas.amounts import of_vms
-from lucos.actors.crossing import DescribeVm
+from lucos.actors.crossing import DescribeVm, Machine
 from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import Busy, Refused, UnknownObject
 from lucos.control import backup_targets as backups
@@ -24,70 +25,135 @@ from lucos.environments.backups.schedules import duties
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.durability import has_kept_disks, volumes_of
 from lucos.environments.messages import MigrateToSite, Surveyed
-from lucos.environments.name_lookup import known_vms, unknown, ve_of
+from lucos.environments.name_lookup import host_of, instances_of, known_vms, resolve_ve, unknown, ve_of
 from lucos.environments.near.relocation import BUSY_MAX
 from lucos.environments.records.moves import MOVES
-from lucos.environments.records.spans import SPANS, check_movable, described, shared_with
+from lucos.environments.records.spans import SPANS, Span, check_movable, described, shared_with
 from lucos.environments.records.ves import VES
 from lucos.environments.sleepers import POWER_SAVER, WAKE_ANSWER_S, AskSleepers, as_awake
 from lucos.environments.vefile.pending import pending_changes
-from lucos.model import Resources, VeState, VmSpec
+from lucos.model import Instance, Resources, VeState, VmSpec, VmState
 from lucos.model.vm.counted import shortage
 from lucos.model.vm.features import lacked_feature
 from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 from lucos.resources.repair_problem import POLICY, holding
 from lucos.sites.handover import safeguards
-from lucos.sites.handover.messages import CHECK, Offer
+from lucos.sites.handover.messages import CHECK, Accepted, Offer
 from lucos.sites.handover.protocol import unfinished
 from lucos.volumes.records import VOLUMES
 
 HOSTS_TRIED_MAX = 3
+_MOVABLE = VeState.RUNNING, VeState.PAUSED, VeState.STOPPED
 
 
 async def own_snapshot(agent: AgentComponents) -> Snapshot:
     return await call(agent, HOST, TakeSnapshot, SURVEY_TIMEOUT_S)
 
 
+async def leaving_instance(agent: AgentComponents, survey: Surveyed, vm: str) -> Instance:
+    """A stopped VM has no host. Raises unless the VM is running, paused or stopped."""
+    part = resolve_ve(survey, ve_of(vm))
+    if (spec := next((each for each in part.vms if each.id == vm), None)) is None:
+        raise unknown("VM", vm, known_vms(survey))
+    if part.state is VeState.SLEEPING:
+        why = f"{part.name} is suspended, and saved memory stays in its site"
+        raise Refused(why, hint=f"luc resume {part.name}")
+    instance = instances_of(survey).get(vm)
+    if vm in part.off and not instance and part.state in _MOVABLE and vm not in part.ending:
+        lineages = [await VOLUMES.get(agent, f"{volume}/") for volume in volumes_of([spec])]
+        size_bytes = sum(each.current.unsaved_bytes for each in lineages if each and each.current)
+        return Instance(described(spec), None, VmState.READY, Resources(), size_bytes >> 20)
+    host_of(survey, vm)
+    is_live = instance and instance.state in (VmState.RUNNING, VmState.PAUSED)
+    if not (instance and is_live and spec in part.on and part.state in (VeState.RUNNING, VeState.PAUSED)):
+        raise Refused(f"{vm} is starting or stopping", hint="repeat the command when that has ended")
+    if {disk.name for disk in instance.spec.disks} != {disk.name for disk in spec.disks}:
+        raise Refused(f"{vm} gains or loses a disk at its next start", hint=f"luc reboot {vm}")
+    return instance
+
+
 async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -> Offer:
-    """On the VM's host. Raises if the VM must stay."""
+    """On the VM's host, if it has one. Raises if the VM must stay."""
     vm, name = request.vm, ve_of(request.vm)
     if move := await MOVES.get(agent, vm):
         raise unfinished(move)
-    span, part = await SPANS.get(agent, name), await VES.get(agent, name)
-    if not (span and part) or peer not in span.members or peer == agent.sites.name:
+    span, survey = await SPANS.get(agent, name), await survey_of(agent, name)
+    if not span or peer not in span.members or peer == agent.sites.name:
         raise Refused(f"{peer} is not another site of {name}", hint=f"luc ve add-site {name} {peer}")
-    check_movable(span.ve, vm)
-    spec = next((each for each in part.on if each.id == vm), None)
-    instance = next((each for each in (await own_snapshot(agent)).instances if each.spec.id == vm), None)
-    if not (spec and instance) or part.state is not VeState.RUNNING:
-        raise Refused(f"{vm} does not run on {agent.node}, or is about to stop", hint="see luc ps")
-    if pending := pending_changes(instance.spec, spec):  # the other site builds the VM from its record
-        hint = f"luc reboot {vm} applies the change; or edit it back"
-        raise Refused(f"{vm} cannot leave its site with a pending change of {pending[0].field}", hint=hint)
-    if described(spec) != described(span.spec(vm)):
-        hint = f"luc ve add-site {name} {peer} updates the other sites"
+    instance = await leaving_instance(agent, survey, vm)
+    specs = {each.id: each for each in resolve_ve(survey, name).vms}
+    check_movable(span.ve, vm, specs.keys() - {*request.along} if span.temporary and request.by else None)
+    spec, is_pending = specs[vm], bool(instance.node and pending_changes(instance.spec, specs[vm]))
+    if described(spec) != described(span.spec(vm)) or (
+        is_pending and pending_changes(instance.spec, span.booted_spec(vm))
+    ):
+        hint = f"luc migrate {vm} {peer} updates the other sites"
         raise Refused(f"{vm} has changed since its other sites recorded it", hint=hint)
-    answer = await call(agent, HYPERVISOR, partial(DescribeVm, vm=vm), ACTION_TIMEOUT_S)
-    assert answer.machine
-    place, load = (request.site.lower(), request.host), (instance.demand.cpu_pct, instance.disk_mib)
-    key, backed_up = secrets.token_hex(16), await _is_backed_up(agent, spec)
     offer = Offer(
         vm,
-        key,
+        secrets.token_hex(16),
         span.id,
         span.revision,
-        answer.machine,
-        *place,
-        *load,
+        await _machine_of(agent, instance),
+        request.site.lower(),
+        request.host,
+        instance.demand.cpu_pct,
+        instance.disk_mib,
         request.overbook,
-        backed_up,
-        bool(request.by),
+        await _is_backed_up(agent, spec),
+        by_user=bool(request.by),
+        stopped=not instance.node,
+        as_booted=is_pending,
     )
-    return offer if request.by else await _automatic(agent, spec, peer, replace(offer, home=request.home))
+    if not request.by:
+        return await _automatic(agent, spec, peer, replace(offer, home=request.home))
+    had = safeguards.provided(await survey_of(agent), spec, (await own_snapshot(agent)).node)
+    return replace(offer, had=tuple(sorted(had)))
+
+
+async def _machine_of(agent: AgentComponents, vm: Instance) -> Machine:
+    if not vm.node:
+        return Machine(vm.spec.cpu, vm.spec.memory_mib)
+    answer = await call(agent, HYPERVISOR, partial(DescribeVm, vm=vm.spec.id), ACTION_TIMEOUT_S)
+    assert answer.machine
+    return answer.machine
+
+
+def arriving_spec(span: Span, offer: Offer) -> VmSpec:
+    """The target builds the VM from its own record."""
+    spec = span.booted_spec(offer.vm) if offer.as_booted else span.spec(offer.vm)
+    return spec if offer.stopped else offer.machine.fit(spec)
+
+
+async def acceptance(agent: AgentComponents, peer: str, offer: Offer, hosts: list[str]) -> list[Accepted]:
+    """The answer for each of these hosts."""
+    spec = (await shared_with(agent, ve_of(offer.vm), offer.span_id, peer)).spec(offer.vm)
+    survey, ends_backups = await survey_of(agent), offer.backed_up and not await _is_backed_up(agent, spec)
+
+    def accepted(name: str) -> Accepted:
+        host = survey.snapshots.get(name)
+        offered = safeguards.offered(survey, spec, host.node, offer.disk_mib) if host else ()
+        return Accepted(name, tuple(each for each in offer.had or () if each not in offered), ends_backups)
+
+    return [*map(accepted, hosts)]
+
+
+def consequences(spec: VmSpec, offer: Offer, accepted: Accepted, peer: str) -> Iterator[str]:
+    """What the user must hear about a migration."""
+    if lacks := offer.had if accepted.lacks is None else accepted.lacks:
+        yield f"{peer} {'lacks' if accepted.lacks else 'may lack'} {' and '.join(lacks)}"
+    if accepted.ends_backups:
+        yield f"{peer} makes no scheduled backup of it: see luc --site {peer} backup target ls"
+    for lan in spec.lan_names:
+        yield f"it is on the LAN {lan} of {peer} now"
+    for image in filter(None, spec.cdroms):
+        yield f"its CD is the image {image} of {peer} now"
 
 
 async def _automatic(agent: AgentComponents, spec: VmSpec, peer: str, offer: Offer) -> Offer:
     """Adds the conditions of a migration that no user has asked for."""
+    if offer.state is not VmState.RUNNING or any(spec.cdroms):
+        raise Refused(f"{spec.id} does not run, or has a CD", hint=f"luc migrate {spec.id} {peer} moves it")
     if spec.lan_names:
         why = f"{spec.id} is on the LAN {spec.lan_names[0]} of {agent.sites.name}"
         raise Refused(why, hint=f"luc migrate {spec.id} {peer} puts it on that site's LAN")
@@ -116,10 +182,10 @@ async def _is_backed_up(agent: AgentComponents, spec: VmSpec) -> bool:
 async def hosts_for(agent: AgentComponents, peer: str, offer: Offer, *, dry_run: bool = False) -> list[str]:
     """The hosts to try, best first. Each host checks its capacity and the rules again."""
     span, here = await shared_with(agent, ve_of(offer.vm), offer.span_id, peer), agent.sites.name
-    spec = offer.machine.fit(span.spec(offer.vm))
+    spec = arriving_spec(span, offer)
     if move := await MOVES.get(agent, spec.id):
         raise unfinished(move)
-    if offer.backed_up and not await _is_backed_up(agent, spec):
+    if offer.had is None and offer.backed_up and not await _is_backed_up(agent, spec):
         hint = f"in {here}, run luc backup target add, and luc backup schedule add for a tag's schedule"
         raise Refused(f"{peer} backs up {spec.id} on a schedule, and {here} would not", hint=hint)
     for image in sorted(images_in([spec])):
@@ -133,17 +199,10 @@ async def hosts_for(agent: AgentComponents, peer: str, offer: Offer, *, dry_run:
         raise Refused(f"{here} has a VM {spec.id} already", hint="luc ps lists the VMs of all sites")
     if offer.home and offer.home.site == here:
         survey = as_awake(survey)
-    hosts = {name: s for name, s in survey.snapshots.items() if (s.node.site.lower() or here) == offer.site}
-    if offer.host:
-        if offer.host not in survey.snapshots:
-            raise unknown(f"reachable host of {here}", offer.host, survey.snapshots)
-        hosts = {offer.host: survey.snapshots[offer.host]}
-    objections = {name: _objection(survey, host, spec, offer) for name, host in sorted(hosts.items())}
-    if all(objections.values()):
-        why = "; ".join([*objections.values()][:HOSTS_TRIED_MAX]) or "none answers"
-        raise Refused(f"no host of {offer.site} takes {spec.id}: {why}", hint="luc host ls shows the hosts")
+    hosts = candidates(survey, here, offer.site, offer.host)
+    objections = {name: _objection(survey, host, spec, offer) for name, host in hosts.items()}
     urgent = offer.overbook or offer.by_user
-    takers = [n for n, why in objections.items() if not why and (urgent or hosts[n].busy < BUSY_MAX)]
+    takers = [n for n in check_takers(offer.site, spec.id, objections) if urgent or hosts[n].busy < BUSY_MAX]
     if not takers:
         raise Busy(f"the hosts of {offer.site} are busy with other migrations")
     awake = [name for name in takers if name not in survey.asleep]
@@ -153,11 +212,29 @@ async def hosts_for(agent: AgentComponents, peer: str, offer: Offer, *, dry_run:
 
     leftovers = await leftovers_of(agent, spec, span.id)
 
-    def rank(name: str) -> tuple[int, bool, int, float]:
+    gathered = {vm for rule in spec.constraints if rule.kind == "gather" for vm in rule.members}
+
+    def rank(name: str) -> tuple[bool, int, bool, int, float]:
+        is_apart = gathered.isdisjoint(each.spec.id for each in hosts[name].instances)
         fellows = sum(each.spec.ve == spec.ve for each in hosts[name].instances) if spec.constraints else 0
-        return fellows, name not in leftovers, hosts[name].busy, -_free(hosts[name]).cpu_pct
+        return is_apart, fellows, name not in leftovers, hosts[name].busy, -free_of(hosts[name]).cpu_pct
 
     return sorted(awake, key=rank)[:HOSTS_TRIED_MAX]
+
+
+def candidates(survey: Surveyed, cell: str, site: str, host: str) -> dict[str, Snapshot]:
+    if not host:
+        return {n: s for n, s in sorted(survey.snapshots.items()) if (s.node.site.lower() or cell) == site}
+    if host not in survey.snapshots:
+        raise unknown(f"reachable host of {cell}", host, survey.snapshots)
+    return {host: survey.snapshots[host]}
+
+
+def check_takers(site: str, vm: str, objections: dict[str, str]) -> list[str]:
+    if takers := [host for host, why in objections.items() if not why]:
+        return takers
+    why = "; ".join([*objections.values()][:HOSTS_TRIED_MAX]) or "none answers"
+    raise Refused(f"no host of {site} takes {vm}: {why}", hint="luc host ls shows the hosts")
 
 
 async def leftovers_of(agent: AgentComponents, spec: VmSpec, span_id: str) -> dict[str, dict[str, str]]:
@@ -170,11 +247,13 @@ async def leftovers_of(agent: AgentComponents, spec: VmSpec, span_id: str) -> di
     return found
 
 
-def _free(host: Snapshot) -> Resources:
+def free_of(host: Snapshot) -> Resources:
     return host.node.capacity - host.reserved - holding(host.instances)
 
 
-def objection(host: Snapshot, spec: VmSpec, disk_mib: int, processor: str = "") -> str:
+def objection(
+    host: Snapshot, spec: VmSpec, disk_mib: int, processor: str = "", *, stopped: bool = False
+) -> str:
     """Why the host cannot run the VM, whatever its CPU load; "" if it can."""
     node = host.node
     if refusal := node.refusal(spec.ve):
@@ -183,21 +262,25 @@ def objection(host: Snapshot, spec: VmSpec, disk_mib: int, processor: str = "") 
         return f"{node.name} is {'draining' if node.draining else 'in standby'}"
     lacking = (
         node.platform.lacks(spec.cpu_model, spec.machine, processor, spec.lan_names, spec.vendor)
-        or lacked_feature(node.platform, spec, moves=True)
-        or ("memory" if _free(host).memory_mib < spec.plain_mib else "")
-        or shortage(spec.counted, node.free_counted(host.instances))
+        or lacked_feature(node.platform, spec, moves=not stopped)
+        or ("memory" if free_of(host).memory_mib < spec.plain_mib and not stopped else "")
+        or shortage(spec.counted, node.free_counted(() if stopped else host.instances))
         or safeguards.lacked_space(node, spec, disk_mib)
     )
     return lacking and f"{node.name} lacks {lacking}"
 
 
+def overload(host: Snapshot, cpu_pct: float) -> str:
+    crowded = host.violation or free_of(host).cpu_pct - cpu_pct < POLICY.packing * host.node.capacity.cpu_pct
+    return f"{host.node.name} lacks CPU" if crowded else ""
+
+
 def _objection(survey: Surveyed, host: Snapshot, spec: VmSpec, offer: Offer) -> str:
-    node = host.node
-    if why := objection(host, spec, offer.disk_mib, offer.machine.processor):
+    node, copied_mib = host.node, 0 if offer.stopped else offer.disk_mib  # stopped disks have come before
+    if why := objection(host, spec, copied_mib, offer.machine.processor, stopped=offer.stopped):
         return why
-    crowded = host.violation or _free(host).cpu_pct - offer.cpu_pct < POLICY.packing * node.capacity.cpu_pct
-    if crowded and not offer.overbook:
-        return f"{node.name} lacks CPU"
+    if not (offer.overbook or offer.stopped) and (why := overload(host, offer.cpu_pct)):
+        return why
     if offer.needs and (missing := {*offer.needs} - safeguards.offered(survey, spec, node, offer.disk_mib)):
         return f"{node.name} lacks {min(missing)}"
     return ""

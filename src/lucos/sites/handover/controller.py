@@ -21,15 +21,23 @@ from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
 from lucos.control.roster import REMOVED
 from lucos.environments.messages import Managed, MigrateToSite
+from lucos.environments.name_lookup import ve_of
 from lucos.environments.near.messages import FindRemoteUsers
 from lucos.environments.records.moves import MOVES, Move, Owner
-from lucos.environments.records.spans import record_home
-from lucos.model import Detail, Outcome, VmState
+from lucos.environments.records.spans import SPANS, record_home, shared_with
+from lucos.model import Detail, Outcome
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.resources.messages import HANDOVER, SiteFull
 from lucos.sites.handover import protocol
-from lucos.sites.handover.admission import check_offer, hosts_for, offer_for, quota_for
+from lucos.sites.handover.admission import (
+    acceptance,
+    check_offer,
+    consequences,
+    hosts_for,
+    offer_for,
+    quota_for,
+)
 from lucos.sites.handover.automatic import (
     ECHO,
     PROBE,
@@ -45,6 +53,8 @@ from lucos.sites.handover.messages import (
     CHECK,
     IS_OPEN,
     OFFER,
+    SHRINK,
+    STANDING,
     TELL,
     Accepted,
     AdmitOffer,
@@ -53,11 +63,14 @@ from lucos.sites.handover.messages import (
     Inquiry,
     Offer,
     SettleMove,
+    SpanQuery,
 )
 from lucos.sites.handover.overflow import Homecoming, Overflow
 from lucos.sites.handover.protocol import Role
+from lucos.sites.handover.span_cell import shrink_for, shrink_span, standing_of
 
 PERIOD_S = 5.0
+SHRINK_S = 30.0
 SILENCE_S = 5.0
 UNDER_WAY_S = 2.0
 
@@ -79,6 +92,8 @@ class SiteHandover(Controller):
         self._overflow = Overflow(agent, self._migrate)
         self._homecoming = Homecoming(agent, self._migrate)
         agent.sites.answer(CHECK, Offer, partial(hosts_for, agent, dry_run=True))
+        agent.sites.answer(STANDING, SpanQuery, partial(standing_of, agent))
+        agent.sites.answer(SHRINK, SpanQuery, partial(shrink_for, agent))
         agent.sites.answer(OFFER, Offer, self._offered)
         agent.sites.answer(TELL, Decision, self._told)
         agent.sites.answer(IS_OPEN, Inquiry, lambda _, it: protocol.is_open(AgentCell(agent, it.vm), it.key))
@@ -109,6 +124,14 @@ class SiteHandover(Controller):
         if authority_key(self._agent.config).exists():
             for move in await MOVES.values(self._agent):
                 self._once(move.key, partial(self._remind, move))
+            self._once(SHRINK, self._shrink_spans)
+
+    async def _shrink_spans(self) -> None:
+        """Waits first: the command that has recorded a span needs a moment to take its lease."""
+        spans = [span for span in await SPANS.values(self._agent) if span.temporary]
+        await asyncio.sleep(SHRINK_S)
+        for span in spans:
+            self._once((SHRINK, span.ve.name), partial(shrink_span, self._agent, span.ve.name, span.revision))
 
     def _once(self, name: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Start `work`, unless the work of that name is still running. The next period retries a failure."""
@@ -146,7 +169,8 @@ class SiteHandover(Controller):
         offer = await offer_for(agent, request, peer)
         if offer.needs:
             await check_offer(agent, peer, offer)
-        move = Move(vm, offer.key, peer, agent.node)
+        move = Move(vm, offer.key, peer, agent.node, state=offer.state)
+        spec = (await shared_with(agent, ve_of(vm), offer.span_id, peer)).spec(vm)
 
         def emit(kind: EventKind, text: str, **data: Detail) -> None:
             data |= {"source": agent.node, "destination": f"{peer}/{cell.host}", "reason": request.cause}
@@ -167,37 +191,38 @@ class SiteHandover(Controller):
             with suppress(LucError):
                 await protocol.settle(cell, move.key, Role.HOST)
         there, duration_s = f"{peer}/{cell.host}", now_s() - began_s
+        note = "; ".join(consequences(spec, offer, cell.accepted, peer)) if cell.given else ""
         if cell.trouble == "":
             text = f"done after {duration_s:.1f} s, frozen for {cell.downtime_ms:.0f} ms"
             emit(EventKind.MIGRATION_END, text, duration_s=duration_s, downtime_ms=cell.downtime_ms)
-            return Outcome(vm, True, VmState.RUNNING, there, "", duration_s, cell.downtime_ms)
+            return Outcome(vm, True, move.state, there, "", duration_s, cell.downtime_ms, note=note)
         if cell.trouble:
             error = f"it belongs to {peer} now, but {cell.trouble}; luc ps shows its state"
         elif cell.given or not error:
             error = f"it belongs to {peer} now, and stays paused until {peer} learns that; see luc doctor"
         emit(EventKind.MIGRATION_FAILED, error)
-        return Outcome(vm, False, "", there if cell.given else agent.node, error, duration_s)
+        return Outcome(vm, False, "", there if cell.given else agent.node, error, duration_s, note=note)
 
     # --- the target ---------------------------------------------------------------------------------------
 
     async def _offered(self, peer: str, offer: Offer) -> Accepted:
         admit = partial(AdmitOffer, peer=peer, offer=offer)
-        *others, last = await hosts_for(self._agent, peer, offer)
+        *others, last = await acceptance(self._agent, peer, offer, await hosts_for(self._agent, peer, offer))
         await record_home(self._agent, offer.vm, offer.home and replace(offer.home, arrived_s=unix_s()))
-        for host in others:
+        for answer in others:
             with suppress(Refused):
-                await call(self._agent, address(host, HANDOVER), admit, SILENCE_S)
-                return Accepted(host)
-        await call(self._agent, address(last, HANDOVER), admit, SILENCE_S)
-        return Accepted(last)
+                await call(self._agent, address(answer.host, HANDOVER), admit, SILENCE_S)
+                return answer
+        await call(self._agent, address(last.host, HANDOVER), admit, SILENCE_S)
+        return last
 
     async def _admit(self, request: AdmitOffer) -> None:
         agent, offer = self._agent, request.offer
-        move, cell = Move(offer.vm, offer.key, request.peer, agent.node, True), TargetCell(agent, offer)
+        move = Move(offer.vm, offer.key, request.peer, agent.node, True, state=offer.state)
         async with self._lock(move.vm), AsyncExitStack() as quota:
             await quota.enter_async_context(await quota_for(agent, request.peer, offer))
             try:
-                await protocol.arrive(cell, move)
+                await protocol.arrive(TargetCell(agent, offer), move)
             except LucError:
                 with suppress(LucError):
                     await self._settle(move)

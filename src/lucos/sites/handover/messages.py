@@ -11,10 +11,13 @@ from lucos.actors import Ask, Reminder
 from lucos.actors.crossing import Machine
 from lucos.environments.messages import Managed
 from lucos.environments.records.moves import Move
+from lucos.model import VmState
+from lucos.model.names import VeName
 from lucos.model.safe_strings import VmId
 from lucos.model.ve.span import Home, Safeguard
 
 OFFER, TELL, IS_OPEN = "handover.offer", "handover.tell", "handover.is-open"
+STANDING, SHRINK = "span.standing", "span.shrink"
 CHECK = "handover.check"
 """The dry run of `OFFER`."""
 
@@ -26,6 +29,8 @@ class Offer(msgspec.Struct, frozen=True):
 
     `backed_up`: the source makes scheduled backups of the VM. `by_user`: busy hosts take it too.
     `needs`: the safeguards that the target must provide. `home` is as in `MigrateToSite`.
+    `had`: the VM's safeguards in the source, if a user will hear what the target lacks.
+    `as_booted`: the VM runs with pending changes.
     """
 
     vm: VmId
@@ -42,10 +47,23 @@ class Offer(msgspec.Struct, frozen=True):
     by_user: bool = False
     needs: tuple[Safeguard, ...] = ()
     home: Home | None = None
+    had: tuple[Safeguard, ...] | None = None
+    stopped: bool = False
+    as_booted: bool = False
+
+    @property
+    def state(self) -> VmState:
+        if self.stopped:
+            return VmState.READY
+        return VmState.PAUSED if self.machine.paused else VmState.RUNNING
 
 
 class Accepted(msgspec.Struct, frozen=True):
+    """`lacks` is a part of the offer's `had`. Release 0.4.0 does not tell."""
+
     host: Annotated[str, Meta(pattern=r"^[\w.-]{1,255}\Z")]
+    lacks: tuple[Safeguard, ...] | None = None
+    ends_backups: bool = False
 
 
 class Decision(msgspec.Struct, frozen=True):
@@ -60,6 +78,11 @@ class Decision(msgspec.Struct, frozen=True):
 class Inquiry(msgspec.Struct, frozen=True):
     vm: VmId
     key: _Key
+
+
+class SpanQuery(msgspec.Struct, frozen=True):
+    ve: VeName
+    span_id: str
 
 
 class AdmitOffer(Ask[Managed], frozen=True):

@@ -6,7 +6,7 @@
 3. Change the parts.
 4. Clear the pending mark. Until then, repeating the command continues the change.
 
-The coordinator never signs a spec that it has from another site.
+The coordinator signs a spec from another site only if an admin migrates that VE from there.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.dispatch import answer
@@ -154,22 +155,28 @@ async def read_parts(
     disks: Iterable[str] = (),
     *,
     goes_first: bool = False,
+    home: str = "",
 ) -> Parts:
-    """Waits for hand-overs among the members. Raises unless all answer, and agree on who owns each VM."""
-    members, disks, here = (*members,), (*disks,), context.agent.sites.name
+    """Waits for hand-overs among the members. Raises unless all answer, and agree on who owns each VM.
+
+    The name means the VE in `home`, by default in this site.
+    """
+    members, disks, here = (*members,), (*disks,), home or context.agent.sites.name
     wait = HandoverWait(context, name, goes_first=goes_first)
-    parts = first = await _read_parts(context, name, members, disks)
+    parts = first = await _read_parts(context, name, members, disks, here)
     while moving := [vm for part in parts.values() for vm, peer in part.moving.items() if peer in members]:
         if not await wait.pause(min(moving), in_handover=True):
             break
-        parts = await _read_parts(context, name, members, disks)
+        parts = await _read_parts(context, name, members, disks, here)
     if parts[here].span != first[here].span:  # the caller has planned with the earlier revision
         raise Refused(f"another command has changed {name} meanwhile", hint="repeat this command")
     return parts
 
 
-async def _read_parts(context: Context, name: str, members: Iterable[str], disks: Iterable[str]) -> Parts:
-    here, requests = context.agent.sites.name, dict.fromkeys(members, GetPart(name, (*disks,)))
+async def _read_parts(
+    context: Context, name: str, members: Iterable[str], disks: Iterable[str], here: str
+) -> Parts:
+    requests = dict.fromkeys(members, GetPart(name, (*disks,)))
     if len(requests) > MEMBERS_MAX:
         raise InputError(f"a VE can span {MEMBERS_MAX} sites, not {len(requests)}", hint="divide the VE")
     try:
@@ -279,9 +286,11 @@ def revision_of(part: PartState) -> str:
 def next_revision(ve: VirtualEnvironment, parts: Parts, owners: Mapping[str, str]) -> VirtualEnvironment:
     known = (part.span.id for part in parts.values() if part.span)
     sites = {site: tuple(vm.id for vm in ve.vms if owners.get(vm.id) == site) for site in parts}
-    return replace(
-        ve, sites=sites, span=SpanRef(next(known, "") or secrets.token_hex(16), secrets.token_hex(8))
-    )
+    refs = [part.span for part in parts.values() if part.members]
+    temporary = bool(refs) and not ve.sites and all(ref and ref.temporary for ref in refs)
+    temporary &= all(part.moves_whole for part in parts.values())
+    ref = SpanRef(next(known, "") or secrets.token_hex(16), secrets.token_hex(8), temporary or UNSET)
+    return replace(ve, sites=sites, span=ref)
 
 
 @asynccontextmanager
@@ -294,7 +303,8 @@ async def changing(
     }
     context.begin_step()
     here = context.agent.sites.name
-    await ask(context, here, requests.pop(here))
+    if here in requests:
+        await ask(context, here, requests.pop(here))
     try:
         await ask_each(context, requests)
         yield
@@ -307,4 +317,5 @@ async def finish(context: Context, whole: VirtualEnvironment, pending: SpanChang
     assert whole.span
     here, request = context.agent.sites.name, RecordPart(whole, pending, whole.span.revision)
     await ask_each(context, {site: request for site in whole.sites or () if site != here})
-    await ask(context, here, request)
+    if here in (whole.sites or ()):
+        await ask(context, here, request)

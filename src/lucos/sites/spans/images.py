@@ -30,14 +30,14 @@ async def missing_images(context: Context, ve: VirtualEnvironment) -> list[str]:
     return missing
 
 
-async def check_members(context: Context, whole: VirtualEnvironment) -> Copies:
-    """Have each member check that it can take the VE. Returns the images to copy from this site."""
-    here, sites, copies = context.agent.sites.name, whole.sites or {}, []
+async def check_members(context: Context, whole: VirtualEnvironment, source: str = "") -> Copies:
+    """Have each member check that it can take the VE. Returns the images to copy from `source`, or here."""
+    source, sites, copies = source or context.agent.sites.name, whole.sites or {}, []
     missing = await ask_each(context, dict.fromkeys(sites, RecordPart(whole, dry_run=True)))
-    for site in sorted(sites.keys() - {here}):
+    for site in sorted(sites.keys() - {source}):
         for image in sorted(_images_of(whole).intersection(missing[site])):
             # Each site numbers its own versions, and the disk of a VM stays with that VM.
-            if not ("@" in image or may_be_volume(image) or image in missing[here]):
+            if not ("@" in image or may_be_volume(image) or image in missing[source]):
                 copies.append((site, image))
             elif image in _images_of(part_of(whole, sites[site])):
                 hint = "luc image clone makes an image of a version or a disk; name that image"
@@ -51,8 +51,8 @@ async def check_members(context: Context, whole: VirtualEnvironment) -> Copies:
     return copies
 
 
-async def copy_images(context: Context, copies: Iterable[tuple[str, str]]) -> None:
-    here = context.agent.sites.name
+async def copy_images(context: Context, copies: Iterable[tuple[str, str]], source: str = "") -> None:
+    source = source or context.agent.sites.name
     for site, image in copies:
-        offer = await ask(context, here, OfferImage(image, site))
-        await ask(context, site, PullImage(here, offer.ticket, image, offer.size_bytes, offer.note))
+        offer = await ask(context, source, OfferImage(image, site))
+        await ask(context, site, PullImage(source, offer.ticket, image, offer.size_bytes, offer.note))

@@ -11,9 +11,9 @@ from lucos.api.requests import DetachPart, GetPart
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.control.context import Context
-from lucos.environments.records.spans import Span, check_divisible, described, unfinished
+from lucos.environments.records.spans import Span, check_divisible, described, described_ve, unfinished
 from lucos.environments.records.ves import VES
-from lucos.model import VeState
+from lucos.model import VirtualEnvironment
 from lucos.model.ve.span import SpanChange
 from lucos.sites.liveness import check_silent
 from lucos.sites.spans.coordinator import (
@@ -43,21 +43,18 @@ async def add_member(context: Context, name: str, site: str) -> Span:
     span, part = await span_of(context, name), await VES.get(agent, name)
     if part is None:
         raise UnknownObject(f"no VE is called {name}", hint="luc ve ls lists the VEs")
-    recorded = {vm.id: described(vm) for vm in span.ve.vms} if span else {}
-    specs = recorded | {vm.id: described(vm) for vm in part.vms}
-    if span and site in span.members and not span.pending and specs == recorded:
+    whole = described_ve(span, part)
+    is_member = span and site in span.members and not (span.pending or span.temporary)
+    if span and is_member and whole.vms == tuple(map(described, span.ve.vms)):
         return span
     parts = await read_parts(context, name, (*(span.members if span else [agent.sites.name]), site))
     if change := _unfinished_work(parts):
         raise unfinished(name, change)
     owners = owners_of(parts)
-    for vm in sorted(owners.keys() - specs.keys()):
+    for vm in sorted(owners.keys() - {vm.id for vm in whole.vms}):
         raise Refused(f"this site has no description of {vm}", hint="luc apply with sites joins the parts")
-    whole = replace(span.ve if span else part, vms=tuple(specs.values()), state=VeState.WAITING, settled=True)
-    whole = replace(whole, off=(), stopping=(), deleting=(), leaving=(), life=0, restored=0, sleep=0)
-    whole = replace(whole, rebooting=UNSET, booted_mib=UNSET)
     check_divisible(whole, owners)
-    whole = next_revision(whole, parts, owners)
+    whole = _with_span(next_revision(whole, parts, owners), temporary=False)
     await copy_images(context, await check_members(context, whole))
     async with changing(context, whole, parts, SpanChange.ADD_SITE):
         await finish(context, whole)
@@ -65,18 +62,24 @@ async def add_member(context: Context, name: str, site: str) -> Span:
 
 
 async def drop_members(context: Context, name: str, sites: Collection[str], *, lost: bool) -> list[str]:
-    """Returns the remaining members. Dropping the last member leaves an ordinary VE."""
-    here, span = context.agent.sites.name, await _existing(context, name)
-    if (strangers := {*sites} - {*span.members}) and not span.pending:
+    """Returns the remaining members. A span that is left with one member ends by itself."""
+    here = context.agent.sites.name
+    if not await span_of(context, name) and await VES.record(context.agent, name):
+        # Programs for 0.4.0 drop the sites after a migration, whose span has ended by now.
+        return [*{here} - {await site_named(context, site) for site in sites}]
+    span = await _existing(context, name)
+    if (strangers := {*sites} - {*span.members}) and not (span.pending or span.temporary):
         raise UnknownObject(f"{name} has no site {min(strangers)!r}", hint=f"it has {listed(span.members)}")
-    if here in sites:
-        if span.members != (here,):
-            raise Refused(f"{here} cannot drop itself from {name}", hint="run this in a site that stays")
-        await ask(
-            context, here, DetachPart(name, span.revision, (*(await ask(context, here, GetPart(name))).vms,))
-        )
+    staying = [site for site in span.members if site not in sites]
+    if here in sites and (lost or not staying) and span.members != (here,):
+        raise Refused(f"{name} needs a site that stays", hint=f"leave out {here}")
+    if not staying:
+        vms = (await ask(context, here, GetPart(name))).vms
+        await ask(context, here, DetachPart(name, span.revision, (*vms,)))
         return []
-    parts = await read_parts(context, name, (site for site in span.members if site not in sites))
+    parts = {
+        s: part for s, part in (await read_parts(context, name, (*staying, here))).items() if s in staying
+    }
     leaving = {}
     for site, part in (
         await try_each(context, {s: GetPart(name) for s in span.members if s in sites})
@@ -92,14 +95,23 @@ async def drop_members(context: Context, name: str, sites: Collection[str], *, l
                 await declare_lost(context, span, site)
         elif part.span and part.span.id == span.id and here in part.members:
             if part.vms:
-                hint = "luc migrate moves a VM to another site, and luc rm deletes a VM"
+                hint = f"luc migrate {min(part.vms)} {staying[0]} moves a VM, and luc rm deletes a VM"
                 raise Refused(f"{site} answers, and still has {listed(part.vms, 3)}", hint=hint)
             leaving[site] = DetachPart(name, revision_of(part))
     await ask_each(context, leaving)
     whole, earlier = next_revision(span.ve, parts, {}), _unfinished_work(parts)
+    kept = {vm for part in parts.values() for vm in (*part.vms, *part.moving)}
+    if lost and any(vm.id not in kept for vm in whole.vms):  # the lost site may return with these VMs
+        whole = _with_span(whole, temporary=False)
+    elif not lost and len(parts) == 1 and kept and parts[staying[0]].moves_whole:
+        whole = _with_span(whole, temporary=True)
     async with changing(context, whole, parts, SpanChange.DROP_SITE):
         await finish(context, whole, earlier)
     return [*parts]
+
+
+def _with_span(whole: VirtualEnvironment, *, temporary: bool) -> VirtualEnvironment:
+    return replace(whole, span=whole.span and replace(whole.span, temporary=temporary or UNSET))
 
 
 def _unfinished_work(parts: Parts) -> SpanChange:

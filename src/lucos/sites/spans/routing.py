@@ -48,5 +48,6 @@ async def check_in_no_site(context: Context, backup: VirtualEnvironment) -> None
             why = f"{backup.name} spanned sites, and {site} may have its VMs: {state.in_full}"
             raise Refused(why, hint=f"{hint}; luc site rm removes a lost site")
         vms = {*state.vms, *state.moving} & {vm.id for vm in backup.vms}
-        if vms and state.span and state.span.id == backup.span.id:
+        is_same = any(vm.uuid == state.vms[vm.id].uuid for vm in backup.vms if vm.id in state.vms)
+        if vms and (is_same or (state.span and state.span.id == backup.span.id)):
             raise Refused(f"{min(vms)} exists in {site}", hint=hint)

@@ -216,17 +216,19 @@ def kill(cli: Cli, vms: Selection, yes: Yes = False, watch: Watch = False) -> No
     cli.report(cli.act(requests.Kill(vms.target, vms.tags, seen), f"killing {vms}", watch))
 
 
-@command(app, "luc migrate shop.web1 h3", "luc migrate shop.db", "luc migrate shop.db lyon")
+@command(app, "luc migrate shop.web1 h3", "luc migrate shop.db", "luc migrate shop lyon")
 def migrate(
     cli: Cli,
     vm: Vm,
     node: Annotated[
         str, typer.Argument(help="HOST, SITE or SITE/HOST; else its replica's host, or the least loaded.")
     ] = "",
-    force: Annotated[bool, "Migrate even if QEMU is too old to be safe."] = False,
+    force: Annotated[
+        bool, "Migrate even if QEMU is too old to be safe, or a floating IP is in use in the target site."
+    ] = False,
     watch: Watch = False,
 ) -> None:
-    """Live-migrate a VM to another host. Naming its current host cancels a migration in progress."""
+    """Migrate a VM to a host or a site, or a VE to a site. Naming its current host cancels a migration."""
     cli.report(
         [cli.act(requests.Migrate(vm, node, force), f"moving {vm} to {node or 'another host'}", watch)]
     )

@@ -96,7 +96,7 @@ class Crossings:
             crossing.begun = True
             await self.holds.save(vm)
 
-        await self._call(vm, lambda d: qemu.describe(d, vm, platform))
+        crossing.paused = (await self._call(vm, lambda d: qemu.describe(d, vm, platform))).paused
         await self.holds.add(vm, crossing)
         async with AsyncExitStack() as stack:
             stack.callback(self._steps.pop, vm, None)
@@ -123,7 +123,7 @@ class Crossings:
         await self._call(vm, lambda d: d.check_new(vm))
         self.holds.machines[vm] = machine
         try:
-            await self.holds.add(vm, Crossing(arrival.key, arrival.cell, leftovers=arrival.leftovers))
+            await self.holds.add(vm, arrival.hold())
             await boot()
         except Exception:
             await self.holds.drop(vm)
@@ -177,7 +177,9 @@ class Crossings:
             crossing.check_release(request)
             if crossing.begun and not cold:
                 try:
-                    await self._call(vm, lambda d: qemu.run(d, vm, arrived=bool(crossing.source)))
+                    await self._call(
+                        vm, lambda d: qemu.run(d, vm, arrived=bool(crossing.source), paused=crossing.paused)
+                    )
                 except Refused as error:  # unlike the refusal of `check_release`, this one passes
                     raise OperationFailed(error.message, hint=error.hint) from None
             if self.holds.by_vm.pop(vm, None) and crossing.source and not cold:

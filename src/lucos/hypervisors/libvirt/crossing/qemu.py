@@ -14,7 +14,7 @@ from lucos.common.retries import Attempts
 from lucos.hypervisors.libvirt.domains import Domains
 from lucos.hypervisors.libvirt.xml.arrival import addresses_of
 from lucos.hypervisors.timeouts import STALLED_S, MigrationProgress
-from lucos.model import Platform
+from lucos.model import Platform, VmState
 
 _MIB = 2**20
 _POLL_S = 0.005
@@ -28,7 +28,8 @@ _ANNOUNCEMENTS = {"initial": 50, "max": 550, "rounds": 5, "step": 100}
 
 def describe(domains: Domains, vm: str, platform: Platform) -> Machine:
     machine = Machine.of(domains.spec_of(vm))
-    domains.check_runs(vm, "only a running VM migrates live between sites")
+    if not (paused := domains.state(vm) is VmState.PAUSED):
+        domains.check_runs(vm, "only a running or paused VM migrates live between sites")
     domains.check_thawed(vm)
     domains.check_migration(vm)
     domain = ElementTree.fromstring(xml := domains.xml(vm))
@@ -47,6 +48,7 @@ def describe(domains: Domains, vm: str, platform: Platform) -> Machine:
         accel=platform.accel,
         processor=platform.processor,
         addresses=addresses_of(xml),
+        paused=paused,
     )
 
 
@@ -95,12 +97,12 @@ def confirm_received(domains: Domains, vm: str) -> None:
         raise OperationFailed(f"QEMU is in the state {status}")
 
 
-def run(domains: Domains, vm: str, *, arrived: bool) -> None:
-    """Let the guest run, whatever its migration has reached."""
+def run(domains: Domains, vm: str, *, arrived: bool, paused: bool) -> None:
+    """Let the guest run unless it is to stay `paused`, whatever its migration has reached."""
     if not arrived:
         _ask(domains, vm, "migrate_cancel")
         _ended_job(domains, vm)
-    if not _ask(domains, vm, "query-status")["running"]:
+    if not (paused or _ask(domains, vm, "query-status")["running"]):
         domains.unpause(vm)
     if arrived:
         _ask(domains, vm, "announce-self", **_ANNOUNCEMENTS)

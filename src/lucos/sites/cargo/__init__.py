@@ -1,0 +1,1 @@
+"""The data that follows a VE to another site."""
