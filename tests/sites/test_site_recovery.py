@@ -338,6 +338,22 @@ def test_a_recovery_arrives_by_any_way_after_60_days_and_a_rotation(story, monke
     assert "sites-admin" not in story.luc("token ls", at="lyon")
 
 
+def test_a_removed_site_learns_of_its_recovery_from_the_primary(story):
+    story.run(story.net.join("nantes"))
+    story.run(story.net["nantes"].call(requests.SiteLogin(story.cells.token)))
+    story.run(story.net.exchange())
+    story.luc("site promote --yes", at="nantes")
+    story.luc(f"run {story.file()}")
+    story.period()
+    story.recover()
+    story.net.one_way = {("paris", "lyon"), ("lyon", "paris"), ("nantes", "paris")}
+    story.luc("site rm paris --yes", at="nantes")
+    story.run(story.net.exchange())
+    assert story.states("paris") == {"shop.db": "running"}
+    story.run(story.net["paris"].site_controllers["site-verdicts"].step())
+    assert story.states("paris") == {"shop.db": "stopped"}
+
+
 def test_a_token_that_lived_only_during_the_cut_has_recovered(story):
     story.luc(f"run {story.file()}")
     story.period()

@@ -4,22 +4,28 @@
 2. At each contact, both cells send their own verdicts. It does not matter which of them has called.
 3. A cell keeps the last verdicts that an issuer has sent about third cells, and passes them on to these.
 4. The cell that a verdict is about checks the signature, and stops the VE once. The disks stay.
+5. A removed cell has no contacts, so it asks the cells that refuse it. The primary relays for it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from types import NoneType
 from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
 
+from lucos.cluster.etcd.member import authority_key
 from lucos.common.clock import rng
 from lucos.common.errors import LucError, Refused
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
 from lucos.control.federation.directory import Directory
+from lucos.control.federation.link import UNKNOWN_THERE
+from lucos.control.federation.service import removed_name
+from lucos.control.federation.summary import OUTAGES
 from lucos.model.names import VeName
 from lucos.registry.client import Caller
 from lucos.registry.table import Table
@@ -28,12 +34,12 @@ from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recover
 from lucos.sites.copies.renames import protected_ves
 from lucos.sites.liveness import serve_probes
 from lucos.sites.shared import horizon, replication
-from lucos.sites.shared.log import Position, size_bytes
+from lucos.sites.shared.log import START, Position, size_bytes
 from lucos.sites.shared.store import CopyCache, require_copy
 from lucos.sites.spans import lost_parts
 from lucos.sites.spans.records import LOSSES, SignedLoss
 
-SERVICE = "verdicts"
+SERVICE, FOR_REMOVED = "verdicts", "verdicts.removed"
 VERDICTS_MAX = 2000
 RELAYED_MAX, RELAYED_BYTES_MAX = 32, 32 * 1024
 """For each issuer. Beyond such a limit, each contact carries another sample."""
@@ -69,18 +75,20 @@ class News(msgspec.Struct, frozen=True):
 
 
 async def issued(agent: Caller, directory: Directory) -> list[Verdict]:
-    """This cell's verdicts about the cells that are not removed."""
+    """This cell's verdicts about other cells. A removed cell has its name on the link."""
     me, found = directory.me, []
-    cells = {str(number): name for name, number in directory.numbers.items() if name != me}
+    cells = {str(number): removed_name(number) for number in directory.removed}
+    cells |= {str(number): name for name, number in directory.numbers.items()}
+    names = {name: removed_name(number) for number, name in directory.removed.items()}
     for record in await RECOVERIES.records(agent):
         number, _, ve = RECOVERIES.name(record.key).partition("/")
         if number in cells:
             recovery = RECOVERIES.value(record)
             finished = await holder.has_finished(agent, recovery)
             found.append(Verdict(me, cells[number], ve, replace(recovery, finished=finished)))
-    losses = [it for it in await LOSSES.values(agent) if it.loss.site in cells.values()]
+    losses = [it for it in await LOSSES.values(agent) if it.loss.site != me]
     losses = [it for it in losses if await lost_parts.stands(agent, it.loss)]
-    return found + [Verdict(me, it.loss.site, it.loss.ve, loss=it) for it in losses]
+    return found + [Verdict(me, names.get(it.loss.site, it.loss.site), it.loss.ve, loss=it) for it in losses]
 
 
 def _at_most(count: int, verdicts: list[Verdict]) -> tuple[Verdict, ...]:
@@ -88,29 +96,42 @@ def _at_most(count: int, verdicts: list[Verdict]) -> tuple[Verdict, ...]:
 
 
 class Verdicts(Controller):
-    """Contacts start the work. A step only forgets removed cells."""
+    """Contacts start the work. Steps only concern removed cells."""
 
     name = "site-verdicts"
-    period_s = 86_400.0
+    period_s = 30.0
 
     def __init__(self, agent: AgentComponents) -> None:
         super().__init__()
         self._agent, self._cache = agent, CopyCache(agent)
         self._stops: dict[str, asyncio.Task[None]] = {}  # by peer
+        self._forgotten: set[str] = set()
 
     def start(self) -> None:
         super().start()
         agent = self._agent
         serve_probes(agent)
         agent.sites.answer(SERVICE, News, self._answer)
+        agent.sites.answer(FOR_REMOVED, NoneType, self._answer_removed)
+        agent.sites.open_to_removed.add(FOR_REMOVED)
         agent.sites.answer(lost_parts.SERVICE, SignedLoss, lambda *sent: lost_parts.stop_part(agent, *sent))
+
+    @property
+    def enabled(self) -> bool:
+        return self._agent.sites.federated and authority_key(self._agent.config).exists()
 
     async def step(self) -> None:
         agent = self._agent
-        for cell in agent.sites.directory.removed.values():
-            for table in (LOSSES, RELAYED, horizon.HORIZONS):
-                for record in await table.records(agent, horizon.record_of(cell)):
-                    await table.delete(agent, table.name(record.key))
+        for cell in sorted({*agent.sites.directory.removed.values()} - self._forgotten):
+            await RELAYED.delete(agent, horizon.record_of(cell))
+            await horizon.HORIZONS.delete(agent, horizon.record_of(cell))
+            self._forgotten.add(cell)
+        for outage in await OUTAGES.values(agent):
+            if outage.error.endswith(UNKNOWN_THERE):
+                with suppress(LucError):
+                    await self._take(
+                        outage.cell, await agent.sites.call(outage.cell, FOR_REMOVED, None, News)
+                    )
 
     async def exchange(self, cell: str) -> Position:
         """Returns the head of the cell's settings, which saves a call."""
@@ -138,16 +159,20 @@ class Verdicts(Controller):
         await self._take(peer, news)
         return await self._news_for(peer)
 
+    async def _answer_removed(self, peer: str, _request: None) -> News:
+        return News(START, (await self._news_for(peer)).verdicts)
+
     async def _news_for(self, peer: str) -> News:
         agent = self._agent
         # The head is read first, so that no verdict from before a revocation is missing.
         head = (await self._cache.read() or await require_copy(agent)).log.head
         own = await issued(agent, agent.sites.directory)
         relayed = [it for each in await RELAYED.values(agent) for it in each.verdicts]
+        others = [it for it in own if it.site in agent.sites.cells or peer == head.primary]
         return News(
             head,
             _at_most(VERDICTS_MAX, [it for it in own + relayed if it.site == peer]),
-            _at_most(RELAYED_MAX, [it for it in own if it.site != peer and it.is_final]),
+            _at_most(RELAYED_MAX, [it for it in others if it.site != peer and it.is_final]),
         )
 
     async def _take(self, peer: str, news: News) -> None:

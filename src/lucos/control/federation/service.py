@@ -57,6 +57,10 @@ log = logging.getLogger("lucos.sites")
 SITES = "sites"
 
 
+def removed_name(number: int) -> str:
+    return f"{_REMOVED}{number}"
+
+
 @lru_cache(maxsize=2 * CELLS_MAX)
 def _decoded(key: str, value: bytes) -> tuple[Cell, Entry]:
     """A change of the directory leaves most entries as they were."""
@@ -219,7 +223,7 @@ class Sites:
     async def identify(self, entry: Entry) -> Cell:
         name, number = (cell := entry.cell).name, cell.number
         if number in self._removed:
-            return replace(newest(self._removed[number], entry).cell, name=f"{_REMOVED}{number}")
+            return replace(newest(self._removed[number], entry).cell, name=removed_name(number))
         if name == self.name:  # a host of this cell, which needs a relay
             return self.cells[name]
         if (known := self.entries.get(name)) is None:
