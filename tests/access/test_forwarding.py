@@ -89,7 +89,7 @@ def test_root_logs_in_and_pauses_only_the_ve_of_lyon(cluster, luc):
         ("--site paris pause lyon/shop", 2, "two sites"),
         ("--site lyon site logout", 2, "cannot be sent"),
         ("--site lyon host stop-agent --yes", 5, "only on a host"),
-        ("--site lyon user add bob", 5, "without --site"),
+        ("--site nice user add bob", 2, "no site 'nice'"),
         ("ve show lyon/blog", 2, "luc --site lyon ve ls"),
         ("pause lyon/blog", 2, "at the site lyon: no VM or VE is called blog"),
         ("ps lyon", 2, "luc --site lyon ps"),

@@ -31,7 +31,7 @@ disk/ energy/ host/ images/ invitation/
 member/ move/ network/host/ network/hosts network/sites network/spanning/
 operation/ owner-holds platform/ platforms power/bmc/ power/host/ power/leader power/saving published
 queue-history/ queue/head
-queue/vjob/ registry rename/ renewal shared/copy shared/horizon/ shared/lease
+queue/vjob/ registry rename/ renewal shared/copy shared/horizon/ shared/lease sign-on/
 sites/cell/
 sites/confirmed/ sites/directory sites/exchanger sites/lost-part/
 sites/offer/ sites/outage/
@@ -51,7 +51,7 @@ FATES = {
     (False, False): "claimed/ network/spanning/ split/host/",
     (True, False): """backup/luc invitation/ move/ network/last network/sites operation/ owner-holds platforms
         power/leader queue-history/ queue/head queue/vjob/ registry rename/ renewal shared/lease
-        shared/horizon/ sites/verdicts/
+        shared/horizon/ sign-on/ sites/verdicts/
         sites/confirmed/ sites/directory sites/exchanger sites/lost-part/ sites/offer/ sites/outage/
         sites/protected/ sites/pull/ sites/recovery/ sites/standby-sender sites/standby/ sites/summary/ span/
         split/current upgrade usage-meter usage/ web/sessions""",

@@ -36,9 +36,9 @@ def signer_of(context: Context) -> Signer:
         )
     if caller.token:
         raise Forbidden(
-            f"{_NEEDED}, and sessions from OpenID Connect or from before an upgrade cannot sign",
+            f"{_NEEDED}, and this session cannot sign",
             hint=f"log in with a password or a token, such as {FIRST_TOKEN}; "
-            "to manage another site's VMs by single sign-on, open the web UI of that site",
+            "to manage another site's VMs by single sign-on, log in again in the primary site",
         )
     if signer := _kept_login(context.agent):
         return signer
@@ -46,6 +46,14 @@ def signer_of(context: Context) -> Signer:
         f"{_NEEDED}, and root on {context.agent.node} is not logged in",
         hint=f"luc site login asks for a token, such as {FIRST_TOKEN}; with --user, for a password",
     )
+
+
+def deciding_signer_of(context: Context) -> Signer:
+    """For decisions that other sites verify later, and without the OpenID Connect provider."""
+    if context.caller.is_signed_on:
+        why = "a session from OpenID Connect cannot change shared settings, or declare a site lost"
+        raise Forbidden(why, hint=f"log in with a password or a token, such as {FIRST_TOKEN}")
+    return signer_of(context)
 
 
 def keep_login(agent: AgentContext, credential: Signer) -> float:

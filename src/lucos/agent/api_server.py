@@ -19,9 +19,10 @@ from lucos.access.dispatch import check_permission, for_owner
 from lucos.access.forwarding.origin import forward
 from lucos.agent.catalog import TABLE, answer
 from lucos.agent.operations.records import repeated
+from lucos.agent.operations.rules import share_script
 from lucos.agent.requested_images import with_images
 from lucos.api.protocol import HEARTBEAT_S, REQUEST_BYTES_MAX, Envelope, op_at, open_envelope
-from lucos.api.requests import Request
+from lucos.api.requests import ApplyRules, Request
 from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
 from lucos.common.jsonlines import Failure, defect, encode_line
 from lucos.common.streams import SocketStream
@@ -163,6 +164,9 @@ class Api:
                         await line({"site": route.site})
                     if envelope.owner:
                         asked = await for_owner(asked, request, envelope.owner)
+                    if isinstance(request, ApplyRules) and asked.may(TABLE[ApplyRules].needs):
+                        async with self.watched(asked, request) as watched:
+                            await share_script(watched, request, route.site)
                     with self._carrying():
                         if not request.carries_bytes:
                             await _while_connected(with_images(asked, request, envelope.site), reader)

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from lucos.access.forwarding.sign_ons import SIGN_ONS
 from lucos.access.owners.admission import HOLDS
 from lucos.access.quotas.hours import METER, USAGE
 from lucos.access.records import ACCESS, SESSIONS, TOTP_USES

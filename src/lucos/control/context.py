@@ -55,6 +55,11 @@ class Caller:
         return self.acts_for or self.name
 
     @property
+    def is_signed_on(self) -> bool:
+        """Whether the `signer` is that of an OpenID Connect session."""
+        return bool(self.signer and self.signer.user and self.token and self.totp is None)
+
+    @property
     def is_automatic(self) -> bool:
         """Whether a schedule or a controller makes the request."""
         return self.uid is None and not (self.token or self.from_site)

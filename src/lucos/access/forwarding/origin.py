@@ -10,9 +10,10 @@ from hashlib import sha256
 import msgspec
 
 from lucos.access.forwarding import protocol
+from lucos.access.forwarding.sign_ons import sign_on_of
 from lucos.access.site_login import signer_of
 from lucos.api.protocol import OUTAGE_S, Envelope, op_at
-from lucos.api.requests import RemoveToken, Request
+from lucos.api.requests import Request
 from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject
 from lucos.common.jsonlines import encode_line
 from lucos.common.streams import ByteStream, SocketStream, relay
@@ -51,8 +52,6 @@ async def forward(
         raise Forbidden(
             f"{request.op} works only on a host itself", hint=f"type the command on a host of {site}"
         )
-    if isinstance(request, RemoveToken):  # its argument may be a secret
-        raise Forbidden("all sites share their tokens", hint="repeat the command without --site")
     op = op_at("", request.op, envelope.owner)
     async with signed_stream(context, site, msgspec.structs.replace(envelope, op=op)) as target:
         if envelope.heartbeat or request.carries_bytes:
@@ -72,6 +71,7 @@ async def signed_stream(context: Context, site: str, envelope: Envelope) -> Asyn
     """Send a request with the caller's signature. The stream has the answer."""
     agent, caller = context.agent, context.caller
     signer = signer_of(context)
+    sign_on = await sign_on_of(context.whole_agent, signer) if caller.is_signed_on else None
     line = encode_line(envelope)
     claims = (
         (caller.address or f"{caller.name}@{agent.node}")[: protocol.CLIENT_CHARS_MAX],
@@ -86,6 +86,6 @@ async def signed_stream(context: Context, site: str, envelope: Envelope) -> Asyn
         except TimeoutError:
             raise unreachable(site, f"no answer within {protocol.HANDSHAKE_S:g} s") from None
         proof = signer.sign(protocol.PURPOSE, protocol.signed_bytes(agent.sites.name, site, nonce, *claims))
-        await target.write(msgspec.json.encode(protocol.Hello(*claims, proof)))
+        await target.write(msgspec.json.encode(protocol.Hello(*claims, proof, sign_on)))
         await target.write(line)
         yield target

@@ -10,6 +10,7 @@ from typing import Annotated
 
 import msgspec
 
+from lucos.api.auth.sessions import SignOn
 from lucos.api.auth.signing import Proof
 
 SERVICE = "api"
@@ -25,6 +26,7 @@ class Hello(msgspec.Struct, frozen=True):
     client: Annotated[str, msgspec.Meta(max_length=CLIENT_CHARS_MAX)]
     request_sha256: bytes
     proof: Proof
+    sign_on: SignOn | None = None
 
 
 def signed_bytes(origin: str, target: str, nonce: bytes, client: str, request_sha256: bytes) -> bytes:

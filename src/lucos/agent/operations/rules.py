@@ -9,6 +9,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.access.forwarding.calls import call_site
 from lucos.access.orders import placed
 from lucos.agent.guests.uplinks import read_hosts, read_settings
 from lucos.api import requests
@@ -88,15 +89,24 @@ async def plan_rules(context: Context, request: requests.PlanRules) -> RulesProp
     return answer.proposal
 
 
-@operation(requests.ApplyRules, needs=Permission.GOVERN)
-async def apply_rules(context: Context, request: requests.ApplyRules) -> list[Outcome]:
+async def share_script(context: Context, request: requests.ApplyRules, site: str = "") -> bool:
+    """Returns whether the script is new to the shared settings. `site` has made the plan."""
     change, copy = await _read(request.change), await read_copy(context.agent)
     if not copy or change.text is None or change.text == script_in(copy.log.entries).text:
-        return await _apply_here(context, request)
-    if (await plan_rules(context, requests.PlanRules(change))).revision != request.revision:
+        return False
+    plan = requests.PlanRules(change)
+    proposal = await (call_site(context, site, plan) if site else plan_rules(context, plan))
+    if proposal.revision != request.revision:
         raise Stale("the rules have changed since the plan was made", hint="plan again")
     script = of_script(Script(change.text, change.file, context.caller.name))
     await publish(context, f"rules apply {change.file}", lambda entries: entries | script)
+    return True
+
+
+@operation(requests.ApplyRules, needs=Permission.GOVERN)
+async def apply_rules(context: Context, request: requests.ApplyRules) -> list[Outcome]:
+    if not await share_script(context, request):
+        return await _apply_here(context, request)
     try:
         return await _apply_here(context, request)
     except LucError as error:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from lucos.access import audit, records, sessions, urls
 from lucos.access.cache import Cache
+from lucos.access.forwarding.sign_ons import ID_TOKEN_BYTES_MAX, keep_sign_on
 from lucos.access.records import NO_ROLE, Access, Records, SessionRecord, User, digest, session_name
 from lucos.access.second_factor import use_code
 from lucos.access.trail import note_refusal, noted
@@ -162,7 +163,17 @@ class Logins(Api):
         async with self._noted(caller, "oidclogin", f"{name} as {foreseen.users[name].role}"):
             async with self._writing:
                 access = await records.amend_access(self._agent, change)
-            return await self._open_session(access, name, secret)
+            sites = self._agent.sites
+            if not (
+                sites.federated
+                and sites.name == sites.primary
+                and 0 < len(proved.id_token) <= ID_TOKEN_BYTES_MAX
+            ):
+                return await self._open_session(access, name, secret)
+            session = await self._open_session(access, name, secret, proved.seed)
+            sign_on = api.SignOn(proved.id_token, public_key_of(proved.seed))
+            await keep_sign_on(self._agent, public_key_of(seed_of(secret)), sign_on)
+            return session
 
     async def _open_session(self, access: Access, name: str, secret: str, seed: bytes = b"") -> api.Session:
         user, now_s = access.users[name], time.time()

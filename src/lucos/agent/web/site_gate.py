@@ -12,10 +12,22 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from lucos.access.forwarding import protocol
-from lucos.access.records import Records, session_name
-from lucos.access.signatures import verify
+from lucos.access.records import (
+    Records,
+    SessionRecord,
+    amend_access,
+    amend_sessions,
+    digest,
+    new_stamp,
+    session_name,
+)
+from lucos.access.sessions import VALID_S, with_oidc_user, with_session
+from lucos.access.signatures import Signatory, verify
+from lucos.access.trail import note_refusal
 from lucos.agent.web.gate import PERMISSIONS, Gate, described
+from lucos.api.auth.sessions import SignOn
 from lucos.api.protocol import OUTAGE_S, REQUEST_BYTES_MAX
+from lucos.common.clock import unix_s
 from lucos.common.errors import Forbidden, Unauthenticated
 from lucos.common.plain import one_line
 from lucos.common.streams import ByteStream, RawStream, relay
@@ -32,6 +44,18 @@ class _Handshake(NamedTuple):
     @property
     def address(self) -> str:
         return one_line(f"{self.origin}/{self.hello.client}")
+
+
+def _session_key(sign_on: SignOn) -> str:
+    """No secret has this digest, so the session works only with signatures."""
+    return f"sign-on:{digest(sign_on.public_key.hex())}"
+
+
+def _signed_on(records: Records, sign_on: SignOn, at_s: float) -> Signatory:
+    session = records.sessions.get(_session_key(sign_on))
+    if not session or session.expires_s <= at_s or not records.access.honours(session):
+        raise Unauthenticated("this session has ended", hint="log in again")
+    return Signatory(session.user, records.access.users[session.user].role)
 
 
 class SiteGate(Gate):
@@ -61,6 +85,8 @@ class SiteGate(Gate):
     ) -> AsyncIterator[Caller]:
         handshake = self._handshakes[reader]
         try:
+            if handshake.hello.sign_on:
+                await self._open_session(handshake, handshake.hello.sign_on)
             async with self._authenticated(
                 partial(self._identify, handshake), handshake.address, writer
             ) as caller:
@@ -75,12 +101,46 @@ class SiteGate(Gate):
             raise Unauthenticated("the signature is for another request")
         return line
 
-    def _identify(self, handshake: _Handshake, records: Records, at_s: float) -> Caller:
+    def _signed_bytes(self, handshake: _Handshake) -> bytes:
         origin, nonce, hello = handshake
-        signed = protocol.signed_bytes(
+        return protocol.signed_bytes(
             origin, self._agent.sites.name, nonce, hello.client, hello.request_sha256
         )
-        name, role, token = verify(records.access, hello.proof, protocol.PURPOSE, signed, at_s)
+
+    async def _open_session(self, handshake: _Handshake, sign_on: SignOn) -> None:
+        """Check the request's signature, and at the session's first request also the ID token."""
+        from lucos.web.logins.code_flow import verify_sign_on
+
+        agent, proof, key = self._agent, handshake.hello.proof, _session_key(sign_on)
+        records, is_primary = await self.known.fresh(), handshake.origin == agent.sites.primary
+        try:
+            is_signed = proof.matches(sign_on.public_key, protocol.PURPOSE, self._signed_bytes(handshake))
+            if not (is_signed and is_primary and (client := records.access.oidc)):
+                why = "this is no single sign-on of the primary site"
+                raise Unauthenticated(why, hint=f"log in again in {agent.sites.primary}")
+            if key in records.sessions:
+                return
+            name = proof.user.rpartition("-")[0]  # the rest of the name comes from the verified subject
+            proved, expires_s = await asyncio.to_thread(
+                verify_sign_on, client.settings, sign_on, name, VALID_S
+            )
+            if expires_s <= unix_s():
+                raise Unauthenticated("this session has ended", hint="log in again")
+        except Unauthenticated as error:
+            await note_refusal(agent, Caller("", address=handshake.address), "oidclogin", "", error)
+            raise
+        access = await amend_access(agent, lambda old: with_oidc_user(old, proved, new_stamp())[0])
+        if user := access.users.get(name := with_oidc_user(access, proved, "")[1]):
+            session = SessionRecord(name, user.stamp, expires_s)
+            await amend_sessions(agent, lambda old: with_session(old, access, key, session, unix_s()))
+
+    def _identify(self, handshake: _Handshake, records: Records, at_s: float) -> Caller:
+        origin, _, hello = handshake
+        if hello.sign_on:
+            name, role, token = _signed_on(records, hello.sign_on, at_s)
+        else:
+            signed = self._signed_bytes(handshake)
+            name, role, token = verify(records.access, hello.proof, protocol.PURPOSE, signed, at_s)
         permissions = PERMISSIONS.get(role, frozenset())
         token = token or session_name(origin)
         return described(

@@ -124,6 +124,13 @@ class OidcClient(msgspec.Struct, frozen=True):
     secret: str
 
 
+class SignOn(msgspec.Struct, frozen=True):
+    """An ID token whose nonce is the digest of `public_key`."""
+
+    id_token: str
+    public_key: bytes
+
+
 def login_socket(gate_socket: str | Path) -> Path:
     return Path(gate_socket).with_suffix(".in")
 
@@ -169,13 +176,18 @@ class PasswordProved(_Question, frozen=True):
 
 
 class OidcProved(_Question, frozen=True):
-    """Request a `Session` after an OIDC login. Fails if the OIDC settings have changed."""
+    """Request a `Session` after an OIDC login. Fails if the OIDC settings have changed.
+
+    `seed` is the private key that `id_token` certifies.
+    """
 
     address: str
     settings: OidcSettings
     subject: str
     name: str
     groups: list[str]
+    id_token: str = ""
+    seed: bytes = b""
 
 
 class LoginFailed(_Question, frozen=True):

@@ -47,6 +47,12 @@ _BY_HANDLER = (*WITH_FILE, r.AddSite, r.DropSite, r.Give, r.TagVe, r.Ps, r.Info,
 """Given a whole spanning VE, their handlers deal with the other members."""
 _OF_FILE = (r.Edit, r.GetSettings, r.Rename)
 """These concern the VE's file, which all members have, even if they name one VM."""
+_SHARED_CHANGES = (
+    *(r.AddUser, r.SetRole, r.SetPassword, r.RemoveTotp, r.RemoveUser, r.CreateToken, r.RemoveToken),
+    *(r.AddGroup, r.SetGroup, r.RemoveGroup, r.EnableOidc, r.DisableOidc),
+    *(r.SetQuota, r.RemoveQuota, r.DivideQuotas, r.RemoveSite),
+)
+"""Never forwarded: they need the user's key, and may carry a secret."""
 
 
 class Route(NamedTuple):
@@ -77,6 +83,9 @@ async def answer(context: Context, request: r.Request[T], route: Route | None = 
 async def route_of(context: Context, request: r.Request[Any], named_site: str = "") -> Route:
     sites, route = context.agent.sites, Route()
     if named_site and await is_other_site(sites, named_site):
+        if isinstance(request, _SHARED_CHANGES):
+            await context.warn(named_site, f"all sites share this setting, not only {named_site}")
+            return route
         route = Route(sites.cell_of(named_site).name)
     if not sites.maybe_federated or not context.may(TABLE[type(request)].needs):
         return route

@@ -8,7 +8,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.access.records import ACCESS, Access, amend_access
-from lucos.access.site_login import signer_of
+from lucos.access.site_login import deciding_signer_of
 from lucos.api.auth.signing import Signer
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
@@ -32,7 +32,7 @@ async def is_shared(agent: AgentComponents) -> bool:
 
 async def publish(context: Context, text: str, edit: Callable[[Entries], Entries]) -> None:
     """Change the shared settings as the caller. `text` describes the change, and must contain no secret."""
-    signer = signer_of(context)
+    signer = deciding_signer_of(context)
     context.begin_step()
     agent = context.agent
     behind = await submit(

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from lucos.access.records import ACCESS, NO_ROLE, Access, amend_access, digest, new_secret, new_stamp
 from lucos.access.signatures import token_signer
-from lucos.access.site_login import FIRST_TOKEN, signer_of
+from lucos.access.site_login import FIRST_TOKEN, deciding_signer_of
 from lucos.api import requests
 from lucos.api.requests.rules import SettingsStatus
 from lucos.api.requests.web import VALID_MAX_S
@@ -56,7 +56,7 @@ async def dismiss_lost_changes(context: Context, _: requests.DismissLostChanges)
 async def promote_site(context: Context, request: requests.PromoteSite) -> None:
     agent = context.agent
     await require_copy(agent)
-    signer = signer_of(context)
+    signer = deciding_signer_of(context)
     if not request.force:
         await _check_no_second_primary(context)
     await _collect_changes(context)

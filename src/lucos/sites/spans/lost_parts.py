@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from lucos.access.site_login import signer_of
+from lucos.access.site_login import deciding_signer_of
 from lucos.api.requests import Stop
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
@@ -27,7 +27,7 @@ SERVICE, PURPOSE = "spans.lost", "lost part"
 
 async def declare_lost(context: Context, span: Span, site: str) -> None:
     loss = Loss(site, span.ve.name, span.id, unix_s())
-    proof = signer_of(context).sign(PURPOSE, payload := msgspec.json.encode(loss))
+    proof = deciding_signer_of(context).sign(PURPOSE, payload := msgspec.json.encode(loss))
     await check_admin(context.agent, proof, PURPOSE, payload)
     await LOSSES.update(context.agent, loss.name, lambda _: SignedLoss(loss, proof, span.revision))
 

@@ -18,7 +18,8 @@ from joserfc.errors import JoseError
 from joserfc.jwk import KeySet
 
 from lucos.api.auth.oidc import Provider, discover, fetch
-from lucos.api.auth.sessions import OidcClient, OidcFinish, OidcProved, OidcRedirection, OidcSettings
+from lucos.api.auth.sessions import OidcClient, OidcFinish, OidcProved, OidcRedirection, OidcSettings, SignOn
+from lucos.api.auth.signing import public_key_of, seed_of
 from lucos.common.errors import Unauthenticated
 
 ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)]
@@ -35,7 +36,7 @@ def start(settings: OidcSettings, redirect_uri: str) -> OidcRedirection:
         "redirect_uri": redirect_uri,
         "scope": " ".join(dict.fromkeys(("openid", *settings.scopes))),
         "state": _derived(settings, verifier, "state"),
-        "nonce": _derived(settings, verifier, "nonce"),
+        "nonce": _nonce(public_key_of(_seed(settings, verifier))),
         "code_challenge": _s256(_derived(settings, verifier, "pkce")),
         "code_challenge_method": "S256",
     }
@@ -49,16 +50,34 @@ def finish(client: OidcClient, form: OidcFinish, address: str) -> OidcProved:
     provider = discover(settings)
     tokens = _redeem(client, provider, form)
     keys = fetch(settings, provider.jwks_uri, Json)
-    claims = _claims(settings, str(tokens.get("id_token")), keys, _derived(settings, form.verifier, "nonce"))
+    id_token, seed = str(tokens.get("id_token")), _seed(settings, form.verifier)
+    claims = _claims(settings, id_token, keys, public_key_of(seed), CLOCK_SKEW_S)
     if settings.groups_claim not in claims and provider.userinfo_endpoint:
         more = fetch(settings, provider.userinfo_endpoint, Json, f"Bearer {tokens.get('access_token')}")
         if more.get("sub") != claims["sub"]:
             raise _invalid("its user info is of another subject")
         claims = more | claims
-    told = claims.get(settings.groups_claim)
-    groups = [each for each in (told if isinstance(told, list) else [told]) if isinstance(each, str)]
     name = claims.get("preferred_username") or claims.get("email") or claims.get("name") or ""
-    return OidcProved(address, settings, str(claims["sub"]), str(name), groups)
+    groups = _groups(settings, claims)
+    return OidcProved(address, settings, str(claims["sub"]), str(name), groups, id_token, seed)
+
+
+def verify_sign_on(
+    settings: OidcSettings, sign_on: SignOn, name: str, valid_s: float
+) -> tuple[OidcProved, float]:
+    """Check a login at another site. Also returns the end of its session, which outlasts the ID token."""
+    keys = fetch(settings, discover(settings).jwks_uri, Json)
+    claims = _claims(settings, sign_on.id_token, keys, sign_on.public_key, int(valid_s))
+    if settings.groups_claim not in claims:
+        why = f"the provider's ID token lacks the claim {settings.groups_claim}, which other sites need"
+        raise Unauthenticated(why, hint="add the claim to ID tokens at the provider, and log in again")
+    proved = OidcProved("", settings, str(claims["sub"]), name, _groups(settings, claims))
+    return proved, claims["iat"] + valid_s
+
+
+def _groups(settings: OidcSettings, claims: Json) -> list[str]:
+    told = claims.get(settings.groups_claim)
+    return [each for each in (told if isinstance(told, list) else [told]) if isinstance(each, str)]
 
 
 def _redeem(client: OidcClient, provider: Provider, form: OidcFinish) -> Json:
@@ -79,13 +98,13 @@ def _redeem(client: OidcClient, provider: Provider, form: OidcFinish) -> Json:
     return fetch(settings, provider.token_endpoint, Json, authorization, fields)
 
 
-def _claims(settings: OidcSettings, id_token: str, keys: Any, nonce: str) -> Json:
+def _claims(settings: OidcSettings, id_token: str, keys: Any, public_key: bytes, leeway_s: int) -> Json:
     wanted = jwt.JWTClaimsRegistry(
-        leeway=CLOCK_SKEW_S,
+        leeway=leeway_s,
         iss={"essential": True, "value": settings.issuer},
         aud={"essential": True, "value": settings.client_id},
         azp={"value": settings.client_id},
-        nonce={"essential": True, "value": nonce},
+        nonce={"essential": True, "value": _nonce(public_key)},
         sub={"essential": True},
         exp={"essential": True},
         iat={"essential": True},
@@ -105,6 +124,14 @@ def _claims(settings: OidcSettings, id_token: str, keys: Any, nonce: str) -> Jso
 def _invalid(why: str) -> Unauthenticated:
     hint = "compare the clocks, and luc web oidc show with the provider's settings"
     return Unauthenticated(f"the provider's ID token is not valid: {why}", hint=hint)
+
+
+def _seed(settings: OidcSettings, verifier: str) -> bytes:
+    return seed_of(_derived(settings, verifier, "key"))
+
+
+def _nonce(public_key: bytes) -> str:
+    return _s256(f"luc sign-on {public_key.hex()}")
 
 
 def _derived(settings: OidcSettings, verifier: str, purpose: str) -> str:
