@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from lucos.common.errors import Unreachable
+from lucos.common.errors import Refused, Unreachable
 from lucos.control.federation import routes
 from lucos.control.federation.directory import Cell
 from lucos.control.federation.router import LINGER_S
@@ -15,6 +15,7 @@ from lucos.model import Resources
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.federation import Federation
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
+from lucos.sites.liveness import check_silent
 
 OFFICE = Cell("hq", 0, (), "", ("a", "b", "c"))
 SHOPS = {f"shop{n}": Cell(f"shop{n}", n, (), "", (), hidden=True) for n in range(1, 200)}
@@ -96,3 +97,23 @@ def test_relays_follow_firewall_rules_in_either_direction(world):
         assert not failed_calls(world, 90), rule
     world.wan.firewalled, world.wan.one_way = set(), {("hq", "shop")}
     assert failed_calls(world, 90) == {("hq", "shop")}
+
+
+@pytest.mark.slow
+def test_a_site_is_lost_only_if_no_host_hears_it_and_its_relays_work(world):
+    world.run(asyncio.sleep(30))
+    world.wan.one_way = {("hq", "shop"), ("lyon", "shop"), ("shop", "lyon")}
+    world.run(asyncio.sleep(200))
+    for host in ("h1", "h2", "h3", "h4"):
+        with pytest.raises(Refused, match="shop answers hq, or has called"):
+            world.run(check_silent(world.agents[host], "shop"))
+    world.wan.one_way = set()
+    world.wan.hidden.add("lyon")
+    world.run(asyncio.sleep(90))
+    (cluster := world.agents["h1"].luc).crash_host("h5")
+    world.run(asyncio.sleep(90))
+    assert world.run(check_silent(world.agents["h4"], "shop"))
+    for host in ("h1", "h2", "h3"):
+        cluster.crash_host(host)
+    with pytest.raises(Refused, match="nothing shows that shop is off"):
+        world.run(check_silent(world.agents["h4"], "shop"))

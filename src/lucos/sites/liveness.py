@@ -13,6 +13,7 @@ from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import lasted
 from lucos.control.calls import call_each, sending_as, serve
 from lucos.control.components import AgentComponents
+from lucos.control.federation.link import RELAY_LOST
 from lucos.control.federation.service import Sites
 from lucos.sites.exchange import CELLS_PER_PERIOD, PERIOD_S
 
@@ -51,11 +52,15 @@ def _has_called(sites: Sites, cell: str) -> bool:
 
 async def answers(sites: Sites, cell: str) -> bool:
     """Whether any host of the cell accepts a connection, also through a relay. That needs no quorum."""
+    return not await _probe_error(sites, cell)
+
+
+async def _probe_error(sites: Sites, cell: str) -> str:
     try:
         await (await sites.open(cell, PROBE)).close()
-    except (Unreachable, UnknownObject):
-        return False
-    return True
+    except (Unreachable, UnknownObject) as error:
+        return error.message
+    return ""
 
 
 async def is_alive(agent: AgentComponents, cell: str) -> bool:
@@ -70,7 +75,7 @@ async def check_silent(
     agent: AgentComponents, site: str, risk: str = "its VMs would run twice", override: str = ""
 ) -> bool:
     """Raises `Refused` if any site finds `site` alive. Returns whether a third site confirms the silence."""
-    sites = agent.sites
+    sites, override = agent.sites, override or f"if they are stolen or destroyed: luc site rm {site}"
 
     async def finds_alive(prober: str) -> bool | None:
         if prober == sites.name:
@@ -83,9 +88,15 @@ async def check_silent(
     results = await asyncio.gather(*map(finds_alive, probers))
     if True in results:
         prober, wait = probers[results.index(True)], lasted(silence_min_s(sites))
-        override = override or f"if they are stolen: luc site rm {site}"
         raise Refused(
             f"{site} answers {prober}, or has called it in the last {wait}, so {risk}",
             hint=f"repeat the command when all hosts of {site} have been off for {wait}; {override}",
         )
+    if (
+        site in sites.cells
+        and sites.cells[site].relayed
+        and RELAY_LOST in (why := await _probe_error(sites, site))
+    ):
+        hint = f"restore the relay, so that the hosts of {site} can answer; {override}"
+        raise Refused(f"nothing shows that {site} is off: {why}", hint=hint)
     return False in results[1:]
