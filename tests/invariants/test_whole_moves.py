@@ -12,7 +12,7 @@ from site_history import SITES
 
 from lucos.agent.operations import spans
 from lucos.api import requests
-from lucos.common.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.control.context import Context
 from lucos.environments.publishing.ports import PUBLISHED
 from lucos.environments.records.disk_claims import DISKS
@@ -59,15 +59,14 @@ class Moves(MigrationHistory):
         assert not ve.span
         return ve
 
-    async def states(self, site):
-        return {row.id: row.state for row in await self.agent(site).call(requests.Ps("shop"))}
-
 
 @pytest.fixture
 def play(monkeypatch):
     history = Moves(1)
 
     async def unsigned(context, site, request, _silence_s):
+        if not history.simulation.network.connects(context.agent.node, history.agent(site).node):
+            raise Unreachable(f"the site {site} is cut off")
         return await coordinator.ask(
             Context(history.agent(site), context.caller, context.emit), site, request
         )
@@ -185,8 +184,10 @@ def test_the_span_of_single_moves_ends_by_itself_after_a_cut(play, monkeypatch):
         await history.wait(70.0)
         assert (await SPANS.get(history.agent("paris"), "shop")).members == ("paris", "lyon")
         monkeypatch.setattr(departure, "shrink_everywhere", cut)
-        await history.move("shop.db", "lyon")
+        await history.move("paris/shop.db", "lyon", at="nice")
         await history.wait(80.0)
+        await history.agent("lyon").call(requests.Edit("shop.web", Edits(protected=False)))
+        assert "paris" in (await SPANS.get(history.agent("lyon"), "shop")).members, "it may have checkpoints"
         history.luc.heal()
         await history.wait(150.0)
         assert "sites" not in (await history.only_in("lyon")).source

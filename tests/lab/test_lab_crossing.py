@@ -98,6 +98,7 @@ def test_a_guest_keeps_every_write_through_two_migrations_and_a_cut():
         story.call(home, requests.SiteLogin((first.cell_dir / "admin-token").read_text()))
 
         away = story.cross(home, "s2")
+        story.call(away, requests.SiteLogin((first.cell_dir / "admin-token").read_text()))
 
         with ThreadPoolExecutor(1) as thread:
             attempt = thread.submit(story.migrate, away, "s1")

@@ -11,7 +11,9 @@ from lucos.control.federation.directory import DIRECTORY, record_name
 from lucos.control.federation.link import LINK_OFFSET, RELAY_LOST, UNKNOWN_THERE
 from lucos.control.federation.summary import OUTAGES, Outage
 from lucos.environments.name_lookup import ve_of
+from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.moves import MOVES
+from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
 from lucos.sites.copies.lag import lags_of
 from lucos.sites.split.record import SPLIT
@@ -43,7 +45,7 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
         if (copy := await DIRECTORY.get(agent)) is None:
             return found
         outages, lags = await outages_of(agent), await lags_of(agent, await VES.values(agent))
-        moves = await MOVES.values(agent)
+        moves, departed = await MOVES.values(agent), await _departed_ves(agent)
         if (split := await SPLIT.get(agent)) and not split.phase.ended:
             text = f"the split of {split.site} is under way"
             found.append(finding(Status.WARNING, text, f"luc site split {split.site} shows its progress"))
@@ -69,6 +71,9 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
                 f"luc cluster join ADDRESS TOKEN --site {copy.me} --autonomous"
             )
         found.append(finding(Status.WARNING, text, fix))
+    for name in departed[:SHOWN_MAX]:
+        fix = f"they follow when its sites answer; luc ve drop-site {name} {copy.me} deletes them"
+        found.append(finding(Status.WARNING, f"{name} has left this site, but its checkpoints have not", fix))
     for move in moves[:SHOWN_MAX]:
         text = f"the migration of {move.vm} {'from' if move.incoming else 'to'} {move.peer} waits for"
         if move.host not in agent.present():
@@ -82,3 +87,9 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
             finding(Status.WARNING, f"unreachable: {counted(len(more), 'more site')}", "luc site ls")
         )
     return found
+
+
+async def _departed_ves(agent: AgentContext) -> list[str]:
+    parts = [await VES.get(agent, span.ve.name) for span in await SPANS.values(agent) if span.temporary]
+    empty = (part.name for part in parts if part and not part.vms)
+    return [name for name in empty if await CHECKPOINTS.records(agent, f"{name}/")]

@@ -23,7 +23,7 @@ from lucos.control.federation.link import FramedStream
 from lucos.hypervisors.conformance import VM, Client
 from lucos.hypervisors.libvirt.crossing import transfer
 from lucos.lab.campaign.observer import Ledger
-from lucos.model import Boot, DataDisk, Hardware, Kill, Resume, Suspend, Unpause, VmState
+from lucos.model import Boot, DataDisk, Hardware, Kill, Pause, Resume, Suspend, Unpause, VmState
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 
@@ -151,6 +151,21 @@ def test_the_memory_crosses_through_an_outage(play):
         await cells.decide("h2", "slow")
         await cells.more_flushes()
         assert not cells.outage_s
+
+    play(scenario)
+
+
+def test_a_paused_guest_crosses_there_and_back_without_running(play):
+    async def scenario(cells, client):
+        spec = await client.boot("blocks")
+        await cells.guest_up()
+        await client.done(Pause(VM, "h1"), "h1")
+        for source, target in OTHER.items():
+            await cells.transfer(spec, source, target)
+            await cells.decide(target, target)
+            assert (await client.sample(target))[VM].state is VmState.PAUSED
+        await client.done(Unpause(VM, "h1"), "h1")
+        await cells.more_flushes()
 
     play(scenario)
 

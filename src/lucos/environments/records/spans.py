@@ -102,7 +102,8 @@ async def check_disk_names(caller: Caller, arriving: VmSpec) -> None:
     for disk in arriving.disks:
         if await DISKS.record(caller, disk.name):
             why = f"{arriving.id} has the disk {disk.name}, and the target site has another disk of that name"
-            raise Refused(why, hint="luc disk ls in that site shows the disk")
+            hint = f"luc clone {arriving.ve} NEW makes a copy with other disk names, which can migrate"
+            raise Refused(why, hint=hint)
 
 
 async def end_move(caller: Caller, vm: str) -> None:

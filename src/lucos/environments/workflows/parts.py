@@ -118,7 +118,7 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
                 check_not_moving(moving)
             known = before.homes if before else {}
             homes = {vm.id: known[vm.id] for vm in vms if vm.overflow and vm.id in known}
-            return replace(span, ve=whole, moving=moving, homes=homes)
+            return replace(span, ve=whole, members=_members(before, span), moving=moving, homes=homes)
 
         stored = await SPANS.update(ctx.calls, name, recorded)
         if stored and stored.pending is SpanChange.APPLY and not stored.moving:
@@ -135,6 +135,14 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
         if span.pending is SpanChange.ADD_SITE and not (part and part.vms):
             await publish(ctx, empty)
     return ()
+
+
+def _members(before: Span | None, span: Span) -> tuple[str, ...]:
+    """A change during a cut keeps the site that the VE came from, which may still have its checkpoints."""
+    is_kept = span.temporary and span.pending is not SpanChange.DROP_SITE
+    if before and is_kept and before.members[0] not in span.members:
+        return before.members[0], *span.members
+    return span.members
 
 
 def _joined(empty: VirtualEnvironment, part: VirtualEnvironment) -> VirtualEnvironment:

@@ -16,10 +16,11 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from lucos.access.owners.stock import images_in
 from lucos.api import requests
 from lucos.api.requests import CheckPart, DescribePart, GetPart, Migrate, RecordPart, SendPart
 from lucos.common.clock import now_s
-from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.common.tasks import running
 from lucos.control.context import Context
@@ -35,6 +36,7 @@ from lucos.model.ve.departure import Departure
 from lucos.model.ve.span import PartState, SpanChange
 from lucos.model.vm.durability import standby_of
 from lucos.model.vm.near import site_in
+from lucos.model.vm.volume import may_be_volume
 from lucos.sites.copies.approval import approve_or_warn, standby_after_move
 from lucos.sites.handover.departure import describe
 from lucos.sites.spans.coordinator import (
@@ -136,11 +138,14 @@ class SiteMigration:
         if not sources:
             if len(vms) == 1 and not parts[self._target].stopped:
                 return await ask(context, self._target, replace(self._request, vm=vms[0]))
+            if self._request.node.lower() != self._target.lower():
+                hint = f"within a site, name one running VM: luc migrate {vms[0]} HOST"
+                raise Refused(f"{subject} is in {self._target} already", hint=hint)
             return Outcome(subject, True, node=self._target, note=f"it is in {self._target} already")
         leaving = {site: tuple(vm for vm in vms if owners[vm] == site) for site in sorted(sources)}
         departures = await ask_each(context, {s: DescribePart(self._name, own) for s, own in leaving.items()})
         self._former_hosts = {vm.spec.id: vm.node or "" for each in departures.values() for vm in each.vms}
-        whole = standby_after_move(self._whole(parts, departures), min(sources), self._target)
+        whole = standby_after_move(await self._whole(parts, departures), min(sources), self._target)
         hosts = await self._prepare(whole, parts, departures)
         outcome = await self._send({s: {vm: hosts.get(vm, self._host) for vm in leaving[s]} for s in leaving})
         return await self._with_standby(outcome, whole) if outcome.ok else outcome
@@ -187,10 +192,14 @@ class SiteMigration:
             await context.progress(name, "waiting for luc apply")
             await asyncio.sleep(POLL_S)
 
-    def _whole(self, parts: Parts, departures: dict[str, Departure]) -> VirtualEnvironment:
+    async def _whole(self, parts: Parts, departures: dict[str, Departure]) -> VirtualEnvironment:
         """The next revision. Another site describes only its own VMs, unless no better description exists."""
         owners, here = owners_of(parts), self._context.agent.sites.name
-        base = departures.get(here) or next(iter(departures.values()))
+        base = departures.get(here) or departures[min(departures)]
+        if here in owners.values() and here not in departures:
+            base = await describe(self._context, self._name, ())
+        for site in departures.keys() - {here}:
+            _check_self_contained(site, departures[site].ve)
         specs = {vm.id: vm for vm in base.ve.vms if vm.id in owners}
         for site, departure in departures.items():
             specs |= {vm.id: vm for vm in departure.ve.vms if owners.get(vm.id) == site}
@@ -276,7 +285,11 @@ class SiteMigration:
                         if (row.op, row.subject) == (request.op, request.subject):
                             await ask(context, source, requests.CancelOperation(row.id))
                 await asyncio.wait({sending}, timeout=POLL_S)
-            return await sending
+            try:
+                return await sending
+            except Unreachable as error:
+                error.hint = f"{source} may continue by itself; else the same command resumes"
+                raise
 
     async def _undo(self, source: str, outcomes: list[Outcome]) -> Outcome:
         """Bring back the VMs that have moved before the last one failed."""
@@ -297,6 +310,17 @@ class SiteMigration:
             context.cancellation.outcome = f"{failed.vm} stays on {failed.node}"
             raise asyncio.CancelledError
         return failed
+
+
+def _check_self_contained(site: str, ve: VirtualEnvironment) -> None:
+    """A site's report must not get the user's signature on the disks or VMs of the target's other VEs."""
+    named = {image for image in images_in(ve.vms) if may_be_volume(image.partition("@")[0])}
+    named |= {
+        vm for each in (ve, *ve.vms) for rule in each.constraints for vm in rule.members or ("all VMs",)
+    }
+    if foreign := [name for name in named if ve_of(name) != ve.name]:
+        why = f"an image or a rule of {ve.name} names {min(foreign)}, outside that VE"
+        raise Refused(why, hint=f"type the command on a host of {site}")
 
 
 def _check_earlier_release(site: str, departures: dict[str, Departure]) -> None:

@@ -32,7 +32,7 @@ from lucos.environments.records.ves import VES
 from lucos.sites.names.memory import Place, recall, remember
 from lucos.sites.names.search import Match, Matches, ask_sites, last_matches, matches_here
 from lucos.sites.names.subjects import WITH_FILE, Kind, Subject, subject_of, with_name
-from lucos.sites.spans.coordinator import ask, is_local, span_of
+from lucos.sites.spans.coordinator import SpanChanged, ask, is_local, span_of
 from lucos.sites.spans.spread import ACROSS, Spread, read_spread, vms_meant, with_tagged_parts
 
 T = TypeVar("T")
@@ -73,7 +73,10 @@ async def answer(context: Context, request: r.Request[T], route: Route | None = 
     if spread is None:
         return await with_tagged_parts(context, request)
     if across := ACROSS.get(type(request)):
-        result: T = await across(context, request, spread)
+        try:
+            result: T = await across(context, request, spread)
+        except SpanChanged:
+            return await answer(context, request)
         return result
     for other in (each for each in spread.sites if each != context.agent.sites.name):
         await context.warn(spread.ve, f"this leaves out {other}: repeat the command with {other}/{spread.ve}")

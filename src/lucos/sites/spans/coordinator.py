@@ -49,6 +49,10 @@ SETTLING_S = 60.0
 """The wait for a hand-over without a transfer. After that, it probably needs a host that is down."""
 
 
+class SpanChanged(Refused):
+    """The span has changed or ended while a command waited. That command has done nothing yet."""
+
+
 async def span_of(context: Context, name: str) -> Span | None:
     """The span record of a VE that the caller may see, with the current owner and tags."""
     span = await SPANS.get(context.agent, name) if context.agent.sites.maybe_federated else None
@@ -167,9 +171,12 @@ async def read_parts(
     while moving := [vm for part in parts.values() for vm, peer in part.moving.items() if peer in members]:
         if not await wait.pause(min(moving), in_handover=True):
             break
-        parts = await _read_parts(context, name, members, disks, here)
+        try:
+            parts = await _read_parts(context, name, members, disks, here)
+        except AlreadyExists:  # a member has left, or its VE is ordinary
+            raise SpanChanged(f"{name} has migrated meanwhile", hint="repeat this command") from None
     if parts[here].span != first[here].span:  # the caller has planned with the earlier revision
-        raise Refused(f"another command has changed {name} meanwhile", hint="repeat this command")
+        raise SpanChanged(f"another command has changed {name} meanwhile", hint="repeat this command")
     return parts
 
 
@@ -194,14 +201,15 @@ async def _read_parts(
         if site != here and part.span and not (own and own.id and own.id == part.span.id):
             raise AlreadyExists(
                 f"{site} has another VE called {name}, and both VEs are kept",
-                hint=f"choose another name; or, to change that VE, run the command on a host of {site}",
+                hint=f"luc rename {here}/{name} NEW frees the name"
+                if own
+                else f"choose another name; or, to change that VE, run the command on a host of {site}",
             )
-    check_not_dropped(context, name, parts)
+    check_not_dropped(here, name, parts)
     return parts
 
 
-def check_not_dropped(context: Context, name: str, parts: Parts) -> None:
-    here = context.agent.sites.name
+def check_not_dropped(here: str, name: str, parts: Parts) -> None:
     for site, part in parts.items():
         if part.members and here not in part.members:
             raise Refused(
@@ -241,7 +249,7 @@ async def without_absent(context: Context, span: Span) -> Span:
     whole = next_revision(span.ve, parts, {})
     await ask(context, here, RecordPart(whole, revision=span.revision, vms=tuple(vm.id for vm in whole.vms)))
     await warn_of_absent(context, name, span.members)
-    return await span_of(context, name) or span
+    return replace(await span_of(context, name) or span, members=(here,))
 
 
 async def warn_of_absent(context: Context, name: str, sites: Iterable[str]) -> None:

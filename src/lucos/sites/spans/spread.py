@@ -96,7 +96,7 @@ async def read_spread(context: Context, ve: str, target: str, span_id: str, memb
 async def settled(context: Context, spread: Spread) -> Spread:
     """Wait for migrations between the parts, so that no VM escapes a command."""
     if context.agent.sites.name in spread.parts:
-        check_not_dropped(context, spread.ve, spread.parts)
+        check_not_dropped(context.agent.sites.name, spread.ve, spread.parts)
         if spread.moving:
             spread = spread._replace(
                 parts=await read_parts(context, spread.ve, spread.parts, goes_first=True)
