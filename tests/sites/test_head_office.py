@@ -4,10 +4,17 @@ import pytest
 
 from lucos.api import requests
 from lucos.api.requests import VeFile
+from lucos.api.web import Role
 from lucos.common.errors import Refused
+from lucos.environments.accounts import ACCOUNTS
+from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.records.standbys import STANDBYS
+from lucos.networks.settings import NETWORK_SETTINGS
+from lucos.volumes.records import VOLUMES
+from sites.test_commands_from_afar import invitations  # noqa: F401
 from sites.test_site_recovery import DISK, story  # noqa: F401
 from sites.test_spanning_ves import anna  # noqa: F401
+from support.cells import cells
 
 pytestmark = pytest.mark.slow
 
@@ -16,7 +23,8 @@ PORT = '[[publish]]\nport = 8080\nto = "db:80"\n'
 
 
 @pytest.fixture
-def office(story):  # noqa: F811
+def office(story, invitations, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("lucos.sites.replacement.controller.PROFILE_AGE_S", 0.0)
     story.cells.lyon.call(requests.SiteLogout())
     story.run(story.net.join("nantes"))
     story.run(story.net.exchange())
@@ -88,3 +96,144 @@ def test_an_owners_copy_counts_against_the_share_in_the_holder(office, anna):  #
         anna(requests.CreateDisk("more", size_gib=2), "lyon")
     anna(requests.ProtectVe("shop", "paris", undo=True), "lyon")
     anna(requests.CreateDisk("more", size_gib=2), "lyon")
+
+
+def protect(office, setting=TO_PARIS, holder="paris"):
+    office.luc(f"--site lyon run {office.file(setting)}")
+    office.period("lyon", holder)
+    office.run(office.net.exchange())
+
+
+def lose_lyon(office, *commands):
+    """The old server stays as `old`."""
+    with office.cells.lyon_cut():
+        said = [office.luc(command) for command in (*commands, "site replace lyon --yes --no-wait")]
+    office.net["old"] = office.net.pop("lyon")
+    return said[-1]
+
+
+def test_a_ve_is_recovered_in_a_third_site_and_copied_to_the_head_office(office):
+    protect(office, TO_NANTES, "nantes")
+    assert "in nantes" in recover(office)
+    assert office.states("nantes") | office.states("paris") == {"shop.db": "running"}
+    assert office.states("lyon") == {"shop.db": "stopped"}
+    office.period("nantes", "paris")
+    assert held(office) == ["nantes/shop"]
+    assert "recovered already" in recover(office, fails=True)
+
+
+def test_a_returning_site_holds_the_copy_of_its_recovered_ve(office):
+    protect(office)
+    assert "no standby copy until lyon is back" in recover(office)
+    office.period("paris", "lyon")
+    assert (held(office, "lyon"), held(office, "nantes")) == (["paris/shop"], [])
+    office.luc("set paris/shop.db --memory 512M --yes")
+    assert office.period("paris", "lyon").ve.vms[0].memory_mib == 512
+
+
+@pytest.mark.parametrize(("setting", "holder"), [(TO_PARIS, "paris"), (TO_NANTES, "nantes")])
+def test_a_new_server_takes_over_and_the_old_one_is_fenced(office, setting, holder):
+    office.luc("--site lyon network deny 10.20.0.0/16")
+    office.luc("--site lyon launch mini kiosk")
+    protect(office, setting, holder)
+    assert "lyon answers" in office.luc("site replace lyon --yes", fails=True)
+    said = lose_lyon(office)
+    assert "TOKEN --site lyon --autonomous" in said
+    assert f"lyon will get shop from {holder}" in said
+    office.run(office.net.join("lyon"))
+    office.disks_max = 1
+    assert "the store is full" in office.luc("site replace lyon", fails=True)
+    with office.cells.lyon_cut():
+        assert "--again" in office.luc("site replace lyon --yes", fails=True)
+    office.disks_max = 9
+    assert "warning" not in office.luc("site replace lyon")
+    assert (office.states("lyon"), office.states(holder)) == ({"shop.db": "running"}, {})
+    assert "10.20.0.0/16" in office.run(NETWORK_SETTINGS.get(office.net["lyon"])).denied
+    office.period("lyon", holder)
+    assert held(office, holder) == ["lyon/shop"]
+    assert "nothing is left" in office.luc("site replace lyon")
+
+    office.period("old", holder)
+    assert office.states("old") == {"shop.db": "stopped", "kiosk.kiosk": "running"}
+    office.run(office.net.exchange())
+    office.run(office.net["old"].site_controllers["site-replacement"].step())
+    assert {*office.states("old").values()} == {"stopped"}
+    assert office.states("lyon") == {"shop.db": "running"}
+
+
+def test_one_command_waits_for_the_join_and_a_second_loss_needs_no_new_copy(office, monkeypatch):
+    def join_meanwhile(*_):
+        yield 0
+        office.net.heal("lyon")
+        del office.net["lyon"]
+        office.run(office.net.join("lyon"))
+        yield 1
+
+    monkeypatch.setattr("lucos.cli.commands.sites.standby.Attempts", join_meanwhile)
+    protect(office)
+    for _ in range(2):
+        with office.cells.lyon_cut():
+            assert "lyon has shop from paris" in office.luc("site replace lyon --yes")
+        assert office.states("lyon") == {"shop.db": "running"}
+
+
+def test_a_copy_that_the_lost_site_has_not_announced_needs_its_holder_named(office):
+    office.luc(f"--site lyon run {office.file(TO_NANTES)}")
+    office.period("lyon", "nantes")
+    assert "--from nantes" in lose_lyon(office)
+    office.run(office.net.join("lyon"))
+    assert "nothing is left" in office.luc("site replace lyon")
+    assert "lyon has shop" in office.luc("site replace lyon --from nantes")
+
+
+def test_the_old_server_is_fenced_after_a_token_rotation_but_not_without_a_signature(office, monkeypatch):
+    def old_server_asks():
+        office.run(office.net.exchange("lyon"))
+        office.run(office.net["lyon"].site_controllers["site-replacement"].step())
+        return office.states("lyon")["kiosk.kiosk"]
+
+    office.luc("--site lyon launch mini kiosk")
+    with office.cells.lyon_cut():
+        secret = office.cells.paris.call(requests.CreateToken("next", Role.GOVERN)).secret
+        office.cells.paris.call(requests.SiteLogin(secret))
+        office.luc("token rm sites-admin")
+        office.luc("site replace lyon --yes --no-wait")
+    with monkeypatch.context() as withheld:
+        withheld.setattr("lucos.sites.replacement.fence.is_grant", lambda _: False)
+        assert old_server_asks() == "running"
+    assert old_server_asks() == "stopped"
+    office.luc("start kiosk", at="lyon")
+    assert old_server_asks() == "running"
+
+
+@pytest.fixture
+def two_hosts(monkeypatch):
+    monkeypatch.setattr("support.cells.served.cells", lambda *names, **_: cells(*names, hosts=2))
+
+
+def test_a_recovered_ve_gets_a_replica(two_hosts, office):
+    standby = '[reliability]\nstandby = "every 7 min to paris"'
+    protect(office, f'durability = "replicated"\n{standby}')
+    recover(office, "--standby nantes")
+    simulation = office.net["paris"].luc.simulation
+    simulation.run(simulation.now_s + 120)
+    assert [bool(it.current.replica) for it in office.run(VOLUMES.values(office.net["paris"]))] == [
+        True,
+        True,
+    ]
+    assert office.period("paris", "nantes")
+
+
+def test_a_removed_site_rejoins_from_its_backup_with_its_share_and_holds_copies_again(office, anna):  # noqa: F811
+    office.luc(f"run {office.file()}")
+    last_number = office.run(LAST_NUMBER.get(office.net["lyon"]))
+    lose_lyon(office, "site rm lyon --yes")
+    restored = office.run(office.net.create("lyon"))
+    office.luc("launch mini kiosk", at="lyon")
+    with pytest.raises(Refused, match="has VEs"):
+        office.run(office.net.join("lyon"))
+    office.run(LAST_NUMBER.update(restored, "", lambda _: last_number))
+    office.run(office.net.join("lyon"))
+    office.luc("site replace lyon")
+    assert office.period()
+    assert "lyon" in office.run(ACCOUNTS.get(restored, "token:anna")).division.shares

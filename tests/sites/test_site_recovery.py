@@ -67,7 +67,7 @@ class Story:
         await stream.write(" ".join(source.reference for source in sources).encode())
         await stream.read()
 
-    async def receive(self, agent, stream, slots):
+    async def receive(self, agent, stream, slots, *_):
         copies = []
         for slot, reference in zip(slots, (await stream.read()).decode().split(), strict=True):
             if len(copies) == self.disks_max:
@@ -111,7 +111,7 @@ class Story:
         return lambda: self.run(boots())
 
     async def discard(self, _agent, slots):
-        self.slots -= slots
+        self.slots -= {*slots}
 
 
 @pytest.fixture
@@ -143,7 +143,6 @@ def test_a_lost_site_is_recovered_and_stops_its_ve_only_for_an_admins_signature(
     assert len(story.luc("checkpoint ls shop --format json")) == 1
 
     assert "this host is in paris" in story.luc("site recover paris", fails=True)
-    assert "on a host of lyon" in story.luc("--site lyon site recover paris", fails=True)
     assert "paris answers lyon" in story.luc("site recover paris --yes", at="lyon", fails=True)
     with story.cells.lyon_cut():
         assert "Are all its hosts off?" in story.luc("site recover paris", at="lyon", fails=True)

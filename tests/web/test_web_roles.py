@@ -61,7 +61,7 @@ OF_HOSTS += ["passwordsalt", "sitejoin", "sitelogin", "sitelogout", "followsite"
 OF_HOSTS += ["sitestoupgrade", "showpackage", "stagepackage", "passpackage"]
 OF_HOSTS += ["plansplit", "splitsite", "showsplit", "abortsplit", "admitsite"]
 OF_HOSTS += ["getpart", "planpart", "recordpart", "applypart", "detachpart", "holdstandby"]
-OF_HOSTS += ["offerstandby", "confirmstandby"]
+OF_HOSTS += ["offerstandby", "confirmstandby", "listcopies", "recovercopy", "returncopy", "takeovercopy"]
 REACHED = "the handler was reached"
 
 

@@ -34,6 +34,7 @@ from lucos.power.upkeep_waker import UpkeepWaker
 from lucos.sites.copies.controller import SiteCopies
 from lucos.sites.exchange import SiteExchange
 from lucos.sites.handover.controller import SiteHandover
+from lucos.sites.replacement.controller import SiteReplacement
 from lucos.sites.shared.controller import SettingsSync
 from lucos.sites.tls_link import TlsLink
 from lucos.sites.verdicts import Verdicts
@@ -79,6 +80,7 @@ class Agent(AgentComponents):
             UpkeepWaker(self),
             SiteGateway(self),
             SiteCopies(self),
+            SiteReplacement(self),
             DirectoryWatcher(self, self.sites),
             SiteExchange(self, self.sites, alerter.faults, troubles_of),
             verdicts := Verdicts(self),

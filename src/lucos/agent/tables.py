@@ -48,6 +48,8 @@ from lucos.resources.ownership import HOSTS, VMS
 from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
 from lucos.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER
 from lucos.sites.names.memory import PLACES
+from lucos.sites.replacement.fence import FENCED
+from lucos.sites.replacement.profile import PROFILES
 from lucos.sites.shared.horizon import HORIZONS
 from lucos.sites.shared.store import SHARED_COPY, SHARED_LEASE
 from lucos.sites.spans.records import LOSSES

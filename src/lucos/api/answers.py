@@ -187,13 +187,15 @@ class RecoveryRow(msgspec.Struct, frozen=True):
 
     `data_s`: the Unix time of its standby copy; 0 if none has arrived. All later writes are missing.
     `missing_s`: how long after that time the site last answered.
-    `error`: why the VE does not run in this site.
+    `error`: why the VE does not run.
+    `site`: the holder of the copy.
     """
 
     ve: str
     data_s: float = 0.0
     missing_s: float = 0.0
     error: str = ""
+    site: str = ""
 
 
 @ready

@@ -75,6 +75,8 @@ class Welcome(msgspec.Struct, frozen=True):
     directory: Directory | None = None
     entries: tuple[Entry, ...] = ()
     hooks: dict[str, bytes] = {}
+    predecessors: tuple[int, ...] = ()
+    """The numbers of the cells that had the name."""
 
 
 async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcome:
@@ -102,7 +104,7 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
             hint="luc cluster leave on the new host, then join again",
         )
     if entry is None or proposal.dry_run:
-        return Welcome(number)
+        return Welcome(number, predecessors=tuple(it for it in copy.numbers_of(site) if it != number))
     if newest(None, entry).cell.name != site:
         raise Refused(f"the directory entry is not that of {site}")
     copy.with_cell(entry.cell)
@@ -183,8 +185,9 @@ async def join(
     site = sites.name or agent.config.agent.site.lower()
     check_name(site)
     if not (entry := sites.entries.get(site)):
-        await _check_unused(agent)
-        number = (await propose(Proposal(site, await describe(agent, site, 0), dry_run=True))).number
+        offer = await propose(Proposal(site, await describe(agent, site, 0), dry_run=True))
+        await _check_unused(agent, offer.predecessors)
+        number = offer.number
         entry = await describe(agent, site, number, change=partial(replace, hidden=hidden))
         await sites.listen()
     welcome = await propose(Proposal(site, entry))
@@ -201,8 +204,12 @@ async def join(
     return [text for key, hook in hooks if key in welcome.hooks and (text := await hook(welcome.hooks[key]))]
 
 
-async def _check_unused(agent: AgentContext) -> None:
+async def _check_unused(agent: AgentContext, predecessors: tuple[int, ...]) -> None:
     """Shared settings would replace this cluster's own, and its networks have the first cell's addresses."""
+    if (
+        allotments.cell_of(await LAST_NUMBER.get(agent) or 0) in predecessors
+    ):  # restored from that cell's backup
+        return
     tables: dict[str, Table[Any]] = {
         "VEs": VES,
         "users or tokens": ACCESS,

@@ -16,6 +16,7 @@ from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
 from lucos.sites.copies.lag import lags_of
+from lucos.sites.replacement.fence import FENCED
 from lucos.sites.split.record import SPLIT
 
 SHOWN_MAX = 10
@@ -44,6 +45,9 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
     try:
         if (copy := await DIRECTORY.get(agent)) is None:
             return found
+        if await FENCED.record(agent):
+            fix = "save the data that the new server lacks, then run luc cluster leave"
+            return [finding(Status.WARNING, f"another server has replaced {copy.me}", fix)]
         outages, lags = await outages_of(agent), await lags_of(agent, await VES.values(agent))
         moves, departed = await MOVES.values(agent), await _departed_ves(agent)
         if (split := await SPLIT.get(agent)) and not split.phase.ended:
@@ -60,7 +64,8 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
             text += "; shared settings cannot change"
         fix = (
             f"check the uplinks and port {port}/tcp; if {cell} is permanently lost: "
-            f"luc site recover {cell} in each site with its standby copies, then luc site rm {cell}"
+            f"luc site recover {cell} starts its standby copies, luc site replace {cell} adds a new server, "
+            f"luc site rm {cell} gives it up"
         )
         if RELAY_LOST in error:
             fix = f"check this site's uplink, the relay's host and its port {port}/tcp; do not recover {cell}"

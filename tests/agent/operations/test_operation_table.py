@@ -32,6 +32,8 @@ INTERNAL = {
     "store": ("image", "storage/*.py"),
     "screen": ("screen", "api/client.py"),
     **dict.fromkeys(("offerstandby", "holdstandby", "confirmstandby"), ("apply", "sites/copies/*.py")),
+    **dict.fromkeys(("listcopies", "recovercopy"), ("site recover", "sites/copies/*.py")),
+    **dict.fromkeys(("returncopy", "takeovercopy"), ("site replace", "sites/replacement/*.py")),
     "leadupgrade": ("upgrade", "control/maintenance.py"),
     "admitsite": ("cluster join", "sites/admission.py"),
     "depart": ("leave", "cluster/**/*.py"),

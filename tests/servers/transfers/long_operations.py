@@ -44,13 +44,14 @@ BY_PACKS = {"backup_create", "backup_verify", "backup_export"}
 # These can move data too, mostly by the transfer of a case, but have no case of their own.
 UNTESTED = """
     ApplyPart AttachDisk BrowseBackup CollectImages Deploy Disk Edit HostPowerOff PassPackage PruneBackups
+    RecoverCopy ReplaceSite TakeOverCopy
     Reboot RecoverSite Rename RestoreLuc RevertDisk RevertImage ScrubDisk SendPart TagVersion Undo"""
 NO_TRANSFER = """
     AbortSplit AddDevices AddGroup AddLan AddPool AddReceiver AddSchedule AddSource AddTarget AddUser Adopt
     AllowNetwork Cancel CancelOperation Cdrom CheckBmc Connect Console CreateDisk CreateToken DeleteDisk
     DeleteImage DenyNetwork DetachPart DisableOidc DisableWeb Discard DismissLostChanges DivideQuotas Doctor
     DropSite EnableOidc EnableWeb ExamineHost FollowSite Forget Give HoldStandby HostPowerOn
-    OfferStandby ConfirmStandby
+    OfferStandby ConfirmStandby ReturnCopy
     InstallPackage Invite Kill Leave Load Login Pause Prioritize PromoteSite Purge RecordPart Release
     ReleaseOrphans Remove RemoveBmc RemoveDevices RemoveGroup RemoveLan RemovePool RemoveQuota
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser

@@ -14,7 +14,7 @@ EXCLUDED = _by_name(
             RemoveGroup EnableOidc DisableOidc EnableWeb DisableWeb SetQuota RemoveQuota Give PasswordSalt""",
         "needs several autonomous sites; see the histories of sites": """
             SiteLogin SiteLogout ProtectVe HoldStandby OfferImage PullImage RecoverSite SiteJoin
-            AdmitSite OfferStandby ConfirmStandby
+            AdmitSite OfferStandby ConfirmStandby ListCopies RecoverCopy ReplaceSite ReturnCopy TakeOverCopy
             DismissLostChanges PromoteSite ResetSiteAdmin FollowSite RevokeInSite RemoveSite DivideQuotas
             AddSite DropSite RecordPart ApplyPart DetachPart PlanPart SplitSite AbortSplit PlanSplit
             SiteSettings DescribePart CheckPart SendPart""",

@@ -217,6 +217,7 @@ class RecoverSite(Request[list[RecoveryRow]], frozen=True):
 
     `name`, `network` and `rules` are as in `restorebackup`. With the Unix time `before_s`, use the newest
     daily copies that arrived before then. `approve` accepts privileges that a VE got after its approval.
+    With `holder`, use only the copies in that site. `standby` is the site for the new copies.
     """
 
     site: str
@@ -227,7 +228,102 @@ class RecoverSite(Request[list[RecoveryRow]], frozen=True):
     site_is_off: bool = False
     before_s: float | None = None
     approve: bool = False
+    holder: str = ""
+    standby: str = ""
 
     @property
     def subject(self) -> str:
         return f"{self.site}/{self.ve}".rstrip("/")
+
+
+class HeldCopy(msgspec.Struct, frozen=True):
+    """A standby copy in `holder`. `runs_as` is the VE that a recovery has made of it there."""
+
+    cell_number: int
+    ve: VeName
+    standby_id: _StandbyId
+    holder: str = ""
+    data_s: float = 0.0
+    ended_s: float = 0.0
+    recovered: bool = False
+    runs_as: str = ""
+    after: tuple[str, ...] = ()
+    vms: tuple[str, ...] = ()
+    admin_keys: tuple[bytes, ...] = ()
+
+    @property
+    def key(self) -> str:
+        return f"{self.cell_number}/{self.ve}"
+
+
+class Holdings(msgspec.Struct, frozen=True):
+    """`running` compares with `HeldCopy.vms`. The VEs `sent` have their copies in the lost site."""
+
+    copies: tuple[HeldCopy, ...]
+    running: tuple[str, ...]
+    sent: tuple[VeName, ...]
+
+
+class SignedOrder(msgspec.Struct, frozen=True):
+    time_s: float
+    proof: bytes
+
+
+class ListCopies(Request[Holdings], frozen=True):
+    """A step of `recoversite`: this site's standby copies of the VEs of `site`."""
+
+    site: str
+
+
+class RecoverCopy(Request[float], frozen=True):
+    """A step of `recoversite`: start one copy. Without `order`, only check. Answers the time of the data."""
+
+    copy: HeldCopy
+    options: RecoverSite
+    order: SignedOrder | None = None
+    subject_fields: ClassVar = ("copy",)
+
+
+class Replacement(msgspec.Struct, frozen=True):
+    """What a new server gets. A VE without `data_s` was recovered, and moves back with its current data."""
+
+    settings: tuple[str, ...]
+    ves: tuple[RecoveryRow, ...]
+    has_joined: bool = False
+
+
+class ReplaceSite(Request[Replacement], frozen=True):
+    """Let a new server take over the lost autonomous `site`. Without `site_is_off` or `restore`, only check.
+
+    `site_is_off` removes the old hosts, and lets a server join under the name. Once it has joined, `restore`
+    gives it the settings and VEs. `again` also gives up a server whose takeover is unfinished.
+    `holders` are further sites whose copies count. The other arguments are as in `recoversite`.
+    """
+
+    site: str
+    site_is_off: bool = False
+    restore: bool = False
+    again: bool = False
+    holders: tuple[str, ...] = ()
+    network: bool = True
+    rules: bool = True
+    before_s: float | None = None
+    approve: bool = False
+    subject_fields: ClassVar = ("site",)
+
+
+class ReturnCopy(Request[None], frozen=True):
+    """A step of `replacesite`: let the new server fetch a copy. `done`: the VE is there."""
+
+    copy: HeldCopy
+    order: SignedOrder
+    done: bool = False
+    subject_fields: ClassVar = ("copy",)
+
+
+class TakeOverCopy(Request[float], frozen=True):
+    """A step of `replacesite`: fetch a copy, and start it. Answers the time of the data."""
+
+    copy: HeldCopy
+    options: RecoverSite
+    subject_fields: ClassVar = ("copy",)

@@ -85,7 +85,8 @@ class Entry(msgspec.Struct, frozen=True):
 class Directory(msgspec.Struct, frozen=True):
     """The copy of the cell `me`. `revision` grows with each change of this record or of an entry.
 
-    Records grant permissions to a cell's name, so the names in `removed` are never admitted again.
+    Records grant permissions to a cell's name, so the names in `removed` are not admitted again.
+    A cell that an admin has replaced is there under its `replaced_name`.
     """
 
     me: str
@@ -118,7 +119,12 @@ class Directory(msgspec.Struct, frozen=True):
     def check_not_removed(self, name: str) -> None:
         if name in self.removed.values():
             why = f"the site {name} was removed, and a new site of that name would inherit its permissions"
-            raise Refused(why, hint=f"choose another name, such as {name}-2")
+            raise Refused(why, hint=f"luc site replace {name}, in the primary site, allows that")
+
+    def numbers_of(self, name: str) -> list[int]:
+        """Of all cells that have had the name, the latest last."""
+        former = [number for number, it in self.removed.items() if it in (name, replaced_name(name, number))]
+        return [*former, self.numbers[name]] if name in self.numbers else former
 
     def without(self, number: int, name: str) -> Directory:
         numbers = {cell: own for cell, own in self.numbers.items() if own != number or cell == self.me}
@@ -139,11 +145,15 @@ def record_name(number: int) -> str:
     return f"{number:03}"
 
 
+def replaced_name(name: str, number: int) -> str:
+    return f"{name}#{number}"
+
+
 def site_exists(name: str) -> AlreadyExists:
     return AlreadyExists(
         f"the cluster has a site {name} already",
         hint=f"to add a host to {name}: luc cluster invite on a host there, and join without --autonomous; "
-        f"if {name} is autonomous and permanently lost: luc site rm {name}, and choose another name",
+        f"if {name} is autonomous and permanently lost: luc site replace {name}",
     )
 
 

@@ -22,7 +22,16 @@ from lucos.common.plain import listed
 from lucos.common.streams import ByteStream
 from lucos.control.agent import AgentContext
 from lucos.control.controller import Controller
-from lucos.control.federation.directory import DIRECTORY, ENTRIES, Cell, Directory, Entry, newest, record_name
+from lucos.control.federation.directory import (
+    DIRECTORY,
+    ENTRIES,
+    Cell,
+    Directory,
+    Entry,
+    newest,
+    record_name,
+    replaced_name,
+)
 from lucos.control.federation.link import (
     LINK_OFFSET,
     UNKNOWN_THERE,
@@ -201,7 +210,7 @@ class Sites:
 
     async def remove(self, number: int, name: str) -> None:
         """Refuse a cell from now on. The caller has verified that an admin removed the cell."""
-        if number not in self.directory.removed:
+        if self.directory.removed.get(number) not in (name, replaced_name(name, number)):
             await self._change(lambda copy: copy.without(number, name))
             if number not in self.directory.numbers.values():
                 for table in (SUMMARIES, CONFIRMED, OUTAGES):

@@ -10,6 +10,8 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.api import requests
@@ -17,11 +19,14 @@ from lucos.api.requests.backups import StandbyOffer
 from lucos.common.clock import unix_s
 from lucos.common.errors import InputError, LucError, Refused
 from lucos.common.plain import listed
+from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.table import OwnerAccess, operation
 from lucos.environments.backups.contents import as_new, kept_volumes, needed_images
+from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
+from lucos.model.names import is_ve_name
 from lucos.model.vm.durability import standby_of
 from lucos.sites.copies import holder
 from lucos.sites.copies.messages import protect_command, with_standby
@@ -119,6 +124,12 @@ async def offer_standby(context: Context, request: requests.OfferStandby) -> Sta
     if not ve or not (site := standby_of(ve.reliability.standby).site):
         hint = 'write durability = "every 5 min to SITE" in [ve], and apply the file'
         raise Refused(f"this site has no VE {request.ve} that names a standby site", hint=hint)
+    records = await protected_ves(agent)
+    known = (it.id for it in records if (it.ve, it.site) == (ve.name, site) and not it.superseded)
+    return StandbyOffer(as_new(ve), next(known, secrets.token_hex(16)), await disk_sizes_bytes(agent, ve))
+
+
+async def disk_sizes_bytes(agent: AgentComponents, ve: VirtualEnvironment) -> tuple[int, ...]:
     disks = [*kept_volumes(ve), *needed_images(ve, kept_volumes(ve))]
     stated = {vm.id: (vm.image, vm.disk_gib) for vm in ve.vms}
     stated |= {disk.kept: (disk.image, disk.size_gib) for vm in ve.vms for disk in vm.disks}
@@ -128,9 +139,20 @@ async def offer_standby(context: Context, request: requests.OfferStandby) -> Sta
         image, size_gib = stated.get(disk, ("", 0))
         return max(stored_bytes.get(disk, 0), stored_bytes.get(image, 0), size_gib << 30)
 
-    records = await protected_ves(agent)
-    known = (it.id for it in records if (it.ve, it.site) == (ve.name, site) and not it.superseded)
-    return StandbyOffer(as_new(ve), next(known, secrets.token_hex(16)), (*map(size_bytes, disks),))
+    return (*map(size_bytes, disks),)
+
+
+async def hold_recovered(agent: AgentComponents, record: Protected, name: str) -> None:
+    """The admin's order that has stopped a VE here also approves a copy from the site that now runs it."""
+    if is_ve_name(name) and record.site in agent.sites.cells and (ve := await VES.get(agent, record.ve)):
+        largest_bytes = max(await disk_sizes_bytes(agent, ve), default=0)
+        new = holder.standby_for(
+            agent, record.site, requests.HoldStandby(as_new(ve), record.id, largest_bytes)
+        )
+        new = replace(new, ve=replace(new.ve, name=name))
+        old = await STANDBYS.get(agent, new.name)
+        if not old or old.ended_s:
+            await holder.hold(agent, new)
 
 
 @step_operation(

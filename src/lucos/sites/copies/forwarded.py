@@ -31,6 +31,8 @@ def kept_here(envelope: Envelope, request: requests.Request[Any]) -> tuple[Envel
     match request:
         case requests.ProtectVe(undo=False, site="") if envelope.site:
             request = replace(request, site=envelope.site)
+        case requests.RecoverSite() if envelope.site:
+            request = replace(request, holder=envelope.site)
         case _:
             return envelope, request
     return replace(envelope, op=op_at("", request.op, envelope.owner)), request

@@ -216,7 +216,7 @@ async def receive(agent: AgentComponents, peer: str, request: Update, stream: By
             await transfer.discard(agent, standby.slots.difference(*renamed))
     ve = replace(ve, off=tuple(vm.id for vm in ve.vms if vm.id in request.off))
     unapproved = tuple(sorted(privileges_of(ve) - _approved(standby))[:UNAPPROVED_MAX])
-    arrived = Arrived(pack_ve(ve), _versions(slots, copies), time_s, unix_s(), unapproved)
+    arrived = Arrived(pack_ve(ve), versions_of(slots, copies), time_s, unix_s(), unapproved)
     standby = await _amend(agent, standby, partial(replace, arrived=arrived, admin_keys=request.admin_keys))
     await _discard_unused(agent, standby)
     if not standby.daily or abs(arrived.received_s - standby.daily[-1].received_s) >= DAY_S:
@@ -237,7 +237,7 @@ def _check_update(standby: Standby, ve: VirtualEnvironment, request: Update, app
         raise Refused(f"its image {min(missing).removeprefix(IMAGE)} is missing", hint="luc image import")
 
 
-def _versions(disks: dict[str, str], copies: list[Copy]) -> dict[str, tuple[str, int]]:
+def versions_of(disks: Iterable[str], copies: list[Copy]) -> dict[str, tuple[str, int]]:
     return {disk: (it.image, it.number) for disk, it in zip(disks, copies, strict=True)}
 
 
@@ -255,7 +255,7 @@ async def _keep_daily(agent: AgentComponents, standby: Standby, arrived: Arrived
     await _amend(agent, standby, lambda now: replace(now, slots=now.slots.union(slots.values())))
     try:
         copies = await transfer.clone(agent, {slots[disk]: it for disk, it in arrived.references.items()})
-        daily = (*standby.daily, replace(arrived, disks=_versions(slots, copies)))[-DAILY_MAX:]
+        daily = (*standby.daily, replace(arrived, disks=versions_of(slots, copies)))[-DAILY_MAX:]
         await _discard_unused(agent, await _amend(agent, standby, partial(replace, daily=daily)))
     except LucError:
         now = await STANDBYS.get(agent, standby.name)

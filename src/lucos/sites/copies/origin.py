@@ -27,6 +27,7 @@ from lucos.environments.workflows.terminate import has_ended
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.vm.durability import standby_of
 from lucos.sites.copies import messages, transfer
+from lucos.sites.copies.approval import hold_recovered
 from lucos.sites.copies.messages import Release, Update, layout_of
 from lucos.sites.copies.records import PROTECTED, Protected, Recovery
 from lucos.sites.copies.renames import protected_ves
@@ -133,6 +134,9 @@ async def supersede(context: Context, record: Protected, recovery: Recovery) -> 
             if not has_ended(outcome):
                 why = f"{record.site} has recovered {name}, and {outcome.vm} does not stop: {outcome.error}"
                 raise OperationFailed(why, hint=f"luc stop {name}")
+    if recovery.copies_back:
+        with suppress(LucError):  # the holder reports the missing approval
+            await hold_recovered(agent, record, recovery.name)
     await amend(agent, record, superseded=True, error="")
 
 

@@ -56,7 +56,10 @@ SENDER = Table("sites/standby-sender", bytes)
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """An admin's signed order to run a standby copy as the VE `name`. `finished`: that VE was created."""
+    """An admin's signed order to run a standby copy as the VE `name`. `finished`: that VE was created.
+
+    Without a name, the VE has gone to the cell that replaces its origin.
+    """
 
     id: str
     name: str
@@ -65,6 +68,8 @@ class Recovery(msgspec.Struct, frozen=True):
     finished: bool = False
     held_as: str = ""
     """The name that was signed. The origin may have renamed the VE since."""
+    copies_back: bool = False
+    """The origin, if it returns, is to hold the new standby copy."""
 
 
 RECOVERIES = Table("sites/recovery/", Recovery)

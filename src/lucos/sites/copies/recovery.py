@@ -1,26 +1,24 @@
-"""`luc site recover`: starts the VEs of a lost cell from their standby copies."""
+"""Starts a VE of a lost cell from its standby copy."""
 
 from __future__ import annotations
 
-import asyncio
 import re
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from lucos.access.orders import managed
 from lucos.access.owners.ledger import accounts_of
-from lucos.access.site_login import signer_of
 from lucos.api import requests
-from lucos.api.answers import RecoveryRow
+from lucos.api.auth.signing import Proof
+from lucos.api.requests.backups import HeldCopy, SignedOrder
 from lucos.common.clock import unix_s
 from lucos.common.errors import (
     AlreadyExists,
     Busy,
-    Forbidden,
-    InputError,
     LucError,
     Refused,
     Unreachable,
@@ -28,89 +26,32 @@ from lucos.common.errors import (
 from lucos.common.plain import lasted, listed
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
-from lucos.control.federation.summary import State, last_known
+from lucos.control.federation.link import decode
 from lucos.control.image_worker import run_copy_job
 from lucos.control.queries.vjobs import check_name
-from lucos.control.table import operation, run_step
+from lucos.control.table import run_step
 from lucos.environments.backups import contents
 from lucos.environments.backups.contents import IMAGE
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.standbys import STANDBYS, Arrived, Standby
 from lucos.model import VirtualEnvironment
-from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.sites.copies import holder, messages
-from lucos.sites.copies.records import RECOVERIES, Recovery
-from lucos.sites.liveness import answers, check_silent, is_alive
-from lucos.sites.shared.horizon import check_admin
+from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery
+from lucos.sites.copies.steps import step_operation
+from lucos.sites.liveness import answers
 from lucos.storage.copies.jobs import Publish
 
-PROBE_PAUSE_S = 2.0
+
+class Prepared(NamedTuple):
+    """The VE to create, and the versions for its volumes and for its new images."""
+
+    ve: VirtualEnvironment
+    sources: dict[str, str]
+    images: dict[str, str]
 
 
-@operation(requests.RecoverSite, needs=Permission.GOVERN, always_audited=True)
-async def recover_site(context: Context, request: requests.RecoverSite) -> list[RecoveryRow]:
-    agent, site = context.agent, request.site.lower()
-    if request.name and not (request.ve and is_ve_name(request.name)):
-        raise InputError("--as needs --ve, and a valid name", hint=f"use {VE_NAME_RULE}")
-    await agent.sites.refresh()
-    if site == (here := agent.sites.name):
-        raise InputError(f"this host is in {site}", hint="run the command in the site that has the copies")
-    standbys = await holder.standbys_of(agent, site, request.ve)
-    if context.caller.from_site:
-        raise Forbidden("a forwarded request cannot sign a recovery", hint=f"run it on a host of {here}")
-    await check_admin(agent, signer_of(context).sign(messages.PURPOSE, b""), messages.PURPOSE, b"")
-    if site in agent.sites.cells and not await check_silent(agent, site) and not request.site_is_off:
-        await context.warn(
-            site, f"{here} reaches no other site: if its own uplink is down, {site} still runs"
-        )
-    state, rows = (await last_known(agent, [site])).get(site, State()), []
-    others = {row.name for row in state.summary.ves} if state.summary and not request.ve else set()
-    if not request.site_is_off and (others := others - {each.ve.name for each in standbys}):
-        spanning = f"for a VE that spans sites: luc ve drop-site VE {site} --lost"
-        await context.warn(site, f"this site has no standby copy of {listed(sorted(others))}; {spanning}")
-    standbys = await _chosen(context, request, standbys)
-    returned = asyncio.create_task(_await_return(agent, site))
-    try:
-        for standby in _in_boot_order(standbys):
-            row = RecoveryRow(standby.ve.name)
-            try:
-                arrived = _copy_of(standby, request.before_s)
-                row = replace(row, data_s=arrived.time_s, missing_s=max(state.heard_s - arrived.time_s, 0.0))
-                if returned.done():
-                    raise Refused(f"{site} answers again, and boots this VE itself", hint="luc site ls")
-                await _recover(context, request, standby, arrived)
-            except LucError as error:
-                row = replace(row, error=error.in_full)
-            rows.append(row)
-    finally:
-        returned.cancel()
-    return rows
-
-
-async def _chosen(context: Context, request: requests.RecoverSite, standbys: list[Standby]) -> list[Standby]:
-    """Omits the copies that have ended, unless the request asks for them."""
-    chosen, omitted, site = [], [], request.site
-    for it in standbys:
-        later = request.before_s is not None and it.ended_s > request.before_s
-        if request.ve or not it.ended_s or (later and not await _is_recovered(context.agent, it)):
-            chosen.append(it)
-        else:
-            omitted.append(it.ve.name)
-    why, hint = f"recovered already, or no longer copied: {listed(omitted)}", "--ve NAME recovers such a VE"
-    if not chosen:
-        raise Refused(why, hint=hint)
-    if not request.site_is_off:
-        if omitted:
-            await context.warn(site, f"{why}; {hint}")
-        proof = signer_of(context).sign(messages.PURPOSE, b"")
-        if not all(messages.is_signed_by(it.admin_keys, proof, b"") for it in chosen if it.arrived):
-            why = f"{site} may not know your token or password, and may boot these VEs if it returns"
-            await context.warn(site, f"{why}; log in with one from before the loss")
-    return chosen
-
-
-def _copy_of(standby: Standby, before_s: float | None) -> Arrived:
+def copy_of(standby: Standby, before_s: float | None) -> Arrived:
     hint = "luc backup restore may have one"
     if not standby.arrived:
         raise Refused("no complete copy has arrived", hint=hint)
@@ -136,56 +77,40 @@ async def expire(agent: AgentComponents) -> None:
                 await holder.delete(agent, it)
 
 
-async def _await_return(agent: AgentComponents, site: str) -> None:
-    while True:
-        await asyncio.sleep(PROBE_PAUSE_S)
-        if site in agent.sites.cells and await is_alive(agent, site):
-            return
-
-
-def _in_boot_order(standbys: list[Standby]) -> list[Standby]:
-    ordered: list[Standby] = []
-    while standbys:
-        waiting = {each.ve.name for each in standbys}
-        ready = [each for each in standbys if waiting.isdisjoint(each.ve.after or ())] or standbys
-        ordered, standbys = ordered + ready, [each for each in standbys if each not in ready]
-    return ordered
-
-
-async def _recover(
-    context: Context, request: requests.RecoverSite, standby: Standby, arrived: Arrived
-) -> None:
-    agent = context.agent
-    if arrived.unapproved and not request.approve:
-        why = f"since its last approval, it has got {listed(arrived.unapproved, holder.UNAPPROVED_MAX)}"
-        raise Refused(why, hint=f"--approve accepts that; if {standby.site} was stolen, use --before")
+@step_operation(requests.RecoverCopy, needs=Permission.GOVERN, always_audited=True)
+async def recover_copy(context: Context, request: requests.RecoverCopy) -> float:
+    agent, options = context.agent, request.options
+    standby = await STANDBYS.get(agent, request.copy.key)
+    if not standby or (standby.site, standby.id) != (options.site, request.copy.standby_id):
+        raise Refused("its copy was deleted or replaced", hint="luc backup restore may have one")
+    arrived = copy_of(standby, options.before_s)
     earlier = await RECOVERIES.get(agent, standby.name)
     if earlier and not earlier.finished and await holder.has_finished(agent, earlier):
         # The name may be another VE's by now, so the copy stays.
-        delete = f"luc site protect {standby.ve.name} --from {standby.site} --undo"
+        delete = f"luc --site {agent.sites.name} site protect {standby.ve.name} --from {standby.site} --undo"
         why = f"an interrupted recovery seems to have created {earlier.name}"
-        if request.name in ("", earlier.name):
+        if options.name in ("", earlier.name):
             raise AlreadyExists(why, hint=f"luc start {earlier.name}; then {delete} deletes the copy")
-    ve, sources, images = await _prepared(context, request, standby, arrived)
-    await check_name(context, ve.name)
-    await managed(context, partial(CheckNewVe, ve=ve), {ve.name})
-    if not request.site_is_off:
-        return
-    for image, reference in images.items():
-        with suppress(AlreadyExists):  # by an earlier attempt
-            await run_copy_job(agent.config, Publish(reference, image, f"from {standby.site}", ve.owner))
-    time_s = unix_s()
-    signed = messages.signed_bytes(standby.site, agent.sites.name, standby.ve.name, standby.id, time_s)
-    recovery = Recovery(
-        standby.id,
-        ve.name,
-        time_s,
-        signer_of(context).sign(messages.PURPOSE, signed),
-        held_as=standby.ve.name,
-    )
+    prepared = await prepare(context, options, standby, arrived)
+    if request.order:
+        await publish_images(agent, prepared, standby.site)
+        recovery = recovery_of(request.copy, request.order, prepared.ve.name)
+        await _recover(
+            context, standby, prepared, replace(recovery, copies_back=options.standby == standby.site)
+        )
+    return arrived.time_s
+
+
+def recovery_of(copy: HeldCopy, order: SignedOrder, name: str) -> Recovery:
+    return Recovery(copy.standby_id, name, order.time_s, decode(order.proof, Proof), held_as=copy.ve)
+
+
+async def _recover(context: Context, standby: Standby, prepared: Prepared, recovery: Recovery) -> None:
+    agent, ve = context.agent, prepared.ve
+    earlier = await RECOVERIES.get(agent, standby.name)
     await RECOVERIES.update(agent, standby.name, lambda _: recovery)
     try:
-        await managed(context, partial(CreateVe, ve=ve, sources=sources), {ve.name, f"{ve.name}.*"})
+        await create(context, prepared)
     except LucError as error:
         if not isinstance(error, Unreachable) and not await holder.has_finished(agent, recovery):
             await RECOVERIES.update(agent, standby.name, lambda now: earlier if now == recovery else now)
@@ -193,16 +118,37 @@ async def _recover(
     try:
         await RECOVERIES.update(agent, standby.name, lambda _: replace(recovery, finished=True))
         await holder.end(agent, standby)
-        if ve.owner and await accounts_of(agent, ve.owner):
-            await run_step(context, requests.Give(name=ve.name, owner=ve.owner))
+        if recovery.copies_back:
+            record = Protected(ve.name, standby.site, standby.id, unix_s())
+            await PROTECTED.update(agent, record.name, lambda _: record)
+        await restore_owner(context, ve)
     except LucError as error:
         await context.warn(ve.name, f"{ve.name} is recovered, but {error.in_full}")
 
 
-async def _prepared(
+async def publish_images(agent: AgentComponents, prepared: Prepared, site: str) -> None:
+    for image, reference in prepared.images.items():
+        with suppress(AlreadyExists):  # by an earlier attempt
+            await run_copy_job(agent.config, Publish(reference, image, f"from {site}", prepared.ve.owner))
+
+
+async def create(context: Context, prepared: Prepared) -> None:
+    ve = prepared.ve
+    await managed(context, partial(CreateVe, ve=ve, sources=prepared.sources), {ve.name, f"{ve.name}.*"})
+
+
+async def restore_owner(context: Context, ve: VirtualEnvironment) -> None:
+    if ve.owner and await accounts_of(context.agent, ve.owner):
+        await run_step(context, requests.Give(name=ve.name, owner=ve.owner))
+
+
+async def prepare(
     context: Context, request: requests.RecoverSite, standby: Standby, arrived: Arrived
-) -> tuple[VirtualEnvironment, dict[str, str], dict[str, str]]:
-    """The VE to create, and the versions for its volumes and for its new images."""
+) -> Prepared:
+    """Raises unless this cell can start the VE now."""
+    if arrived.unapproved and not request.approve:
+        why = f"since its last approval, it has got {listed(arrived.unapproved, holder.UNAPPROVED_MAX)}"
+        raise Refused(why, hint=f"--approve accepts that; if {standby.site} was stolen, use --before")
     ve, disks = arrived.ve, arrived.references
     sources = {volume: disks[volume] for volume in contents.kept_volumes(ve) if volume in disks}
     # An image of the same name in this site may have other data.
@@ -218,4 +164,8 @@ async def _prepared(
         taken = [record.disk.name for record in await DISKS.values(context.agent)]
         ve, renamed = contents.copy_of(ve, request.name, taken)
         sources = {renamed[volume]: version for volume, version in sources.items()}
-    return ve, sources, {name: disks[IMAGE + image] for image, name in names.items() if name}
+    if request.standby:
+        ve = messages.with_standby(ve, standby.setting, request.standby)
+    await check_name(context, ve.name)
+    await managed(context, partial(CheckNewVe, ve=ve), {ve.name})
+    return Prepared(ve, sources, {name: disks[IMAGE + image] for image, name in names.items() if name})

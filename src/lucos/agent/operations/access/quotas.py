@@ -211,7 +211,7 @@ async def give(context: Context, request: requests.Give) -> None:
     await managed(context, order, {request.name})
     await take_names(agent, names, but_from=owner)
     await change_names(agent, owner, add=names)
-    if request.kind == "ve":
+    if request.kind == "ve" and stock.live.ves[request.name].owner != owner:
         await approve_standby(context, stock.live.ves[request.name])
     for account in (await accounts_of(agent, owner)).values():
         amounts = await amounts_of(agent, await read_stock(agent), account)
