@@ -234,6 +234,7 @@ def upgrade(
     timeout_s: float | None,
     only: Sequence[str] = (),
     restart_vms: bool = False,
+    downtime: bool = False,
 ) -> str:
     """Run a rolling upgrade. This process coordinates it, because the local agent restarts."""
     from lucos.api.client import Client
@@ -250,7 +251,8 @@ def upgrade(
             hint="copy the package there, and type it as root",
         )
     return upgrade_sites(
-        Rollout(client, package, say, reboot, ignore, timeout_s, restart_vms=restart_vms), only
+        Rollout(client, package, say, reboot, ignore, timeout_s, restart_vms=restart_vms, downtime=downtime),
+        only,
     )
 
 

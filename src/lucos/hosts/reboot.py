@@ -7,7 +7,6 @@ import dataclasses
 import time
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import CancelledError, wait
-from functools import partial
 from threading import Event as Flag
 from typing import Any, TypeVar
 
@@ -82,10 +81,8 @@ class _Reboot(Maintenance):
     def run(self, renew_lock: AsyncRenewal) -> str:
         self.renew_lock = lambda: self._await(renew_lock())
         node, self.restart_vms = self._request.node, self._request.restart_vms
-        if self._request.downtime:  # the shutdown itself migrates or suspends the VMs
-            self._before_step(partial(self._working, node), f"{node} does not reboot")
-            self.say(f"{node}: rebooting")
-            self._call(requests.RebootHost(node, True, self._ignored, downtime=True))
+        if self._request.downtime:
+            self._reboot_undrained(node)
         else:
             self._reboot(node)
         if node == self._context.agent.node:

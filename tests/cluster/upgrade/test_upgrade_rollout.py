@@ -105,6 +105,7 @@ class Hosts:
                 self.done.append(f"drain {node}")
                 return DrainReport(node, (), self.stuck)
             case requests.RebootHost(node=node, now=True):
+                assert request.downtime == bool(self.all[node].needed)
                 self.leave(node, "reboot", rebooted=True)
         return None
 
@@ -173,6 +174,12 @@ def test_no_host_is_touched_if_one_cannot_follow(hosts: Hosts, h3: Any, said: st
     with pytest.raises((Refused, OperationFailed), match=said):
         hosts.upgrade(reboot=True)
     assert not hosts.done
+
+
+def test_only_a_host_that_its_site_needs_reboots_without_a_drain(hosts: Hosts) -> None:
+    hosts.all["h3"] = replace(hosts.all["h3"], needed="the registry does not work without h3")
+    hosts.upgrade(reboot=True, downtime=True)
+    assert hosts.done == INSTALLS + [step for step in REBOOTS if step != "drain h3"]
 
 
 def test_a_host_waits_for_a_vm_that_moves_however_long(hosts: Hosts) -> None:

@@ -70,6 +70,12 @@ class Maintenance:
         self.say(f"{node}: rebooting")
         self._call(requests.RebootHost(node, True, self._ignored))
 
+    def _reboot_undrained(self, node: str) -> None:
+        """The shutdown itself migrates or suspends the VMs."""
+        self._before_step(partial(self._working, node), f"{node} does not reboot")
+        self.say(f"{node}: rebooting")
+        self._call(requests.RebootHost(node, True, self._ignored, downtime=True))
+
     def _drain(self, request: requests.Drain) -> DrainReport:
         return self._call(request)
 

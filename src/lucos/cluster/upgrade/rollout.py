@@ -49,6 +49,7 @@ class Rollout(Maintenance):
     now_s: Callable[[], float] = time.monotonic
     sleep: Callable[[float], None] = time.sleep
     restart_vms: bool = field(default=False, kw_only=True)
+    downtime: bool = field(default=False, kw_only=True)
 
     def run(self, renew_lock: Callable[[], None]) -> str:
         """Upgrade all hosts. Returns a summary for the user."""
@@ -65,13 +66,16 @@ class Rollout(Maintenance):
         for host in hosts:
             if not self._has_package(host):
                 self._step(host.node, names, self._install, INSTALL_S)
+        # Decided once: a voter that fails later must stop the upgrade, and cause no downtime.
+        needed = {host.node for host in hosts if host.needed and self.downtime}
         for node in names if self.reboot else ():
             if self._release(node).rebooted:
                 continue
+            reboot = self._reboot_undrained if node in needed else self._reboot
             if node == here:
-                self._reboot(node)
+                reboot(node)
                 return f"all hosts run luc {self.package.version}; {here} reboots, and then takes VMs again"
-            self._step(node, names, self._reboot, REBOOT_S)
+            self._step(node, names, reboot, REBOOT_S)
         rebooted = ", and have rebooted with it" if self.reboot else ""
         return f"all hosts run luc {self.package.version}{rebooted}"
 
@@ -99,12 +103,12 @@ class Rollout(Maintenance):
 
     def _check_reboots(self, hosts: list[HostRelease]) -> None:
         for host in hosts:
-            if host.needed and not host.rebooted:
-                hint = "leave --reboot out, and type reboot on each host at a time when all VMs can wait"
+            if host.needed and not (host.rebooted or self.downtime):
+                hint = "--downtime accepts that the VMs of such hosts wait until their host is back"
                 raise Refused(f"{host.node} cannot reboot without downtime: {host.needed}", hint=hint)
         if not self.restart_vms:
             due = {host.node for host in hosts if not (host.rebooted and self._has_package(host))}
-            check_no_devices(self._call(requests.Ps()), due)
+            check_no_devices(self._call(requests.Ps()), due - {host.node for host in hosts if host.needed})
 
     def _has_package(self, host: HostRelease) -> bool:
         return host.version == host.installed == self.package.version
@@ -186,6 +190,8 @@ class Rollout(Maintenance):
         rows = [row for row in self._call(requests.Ps()) if row.id in running]
         if lost := [row.id for row in rows if row.state == "lost"]:
             return Trouble(f"no host reports {listed(lost, 3)}", "luc events says why")
+        if self.downtime and (asleep := [it.id for it in rows if (it.node, it.state) == (node, "sleeping")]):
+            return Trouble(f"{node} has not resumed {listed(asleep, 3)}", "luc events says why")
         if row := next((row for row in rows if row.trouble), None):
             return Trouble(f"{row.id} is {row.state}: {row.trouble}", "luc events says more")
         return self._errors(self._call(requests.ExamineHost(node)))

@@ -228,6 +228,9 @@ def leave(
 def upgrade(
     file: Annotated[list[Path], "The .deb package of LUC OS. Of several, the newest is used."],
     reboot: Annotated[bool, "Afterwards drain and reboot each host."] = False,
+    downtime: Annotated[
+        bool, "With --reboot: also reboot hosts that their site needs. VMs pause meanwhile."
+    ] = False,
     restart_vms: RestartVms = False,
     ignore: Annotated[
         list[str] | None,
@@ -260,7 +263,7 @@ def upgrade(
         only, Client.default_site = [*(only or ()), Client.default_site], ""
     checks = tuple(check.strip().lower() for each in ignore or () for check in each.split(","))
     try:
-        print(admin.upgrade(file, socket, tell, reboot, checks, timeout_s, only or (), restart_vms))
+        print(admin.upgrade(file, socket, tell, reboot, checks, timeout_s, only or (), restart_vms, downtime))
     except KeyboardInterrupt:
         say(
             "interrupted; a host that has started its upgrade continues, or stays drained. The same "
