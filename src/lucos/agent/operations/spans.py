@@ -101,6 +101,7 @@ async def plan_part(context: Context, request: requests.PlanPart) -> Proposal:
 async def record_part(context: Context, request: requests.RecordPart) -> list[str]:
     agent, ve, dry_run = context.whole_agent, request.ve, request.dry_run
     span = replace(_span_in(context, ve), pending=request.pending, booted=request.booted)
+    span = replace(span, brings_quota=arrival.brings_quota(context, ve))
     if request.booted:
         checked_ve(VirtualEnvironment(ve.name, tuple(map(_without_rules, request.booted))))
     if not await SPANS.record(agent, ve.name):

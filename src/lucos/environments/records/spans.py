@@ -36,6 +36,7 @@ class Span(msgspec.Struct, frozen=True):
 
     `homes` has the VMs whose last migration to this site was an overflow, or the return from one.
     `booted` has the running specs of the VMs that may migrate with pending changes.
+    `brings_quota`: an admin moves the VE, and its owner's share of the quota follows afterwards.
     """
 
     id: str
@@ -46,6 +47,7 @@ class Span(msgspec.Struct, frozen=True):
     moving: dict[str, str] = {}
     homes: dict[str, Home] = {}
     booted: tuple[VmSpec, ...] = ()
+    brings_quota: bool = False
 
     @property
     def temporary(self) -> bool:

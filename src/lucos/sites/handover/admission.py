@@ -297,5 +297,8 @@ async def quota_for(agent: AgentComponents, peer: str, offer: Offer) -> Abstract
     account = await ACCOUNTS.get(agent, part.owner) if part and part.owner else None
     if account is None or spec.ve not in account.names:
         return nullcontext()
+    names = {spec.ve, *(disk.kept for disk in spec.disks)}
+    if span.brings_quota and offer.by_user:
+        return admitted(agent, account.owner, names, {})
     amounts = of_vms([spec], (await sizes_of(agent, images_in([spec]))).__getitem__)
-    return admitted(agent, account.owner, {spec.ve, *(disk.kept for disk in spec.disks)}, amounts)
+    return admitted(agent, account.owner, names, amounts)

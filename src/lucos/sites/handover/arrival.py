@@ -14,7 +14,7 @@ from lucos.access.quotas.amounts import of_vms
 from lucos.api.requests import CheckPart
 from lucos.common.errors import Refused
 from lucos.control.calls import call
-from lucos.control.context import Context
+from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import survey_of
 from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.context import ACTION_TIMEOUT_S
@@ -35,7 +35,8 @@ async def check_part(context: Context, request: CheckPart) -> dict[str, str]:
         await check_disk_names(agent, spec)
     _check_rules(survey, part)
     hosts = _placed(survey, agent.sites.name, request)
-    await _check_quota(context, part)
+    if not brings_quota(context, whole):
+        await _check_quota(context, part)
     if part.published:
         await call(agent, ENVIRONMENTS, partial(CheckPorts, ve=part, force=request.force), ACTION_TIMEOUT_S)
     if len(hosts) > 1 and part.constraints and not (request.host or find_ve(survey, whole.name)):
@@ -78,6 +79,11 @@ async def _planned(context: Context, part: VirtualEnvironment) -> dict[str, str]
     return {
         step.action.vm: step.action.node for step in proposal.plan.actions if isinstance(step.action, Boot)
     }
+
+
+def brings_quota(context: Context, whole: VirtualEnvironment) -> bool:
+    """A move adds nothing to its owner's total. But only an admin can divide the quota anew."""
+    return bool(whole.span and whole.span.temporary) and Permission.GOVERN in context.caller.permissions
 
 
 async def _check_quota(context: Context, part: VirtualEnvironment) -> None:

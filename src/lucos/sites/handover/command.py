@@ -38,7 +38,9 @@ from lucos.model.vm.durability import standby_of
 from lucos.model.vm.near import site_in
 from lucos.model.vm.volume import may_be_volume
 from lucos.sites.copies.approval import approve_or_warn, standby_after_move
+from lucos.sites.handover.arrival import brings_quota
 from lucos.sites.handover.departure import describe
+from lucos.sites.shared.quotas import follow_usage
 from lucos.sites.spans.coordinator import (
     SETTLING_S,
     Parts,
@@ -148,6 +150,8 @@ class SiteMigration:
         whole = standby_after_move(await self._whole(parts, departures), min(sources), self._target)
         hosts = await self._prepare(whole, parts, departures)
         outcome = await self._send({s: {vm: hosts.get(vm, self._host) for vm in leaving[s]} for s in leaving})
+        if whole.owner and brings_quota(context, whole):
+            await follow_usage(context, whole.owner)
         return await self._with_standby(outcome, whole) if outcome.ok else outcome
 
     async def _with_standby(self, outcome: Outcome, whole: VirtualEnvironment) -> Outcome:

@@ -100,7 +100,7 @@ class Overflow:
     async def _send_one(self, vms: list[Instance], lasted_s: float) -> bool:
         agent, limit_s = self._agent, TRANSFER_FACTOR * lasted_s
         for vm in [vm for vm in vms if move_cost(vm).duration_s <= limit_s][:VMS_TRIED_MAX]:
-            if span := await SPANS.get(agent, vm.spec.ve):
+            if (span := await SPANS.get(agent, vm.spec.ve)) and not span.temporary:
                 rtt_s = await round_trips_s(agent.sites, span.members)
                 for site in sorted(rtt_s, key=rtt_s.__getitem__):
                     try:

@@ -172,6 +172,15 @@ async def divide_or_warn(context: Context) -> None:
         await context.warn("quotas", f"the shares are outdated: {error.message}; run luc quota divide")
 
 
+async def follow_usage(context: Context, owner: str) -> None:
+    """Give each site at least the share that the owner uses there now."""
+    try:
+        if (account := (await accounts_of(context.agent, owner)).get(owner)) and account.quota.is_limited:
+            await Divider(context, owner).settle()
+    except LucError as error:
+        await context.warn(owner, f"its shares are outdated: {error.message}; run luc quota set {owner}")
+
+
 def _with_account(check: Change, old: Account | None, new: Account, entries: Entries) -> Entries:
     check(accounts := accounts_in(entries))
     if accounts.get(new.owner) != old:
