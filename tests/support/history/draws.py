@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from lucos.api import requests
-from lucos.api.answers import DrainReport
+from lucos.api.answers import DrainReport, RecoveryRow
 from lucos.environments.name_lookup import ve_of
 from lucos.model import Outcome
 from lucos.model.vefile import VeFile
@@ -44,6 +44,7 @@ class Command(NamedTuple):
     """A request, and its `effect` on the model. The volumes in `back` may go back in time.
 
     `refusals` are those that the model cannot rule out. `host` is where to send it, by default anywhere.
+    With several sites, it is `typed_in` one, and its objects are in `site`.
     """
 
     request: requests.Request[Any]
@@ -51,6 +52,8 @@ class Command(NamedTuple):
     back: Collection[str] = ()
     refusals: Collection[Refusal] = ()
     host: str = ""
+    site: str = ""
+    typed_in: str = ""
 
     def __str__(self) -> str:
         given = msgspec.structs.asdict(self.request)
@@ -75,6 +78,7 @@ class Answer(NamedTuple):
         """A result that reports a failure for one VM is an error."""
         each = result if isinstance(result, list) else getattr(result, "outcomes", [result])
         failed = {it.vm: it.error or it.state for it in each if isinstance(it, Outcome) and not it.ok}
+        failed |= {it.ve: it.error for it in each if isinstance(it, RecoveryRow) and it.error}
         failed = result.stuck if isinstance(result, DrainReport) else failed
         return cls(result, "; ".join(f"{vm}: {why}" for vm, why in failed.items()))
 
@@ -182,14 +186,15 @@ class Draw:
 
 
 Drawer = Callable[[Draw], Command]
-DRAWS: dict[Operation, tuple[Drawer, float]] = {}
+Draws = dict[Operation, tuple[Drawer, float]]
+DRAWS: Draws = {}
 
 
-def draws(operation: Operation, weight: float) -> Callable[[Drawer], Drawer]:
+def draws(operation: Operation, weight: float, table: Draws = DRAWS) -> Callable[[Drawer], Drawer]:
     """Register the function that draws an operation. The weight counts while the operation is possible."""
 
     def enter(drawer: Drawer) -> Drawer:
-        DRAWS[operation] = drawer, weight
+        table[operation] = drawer, weight
         return drawer
 
     return enter

@@ -12,7 +12,7 @@ EXCLUDED = _by_name(
         "concerns users and their rights, and the history acts as root": """
             AddUser SetRole SetPassword RemoveTotp RemoveUser CreateToken RemoveToken AddGroup SetGroup
             RemoveGroup EnableOidc DisableOidc EnableWeb DisableWeb SetQuota RemoveQuota Give PasswordSalt""",
-        "needs several autonomous sites; see the histories of sites": """
+        "needs several autonomous sites; site_draws.py draws some of these": """
             SiteLogin SiteLogout ProtectVe HoldStandby OfferImage PullImage RecoverSite SiteJoin
             AdmitSite OfferStandby ConfirmStandby ListCopies RecoverCopy ReplaceSite ReturnCopy TakeOverCopy
             DismissLostChanges PromoteSite ResetSiteAdmin FollowSite RevokeInSite RemoveSite DivideQuotas
@@ -54,3 +54,10 @@ NOT_SIMULATED = _by_name(
 )
 
 NOT_ON_SERVERS = _by_name({"the stories of tests/servers remove hosts": "Depart Remove"})
+
+NOT_IN_SITES = _by_name(
+    {
+        "a simulated site cannot replace its voters": "Depart Remove",
+        "needs an earlier command in its site": "RestoreBackup VerifyBackups PruneBackups RemoveSchedule",
+    }
+)

@@ -27,18 +27,15 @@ T = TypeVar("T")
 class Hosts:
     """The hosts, their guests and their faults. `out` are the hosts that have left or were removed."""
 
-    write_s = 4.0
+    test_file, write_s = "test_histories.py", 4.0
 
     def __init__(
         self, seed: int, count: int, capacity: Resources, fleet: FleetSettings, volumes: VolumeSettings | None
     ) -> None:
         self.seed, self.random = seed, Random(f"{seed}/history")
-        plans = tuple(
-            HostPlan(f"h{n + 1}", "s1", capacity, link_mibps=fleet.link_mibps) for n in range(count)
-        )
         self.luc = SimulatedCluster(
             seed,
-            Platform((SitePlan("s1"),), plans),
+            self._platform(count, capacity, fleet.link_mibps),
             overlay="oracle",
             host=HostSettings(capacity, notices=True, platform=HostPlatform(lans=(LAN,))),
             fleet=fleet,
@@ -46,8 +43,9 @@ class Hosts:
             keep_events=False,
         )
         self.simulation, self.fleet, self.store = self.luc.simulation, self.luc.fleet, self.luc.fleet.store
-        self.fleet.disks.drive_mib = dict.fromkeys(self.luc.names, 1 << 30)  # so all keepers go on looking
-        self.invariants = VolumeInvariants(self.luc, self.fail)
+        for cell in self.luc.cells:
+            cell.storage.disks.drive_mib = dict.fromkeys(cell.names, 1 << 30)  # so all keepers go on looking
+        self.invariants = self._invariants()
         self.lines: list[str] = []
         self.counts: Counter[str] = Counter()
         self.out: set[str] = set()
@@ -55,6 +53,13 @@ class Hosts:
         self._broken = ""
         self.simulation.listeners.append(self._hear)
         self.simulation.schedule(self.write_s, self._write_on)
+
+    def _platform(self, count: int, capacity: Resources, link_mibps: float) -> Platform:
+        plans = tuple(HostPlan(f"h{n + 1}", "s1", capacity, link_mibps=link_mibps) for n in range(count))
+        return Platform((SitePlan("s1"),), plans)
+
+    def _invariants(self) -> VolumeInvariants:
+        return VolumeInvariants(self.luc, self.fail)
 
     def note(self, text: str) -> None:
         self.lines.append(f"{self.simulation.now_s:8.3f} {text}")
@@ -71,7 +76,7 @@ class Hosts:
         if not self._broken:
             self._broken = f"{f'invariant {law}' if isinstance(law, int) else law} broken: {text}"
             self.note(self._broken)
-        replay = f"pytest tests/invariants/test_histories.py --history-seed {self.seed} -s"
+        replay = f"pytest tests/invariants/{self.test_file} --history-seed {self.seed} -s"
         raise InvariantViolated("\n".join((self._broken, *self.lines, f"replay: {replay}")))
 
     def check(self) -> None:

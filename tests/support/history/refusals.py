@@ -39,7 +39,7 @@ class Refusal(Enum):
         r"is not on h\d",
         r"on no host that answers",
         r"nobody has the disk",
-        r"is (stopped|suspended|paused|sleeping|ready)",
+        r"is (stopped|suspended|paused|sleeping|ready|waiting \()",
     )
     CAPACITY = ("No eligible host has the capacity.", r"no host (can|has room)", r"no node is left")
     CHANGE = (
@@ -49,16 +49,17 @@ class Refusal(Enum):
         r"and the file says",
     )
     LOSS = ("The command would lose data that you did not give up.", r"has a fresh disk")
+    SITES = ("The VE would span sites with a setting that needs one site.", r"must stay in one site")
     STALE = (
         "Another command has changed the VE since the plan, or since the command to undo.",
-        r"has changed since",
+        r"has changed since|another command has changed \w+ meanwhile",
         r"since the plan was made",
         r"was changed or started again since",
     )
     CANCELLED = (
         "A user has cancelled the operation, or has stopped the VM during it.",
         r"has ended early: .*cancel",
-        r"aborted: asked to",
+        r"aborted: asked to|the migration of \S+ to [a-z]+ was aborted$",
     )
 
     def __init__(self, sentence: str, *patterns: str) -> None:

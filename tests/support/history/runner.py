@@ -59,13 +59,15 @@ def _apply(model: State, command: Command, answer: Answer) -> None:
 
 
 class History:
+    draw_class, draws = Draw, DRAWS
+
     def __init__(self, seed: int, backend: Backend) -> None:
         self._backend = backend
-        self._draw = Draw(Random(f"{seed}/draws"), backend.scale, backend.ask)
+        self._draw = self.draw_class(Random(f"{seed}/draws"), backend.scale, backend.ask)
         # Each history stresses a few operations, so that rare pairs meet.
         self._weights = {
             operation: weight * Random(f"{seed}/{operation.__name__}").choice((0.5, 1, 1, 4))
-            for operation, (_, weight) in DRAWS.items()
+            for operation, (_, weight) in self.draws.items()
             if operation.__name__ not in backend.unsupported
         }
         self._rebalancing: set[str] = set()
@@ -109,10 +111,13 @@ class History:
         while weights:
             (operation,) = draw.random.choices([*weights], [*weights.values()])
             try:
-                return DRAWS[operation][0](draw)
+                return self._drawn(operation)
             except NotNow:
                 del weights[operation]
-        return Command(requests.Ps())
+        return self._drawn(requests.Ps)
+
+    def _drawn(self, operation: Operation) -> Command:
+        return self.draws[operation][0](self._draw)
 
     def _check_refusal(self, command: Command, error: str) -> None:
         allowed = Refusal if self._draw.careless or self._draw.running else command.refusals

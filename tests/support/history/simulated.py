@@ -16,12 +16,11 @@ from unittest.mock import patch
 from lucos.api import requests
 from lucos.backups.control import service
 from lucos.common.errors import LucError
-from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ENVIRONMENTS
-from lucos.environments.records.undo_log import UNDO, Undo
+from lucos.environments.records.undo_log import UNDO
 from lucos.environments.workflows.disks import expiry
 from lucos.hypervisors.simulated.host import FleetSettings
-from lucos.model import Event, Resources, VirtualEnvironment, VmSpec
+from lucos.model import Event, Resources
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
@@ -34,7 +33,8 @@ from support.history.backups import BackupService
 from support.history.data_checks import DataChecks
 from support.history.draws import TARGET, Answer, Command, Operation
 from support.history.exclusions import NOT_SIMULATED
-from support.history.model import NOTE, PAUSED, RUNNING, STOPPED, SUSPENDED, Checkpoint, Disk, State, Vm
+from support.history.model import State
+from support.history.observation import Observer
 from support.history.runner import ANY_STEPS, History
 from support.history.scale import Scale, draw_scale
 from support.history.scripted import PATIENCE_S, Script
@@ -64,7 +64,7 @@ class SimulatedBackend(Script):
         self._fault_share = random.choice((0.15, 0.3, 0.5)) if seed % 2 else 0.0
         self._interrupted = self._discarded = False
         self._events: list[Event] = []
-        self._pending_nics: set[str] = set()  # VMs whose NICs were edited while paused or suspended
+        self._observer = Observer(self.luc, self.fail)
         self._target: Path | None = folder / TARGET
         self.backups = BackupService(self.invariants, mibps)
         self._checks = DataChecks(self, self.backups)
@@ -225,35 +225,8 @@ class SimulatedBackend(Script):
     # --- The state ------------------------------------------------------------------------------------
 
     def observe(self) -> tuple[State, list[Event]]:
-        """Settings come from the registry. States, places and NICs come from the hypervisors."""
-        state = State(hosts=self.members, down=[it for it in self.members if not self.fleet.host(it).up])
-        for name, ve in self.ves().items():
-            state.vms |= {spec.id: self._vm(ve, spec) for spec in ve.vms}
-            state.tags[name] = ve.tags or ()
-            state.networked |= {name} if ve.network else set()
-        state.disks = {name: Disk(it.disk.size_gib, it.vm, it.tags) for name, it in self.disks().items()}
-        for it in (it for it in self.checkpoints() if it.note.startswith(NOTE)):
-            state.checkpoints[it.note] = Checkpoint(it.ve.name, it.number, (*volumes_of(it.ve.vms),))
-        for name in self.members:
-            state.drained[name] = bool((host := self.luc.host(name)) and host._inventory.node.draining)
-        state.trash = {volume.id: name for name, volume in self.trash()}
-        for undo in self.records(UNDO.prefix, Undo).values():
-            state.undoable.setdefault(undo.ve.name, set()).update(undo.volumes)
         events, self._events = self._events, []
-        return state, events
-
-    def _vm(self, ve: VirtualEnvironment, spec: VmSpec) -> Vm:
-        if spec.id in ve.off and not self.healthy:  # as users see it, even if it runs on a silent host
-            return Vm.of(ve, spec, STOPPED, "")
-        for domain in (it for it in self.fleet.lives(spec.id) if not (it.incoming or it.cold)):
-            state = RUNNING if domain.busy in ("migrate", "held") else str(domain.state)
-            if self.healthy and {*volumes_of([domain.spec])} != {*volumes_of([spec])}:
-                self.fail("the model", f"{spec.id} has {domain.spec.disks}, and its record {spec.disks}")
-            vm, lan_nics = Vm.of(ve, spec, state, domain.host.name), len(domain.spec.links)
-            if state in (PAUSED, SUSPENDED) and lan_nics != vm.lan_nics:
-                self._pending_nics.add(spec.id)
-            return vm if spec.id in self._pending_nics else vm._replace(lan_nics=lan_nics)
-        return Vm.of(ve, spec, STOPPED, "")
+        return self._observer.state(self.luc.cells[0], self.members, healthy=self.healthy), events
 
 
 class AgingBackend(SimulatedBackend):

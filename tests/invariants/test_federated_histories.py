@@ -1,0 +1,95 @@
+"""The history of all operations in one to five autonomous sites, and faults that it must find."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from unittest.mock import MagicMock
+
+import pytest
+
+from lucos.api import requests
+from lucos.api.web import Role
+from lucos.hypervisors.simulated.crossings import Crossings
+from lucos.model.vefile import VeFile
+from lucos.simulator.invariants.cluster import InvariantViolated
+from lucos.sites.copies import origin
+from support.history.draws import Command
+from support.history.federated import LONG_CUT_S, LOST_AFTER_S, FederatedBackend, simulate_sites
+from support.history.site_agents import jump_wall_clock
+from support.history.site_checks import CONTACT_S
+
+pytestmark = pytest.mark.slow
+
+TILL = '[ve]\nname = "a"\nimage = "mini"\n[[vm]]\nname = "x"\ncpu = 2\n'
+
+
+def test_the_model_and_the_invariants_hold_in_all_sites(site_seed: int, record_property) -> None:
+    history = simulate_sites(site_seed)
+    record_property("counts", dict(history.counts))
+    print(*history.lines, sep="\n")
+
+
+@pytest.fixture
+def sites():
+    with ExitStack() as stack:
+        yield FederatedBackend(0, stack, {"hq": 1, "lyon": 1})
+
+
+def do(sites, site, request, back=()):
+    (answer,) = sites.perform([Command(request, back=back, site=site, typed_in=site)], 0.0)
+    assert answer.ok, answer.error
+    sites.write()
+
+
+def lose_lyon_for_60_days(sites):
+    do(sites, "lyon", requests.Run(file=VeFile(TILL + '[reliability]\nstandby = "every 1 min to hq"')))
+    sites.pass_time(60.0)
+    sites.set_outage("lyon", "cut")
+    sites.pass_time(LOST_AFTER_S)
+    do(sites, "hq", requests.RecoverSite("lyon", "a", site_is_off=True), ["a.x"])
+    do(sites, "hq", requests.CreateToken("next", Role.GOVERN))
+    do(sites, "hq", requests.RemoveToken("admin"))
+    jump_wall_clock(LONG_CUT_S)
+    assert len(sites.fleet.running()["a.x"]) == 2
+    sites.set_outage("lyon", "deaf")
+    sites.pass_time(CONTACT_S + 10.0)
+
+
+def test_a_recovered_vm_runs_once_when_its_old_site_can_only_call_out(sites):
+    lose_lyon_for_60_days(sites)
+    assert [*sites.fleet.running()["a.x"]] == ["h1"]
+
+
+def test_a_site_that_ignores_a_recovery_is_found(sites, monkeypatch):
+    managed = origin.managed
+
+    async def without_stops(context, order, names):
+        return [] if "verb" in order.keywords else await managed(context, order, names)
+
+    monkeypatch.setattr(origin, "managed", without_stops)
+    with pytest.raises(InvariantViolated, match="invariant 10 broken"):
+        lose_lyon_for_60_days(sites)
+
+
+def test_a_move_without_the_last_flushed_block_is_found(sites, monkeypatch):
+    monkeypatch.setattr(Crossings, "_copy", lambda *_: None)
+    do(sites, "hq", requests.Run(file=VeFile(TILL)))
+    with pytest.raises(InvariantViolated, match="invariant 9 broken"):
+        do(sites, "hq", requests.Migrate("a", "lyon"))
+
+
+def test_the_share_of_a_full_quota_follows_its_ve(sites, monkeypatch):
+    library = MagicMock()  # simulated hosts have no image library
+    library.catalogue.resolve.return_value.version.size_bytes = 0
+    monkeypatch.setattr("lucos.access.owners.stock.open_images", lambda _config: library)
+
+    def shares():
+        return {share.site: share.cpus for share in sites.ask(requests.Quotas())[0].shares if share.cpus}
+
+    sites.ask(requests.CreateToken("anna", Role.OPERATE))
+    sites.ask(requests.SetQuota("token:anna", cpus=2, shares={"hq": 1}))
+    do(sites, "hq", requests.Run(file=VeFile(TILL)))
+    do(sites, "hq", requests.Give(name="a", owner="token:anna"))
+    assert shares() == {"hq": 2}
+    do(sites, "hq", requests.Migrate("a", "lyon"))
+    assert shares() == {"lyon": 2}
