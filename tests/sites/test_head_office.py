@@ -8,7 +8,9 @@ from lucos.api.web import Role
 from lucos.common.errors import Refused
 from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
+from lucos.environments.backups.records import SCHEDULES, Schedule, TagSchedule
 from lucos.environments.records.standbys import STANDBYS
+from lucos.hosts.lans.records import LANS, Lan
 from lucos.networks.settings import NETWORK_SETTINGS
 from lucos.volumes.records import VOLUMES
 from sites.test_commands_from_afar import invitations  # noqa: F401
@@ -237,3 +239,22 @@ def test_a_removed_site_rejoins_from_its_backup_with_its_share_and_holds_copies_
     office.luc("site replace lyon")
     assert office.period()
     assert "lyon" in office.run(ACCOUNTS.get(restored, "token:anna")).division.shares
+
+
+def test_a_recovered_ve_is_due_to_move_back_but_not_its_namesake(office):
+    protect(office)
+    own = f"run {office.file('', '')}"
+    said = lose_lyon(office, "site recover lyon --yes", "rename paris/shop till --yes", own)
+    assert "will get till from paris, with its current data" in said
+    assert "will get shop" not in said
+
+
+def test_a_setting_that_cannot_be_restored_yet_stays_due(office):
+    schedule = TagSchedule("till", Schedule(every="1 d"))
+    office.run(SCHEDULES.put(office.net["lyon"], "/till", schedule))
+    office.run(LANS.put(office.net["lyon"], "tills", Lan("tills", "eth9", 7)))
+    office.run(office.net.exchange())
+    assert "will get the LAN tills on eth9" in lose_lyon(office)
+    office.run(office.net.join("lyon"))
+    for _ in range(2):
+        assert "lyon lacks backups of the tag till" in office.luc("site replace lyon")

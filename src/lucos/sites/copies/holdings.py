@@ -19,7 +19,7 @@ from lucos.environments.records.standbys import STANDBYS, Standby
 from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
 from lucos.sites.copies import holder, messages
-from lucos.sites.copies.records import RECOVERIES
+from lucos.sites.copies.records import RECOVERIES, Recovery
 from lucos.sites.copies.renames import protected_ves
 from lucos.sites.copies.steps import BRIEF_S, step, step_operation
 from lucos.sites.shared.horizon import check_admin
@@ -38,13 +38,21 @@ async def list_copies(context: Context, request: requests.ListCopies) -> Holding
             agent, recovery
         ):
             copy = copies.get(key) or HeldCopy(int(number), ve, recovery.id, ended_s=recovery.time_s)
-            copies[key] = replace(copy, recovered=True, runs_as=recovery.name if recovery.name in ves else "")
+            copies[key] = replace(copy, recovered=True, runs_as=_current_name(recovery, ves))
     running = (
         vm for ve in ves.values() if ve.reliability.standby for vm in _identities(replace(ve, vms=ve.on))
     )
     records = await protected_ves(agent)
     sent = (it.ve for it in records if it.site == site and it.ve in ves and not it.superseded)
     return Holdings((*copies.values(),), (*running,), (*sent,))
+
+
+def _current_name(recovery: Recovery, ves: Mapping[str, VirtualEnvironment]) -> str:
+    """Of the recovered VE; empty if this site no longer has it."""
+    if not (recovery.name and recovery.uuids):
+        return recovery.name if recovery.name in ves else ""
+    names = [name for name, ve in ves.items() if any(vm.uuid in recovery.uuids for vm in ve.vms)]
+    return recovery.name if recovery.name in names else min(names, default="")
 
 
 def _described(standby: Standby) -> HeldCopy:

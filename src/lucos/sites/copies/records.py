@@ -70,6 +70,8 @@ class Recovery(msgspec.Struct, frozen=True):
     """The name that was signed. The origin may have renamed the VE since."""
     copies_back: bool = False
     """The origin, if it returns, is to hold the new standby copy."""
+    uuids: tuple[str, ...] = ()
+    """Of some VMs of that VE, which may be renamed, or give way to another VE of the name."""
 
 
 RECOVERIES = Table("sites/recovery/", Recovery)

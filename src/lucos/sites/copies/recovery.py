@@ -35,12 +35,15 @@ from lucos.environments.backups.contents import IMAGE
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.standbys import STANDBYS, Arrived, Standby
+from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
 from lucos.sites.copies import holder, messages
 from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery
 from lucos.sites.copies.steps import step_operation
 from lucos.sites.liveness import answers
 from lucos.storage.copies.jobs import Publish
+
+UUIDS_MAX = 4
 
 
 class Prepared(NamedTuple):
@@ -116,7 +119,8 @@ async def _recover(context: Context, standby: Standby, prepared: Prepared, recov
             await RECOVERIES.update(agent, standby.name, lambda now: earlier if now == recovery else now)
         raise
     try:
-        await RECOVERIES.update(agent, standby.name, lambda _: replace(recovery, finished=True))
+        uuids = tuple(vm.uuid for vm in (await VES.get(agent, ve.name) or ve).vms[:UUIDS_MAX] if vm.uuid)
+        await RECOVERIES.update(agent, standby.name, lambda _: replace(recovery, finished=True, uuids=uuids))
         await holder.end(agent, standby)
         if recovery.copies_back:
             record = Protected(ve.name, standby.site, standby.id, unix_s())

@@ -12,7 +12,6 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from lucos.access.forwarding.calls import call_site
 from lucos.api import requests
 from lucos.api.answers import RecoveryRow
 from lucos.api.requests.backups import HeldCopy, Holdings, Replacement
@@ -159,15 +158,15 @@ class _Takeover:
 
     async def _restore_settings(self, profile: Profile) -> list[str]:
         context, site, done = self._context, self._site, list[str]()
-        lans = {it.name for it in await call_site(context, site, requests.Lans())} if profile.lans else set()
-        targets = {it.name for it in await call_site(context, site, requests.Targets())}
+        lans = {it.name for it in await step(context, site, requests.Lans())} if profile.lans else set()
+        targets = {it.name for it in await step(context, site, requests.Targets())}
         if missing := sorted({*profile.targets} - targets):
             why = f"no other site has the keys of the backup targets {listed(missing)}"
             await context.warn(site, f"{why}: luc --site {site} backup target add, then repeat this command")
         for text, request in profile.settings().items():
             try:
                 if not (isinstance(request, requests.AddLan) and request.name in lans):
-                    await call_site(context, site, request)
+                    await step(context, site, request)
                 done.append(text)
             except LucError as error:
                 await context.warn(site, f"{site} lacks {text}: {error.message}")
