@@ -25,6 +25,7 @@ def test_a_recovered_ve_migrates_back_and_the_sites_swap_roles(play, monkeypatch
         assert [it.site for it in await STANDBYS.values(paris)] == ["lyon"]
         assert not (await paris.call(requests.ReplaceSite("lyon", restore=True))).ves
 
+    monkeypatch.setattr("lucos.access.site_login.VALID_S", 1e9)  # outlasts the simulated date
     monkeypatch.setattr("lucos.sites.copies.steps.call_site", coordinator.call_site)
     monkeypatch.setattr("lucos.sites.copies.controller.SiteCopies._is_due", lambda *_: False)
     play(story, SHOP.replace("[reliability]\n", '[reliability]\nstandby = "every 7 min to lyon"\n'))

@@ -33,8 +33,11 @@ operation/ owner-holds platform/ platforms power/bmc/ power/host/ power/leader p
 queue-history/ queue/head
 queue/vjob/ registry rename/ renewal shared/copy shared/horizon/ shared/lease sign-on/
 sites/cell/
-sites/confirmed/ sites/directory sites/exchanger sites/lost-part/
-sites/offer/ sites/outage/
+sites/confirmed/ sites/directory sites/exchanger
+    sites/fenced
+    sites/lost-part/
+    sites/names/ sites/offer/
+    sites/outage/ sites/profile/
 sites/protected/ sites/pull/ sites/recovery/
 sites/standby-sender sites/standby/ sites/summary/ sites/verdicts/
 span/
@@ -52,7 +55,11 @@ FATES = {
     (True, False): """backup/luc invitation/ move/ network/last network/sites operation/ owner-holds platforms
         power/leader queue-history/ queue/head queue/vjob/ registry rename/ renewal shared/lease
         shared/horizon/ sign-on/ sites/verdicts/
-        sites/confirmed/ sites/directory sites/exchanger sites/lost-part/ sites/offer/ sites/outage/
+        sites/confirmed/ sites/directory sites/exchanger
+    sites/fenced
+    sites/lost-part/
+    sites/names/ sites/offer/
+    sites/outage/ sites/profile/
         sites/protected/ sites/pull/ sites/recovery/ sites/standby-sender sites/standby/ sites/summary/ span/
         split/current upgrade usage-meter usage/ web/sessions""",
 }

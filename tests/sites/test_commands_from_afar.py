@@ -10,14 +10,18 @@ import pytest
 from lucos.agent.host_site import set_site
 from lucos.api import requests
 from lucos.api.answers import Invitation
+from lucos.api.backups import TargetAccess
 from lucos.backups.control.file_session import _serve_chunks
 from lucos.backups.files import Chunks
 from lucos.cli.commands.storage.backup_chunks import BATCH_CHUNKS, RemoteDisk
+from lucos.cluster.disk_service import open_images
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.common.jsonlines import LineReader
 from lucos.control.config import dump_config, load_config
+from lucos.environments.backups.records import TARGETS, TargetRecord
 from lucos.images.formats.writer import export_disk
 from sites.test_site_recovery import story  # noqa: F401
+from support.images.backups import CHUNK, Site, content
 
 
 @pytest.fixture
@@ -69,3 +73,16 @@ def test_an_export_through_an_agent_has_holes_and_reports_damage(tmp_path):
         export()
     assert export(salvage=True) == [(1024, 512)]
     assert (tmp_path / "db.raw").read_bytes() == (bytes(512) + b"one").ljust(size_bytes - 3, b"\0") + b"end"
+
+
+@pytest.mark.slow
+def test_the_head_office_exports_a_disk_from_a_shops_backup(story, tmp_path):  # noqa: F811
+    with closing(open_images(story.net["lyon"].config)) as library:
+        site = Site(tmp_path, library.blobs)
+        site.back_up(disk := site.write("monday", [0, 3]))
+        written = content(disk)
+    access = TargetAccess(site.target.address, site.target.key)
+    story.run(TARGETS.put(story.net["lyon"], "nas", TargetRecord("nas", access)))
+    story.luc(f"--site lyon backup export db {tmp_path}/db.raw")
+    data = (tmp_path / "db.raw").read_bytes()
+    assert {offset: data[offset : offset + CHUNK] for offset in (0, 3 * CHUNK)} == written

@@ -1,5 +1,7 @@
 """paris is the head office. Nobody logs in at the shops, lyon and nantes."""
 
+import re
+
 import pytest
 
 from lucos.api import requests
@@ -47,7 +49,10 @@ def recover(office, options="", *, fails=False):
 def test_commands_at_the_head_office_approve_the_copy(office, setting, holder):
     assert "not approved" not in office.luc(f"--site lyon run {office.file(setting, '')}")
     assert office.period("lyon", holder).disks.keys() == {"shop.db"}
-    assert "not approved" not in office.luc(f"--site lyon apply {office.file(setting, DISK + PORT)} --yes")
+    assert re.search(
+        "approved a standby copy .* port 8080",
+        office.luc(f"--site lyon apply {office.file(setting, DISK + PORT)} --yes"),
+    )
     assert "not approved" not in office.luc("set lyon/shop.db --memory 512M --yes")
     copy = office.period("lyon", holder)
     assert (len(copy.disks), copy.unapproved) == (2, ())
@@ -258,3 +263,13 @@ def test_a_setting_that_cannot_be_restored_yet_stays_due(office):
     office.run(office.net.join("lyon"))
     for _ in range(2):
         assert "lyon lacks backups of the tag till" in office.luc("site replace lyon")
+
+
+def test_a_spanning_ve_gets_its_part_on_the_new_server_by_its_file(office):
+    file = office.file('sites = ["paris", "lyon"]', '[[vm]]\nname = "web"\nsite = "lyon"\n')
+    office.luc(f"run {file}")
+    lose_lyon(office)
+    office.run(office.net.join("lyon"))
+    office.luc("site replace lyon")
+    office.luc(f"apply {file} --yes")
+    assert office.states("lyon") == {"shop.web": "running"}

@@ -30,7 +30,6 @@ from lucos.model.names import is_ve_name
 from lucos.model.vm.durability import standby_of
 from lucos.sites.copies import holder
 from lucos.sites.copies.messages import protect_command, with_standby
-from lucos.sites.copies.privileges import privileges_of
 from lucos.sites.copies.records import PROTECTED, Protected
 from lucos.sites.copies.renames import protected_ves
 from lucos.sites.copies.steps import BRIEF_S, step, step_operation
@@ -100,8 +99,6 @@ async def approve(context: Context, origin: str, name: str, is_wanted: Callable[
     )
     await step(context, site, hold, BRIEF_S)
     await step(context, origin, requests.ConfirmStandby(offer.ve.name, site, offer.standby_id), BRIEF_S)
-    if not is_local and (privileges := sorted(privileges_of(offer.ve))):
-        await context.progress(name, f"approved a standby copy in {site}, with {listed(privileges, 50)}")
 
 
 @operation(requests.ProtectVe, needs=Permission.OPERATE, owners=OwnerAccess.FILTERED, always_audited=True)

@@ -16,6 +16,7 @@ from lucos.access.owners.stock import of_standby
 from lucos.api import requests
 from lucos.common.clock import unix_s
 from lucos.common.errors import Busy, Forbidden, LucError, Refused, UnknownObject
+from lucos.common.plain import amount, listed
 from lucos.common.streams import ByteStream
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
@@ -64,10 +65,23 @@ async def hold_standby(context: Context, request: requests.HoldStandby) -> None:
         return
     await _forget_recovery(agent, new)
     await hold(agent, new)
+    if request.site:
+        await _report_claims(context, new, old)
     try:
         await managed(context, partial(CheckNewVe, ve=new.ve), {name})
     except LucError as error:
         await context.warn(name, f"{agent.sites.name} could not start {name} now: {error.message}")
+
+
+async def _report_claims(context: Context, new: Standby, old: Standby | None) -> None:
+    """The user has signed the origin's description unseen, and a stolen origin could lie."""
+    ve = new.ve if await accounts_of(context.agent, new.ve.owner) else replace(new.ve, owner="")
+    claims = sorted(privileges_of(ve).difference(_approved(old) if old else ()))
+    if old and new.disk_bytes_max > old.disk_bytes_max:
+        claims.append(f"disks of up to {amount(new.disk_bytes_max)}")
+    if claims:
+        text = f"you have approved a standby copy in {context.agent.sites.name}"
+        await context.warn(ve.name, f"{text}, with {listed(claims, UNAPPROVED_MAX)}")
 
 
 def standby_for(agent: AgentComponents, site: str, request: requests.HoldStandby) -> Standby:

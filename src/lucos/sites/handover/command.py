@@ -157,7 +157,7 @@ class SiteMigration:
     async def _with_standby(self, outcome: Outcome, whole: VirtualEnvironment) -> Outcome:
         if not (holder := standby_of(whole.reliability.standby).site):
             return outcome
-        await approve_or_warn(self._context, self._target, self._name)
+        await approve_or_warn(self._context, self._target, self._name, lambda site: site == holder)
         note = (
             f"its standby copy in {holder} starts anew; luc --site {self._target} doctor shows the progress"
         )
