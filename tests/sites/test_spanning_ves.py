@@ -253,7 +253,7 @@ def test_nothing_recreates_a_vm_that_has_left_or_is_leaving(story):
     for line in (f"apply {file}", "rm shop", "checkpoint restore paris/shop"):
         assert "is migrating" in story.luc(f"{line} --yes", fails=True)
     story.hand_over("shop.web")
-    assert "has joined or left" in story.luc("checkpoint restore paris/shop --yes", fails=True)
+    assert "have left this site" in story.luc("checkpoint restore paris/shop --yes", fails=True)
     assert "has joined or left" in story.luc("trash restore ve paris/shop --yes", fails=True)
     story.luc("start paris/shop")
     assert [ran.vm for ran in story.cells.paris.call(requests.Exec("shop", "id"))] == ["shop.web"]

@@ -21,6 +21,7 @@ from lucos.control.web_settings import SETTINGS
 from lucos.environments.accounts import ACCOUNTS, RESERVATIONS
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.backups.former_names import FORMER_NAMES
+from lucos.environments.backups.inheritance import HERITAGES
 from lucos.environments.backups.records import LUC_ID, SCHEDULES, STATES, TARGETS, TESTS
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.publishing.floating_ips import ADDRESSES
@@ -71,6 +72,7 @@ _RESTORE_ORDER: Tables = (
     RECEIVERS,
     SCHEDULES,
     FORMER_NAMES,
+    HERITAGES,
     IMAGE_SOURCES,
     TARGETS,  # last, because scheduled backups start once a target exists
 )

@@ -28,6 +28,7 @@ class BackupRow(msgspec.Struct, frozen=True):
     `last_rename`: the number of the cluster's last rename before the backup.
     `earlier`: a later VE of its name has backups, too.
     `host`: the host that made it. Empty for backups of earlier releases.
+    `site`: the autonomous site that made it. After its VE has moved, `luc` is the id of the new site.
     `owner`, `account_since_s`: the owner with a quota who had the VE then, and the start of that quota.
     `charge`: `manual` or `scheduled` if it counts against that quota; empty if an admin ordered it.
     """
@@ -52,6 +53,7 @@ class BackupRow(msgspec.Struct, frozen=True):
     owner: str = ""
     account_since_s: float = 0.0
     charge: str = ""
+    site: str = ""
 
     @property
     def made_as(self) -> str:

@@ -9,7 +9,7 @@ from lucos.storage.repository import Backup, Pruned, Repository, Target, Verifie
 LUC, NOTE, NUMBER, BOARDS, HOST = "luc", "note", "number", "boards", "host"
 OWNER, ACCOUNT, CHARGE = "owner", "account", "charge"
 """Labels of a backup."""
-LAST_RENAME = "last_rename"
+LAST_RENAME, SITE = "last_rename", "site"
 
 
 def target_of(access: TargetAccess) -> Target:
@@ -39,6 +39,7 @@ def rows_of(repository: Repository, luc: str = "", known: dict[str, Backup] | No
             last_rename=int(last) if (last := backup.labels.get(LAST_RENAME, "")).isdecimal() else 0,
             boards=tuple(backup.labels.get(BOARDS, "").split()),
             host=backup.labels.get(HOST, ""),
+            site=backup.labels.get(SITE, ""),
             owner=backup.labels.get(OWNER, ""),
             account_since_s=_time_s(backup.labels.get(ACCOUNT, "")),
             charge=backup.labels.get(CHARGE, ""),

@@ -55,6 +55,11 @@ def may_roll_back(ve: VirtualEnvironment, vm: VmSpec) -> bool:
     return vm.leased and (asked or ve.reliability.restart_from is RestartFrom.IMAGE)
 
 
+def lives_in_store(ve: VirtualEnvironment, vm: VmSpec) -> bool:
+    """Whether the VE file makes the store the second copy of the VM's disks."""
+    return vm.needs_store or (may_roll_back(ve, vm) and vm.durability != REPLICATED)
+
+
 def fails_over_from_store(ve: VirtualEnvironment, vm: VmSpec, lineages: Mapping[str, Lineage]) -> bool:
     """Like `may_roll_back`, but false while the store lacks data that the VM brought from another site."""
     from_image = ve.reliability.restart_from is RestartFrom.IMAGE

@@ -9,9 +9,11 @@ from msgspec.structs import replace
 
 from lucos.actors import Ask, Reminder
 from lucos.actors.crossing import Arrival
+from lucos.actors.ports import LEFT
 from lucos.common.errors import Refused, from_wire
+from lucos.environments.cargo.receiver import unload_for_arrival
 from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext
-from lucos.environments.durability import volumes_of
+from lucos.environments.durability import lives_in_store, volumes_of
 from lucos.environments.messages import Managed
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.publishing.ports import publish
@@ -23,6 +25,8 @@ from lucos.environments.records.ves import VES
 from lucos.environments.workflows.parts import add_vm, drop_vm
 from lucos.environments.workflows.remove import retire
 from lucos.model import Boot, Outcome, VeState, VirtualEnvironment, VmSpec
+from lucos.model.vm.durability import REPLICATED
+from lucos.registry.releases import all_upgraded
 from lucos.resources import ownership
 from lucos.resources.messages import Execute
 from lucos.volumes.handover import Handover
@@ -75,13 +79,16 @@ async def boot_arrival(ctx: TrackerContext, request: BootArrival) -> tuple[Outco
             )
             if not await DISKS.put(ctx.calls, disk.name, record):
                 raise Refused(f"this site has another disk {disk.name}", hint="luc disk ls shows the disk")
-        await retire(ctx, [disk.kept for disk in spec.disks], Why.ORPHAN)
+        await retire(ctx, volumes_of([spec]), Why.ORPHAN)
         await ownership.free(ctx.calls, spec.id)
         await change(ctx.calls, spec.id, partial(replace, handover=None))
-    if request.arrival is None:
-        return ()
+        if request.arrival is None:
+            return ()
+        unloaded = await unload_for_arrival(ctx, spec, request.arrival.cell)
+    leftovers = {name: disk for name, disk in request.arrival.leftovers.items() if name not in unloaded}
     order = partial(Execute, action=Boot(spec.id, here), cause=f"it migrates from {request.arrival.cell}")
-    order = partial(order, spec=spec, overbook=request.overbook, arrival=request.arrival)
+    order = partial(order, spec=spec, overbook=request.overbook, image=LEFT if spec.id in unloaded else "")
+    order = partial(order, arrival=replace(request.arrival, leftovers=leftovers))
     answer = await ctx.ask_host(spec.id, here, order, ACTION_TIMEOUT_S)
     if not answer.ok:
         raise from_wire(answer.kind, answer.error)
@@ -97,9 +104,8 @@ async def apply_move(ctx: TrackerContext, request: ApplyMove) -> tuple[Outcome, 
             return ()
         listed = any(vm.id == move.vm for vm in part.vms)
         if move.owner is Owner.HERE:
-            spec, arrived = span.spec(move.vm), partial(Lineage.with_current, came_from=move.peer)
-            for volume in () if listed or move.is_cold else volumes_of([spec]):  # a listed VM can fail over
-                notify(ctx.world, await change(ctx.calls, volume, arrived))
+            if not listed:  # first: a listed VM can fail over
+                await _keep(ctx, move, span)
             await add_vm(ctx, span, move)
         elif listed != move.incoming:
             aborted = move.incoming and move.peer in span.members
@@ -107,13 +113,25 @@ async def apply_move(ctx: TrackerContext, request: ApplyMove) -> tuple[Outcome, 
     return ()
 
 
+async def _keep(ctx: TrackerContext, move: Move, span: Span) -> None:
+    """What a running VM has brought gets its second copy where `durability` says."""
+    spec = span.spec(move.vm)
+    arrived = partial(Lineage.with_current, cargo=None, exchanged_with=f"{move.peer}/{spec.ve}")
+    if not move.is_cold and spec.durability != REPLICATED:
+        in_store = lives_in_store(span.ve, spec) or not await all_upgraded(ctx.calls)
+        arrived = partial(arrived, came_from=move.peer) if in_store else partial(arrived, asynchronous=True)
+    for volume in volumes_of([spec]):
+        notify(ctx.world, await change(ctx.calls, volume, arrived))
+
+
 async def _give_up(ctx: TrackerContext, move: Move, span: Span, why: Why) -> None:
     spec = span.spec(move.vm)
     disks = [d for d in spec.disks if (record := await DISKS.get(ctx.calls, d.name)) and record.vm == spec.id]
     volumes = [spec.id, *(disk.kept for disk in disks)]
     await change(ctx.calls, spec.id, partial(replace, handover=Handover(move.key, move.peer, given=True)))
+    left = partial(Lineage.with_current, span=span.id, exchanged_with=f"{move.peer}/{spec.ve}")
     for volume in volumes:
-        await change(ctx.calls, volume, partial(Lineage.with_current, span=span.id))
+        await change(ctx.calls, volume, left)
         if not move.incoming:
             await change(ctx.calls, volume, _departing)
     await retire(ctx, volumes, why)

@@ -23,6 +23,9 @@ from lucos.environments.backups.restore import (
     create_ve,
     discard_ve,
 )
+from lucos.environments.cargo.checkpoints import discard_cargo, release_checkpoints
+from lucos.environments.cargo.messages import DiscardCargo, ReceiveCargo, ReleaseCheckpoints
+from lucos.environments.cargo.receiver import receive_cargo
 from lucos.environments.cluster_rules.change import apply_rules, plan_rules
 from lucos.environments.cluster_rules.followers import catch_up, follow
 from lucos.environments.cluster_rules.messages import ApplyRules, CatchUp, FollowRules, PlanRules
@@ -119,6 +122,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     CheckpointVe: make_checkpoint,
     CatchUp: catch_up,
     CreateVe: create_ve,
+    DiscardCargo: discard_cargo,
     DiscardVe: discard_ve,
     DeployFleet: deploy,
     EmptyHost: empty_host,
@@ -137,7 +141,9 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     PlanRules: plan_rules,
     PlanVe: plan,
     RebootVms: reboot,
+    ReceiveCargo: receive_cargo,
     RecordSpan: record_span,
+    ReleaseCheckpoints: release_checkpoints,
     ReleaseVm: release,
     RemoveCheckpoint: remove_checkpoint,
     RenameVe: rename,

@@ -12,6 +12,7 @@ from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.guest.memory_disks import copy_memory
 from lucos.disks.guest.seals import Seals
 from lucos.disks.guest.uploads import Uploads
+from lucos.disks.migration.cargo import CargoDisks
 from lucos.disks.migration.crossing import DiskCrossings
 from lucos.disks.nbd.server import NbdServer
 from lucos.disks.pools.mover import PoolMover
@@ -41,6 +42,7 @@ class DiskStack:
         self.scrubs = Scrubs(disks)
         durability, uploads = Durability(disks, disks.blobs), Uploads(disks, disks.blobs)
         crossings = DiskCrossings(disks.mirror, disks.borrowed)
+        cargo = CargoDisks(disks, seals)
         operations = [
             request_operation(protocol.Attach, disks.attach),
             operation(protocol.Place)(mover.place),
@@ -77,6 +79,8 @@ class DiskStack:
             operation(protocol.SendDisks)(crossings.send),
             operation(protocol.ReceiveDisks)(crossings.receive),
             operation(protocol.DiskBacklog)(crossings.backlog),
+            operation(protocol.CreateCargo)(cargo.create),
+            operation(protocol.Carry)(cargo.step),
             operation(protocol.Keep)(disks.outgoing.keep),
             operation(protocol.Gone)(disks.outgoing.gone),
             operation(protocol.Take)(disks.incoming.take),

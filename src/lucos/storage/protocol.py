@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from lucos.actors.cargo import CargoResult, CreateCargoDisk, Step
 from lucos.actors.disks import CloneDisk, FetchReport, ImageTask, LocalDisk, StoredImage
 from lucos.disks.guest.attachment import Attach as Attach
 from lucos.disks.guest.folders import Label
@@ -368,6 +369,21 @@ class ReceiveDisks(Request[None]):
     disks: dict[str, str]
     path: str
     leftovers: dict[str, str]
+
+
+@request("create_cargo")
+class CreateCargo(Request[None]):
+    """Create a stopped disk for the data of another site."""
+
+    order: CreateCargoDisk
+
+
+@request("carry")
+class Carry(Request[CargoResult]):
+    """One step of a stopped disk's or a checkpoint's copy to another site."""
+
+    disk: str
+    step: Step
 
 
 @request("disk_backlog")

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from lucos.actors.cargo import Cargo
 from lucos.actors.disks import BEHIND, ImageTask, LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState, after_volume_event
 from lucos.model.vm.data_disk import OF_DISK
@@ -41,6 +42,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     `number`: its version number in the volume's image. Seals made beside a host of 0.4.0 have none.
     `standalone`: it is a snapshot of a data disk, without a checkpoint.
     `outdated`: its VM has stopped since, and the store may lack the state of that stop.
+    `copy_of`: the state in another site that it was copied from.
     """
 
     id: str
@@ -54,6 +56,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     number: int = 0
     standalone: bool = False
     outdated: bool = False
+    copy_of: str = ""
 
     @property
     def is_lasting(self) -> bool:
@@ -85,7 +88,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `other_site`: the disk was promoted without a start, and its next replica belongs on another site.
     `spare`: the disk uploaded last. Its host caches it for the next start, while there is free space.
     `unsaved_bytes`: the approximate amount not yet uploaded at the last report.
-    `came_from`: the site that its VM migrated from, until this site's store has the data that arrived.
+    `came_from`: the site that its VM migrated from, until the store has the data, if `durability` asks.
     `seals`: those of its checkpoints, oldest first. They stay here when its disk goes to the trash.
     `uncopied`: the seals that no other host has taken yet. A memory volume lists the seal that it belongs to.
     `held_seals`: the seals that its disk had at the last report, whichever volume they belong to.
@@ -99,6 +102,8 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
     `wanted`: a command has recently waited to recover it. `departed`: its VM migrated to another site.
     `span`: the id of the spanning VE whose next migration to this site may reuse the volume's blocks.
+    `cargo`: it is being copied from another site, and neither a VM nor a checkpoint here has it yet.
+    `exchanged_with`: `SITE/VE` of its last migration. That site's transfers may reuse its blocks.
     `twin_of`: the id of the volume whose seals it keeps a second copy of.
     `twin_disk`: the name under which its replica becomes such a twin.
     `moving`: the name that its disk gets on another host; see `volumes.moves`.
@@ -150,6 +155,8 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     slept: tuple[str, ...] = ()
     maybe_slept: tuple[str, ...] = ()
     uncopied: tuple[str, ...] = ()
+    cargo: Cargo | None = None
+    exchanged_with: str = ""
 
     @property
     def image(self) -> str:
@@ -163,7 +170,12 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def is_unexpected(self) -> bool:
         """Whether users should hear that the volume is in the trash."""
-        return not (self.undoable or self.departed)
+        return not (self.undoable or self.departed or self.cargo)
+
+    @property
+    def awaits_vm(self) -> bool:
+        """Whether it is the copy on which a VM that migrates from another site will arrive."""
+        return bool(self.cargo and self.cargo.current) and self.why is Why.REPLACED and self.is_trashed_whole
 
     @property
     def is_closed(self) -> bool:
@@ -299,7 +311,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """By host: the best disk that an earlier stay or an aborted arrival has left in the trash."""
         kept = (v for v in self.trash if v.span == span and v.hosts and v.state is not VolumeState.DELETED)
         best_last = sorted(kept, key=lambda v: (v.departed, v.departed or v.unsaved_bytes.bit_length()))
-        return {volume.hosts[-1]: volume.disk for volume in best_last}
+        return {
+            volume.hosts[-1]: volume.disk for volume in [v for v in self.trash if v.awaits_vm] or best_last
+        }
 
     def find(self, volume_id: str) -> Volume | None:
         return next((volume for volume in self.volumes if volume.id == volume_id), None)
@@ -543,7 +557,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.current or volume.removed:  # keep the trash entry for the disk on a removed host
             return self.revert(volume.image, why, held=held)
         back = volume.off_hosts("recover", why=None, undo="", stored=False, begun=True, departed=False)
-        back = replace(back, span="", twin_of="")
+        back = replace(back, span="", twin_of="", cargo=None)
         others = tuple(each for each in self.trash if each.id != volume.id)
         return replace(self, current=back, trash=others).queue(Verb.RENAME, self.name, volume.image)
 

@@ -15,7 +15,8 @@ from math import inf
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.actors import Actor, Calls, Message, Reminder, Timer, UnderWay, World, address, perform
+from lucos.actors import Actor, Answer, Calls, Message, Reminder, Timer, UnderWay, World, address, perform
+from lucos.actors.cargo import CargoResult, CargoStep, CreateCargoDisk
 from lucos.actors.conversation import together
 from lucos.actors.disks import (
     Attachment,
@@ -57,6 +58,7 @@ from lucos.resources.messages import (
 )
 from lucos.volumes.acquisition import Acquisition, sources_of
 from lucos.volumes.asynchronous import ReplicaWatch, may_copy
+from lucos.volumes.cargo import with_cargo_disk
 from lucos.volumes.clones import cloned
 from lucos.volumes.drive_report import measured
 from lucos.volumes.lineage import Lineage, Volume, display_name
@@ -76,6 +78,7 @@ UNDER_WAY_S = 10.0
 VOLUMES_TAG, VOLUMES_FORMAT = "volumes", "2"
 """A membership tag. A host of 0.4.0 takes a host without it for an older one, and makes no seals."""
 _Forwarded = SealDisk | RevertDisk | RepairDisk | StartScrub
+_NewDisk = TakeDisk | CloneDisk | CreateCargoDisk
 _CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
 
 
@@ -154,7 +157,7 @@ class VolumeManager(Actor):
     def receive(self, message: Message, sender: str) -> None:
         # An acquisition may send a request to this same actor. Do not mistake that request for its answer.
         if self._stopped or (
-            not isinstance(message, CheckVolumes | CreateDisks | _Forwarded | TakeDisk | CloneDisk)
+            not isinstance(message, CheckVolumes | CreateDisks | CargoStep | _Forwarded | _NewDisk)
             and self._calls.settle(message)
         ):
             return
@@ -183,7 +186,9 @@ class VolumeManager(Actor):
             case RepairDisk(disk=disk, image="") if not self._stays(disk):
                 kind = ErrorKind.REFUSED if disk in self._disks else ErrorKind.NONE
                 self.world.send(sender, Performed(message.call_id, False, "it is leaving its host", kind))
-            case TakeDisk() | CloneDisk():
+            case CargoStep():
+                perform(self._carry(message, sender))
+            case TakeDisk() | CloneDisk() | CreateCargoDisk():
                 perform(self._take_over(message, sender))
             case RevertDisk(dry_run=True):
                 perform(self._check_revert(message, sender))
@@ -216,18 +221,26 @@ class VolumeManager(Actor):
         if isinstance(request, RepairDisk) and (state := self._disks.get(request.disk)):
             state.replica.probe_soon()
 
+    async def _carry(self, request: CargoStep, sender: str) -> None:
+        self._keep_waiting(_StillAtWork(sender, request.call_id))
+        result: CargoResult | None = await self._calls.reply(
+            HYPERVISOR, lambda call_id: replace(request, call_id=call_id), STORE_S
+        )
+        result = result or CargoResult.of_error(0, Unreachable("its disk service does not answer"))
+        self._answer(sender, replace(result, call_id=request.call_id))
+
     def _stays(self, disk: str) -> bool:
         return disk in self._disks and self._disks[disk].upload_s > 0.0 and disk not in self._uploads.running
 
     def _keep_waiting(self, asker: _StillAtWork) -> None:
         self._at_work[asker] = self.world.after(UNDER_WAY_S, asker)
 
-    def _answer(self, sender: str, answer: VolumesPrepared | VolumesChecked | Performed) -> None:
+    def _answer(self, sender: str, answer: Answer) -> None:
         if timer := self._at_work.pop(_StillAtWork(sender, answer.call_id), None):
             timer.cancel()
         self.world.send(sender, answer)
 
-    async def _take_over(self, request: TakeDisk | CloneDisk, sender: str) -> None:
+    async def _take_over(self, request: _NewDisk, sender: str) -> None:
         """Like a start, an action with the volume pinned; see `volumes.moves` and `volumes.clones`."""
         name, action = request.volume, _move_of(request.volume)
         if self._is_pinned(name):
@@ -235,13 +248,18 @@ class VolumeManager(Actor):
             return
         if isinstance(request, CloneDisk):  # a disk in the trash must stay open, and keep its unrecorded seal
             names, record = {name} if request.seal else {name, request.original}, partial(cloned, request)
+        elif isinstance(request, CreateCargoDisk):
+            names, record = {name}, partial(with_cargo_disk, request)
         else:
             names, record = {name}, partial(taken_over, request)
         self._begin(action, names, _StillAtWork(sender, request.call_id))
         answer = Performed(request.call_id, True)
         try:
             step = partial(record, self.world.node, self.world.random.randrange(2**40))
-            volume = (await change(self._calls, name, step)).current
+            volume = (lineage := await change(self._calls, name, step)).current
+            if isinstance(request, CreateCargoDisk):
+                volume = lineage.trash[-1]
+                request = replace(request, image=volume.image)
             assert volume
             await self._order(lambda call_id: replace(request, call_id=call_id, disk=volume.disk))
         except LucError as error:

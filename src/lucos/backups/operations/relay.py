@@ -26,9 +26,10 @@ from lucos.control.journal import Cancellation
 from lucos.control.orders import until_abort, with_progress
 from lucos.control.queries.trackers import without_witness
 from lucos.environments.backups.former_names import FORMER_NAMES, with_new_names
+from lucos.environments.backups.inheritance import HERITAGES, with_inherited
 from lucos.environments.backups.records import TARGETS_MAX, TargetRecord
 from lucos.model import Event
-from lucos.storage.repository import Backup
+from lucos.storage.repository import Backup, Repository
 
 RELAYED = (
     requests.RunBackup,
@@ -111,9 +112,13 @@ async def relay(context: Context, request: requests.Request[T], node: str) -> T:
 async def rows_at(context: Context, target: TargetRecord) -> list[BackupRow]:
     luc = await registry.luc_id(context.agent)
     log = await FORMER_NAMES.values(context.agent)
-    return await in_repository(
-        target.access, lambda it: with_new_names(rows_of(it, luc, _manifests(it.id)), log)
-    )
+    heritages = await HERITAGES.values(context.whole_agent)
+
+    def read(repository: Repository) -> list[BackupRow]:
+        rows = rows_of(repository, luc, _manifests(repository.id))
+        return with_new_names(with_inherited(rows, heritages, luc), log)
+
+    return await in_repository(target.access, read)
 
 
 @lru_cache(maxsize=TARGETS_MAX)

@@ -31,7 +31,7 @@ from lucos.control.table import operation
 from lucos.environments.backups import contents
 from lucos.environments.backups.records import TargetRecord
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
-from lucos.environments.backups.retention import choose, describe, doubts
+from lucos.environments.backups.retention import choose, describe, doubts, is_of, without_namesakes
 from lucos.environments.backups.schedules import schedule_in, with_schedule_of
 from lucos.environments.backups.space import able_hosts, choose_hosts
 from lucos.environments.durability import volumes_of
@@ -79,6 +79,7 @@ async def restore_backup(
             _, rows = await owners.own_rows(context, scope.view.accounts, target.name)
         else:
             rows = await rows_at(context, target)
+        rows = rows if request.backup else without_namesakes(rows, context.agent.sites.name)
         row = choose(rows, request.ve, request.backup)
         ve = await ve_in(target, row)
         for doubt in () if request.backup else doubts(rows, row):
@@ -145,6 +146,10 @@ async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
     return contents.as_new(reduce(renamed, row.renames, from_json(document, VirtualEnvironment)))
 
 
+def _is_same_span(one: VirtualEnvironment, other: VirtualEnvironment) -> bool:
+    return bool(one.span and other.span and one.span.id == other.span.id)
+
+
 async def restore(
     context: Context,
     target: TargetRecord,
@@ -159,7 +164,9 @@ async def restore(
     """Restore a backup as the VE `name`. All possible checks run before any data is copied."""
     agent = context.agent
     volumes = {volume: volume for volume in contents.kept_volumes(ve) if volume in row.disks}
-    if ve.span and name == ve.name:
+    now = await VES.get(agent, name) if name == ve.name and not admit else None
+    in_place = bool(now and (now.span or ve.is_part) and (is_of(row, now) or _is_same_span(now, ve)))
+    if ve.span and name == ve.name and not in_place:
         await check_in_no_site(context, ve)
     ve, images = await _images_for(context, target, row, ve)
     if name != ve.name:
@@ -175,7 +182,7 @@ async def restore(
                 name, f"{name} usually starts after {listed(absent)}, which this cluster lacks"
             )
     await check_name(context, name)
-    await managed(quiet(context), partial(CheckNewVe, ve=ve), {name})
+    await managed(quiet(context), partial(CheckNewVe, ve=ve, in_place=in_place), {name})
     lacking = [*await hosts_without(agent, target.name)]
     if lacking:
         text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
@@ -222,7 +229,9 @@ async def restore(
             )
             sources[each] = f"{ids[each]}{TRASH_SUFFIX}@{version}"
         outcomes = await managed(
-            quiet(context), partial(CreateVe, ve=ve, sources=sources, hosts=hosts, start=start), {name}
+            quiet(context),
+            partial(CreateVe, ve=ve, sources=sources, hosts=hosts, start=start, in_place=in_place),
+            {name},
         )
     finally:
         for each in ids.values():
@@ -230,7 +239,7 @@ async def restore(
                 await managed(quiet(context), partial(ManageAside, verb="rm", id=each), {name})
     if not start:
         await _wait_in_pools(context, name, {ids[each] + TRASH_SUFFIX for each in pooled})
-        if on := tuple(vm.id for vm in ve.on):
+        if on := tuple(vm.id for vm in ve.on if not in_place):
             order = partial(SwitchVe, ve=name, event="start", restart=on)
             outcomes[:0] = await managed(quiet(context), order, {name})
     disks = {new: old for new, old in volumes.items() if new != old and new.endswith(OF_DISK)}

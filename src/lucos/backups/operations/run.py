@@ -18,7 +18,19 @@ from lucos.backups.operations import owners
 from lucos.backups.operations.relay import at_target, relay, rows_at
 from lucos.backups.operations.snapshots import Snapshot, needs_checkpoint, snapshot
 from lucos.backups.operations.upkeep import planned
-from lucos.backups.rows import ACCOUNT, BOARDS, CHARGE, HOST, LAST_RENAME, LUC, NOTE, NUMBER, OWNER, target_of
+from lucos.backups.rows import (
+    ACCOUNT,
+    BOARDS,
+    CHARGE,
+    HOST,
+    LAST_RENAME,
+    LUC,
+    NOTE,
+    NUMBER,
+    OWNER,
+    SITE,
+    target_of,
+)
 from lucos.cluster.disk_service import storage_address
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount
@@ -33,7 +45,7 @@ from lucos.environments.backups.contents import DOCUMENT, IMAGE, kept_volumes, n
 from lucos.environments.backups.former_names import FORMER_NAMES, last_rename
 from lucos.environments.backups.records import TargetRecord
 from lucos.environments.backups.retention import boards_of, display_name
-from lucos.environments.backups.schedules import schedule_in
+from lucos.environments.backups.schedules import schedule_in, tag_schedules_of
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records import ves
 from lucos.environments.records.checkpoints import supersede
@@ -116,6 +128,7 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
     agent, by = context.agent, {BY: context.caller.name}
     ve = await _ve_called(context, name) if name != OF_CLUSTER else None
     labels = {LUC: await registry.luc_id(agent), HOST: agent.node} | ({NOTE: remark} if remark else {})
+    labels |= {SITE: agent.sites.name} if agent.sites.federated else {}
     account, charge = await _payer(context, target, ve) if ve else (None, "")
     if account:
         labels |= {OWNER: account.owner, ACCOUNT: repr(account.since_s), CHARGE: charge}
@@ -154,7 +167,7 @@ async def _payer(
         return None, ""
     if context.caller != SCHEDULER:
         return account, MANUAL if context.caller.confined_to else ""
-    tagged = (each for each in await registry.tag_schedules(context.agent) if each.tag in (ve.tags or ()))
+    tagged = tag_schedules_of(ve, await registry.tag_schedules(context.agent))
     by_tag, own = any(each.schedule.target in (None, target.name) for each in tagged), schedule_in(ve.source)
     return account, SCHEDULED if own and not (by_tag or schedule_fault(account.quota, own)) else ""
 

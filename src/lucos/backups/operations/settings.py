@@ -182,7 +182,8 @@ async def add_schedule(context: Context, request: requests.AddSchedule) -> None:
     request.schedule.check()
     if request.schedule.target or not await registry.targets(context.agent):
         await registry.find_target(context.agent, request.schedule.target or "")
-    if len({record.key, *(each.key for each in await registry.tag_schedules(context.agent))}) > SCHEDULES_MAX:
+    own = (each.key for each in await registry.tag_schedules(context.agent) if not each.boards)
+    if len({record.key, *own}) > SCHEDULES_MAX:
         raise Refused(
             f"a cluster has at most {SCHEDULES_MAX} schedules by tag", hint="luc backup schedule rm"
         )

@@ -130,6 +130,8 @@ async def planned(context: Context, target: TargetRecord, ve: str, keep: Keep | 
     rules = {d.state.name: [each for _, each in d.schedules] for d in duties if d.state.target == target.name}
 
     def rules_of(row: BackupRow) -> Sequence[Keep]:
+        if row.foreign and (row.site or context.agent.sites.federated):
+            return ()  # another site's VE may have the same name
         lives = row.name == OF_CLUSTER or (row.name in ves and is_of(row, ves[row.name]))
         return [keep] if keep else rules.get(row.name, ()) if lives and not row.foreign else ()
 

@@ -68,7 +68,7 @@ class Seals:
         limit = (SEALS_MAX if degraded else LEGACY_SEALS_MAX) - spare
         if not temporary and len(mirror.seals.lasting) >= limit:
             return False
-        if files := self._disks.nvram.read(disk) or self._stored_nvram(disk):
+        if files := self._disks.nvram.read(disk) or self.stored_nvram(disk):
             if (image := self._image(seal)) is None:
                 return False
             self._disks.nvram.adopt(files, image)
@@ -145,7 +145,7 @@ class Seals:
             with recording():
                 nvram.reset(disk, nvram.of(seal_image(seal), image), volume if current else "")
 
-    def _stored_nvram(self, disk: str) -> Files:
+    def stored_nvram(self, disk: str) -> Files:
         """A promoted replica has no files until its VM starts."""
         folder, catalogue = self._disks.folder(disk), Catalogue(self._blobs)
         if not (folder.ended and catalogue.has(volume := folder.record.volume)):

@@ -233,15 +233,15 @@ class DiskCrossings:
                             return
                     case _Compare(volume=volume) if volume in mirrors:
                         if volume in leftovers:
-                            _check_space(mirrors[volume])
+                            check_space(mirrors[volume])
                             self._prefill(mirrors[volume], leftovers[volume], request.first)
                             _flush(mirrors)
                         peer.send(_hashes(mirrors[volume], request))
                     case _Write(volume=volume, offset=offset, data=data) if volume in mirrors:
-                        _write(mirrors[volume], offset, data)
+                        write_range(mirrors[volume], offset, data)
                         due, unflushed_bytes = divmod(unflushed_bytes + len(data), FLUSH_BYTES)
                         if due:
-                            _check_space(mirrors[volume])
+                            check_space(mirrors[volume])
                             _flush(mirrors)
                     case _:
                         raise malformed("the VM has no such disk")
@@ -256,7 +256,7 @@ class DiskCrossings:
             for chunk, (known, present) in enumerate(zip(*hashes, strict=False), first):
                 if known is None or known != present:
                     offset = chunk * local.chunk_bytes
-                    _write(mirror, offset, old.read_surely(offset, local.size(chunk)))
+                    write_range(mirror, offset, old.read_surely(offset, local.size(chunk)))
 
     def _mirrors(self, disks: Mapping[str, str]) -> dict[str, Mirror]:
         return {volume: self._mirror(disk) for volume, disk in disks.items()}
@@ -276,7 +276,7 @@ def _hashes(mirror: Mirror, request: _Compare) -> list[bytes]:
     ]
 
 
-def _write(mirror: Mirror, offset: int, data: bytes) -> None:
+def write_range(mirror: Mirror, offset: int, data: bytes) -> None:
     if not offset < offset + len(data) <= mirror.size_bytes:
         raise malformed("a write is outside its disk")
     with mirror.kept_open():
@@ -286,7 +286,7 @@ def _write(mirror: Mirror, offset: int, data: bytes) -> None:
             mirror.clear(offset, len(data), punch=True)
 
 
-def _check_space(mirror: Mirror) -> None:
+def check_space(mirror: Mirror) -> None:
     """A full drive would pause the guests of this host."""
     if not measure_drive(mirror.local.folder).available_bytes:
         raise Refused(

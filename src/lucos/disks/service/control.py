@@ -210,4 +210,4 @@ class _Handler(BaseRequestHandler):
         kind = (found := self.server.operations[call.op]).kind
         if unknown := sorted(call.args.keys() - kind.__struct_fields__):
             raise Unsupported(f"{call.op} got an unexpected keyword: {', '.join(unknown)}")
-        return found.perform(msgspec.convert(call.args, kind))
+        return found.perform(msgspec.convert(call.args, kind, str_keys=True))

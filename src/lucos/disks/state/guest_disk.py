@@ -46,6 +46,8 @@ class GuestDisk(DiskFolder):
         self.retry: Literal["open", "delete"] | None = None
         """What failed for lack of the store or of a writable drive."""
         self.checkpoint: tuple[Future[Version], Files] | None = None
+        self.cargo_token = ""
+        """See `actors.cargo.Begin`."""
         self.seal_progress = ""
         """A text for users while a seal is uploaded or restored."""
         self.awaited_by: tuple[str, int] | None = None

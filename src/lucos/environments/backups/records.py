@@ -35,13 +35,16 @@ TARGETS = Table(
 """The host that has the lease of a target's record makes the scheduled backups."""
 
 
-class TagSchedule(msgspec.Struct, frozen=True):
+class TagSchedule(msgspec.Struct, frozen=True, omit_defaults=True):
+    """With `boards`, it came from another site, and covers only the VE that has one of them."""
+
     tag: str
     schedule: Schedule
+    boards: tuple[str, ...] = ()
 
     @property
     def key(self) -> str:
-        return SCHEDULES.key(f"{self.schedule.target or ''}/{self.tag}")
+        return SCHEDULES.key("/".join((self.schedule.target or "", self.tag, *self.boards[:1])))
 
 
 SCHEDULES = Table("backup/schedule/", TagSchedule, on_split=OnSplit.COPY, backed_up=True)

@@ -28,10 +28,12 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import with_boards
 from lucos.environments.messages import Managed, ManageVms, Surveyed, SwitchVe
-from lucos.environments.name_lookup import check_placeable, find_ve
+from lucos.environments.name_lookup import check_placeable, find_ve, resolve_ve
 from lucos.environments.placement import solution_of, with_rules
+from lucos.environments.protection import check_unprotected
 from lucos.environments.records import disk_claims
 from lucos.environments.records.disk_claims import DISKS, read_disks, undone
+from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.ves import VES, create, overwrite
 from lucos.environments.workflows.disks.trash import delete_volumes
 from lucos.environments.workflows.power import manage
@@ -48,6 +50,7 @@ from lucos.volumes.clones import clone_volume
 from lucos.volumes.lineage import Lineage, Why, display_name
 from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up, read_named
 from lucos.volumes.seals import find_seals
+from lucos.volumes.transfers import held_disks, notify
 
 _AS_COPY = "--as NAME restores a copy beside it"
 
@@ -61,12 +64,14 @@ class CheckNewVe(Reminder, Ask[Managed], frozen=True):
 
     ve: VirtualEnvironment
     clone_of: str = ""
+    in_place: bool = False
 
 
 class CreateVe(Reminder, Ask[Managed], frozen=True):
     """Create and start a VE with volumes based on `sources` (`IMAGE@N`, or a seal on a host).
 
     Its stopped VMs get their disks at once if they have `hosts`. Without `start`, all stay stopped.
+    `in_place`: the VE exists, and has more VMs than this part. Only the part's volumes are replaced.
     """
 
     ve: VirtualEnvironment
@@ -74,6 +79,7 @@ class CreateVe(Reminder, Ask[Managed], frozen=True):
     clone_of: str = ""
     hosts: dict[str, str] = {}
     start: bool = True
+    in_place: bool = False
 
 
 class DiscardVe(Reminder, Ask[Managed], frozen=True):
@@ -83,8 +89,41 @@ class DiscardVe(Reminder, Ask[Managed], frozen=True):
 
 
 async def check_new_ve(ctx: TrackerContext, request: CheckNewVe) -> tuple[Outcome, ...]:
-    await _checked_request(ctx, await ctx.survey(), request)
+    if request.in_place:
+        await _stopped_vms(ctx, request.ve)
+    else:
+        await _checked_request(ctx, await ctx.survey(), request)
     return ()
+
+
+async def _stopped_vms(ctx: TrackerContext, backup: VirtualEnvironment) -> list[VmSpec]:
+    """The present specs of the VMs in a part's backup."""
+    now = resolve_ve(await ctx.survey(backup.name), backup.name)
+    vms = [vm for vm in now.vms if any(vm.id == it.id for it in backup.vms)]
+    for name in sorted({*volumes_of(backup.vms)} - {*volumes_of(vms)}):
+        hint = f"luc apply adds its VM to this site, and luc migrate brings it here; {_AS_COPY}"
+        raise Refused(f"{now.name} exists, and its VMs in this site lack {display_name(name)}", hint=hint)
+    for vm in (vm for vm in vms if vm.id not in now.off):
+        hint = f"after luc stop {vm.id}, the restore moves its disks to the trash; {_AS_COPY}"
+        raise Refused(f"{vm.id} exists, and is not stopped", hint=hint)
+    check_unprotected(now, [vm.id for vm in vms], "be restored")
+    await check_rollback(ctx.calls, now, now)
+    return vms
+
+
+async def _replace_volumes(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ...]:
+    """The VMs stay stopped, so none starts with only some of its disks."""
+    async with ctx.lock(request.ve.name):
+        vms = await _stopped_vms(ctx, request.ve)
+        held = await held_disks(ctx.calls, (await read_named(ctx.calls, request.sources)).values(), ctx.gone)
+        revert = partial(Lineage.revert, why=Why.REPLACED, held=held)
+        steps = {name: partial(revert, source=source) for name, source in request.sources.items()}
+        for lineage in await together([partial(change, ctx.calls, *it) for it in steps.items()], AT_ONCE):
+            notify(ctx.world, await finish_tasks(ctx.calls, lineage))
+        placed = [vm for vm in vms if vm.id in request.hosts]
+        failures = {vm.id: await _create_disks(ctx, vm, request.hosts[vm.id]) for vm in placed}
+    note = "its former disks are in the trash"
+    return tuple(Outcome(vm.id, True, VmState.READY, note=note + failures.get(vm.id, "")) for vm in vms)
 
 
 async def _checked_request(
@@ -154,6 +193,8 @@ def _taken(disk: DataDisk) -> AlreadyExists:
 
 
 async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ...]:
+    if request.in_place:
+        return await _replace_volumes(ctx, request)
     survey = await ctx.survey()
     ve = await _checked_request(ctx, survey, request)
     ve = replace(ve, life=ctx.calls.number(), owner=ve.owner or ctx.owner)

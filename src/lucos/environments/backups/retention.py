@@ -82,9 +82,23 @@ def of_name(rows: Sequence[BackupRow], name: str) -> list[BackupRow]:
     raise UnknownObject(f"the target has no backup of {display_name(name)}", hint=hint)
 
 
+def without_namesakes(rows: Sequence[BackupRow], site: str) -> list[BackupRow]:
+    """Omit the backups of other sites' VEs that only share their name with a VE of this `site`."""
+    boards: dict[str, set[str]] = {}
+    for row in (row for row in rows if not row.foreign or row.site == site):
+        boards.setdefault(row.name, set()).update(row.boards)
+
+    def is_namesake(row: BackupRow) -> bool:
+        is_remote = row.foreign and row.site not in ("", site)
+        return is_remote and row.name in boards and boards[row.name].isdisjoint(row.boards)
+
+    return [row for row in rows if not is_namesake(row)]
+
+
 def describe(row: BackupRow) -> str:
     """A backup's id, date and origin."""
     origin = f"cluster {row.luc or 'unknown'}" + (row.host and f", host {row.host}")
+    origin += row.site and f", site {row.site}"
     return f"{row.id} of {datetime.fromtimestamp(row.time_s, UTC):%F %R} UTC ({origin})"
 
 

@@ -14,6 +14,7 @@ from lucos.common.plain import lasted, listed
 from lucos.common.texts import parse_toml
 from lucos.common.toml_editor import TomlEditor
 from lucos.environments.backups.records import DAMAGE, PRUNE, SCRUB, UPKEEP, State, TagSchedule, TargetRecord
+from lucos.environments.backups.retention import boards_of
 from lucos.model import VeState, VirtualEnvironment
 from lucos.model.ve.backup import Schedule
 
@@ -127,7 +128,13 @@ def _schedules_of(ve: VirtualEnvironment, tagged: Sequence[TagSchedule]) -> Iter
         return
     if own := schedule_in(ve.source):
         yield "", own
-    yield from ((each.tag, each.schedule) for each in tagged if each.tag in (ve.tags or ()))
+    yield from ((each.tag, each.schedule) for each in tag_schedules_of(ve, tagged))
+
+
+def tag_schedules_of(ve: VirtualEnvironment, tagged: Iterable[TagSchedule]) -> list[TagSchedule]:
+    """The schedules that came with a VE apply until this site has its own."""
+    found = [each for each in tagged if each.tag in (ve.tags or ())]
+    return [it for it in found if not it.boards] or [it for it in found if {*it.boards} & {*boards_of(ve)}]
 
 
 def due(all_duties: Iterable[Duty], target: str, now_s: float) -> list[Duty]:

@@ -38,6 +38,7 @@ from lucos.environments.records.checkpoints import (
     write,
 )
 from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks, let_go, read_disks
+from lucos.environments.records.partial_checkpoints import for_present_vms, joined_since, left_since
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import VES, amend, create, overwrite
@@ -97,7 +98,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             return ()
         # More checkpoints may be made during the upload.
         while not (seals := _all_seals(found := await read(ctx.calls, name))).keys() <= stored:
-            chosen = choose(found, name, request.number)
+            chosen = for_present_vms(choose(found, name, request.number), asked_of)
             local = await _in_place(ctx, asked_of, chosen)
             local |= (stale := await _in_stale_replicas(ctx, chosen))
             trashed = await _in_trash(ctx, asked_of, chosen, local)
@@ -109,29 +110,34 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         before = find_ve(survey, name)
         if _is_obsolete(request, before):
             return ()
+        joined, left = joined_since(checkpoint, before), left_since(checkpoint, before)
+        checkpoint = for_present_vms(checkpoint, before)
         if seals:
             _check_same_life(asked_of, before, checkpoint)
-        ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
+        ending = {
+            vm: node for vm, node in locations(survey).items() if ve_of(vm) == name and vm not in joined
+        }
         if before and before.state is not VeState.RESTORING:
             check_unprotected(before, None, "be rolled back")
         check_still(survey, name)
         await check_rollback(ctx.calls, before, checkpoint.ve)
         versions = await _versions(ctx, checkpoint, before) | {n: checkpoint.disks[n] for n in trashed}
         disks = await read_disks(ctx) if has_disks(checkpoint.ve) else {}
-        ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=ctx.calls.number()))
+        ve = owned_as(before, _as_it_was(checkpoint, versions, disks, joined, life=ctx.calls.number()))
         ve = _with_sizes(ve, before or ve, local)
         # Saved memory can resume only with the volume that it was saved with.
         same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
         woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same
-        ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
+        ve = replace(ve, vms=tuple(vm if vm.id in woken | joined else cold(vm) for vm in ve.vms))
         ve = await renewed(ctx, with_boards(survey, ve, ve.life))
         await check_range(ctx, survey, ve)
         booted = {vm.id: vm for vm in checkpoint.booted or () if vm.id in woken}
         if not (before and before.state is VeState.RESTORING):
             for vms in (ve.vms, with_hardware_of(booted, ve.vms)):
                 check_still_free(survey, replace(ve, vms=vms))
+        starting = [vm for vm in ve.on if vm.id not in joined]
         placed = on_any_driver(
-            replace(ve, vms=with_hardware_of(booted, ve.on)), {vm.id for vm in ve.on} - woken
+            replace(ve, vms=with_hardware_of(booted, starting)), {vm.id for vm in starting} - woken
         )
         posed = await _place(ctx, without(survey, ending), placed, local)
         starts = starts_of(solution_of(*posed, f"{name} cannot be placed").plan, woken)
@@ -206,6 +212,11 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         if has_disks(before):
             await let_go(ctx, name, ve.vms)
     await copy_reverted(ctx, reverted)
+    for vm in sorted(joined | left):
+        text = (
+            f"{vm} is not restored: it has {'left' if vm in left else 'joined'} the checkpoint's site since"
+        )
+        ctx.world.emit(EventKind.WARNING, name, text)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
 
 
@@ -385,7 +396,7 @@ async def _versions(
         if name not in versions and not name.endswith(OF_DISK):
             why = f"checkpoint {checkpoint.number} is not whole any more: {display_name(name)} was deleted"
             raise Refused(why, hint=f"luc checkpoint ls {checkpoint.ve.name} shows the others")
-    attached = {disk.kept for vm in ve.vms for disk in vm.disks} if ve and ve.span else set()
+    attached = {disk.kept for vm in ve.vms for disk in vm.disks} if ve else set()
     returned = {  # from another site, each as a new volume
         name
         for name, lineage in (await read_named(ctx.calls, attached & checkpoint.volumes.keys())).items()
@@ -413,12 +424,17 @@ async def _revert(ctx: TrackerContext, name: str, version: str, undo: str, held:
 
 
 def _as_it_was(
-    checkpoint: VeCheckpoint, versions: Mapping[str, str], known: Mapping[str, DiskRecord], life: int
+    checkpoint: VeCheckpoint,
+    versions: Mapping[str, str],
+    known: Mapping[str, DiskRecord],
+    joined: set[str],
+    life: int,
 ) -> VirtualEnvironment:
     """The checkpoint's VE, with a new `life`. Data disks keep their current size."""
     was = checkpoint.ve
     # Stopped VMs' disks and pending disks that were not in the store at the checkpoint stay as they are now.
-    used = {d.kept for vm in checkpoint.as_they_ran.values() if vm.id not in was.off for d in vm.disks}
+    ran = (vm for vm in checkpoint.as_they_ran.values() if vm.id not in (*was.off, *joined))
+    used = {disk.kept for vm in ran for disk in vm.disks}
     unkept = {d.kept for vm in was.vms for d in vm.disks} - used - checkpoint.disks.keys()
     disks = {name: each.disk for name, each in known.items() if each.disk.kept in (*versions, *unkept)}
     return replace(

@@ -18,6 +18,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from lucos.actors import Message, UnderWay
+from lucos.actors.cargo import CargoStep, CreateCargoDisk
 from lucos.actors.disks import (
     ChangeImage,
     CloneDisk,
@@ -60,6 +61,8 @@ T = TypeVar("T")
 StorageRequest = (
     ListDisks
     | StoreDisk
+    | CargoStep
+    | CreateCargoDisk
     | CloneDisk
     | CloseDisk
     | CreateDisks
@@ -143,6 +146,10 @@ class Storage:
                 )
             case CloneDisk():
                 await self._ask(protocol.Clone(request))
+            case CreateCargoDisk():
+                await self._ask(protocol.CreateCargo(request))
+            case CargoStep():
+                return replace(await self._ask(protocol.Carry(request.disk, request.step)), call_id=call_id)
             case TakeDisk():
                 await in_thread(lambda: self._disks.take_stopped(request))
             case SealDisk(disk=disk, seal=seal):
@@ -264,5 +271,7 @@ def _failed(request: StorageRequest, error: LucError) -> Message:
             return DiskStored(request.call_id, error=error.in_full)
         case LookUpImages():
             return ImagesFound(request.call_id, error=error.in_full)
+        case CargoStep():
+            return request.error_reply(error)
         case _:
             return Performed(request.call_id, False, error.in_full, error.kind)

@@ -9,6 +9,7 @@ from math import ceil
 import msgspec
 
 from lucos.actors import Actor, Message, Reminder, UnderWay, World, address
+from lucos.actors.cargo import CargoResult, CargoStep, CreateCargoDisk
 from lucos.actors.crossing import ContinueVm, DescribeVm, SendVm, VmDescribed
 from lucos.actors.disks import (
     ChangeImage,
@@ -65,7 +66,8 @@ from lucos.actors.ports import (
 from lucos.actors.world import Timer
 from lucos.common.errors import Busy, ErrorKind, LucError, Refused
 from lucos.hypervisors.simulated import registry_load
-from lucos.hypervisors.simulated.disks import Superseded
+from lucos.hypervisors.simulated.cargo import CargoDisks
+from lucos.hypervisors.simulated.disks import STEP_S, Superseded
 from lucos.hypervisors.simulated.fleet import SimulatedFleet
 
 __all__ = ["SimulatedFleet", "SimulatedHypervisor", "SimulatedSampleDue"]
@@ -181,6 +183,8 @@ class SimulatedHypervisor(Actor):
                 self._checkpoint(message, sender)
             case DescribeVm() | SendVm() | ContinueVm():
                 self._cross(message, sender)
+            case CargoStep() | CreateCargoDisk():
+                self._carry(message, sender)
             case Subscribe():
                 # A subscriber has just started or restarted, so it knows no earlier reading.
                 self._last_readings.pop(sender, None)
@@ -209,6 +213,22 @@ class SimulatedHypervisor(Actor):
             except LucError as error:
                 answer = VmDescribed(call_id, False, error.in_full, error.kind)
             self.world.send(sender, answer)
+
+    def _carry(self, request: CargoStep | CreateCargoDisk, sender: str) -> None:
+        cargo = CargoDisks(self._host, self._disks, self._store)
+        if isinstance(request, CreateCargoDisk):
+            self._attempt(request.call_id, sender, partial(cargo.create, request))
+            return
+        try:
+            self._send_slowly(sender, *cargo.step(request))
+        except LucError as error:
+            self.world.send(sender, request.error_reply(error))
+
+    def _send_slowly(self, sender: str, result: CargoResult, left_s: float) -> None:
+        self.world.send(sender, UnderWay(result.call_id) if left_s > 0.0 else result)
+        if left_s > 0.0:
+            rest = sender, result, left_s - STEP_S
+            self._fleet.simulation.schedule(min(left_s, STEP_S), self._send_slowly, self._node, rest)
 
     def _keep(self, message: Message, sender: str) -> None:
         """Answer the messages of `actors.disks`."""

@@ -99,6 +99,7 @@ class HostDisk(msgspec.Struct, eq=False):
     trash_image: str = ""  # see `RepairDisk.image`
     replica_host: str = ""  # see `Policy.host`
     precopied: bool = False
+    cargo_token: str = ""
     attach_s: float = 0.0
     seals: dict[str, Version] = {}
     temporary_seals: frozenset[str] = frozenset()
@@ -461,13 +462,13 @@ class Disks:
             replicated_seals=tuple(seal for seal in disk.seals if replica and seal in replica.seals),
         )
 
-    def _find(self, host: Host, name: str) -> HostDisk:
+    def find(self, host: Host, name: str) -> HostDisk:
         if (disk := self.on.get(host, {}).get(name)) is None:
             raise UnknownObject(f"{host.name} has no disk {name}")
         return disk
 
     def close(self, host: Host, name: str) -> None:
-        disk = self._find(host, name)
+        disk = self.find(host, name)
         if disk.vm:
             raise Refused(f"{disk.vm} has the disk {name}")
         disk.turn += 1
@@ -475,7 +476,7 @@ class Disks:
         self._end(disk)
 
     def repair(self, host: Host, order: RepairDisk) -> None:
-        disk = self._find(host, order.disk)
+        disk = self.find(host, order.disk)
         self._store.require(host)
         if order.image and disk.ended and not disk.left:
             if self._store.writer(order.image) != disk.name:
@@ -505,7 +506,7 @@ class Disks:
         self._end(disk)
 
     def clone(self, host: Host, order: CloneDisk) -> None:
-        source = self._find(host, order.former)
+        source = self.find(host, order.former)
         self._store.require(host)
         if not (order.seal in source.seals if order.seal else source.ended):
             raise UnknownObject(f"the disk {source.name} has no seal {order.seal}")
@@ -519,13 +520,13 @@ class Disks:
         self._store.add(disk.volume, base)
 
     def scrub(self, host: Host, name: str) -> None:
-        disk = self._find(host, name)
+        disk = self.find(host, name)
         disk.scrub = ScrubStatus(self._simulation.now_s, damage=disk.damage)
 
     def reclaim(self, host: Host, name: str, former: str) -> None:
         if name in self.on.get(host, {}):
             return
-        disk, store = self._find(host, former), self._store
+        disk, store = self.find(host, former), self._store
         store.require(host)
         if disk.left or not disk.ended or is_later(store.writer(disk.volume), name):
             raise Refused(f"the disk {former} cannot become that of {disk.volume}")
@@ -558,7 +559,7 @@ class Disks:
         done: Callable[[int, LucError | None], None],
     ) -> None:
         """Handle a `StoreDisk`. `done` gets the version. Raises a `LucError` if the upload cannot start."""
-        disk, store = self._find(host, name), self._store
+        disk, store = self.find(host, name), self._store
         if not (disk.ended or disk.left):
             raise Refused(f"the disk {name} on {host.name} has not ended")
         store.require(host)
@@ -604,7 +605,7 @@ class Disks:
         return True
 
     def seal_stopped(self, host: Host, order: SealDisk) -> None:
-        disk, now = self._find(host, order.disk), Instant(self._simulation.now_s, self._simulation.now_s)
+        disk, now = self.find(host, order.disk), Instant(self._simulation.now_s, self._simulation.now_s)
         seal = partial(self.seal, temporary=order.temporary, degraded=order.degraded)
         if disk.left or not (disk.ended and seal(disk, order.seal, now)):
             raise Refused(f"the disk {disk.name} cannot be sealed on {host.name}")

@@ -1,1 +1,1 @@
-"""The data that follows a VE to another site."""
+"""Sends the stopped disks, checkpoints and backup history of a VE to another site."""

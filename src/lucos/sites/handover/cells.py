@@ -26,7 +26,7 @@ from lucos.environments.durability import volumes_of
 from lucos.environments.handover import ApplyMove, BootArrival
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.name_lookup import ve_of
-from lucos.environments.records.moves import MOVES, Move, Owner
+from lucos.environments.records.moves import MOVES, Move
 from lucos.environments.records.spans import SPANS, begin_move, described, end_move
 from lucos.environments.records.ves import VES
 from lucos.model import Kill, VmState
@@ -69,9 +69,6 @@ class AgentCell:
         return lineage.handover if lineage else None
 
     async def update_part(self, move: Move) -> None:
-        if move.is_cold and move.incoming:
-            step = cargo.adopt if move.owner is Owner.HERE else cargo.discard
-            await step(self._agent, ve_of(move.vm), move.key)
         await call(self._agent, ENVIRONMENTS, partial(ApplyMove, move=move), ACTION_TIMEOUT_S)
 
     async def unlock(self, move: Move) -> None:
@@ -106,7 +103,7 @@ class AgentCell:
 
     async def release_if_complete(self, move: Move) -> bool:
         if move.is_cold:
-            return await cargo.is_complete(self._agent, ve_of(move.vm), move.key)
+            return await cargo.is_complete(self._agent, move)
         try:
             await self.run_guest(move)
         except (UnknownObject, Refused):
@@ -174,7 +171,7 @@ class SourceCell(AgentCell):
             self._agent.runtime.emit(EventKind.MIGRATION_PROGRESS, move.vm, text, {})
 
         before = await self._stopped_volumes()
-        await cargo.send(self._agent, ve_of(move.vm), move.key, move.peer, [move.vm], report)
+        await cargo.send_stopped(self._agent, move, self.host, report)
         if await self._stopped_volumes() != before:
             raise Refused(f"another command has changed the disks of {move.vm}")
 

@@ -29,6 +29,7 @@ from lucos.model import Detail, Outcome
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.resources.messages import HANDOVER, SiteFull
+from lucos.sites.cargo.channel import CARGO, serve_cargo
 from lucos.sites.handover import protocol
 from lucos.sites.handover.admission import (
     acceptance,
@@ -98,6 +99,7 @@ class SiteHandover(Controller):
         agent.sites.answer(TELL, Decision, self._told)
         agent.sites.answer(IS_OPEN, Inquiry, lambda _, it: protocol.is_open(AgentCell(agent, it.vm), it.key))
         agent.sites.answer(USERS, UsersQuery, partial(own_users, agent))
+        agent.sites.serve(CARGO, partial(serve_cargo, agent))
         agent.sites.serve(ECHO, echo)
         agent.sites.serve(PROBE, take_probe)
 

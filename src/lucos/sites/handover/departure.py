@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
@@ -78,7 +77,7 @@ async def _send_all(context: Context, span: Span, request: SendPart) -> list[Out
     states = {vm: (await leaving_instance(context.agent, survey, vm)).state for vm in request.vms}
     stopped = [vm for vm, state in states.items() if state is VmState.READY]
     is_whole = span.temporary and all(vm.id in states for vm in part.vms)
-    await _copy_ahead(context, request, stopped, is_whole=is_whole)
+    await _copy_ahead(context, request, is_whole=is_whole)
     outcomes: list[Outcome] = []
     # A live transfer is the likeliest to fail, and a paused part takes no running VM.
     for vm in sorted(states, key=lambda vm: (vm in stopped, states[vm] is VmState.PAUSED)):
@@ -93,13 +92,15 @@ async def _send_all(context: Context, span: Span, request: SendPart) -> list[Out
     return outcomes
 
 
-async def _copy_ahead(context: Context, request: SendPart, stopped: list[str], *, is_whole: bool) -> None:
+async def _copy_ahead(context: Context, request: SendPart, *, is_whole: bool) -> None:
     """Copy stopped disks and history while the VE is not locked. Later steps send only what has changed."""
-    key, peer = secrets.token_hex(16), context.agent.sites.cell_of(request.site).name
-    copy = cargo.send(context.agent, request.ve, key, peer, stopped, context.progress, whole=is_whole)
+    peer = context.agent.sites.cell_of(request.site).name
+    for warning in await cargo.prepare(context.agent, request.ve, peer, whole=is_whole):
+        await context.warn(request.ve, warning)
+    copy = cargo.send_ahead(context.agent, request.ve, peer, request.vms, context.progress, whole=is_whole)
     async with running(copy) as (copying,):
-        for warning in () if await until_abort(context, copying) else await copying:
-            await context.warn(request.ve, warning)
+        if not await until_abort(context, copying):
+            await copying
 
 
 async def _send(context: Context, request: SendPart, vm: str) -> Outcome:

@@ -22,6 +22,7 @@ from lucos.environments.records.spans import SPANS, Span, check_not_moving, shar
 from lucos.environments.records.undo_log import UNDO
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.parts import LeaveSpan, changed_meanwhile
+from lucos.model.events import EventKind
 from lucos.model.ve.span import SpanChange
 from lucos.sites.cargo import steps as cargo
 from lucos.sites.handover.ending import Standing, shrink
@@ -130,10 +131,19 @@ class SpanCell:
 
     async def hand_history(self, heir: str) -> None:
         agent, name = self._agent, self._name
+
+        async def report(volume: str, text: str) -> None:
+            agent.runtime.emit(EventKind.MIGRATION_PROGRESS, name, f"{volume}: {text}", {})
+
         async with keeping_span(agent, name) as is_alone:
             if not is_alone:
                 raise Busy(f"another host is moving {name}")
-            await cargo.hand_over_history(agent, name, heir, _unreported)
+            try:
+                await cargo.hand_over_history(agent, name, heir, report)
+            except LucError as error:
+                text = f"its checkpoints and backups have yet to follow it to {heir}: {error.in_full}"
+                agent.runtime.emit(EventKind.WARNING, name, text, {})
+                raise
         await remember(agent, [name], [heir])
 
     async def leave(self) -> None:
@@ -144,11 +154,7 @@ class SpanCell:
         await self._end(tuple(vm.id for vm in part.vms) if part else ())
 
     async def _end(self, vms: tuple[str, ...]) -> None:
-        await cargo.discard(self._agent, self._name, "")
+        await cargo.discard(self._agent, self._name)
         leave = partial(LeaveSpan, ve=self._name, revision=self._span.revision, vms=vms, by_itself=True)
         await call(self._agent, ENVIRONMENTS, leave, ACTION_TIMEOUT_S)
         spans_changed(self._agent)
-
-
-async def _unreported(_subject: str, _text: str) -> None:
-    pass

@@ -63,6 +63,7 @@ class AgentRoutes:
             protocol.Attach: self._attach,
             protocol.ReclaimDisk: self._reclaim,
             protocol.Clone: self._clone,
+            protocol.CreateCargo: lambda request: self._at(request.order.disk, request),
             protocol.Place: self._place,
             protocol.Names: self._names,
             protocol.Health: self._health,

@@ -46,7 +46,8 @@ Disk = Annotated[str, typer.Argument(help="A VM, such as shop.db, or a data disk
 def _note(row: BackupRow) -> str:
     notes = (
         "damaged" if row.damaged else "",
-        f"of the cluster {row.luc}" if row.foreign else "",
+        f"site {row.site}" if row.site else "",
+        f"of the cluster {row.luc}" if row.foreign and not row.site else "",
         f"host {row.host}" if row.foreign and row.host else "",
         f"of an earlier {row.name}" if row.earlier else "",
         row.note,

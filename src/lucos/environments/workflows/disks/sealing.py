@@ -136,9 +136,9 @@ async def copy_reverted(ctx: TrackerContext, names: Collection[str]) -> None:
 
 
 def keeps_seals(ve: VirtualEnvironment, vm: VmSpec, *, upgraded: bool) -> bool:
-    """Other VMs leave their disks behind at a failover, or when they migrate to another site."""
+    """Other VMs leave their disks behind at a failover."""
     in_pools = not vm.needs_store and (upgraded or vm.durability == REPLICATED)
-    return in_pools and not (ve.span or ve.reliability.restart_from is RestartFrom.IMAGE)
+    return in_pools and ve.reliability.restart_from is not RestartFrom.IMAGE
 
 
 async def lost_hosts(ctx: TrackerContext, lineage: Lineage) -> set[str]:
