@@ -58,7 +58,9 @@ async def _checked_part(scope: Scope, whole: VirtualEnvironment, *, dry_run: boo
     named = {vm for rule in rules for vm in rule.members} | {vm for it in whole.published for vm in it.vms}
     if whole.owner != scope.view.account.owner or {*map(ve_of, named)} - {name}:
         raise Forbidden(f"{name} has another owner, or names VMs of another VE", hint="ask an admin")
-    check_divisible(replace(whole, constraints=(*rules,)), {})
+    check_divisible(
+        replace(whole, constraints=(*rules,)), {}, is_whole=bool(known and known.reliability.standby)
+    )
     # `after` may name VEs of other sites. Missing images are copied after the dry run.
     reach = await scope.reach(*{*(whole.after or ())} - stock.names)
     if dry_run:

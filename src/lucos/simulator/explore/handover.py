@@ -216,7 +216,7 @@ def _effect(state: _State, site: int, step: _Step) -> tuple[_State, Any]:
         case "is_open_at_source":
             state, answer = _serve(state, SOURCE, protocol.is_open(_CELL, KEY))
         case "is_peer_lost":
-            answer = (peer.lost or not own.has_peer) if own.has_span else step.arguments[0].applied
+            answer = peer.lost or not (own.has_span and own.has_peer)
         case "release_if_complete" if stopped:
             answer = own.arrived
         case "release_if_complete" if own.arrived and own.guest:

@@ -125,7 +125,7 @@ class SiteCopies(Controller):
     async def _update(self, record: Protected) -> None:
         async with self._turns[not record.copied_s]:
             ve, now = await VES.get(self._agent, record.ve), await PROTECTED.get(self._agent, record.name)
-            if ve and now == record and standby_of(ve.reliability.standby).site == record.site:
+            if ve and ve.vms and now == record and standby_of(ve.reliability.standby).site == record.site:
                 await origin.update(self._context, record, ve, self._throttle)
 
     async def _attempt(self, record: Protected, work: Callable[[], Awaitable[None]]) -> None:

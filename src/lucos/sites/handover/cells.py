@@ -76,7 +76,7 @@ class AgentCell:
 
     async def is_peer_lost(self, move: Move) -> bool:
         span = await SPANS.get(self._agent, ve_of(move.vm))
-        return move.peer not in span.members if span else move.applied
+        return span is None or move.peer not in span.members  # no span ends while a move has its lock
 
     async def tell(self, move: Move, given: bool) -> None:
         await self._tell(move.peer, Decision(move.vm, move.key, given, wait=move.owner is not None))
@@ -102,6 +102,8 @@ class AgentCell:
             await self.kill(move)  # a faulty source has committed an incomplete transfer
 
     async def release_if_complete(self, move: Move) -> bool:
+        if not await SPANS.record(self._agent, ve_of(move.vm)):
+            return False
         if move.is_cold:
             return await cargo.is_complete(self._agent, move)
         try:

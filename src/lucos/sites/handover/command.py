@@ -129,7 +129,7 @@ class SiteMigration:
         context, subject = self._context, self._request.vm
         if await self._is_recorded():
             return await self._send({self._home: {subject: self._host}})
-        part = await ask(context, self._home, GetPart(self._name))
+        self._home, part = await self._part_with_vms()
         if self._home != context.agent.sites.name and not (part.span and part.moves_whole):
             return await ask(context, self._home, self._request)  # a VM's short name, or release 0.4.0
         parts = await self._settled_parts((*(part.members or [self._home]), self._target))
@@ -162,6 +162,16 @@ class SiteMigration:
             f"its standby copy in {holder} starts anew; luc --site {self._target} doctor shows the progress"
         )
         return replace(outcome, note="; ".join(filter(None, (outcome.note, note))))
+
+    async def _part_with_vms(self) -> tuple[str, PartState]:
+        """An empty part may not know yet that the span has gone on without it."""
+        question = GetPart(self._name)
+        own = await ask(self._context, self._home, question)
+        if own.span and not own.vms:
+            for site, part in (await try_each(self._context, dict.fromkeys(own.members, question))).items():
+                if isinstance(part, PartState) and part.vms and part.span and part.span.id == own.span.id:
+                    return (self._home, own) if self._home in part.members else (site, part)
+        return self._home, own
 
     async def _is_recorded(self) -> bool:
         """Whether the target knows this VM as it is. Then no signature and no third site is needed."""
@@ -319,9 +329,8 @@ class SiteMigration:
 def _check_self_contained(site: str, ve: VirtualEnvironment) -> None:
     """A site's report must not get the user's signature on the disks or VMs of the target's other VEs."""
     named = {image for image in images_in(ve.vms) if may_be_volume(image.partition("@")[0])}
-    named |= {
-        vm for each in (ve, *ve.vms) for rule in each.constraints for vm in rule.members or ("all VMs",)
-    }
+    for rule in (*ve.constraints, *(rule for vm in ve.vms for rule in vm.constraints)):
+        named.update(rule.members or ["all VMs"])
     if foreign := [name for name in named if ve_of(name) != ve.name]:
         why = f"an image or a rule of {ve.name} names {min(foreign)}, outside that VE"
         raise Refused(why, hint=f"type the command on a host of {site}")

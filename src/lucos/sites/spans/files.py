@@ -208,7 +208,8 @@ async def _draft(
     else:
         owners |= {vm: site for site, vms in named.items() for vm in vms}
     owners |= owners_of(parts)
-    check_divisible(ve, owners)
+    is_whole = bool(span and span.temporary) and not named and len({*owners_of(parts).values()}) == 1
+    check_divisible(ve, owners, is_whole=is_whole)
     known = _known(span, await VES.get(context.agent, ve.name), parts, local=local)
     _check_disks(known, ve, owners, parts)
     layout = LayOut(0, ve, known, min(part.mtu for part in parts.values()), dry_run)
