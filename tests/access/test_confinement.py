@@ -19,6 +19,7 @@ from lucos.common.errors import AlreadyExists, Forbidden, InputError, Refused, U
 from lucos.control.context import Permission
 from lucos.control.table import operation
 from lucos.model import Kill, Plan, PlannedAction, VirtualEnvironment, Vjob, VmSpec
+from lucos.model.ve.rename import NameChange
 from support.web.owners import OwnedLuc, add_image, ve_file
 
 RULES = {kind: entry.owners for kind, entry in TABLE.items() if isinstance(entry.owners, Rule)}
@@ -125,6 +126,8 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
             r.AddSite(name, "lyon"),
             r.DropSite(name, "lyon"),
             r.DetachPart(name, ""),
+            r.RenamePart(name, NameChange(name, "new")),
+            r.ClonePart(name, VirtualEnvironment("new", ()), {}),
         ]
         unknown += [r.Load(name, "idle"), r.Workload(name, "idle"), r.AttachDisk("mine", name)]
     for name in ("golden", "golden@1", "vault.db"):

@@ -17,12 +17,13 @@ from lucos.api.diskstream import import_image
 from lucos.api.web import Role
 from lucos.backups.operations.restore import restore
 from lucos.cli.main import main
-from lucos.common.errors import AlreadyExists, Forbidden, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, Forbidden, Refused, UnknownObject, Unreachable
 from lucos.control.context import Caller, Context
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS, begin_move, end_move, shared_with
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.remove import only
+from lucos.hypervisors.simulated.host import Disk
 from lucos.model.vefile import VeFile
 from lucos.sites.handover.admission import offer_for
 from lucos.sites.spans import coordinator, files
@@ -357,15 +358,17 @@ def test_refusals_change_nothing_and_keep_unrelated_ves_of_one_name(story):
 
 
 @pytest.mark.slow
-def test_a_member_gets_the_images_that_it_lacks(story, monkeypatch):
+@pytest.mark.parametrize("image", ["debian", "debian@1"])
+def test_a_member_gets_the_images_that_it_lacks(story, monkeypatch, image):
     async def check_image(name):
         await asyncio.to_thread(story.cells.lyon.call, requests.FindImage(name), answer_timeout_s=None)
         return {}
 
     monkeypatch.setattr(story.net["lyon"], "check_image", check_image)
     import_image(story.cells.paris, requests.ImportImage("debian", (2**30,)), [[(0, b"x" * 4096)]])
+    story.net["paris"].cell.storage.store.add("debian", Disk("debian"))
     file = story.file()
-    file.write_text(file.read_text().replace("mini", "debian"))
+    file.write_text(file.read_text().replace("mini", image))
     assert "image in lyon: none -> debian" in story.luc(f"plan {file}")
     assert not story.cells.lyon.call(requests.Images(), answer_timeout_s=None).images
     story.luc(f"run {file}")
@@ -511,3 +514,147 @@ def test_a_removed_site_is_dropped_during_a_move(story):
     assert "--lost" in story.luc("rm shop --yes", fails=True)
     story.luc("ve drop-site shop lyon --lost")
     assert story.span().members == ("paris",)
+
+
+DATA = '[[disk]]\nname = "data"\nvm = "db"\nsize_gib = 1\n'
+
+
+def names_in_both(story):
+    return sorted(row["id"] for row in story.luc("ps -a --format json"))
+
+
+@pytest.mark.slow
+def test_a_checkpoint_covers_all_parts_and_never_mixes_with_another(story):
+    def checkpoints(at="paris"):
+        return sorted((it["ve"], it["number"]) for it in story.luc("checkpoint ls shop --format json", at=at))
+
+    story.luc(f"run {story.file(more=DATA)}")
+    story.luc("checkpoint create lyon/shop")
+    way_back = re.search(r"luc (checkpoint restore .*) goes back", story.luc("checkpoint create shop"))[1]
+    with story.cells.lyon_cut():
+        assert "lyon/shop" in story.luc("checkpoint create shop", fails=True)
+        assert "leaves out lyon/shop" in story.luc("checkpoint ls shop")
+        assert "nothing was changed" in story.luc("checkpoint restore shop --yes", fails=True)
+    assert checkpoints() == [("lyon/shop", 1), ("paris/shop", 2), ("shop", 1)]
+    assert ("shop", 2) in checkpoints("lyon")
+    assert "of all its sites" in story.luc("checkpoint restore shop 2 --yes", fails=True)
+    story.luc("set shop.db --protect")
+    assert "is protected" in story.luc(f"{way_back} --yes", fails=True)
+    assert not story.run(VES.get(story.net["paris"], "shop")).restored
+    story.luc("set shop.db --no-protect")
+    story.luc(f"{way_back} --yes")
+    assert [story.run(VES.get(agent, "shop")).restored for agent in story.net.values()] == [1, 2]
+    story.luc("clone shop then --checkpoint 1")
+    story.luc("checkpoint rm shop 1 --yes")
+    assert checkpoints() == [("lyon/shop", 1), ("paris/shop", 2)]
+
+
+@pytest.mark.slow
+def test_backups_commands_disks_and_tags_reach_the_other_part(story):
+    assert "lyon/shop gets no backups" in story.luc(
+        "run " + str(story.file(more=DATA + '[backup]\nevery = "6h"'))
+    )
+    assert "luc --site lyon backup target add" in story.luc("backup create shop", fails=True)
+    assert "lyon/shop: the backup" in story.luc("ps shop")
+    assert "backup of lyon/shop" in story.luc("info shop")
+    assert "at the site lyon" in story.luc("disk resize data 2")
+    for target, vms in {"shop": ["shop.web", "shop.db"], "db": ["shop.db"], "shop.d*": ["shop.db"]}.items():
+        assert [ran.vm for ran in story.cells.paris.call(requests.Exec(target, "id"))] == vms
+    both = ["shop.web", "shop.db"]
+    assert [ran.vm for ran in story.cells.paris.call(requests.Exec("shop", "id", vms=(*both,)))] == both
+    story.luc("ve tag shop prod")
+    story.luc("checkpoint create --tag prod")
+    assert [row["ve"] for row in story.luc("checkpoint ls shop --format json")] == ["shop"]
+    story.luc("stop --tag prod")
+    assert {*story.vms().values()} == {"stopped"}
+
+
+@pytest.mark.slow
+def test_a_ve_with_only_local_vms_needs_neither_link_nor_login(story):
+    story.luc(f"run {story.file(web='', old='')}")
+    story.luc("site logout")
+    with story.cells.lyon_cut():
+        story.luc("rm shop.old --yes")
+        for line in (
+            "stop shop",
+            "start shop",
+            "set shop --cpu 2",
+            "checkpoint create shop",
+            "clone shop copy",
+        ):
+            assert "lyon" not in story.luc(line)
+        assert "paris/old" not in story.vms()
+        assert "shop leaves lyon" in story.luc(f"apply {story.file(web='', api='')} --yes")
+        for line in (
+            "rename shop store --yes",
+            "give store root",
+            "rm store --yes",
+            f"run {story.file(web='')}",
+        ):
+            story.luc(line)
+    assert story.span("lyon") is None
+    story.cells.paris.call(requests.SiteLogin(story.cells.token))
+    story.luc(f"apply {story.file(web='')} --yes")
+    story.run(story.net.exchange())
+    assert story.span() == story.span("lyon")
+    story.luc("rename shop store --yes")
+    assert story.run(SPANS.get(story.net["lyon"], "store"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "vms"),
+    [("shop store", ["lyon/store.db", "store.web"]), ("shop.db sql", ["lyon/shop.sql", "shop.web"])],
+)
+def test_half_a_rename_creates_no_vm_and_resumes(story, monkeypatch, change, vms):
+    call_site = coordinator.call_site
+
+    async def answer_lost(context, site, request, silence_s):
+        result = await call_site(context, site, request, silence_s)
+        if isinstance(request, requests.RenamePart) and not request.dry_run:
+            raise Unreachable("the connection was lost")
+        return result
+
+    story.luc(f"run {(file := story.file(more=DATA))}")
+    story.luc("checkpoint create shop")
+    monkeypatch.setattr(coordinator, "call_site", answer_lost)
+    again = re.search(r"hint: luc (.*) continues", story.luc(f"rename {change} --yes", fails=True))[1]
+    for line in (f"apply {file}", "rm shop", "rename shop other"):
+        assert "only some sites" in story.luc(f"{line} --yes", fails=True)
+    story.luc(f"{again} --yes")
+    assert names_in_both(story) == vms
+    name = vms[1].partition(".")[0]
+    story.luc(f"checkpoint restore {name} --yes")
+    file.write_text(story.cells.paris.call(requests.Info(name)).file)
+    assert "nothing to do" in story.luc(f"plan {file}", at="lyon")
+    for agent in story.net.values():
+        table = story.run(VES.get(agent, name)).vms[0].interface.hosts
+        assert {row.name for row in table} == {vm.partition(".")[2] for vm in vms}
+
+
+@pytest.mark.slow
+def test_a_spanning_ve_follows_the_rename_of_a_ve_that_it_names(story):
+    story.luc("launch mini dns")
+    story.luc("run " + str(story.file(BOTH + '\nafter = ["dns"]')))
+    story.luc("rename dns resolver --yes")
+    story.luc("set shop --notes a")
+    assert 'after = ["resolver"]' in story.luc("info shop --file")
+
+
+@pytest.mark.slow
+def test_an_owner_clones_and_renames_all_parts(story, anna):
+    anna(requests.Run(file=VeFile(story.file(more=DATA + '[cloud-init]\nuser = "anna"').read_text())))
+    anna(requests.Stop("shop.web"))
+    anna(requests.Clone("shop", "copy"))
+    with pytest.raises(Refused, match="CPUs"):
+        anna(requests.Clone("shop", "more", start=True))
+    anna(requests.Rename("copy", "test", restart=True), "lyon")
+    assert names_in_both(story) == ["lyon/shop.db", "lyon/test.db", "shop.web", "test.web"]
+    here, there = (story.run(VES.get(agent, "test")) for agent in story.net.values())
+    assert (here.off, there.off) == (("test.web",), ())
+    assert here.network == there.network
+    assert here.network.number != story.span().ve.network.number
+    plan = anna(requests.Plan(file=VeFile(anna(requests.Info("test")).file), keep_stopped=True))
+    assert [change for change in plan.diff if change.field != "file"] == []
+    anna(requests.Delete("test"))
+    assert names_in_both(story) == ["lyon/shop.db", "shop.web"]

@@ -62,6 +62,7 @@ OF_HOSTS += ["sitestoupgrade", "showpackage", "stagepackage", "passpackage"]
 OF_HOSTS += ["plansplit", "splitsite", "showsplit", "abortsplit", "admitsite"]
 OF_HOSTS += ["getpart", "planpart", "recordpart", "applypart", "detachpart", "holdstandby"]
 OF_HOSTS += ["offerstandby", "confirmstandby", "listcopies", "recovercopy", "returncopy", "takeovercopy"]
+OF_HOSTS += ["describepart", "checkpart", "sendpart", "renamepart", "clonepart"]
 REACHED = "the handler was reached"
 
 

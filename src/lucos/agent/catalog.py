@@ -1,6 +1,7 @@
 """The complete table of operations. Importing a topic registers its handlers."""
 
 from lucos.agent.clones import operations as clones  # noqa: F401
+from lucos.agent.clones import spanning as spanning_clones  # noqa: F401
 from lucos.agent.operations import access as web  # noqa: F401
 from lucos.agent.operations import checkpoints as checkpoints
 from lucos.agent.operations import cluster_restore as cluster_restore

@@ -6,12 +6,15 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from lucos.api import requests
 from lucos.api.client import Client, OnEvent
 from lucos.cli.options import Format, Output, Socket
 from lucos.cli.output.columns import OUTCOME_COLUMNS
 from lucos.cli.output.render import Column, say, show, show_rows, working
 from lucos.cli.signatures import OptionGroup
+from lucos.cli.site_choice import with_site
 from lucos.common.errors import OperationFailed
 from lucos.model import Outcome
 
@@ -64,6 +67,8 @@ class Cli(PlainCli):
 
     def report(self, outcomes: list[Outcome], empty: str = "nothing") -> None:
         """Print how each action ended; raises `OperationFailed` when one failed."""
+        if self.for_people:
+            outcomes = [replace(it, error=with_site(it.error), note=with_site(it.note)) for it in outcomes]
         self.show_rows(outcomes, OUTCOME_COLUMNS, empty=empty)
         if failed := [outcome for outcome in outcomes if not outcome.ok]:
             first = f"{failed[0].vm}: {failed[0].error or 'no reason given'}"

@@ -48,6 +48,9 @@ INTERNAL = {
         ("getpart", "planpart", "recordpart", "applypart", "detachpart"),
         ("apply", "sites/spans/*.py"),
     ),
+    **dict.fromkeys(("describepart", "checkpart", "sendpart"), ("migrate", "sites/handover/*.py")),
+    "renamepart": ("rename", "sites/spans/renames.py"),
+    "clonepart": ("clone", "agent/clones/spanning.py"),
 }
 # Forms of earlier releases. Only their programs send them.
 EARLIER = {"disk"}

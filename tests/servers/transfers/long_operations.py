@@ -51,7 +51,7 @@ NO_TRANSFER = """
     AllowNetwork Cancel CancelOperation Cdrom CheckBmc Connect Console CreateDisk CreateToken DeleteDisk
     DeleteImage DenyNetwork DetachPart DisableOidc DisableWeb Discard DismissLostChanges DivideQuotas Doctor
     DropSite EnableOidc EnableWeb ExamineHost FollowSite Forget Give HoldStandby HostPowerOn
-    OfferStandby ConfirmStandby ReturnCopy
+    OfferStandby ConfirmStandby ReturnCopy ClonePart RenamePart
     InstallPackage Invite Kill Leave Load Login Pause Prioritize PromoteSite Purge RecordPart Release
     ReleaseOrphans Remove RemoveBmc RemoveDevices RemoveGroup RemoveLan RemovePool RemoveQuota
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser

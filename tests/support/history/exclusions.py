@@ -16,6 +16,7 @@ EXCLUDED = _by_name(
             SiteLogin SiteLogout ProtectVe HoldStandby OfferImage PullImage RecoverSite SiteJoin
             AdmitSite OfferStandby ConfirmStandby ListCopies RecoverCopy ReplaceSite ReturnCopy TakeOverCopy
             DismissLostChanges PromoteSite ResetSiteAdmin FollowSite RevokeInSite RemoveSite DivideQuotas
+            ClonePart RenamePart
             AddSite DropSite RecordPart ApplyPart DetachPart PlanPart SplitSite AbortSplit PlanSplit
             SiteSettings DescribePart CheckPart SendPart""",
         "needs a BMC; see the power histories": """

@@ -37,21 +37,21 @@ async def own_or_free(scope: Scope, name: str) -> str:
 
 
 async def record(scope: Scope, request: requests.RecordPart) -> Any:
-    await _checked_part(scope, request.ve, dry_run=request.dry_run)
+    await checked_part(scope, request.ve, dry_run=request.dry_run)
     return await scope.handle(request)
 
 
 async def plan(scope: Scope, request: requests.PlanPart) -> Any:
-    part = await _checked_part(scope, request.ve, dry_run=True)
+    part = await checked_part(scope, request.ve, dry_run=True)
     return scope.view.masked(await growth.within_quota(scope, request, part, dry_run=True))
 
 
 async def apply(scope: Scope, request: requests.ApplyPart) -> Any:
     growth.check_plan(request.plan or Plan(), request.ve.name)
-    return await growth.within_quota(scope, request, await _checked_part(scope, request.ve, dry_run=False))
+    return await growth.within_quota(scope, request, await checked_part(scope, request.ve, dry_run=False))
 
 
-async def _checked_part(scope: Scope, whole: VirtualEnvironment, *, dry_run: bool) -> VirtualEnvironment:
+async def checked_part(scope: Scope, whole: VirtualEnvironment, *, dry_run: bool) -> VirtualEnvironment:
     name = await own_or_free(scope, whole.name)
     known, stock = await growth.whole_record_of(scope, name), await scope.stock()
     rules = {*whole.constraints, *(rule for vm in whole.vms for rule in vm.constraints)}
@@ -95,6 +95,7 @@ def as_in_file(whole: VirtualEnvironment) -> VirtualEnvironment:
 
     def spec(vm: VmSpec) -> VmSpec:
         vm = replace(vm, lan=vm.lan and link(vm.lan), cards=tuple(map(link, vm.cards)), interface=None)
+        vm = replace(vm, disks=tuple(replace(disk, serial="") for disk in vm.disks))
         cloud_init = vm.cloud_init and vm.cloud_init.as_in_file
         return replace(vm, uuid="", image_hardware=UNSET, cloud_init=cloud_init)
 

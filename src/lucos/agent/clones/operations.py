@@ -43,19 +43,18 @@ from lucos.model.caveats import Caveat
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.template import template_of
 from lucos.registry.releases import all_upgraded
-from lucos.sites.spans.routing import check_one_site
 from lucos.volumes.seals import FOR_CLONE
 
 
 async def _clone_within_quota(scope: Scope, request: requests.Clone) -> Any:
     with suppress(Stale):
-        return await _admit(scope, request)
-    return await _admit(scope, request)
+        return await admit(scope, request, await local_draft(scope.context, request))
+    return await admit(scope, request, await local_draft(scope.context, request))
 
 
-async def _admit(scope: Scope, request: requests.Clone) -> Any:
-    draft = await _draft(scope.context, request)
-
+async def admit(
+    scope: Scope, request: requests.Request[requests.Cloned], draft: Draft, *, dry_run: bool = False
+) -> requests.Cloned:
     def without_origins(vm: VmSpec) -> VmSpec:
         disks = tuple(DataDisk(disk.name, disk.size_gib, pool=disk.pool) for disk in vm.disks)
         return replace(vm, image="", machine="", disks=disks)
@@ -69,8 +68,9 @@ async def _admit(scope: Scope, request: requests.Clone) -> Any:
     amounts |= in_pools(draft.clone.vms)
     for vm in draft.clone.vms:
         amounts |= of_devices(vm)
-    admitted = dataclasses.replace(scope, handler=lambda context, _: _create(context, draft))
-    return await admitted.make(request, names_in(draft.clone), amounts)
+    admitted = dataclasses.replace(scope, handler=lambda context, _: create(context, draft, dry_run=dry_run))
+    cloned: requests.Cloned = await admitted.make(request, names_in(draft.clone), amounts, dry_run=dry_run)
+    return cloned
 
 
 @operation(
@@ -82,13 +82,17 @@ async def _admit(scope: Scope, request: requests.Clone) -> Any:
 )
 async def clone(context: Context, request: requests.Clone) -> requests.Cloned:
     with suppress(Stale):  # a command that came first has changed the original
-        return await _create(context, await _draft(context, request))
-    return await _create(context, await _draft(context, request))
+        return await create(context, await local_draft(context, request))
+    return await create(context, await local_draft(context, request))
 
 
-async def _draft(context: Context, request: requests.Clone) -> Draft:
-    if not is_ve_name(request.name):
-        raise InputError(f"{request.name!r} cannot be the name of a clone", hint=f"use {VE_NAME_RULE}")
+def check_clone_name(name: str) -> None:
+    if not is_ve_name(name):
+        raise InputError(f"{name!r} cannot be the name of a clone", hint=f"use {VE_NAME_RULE}")
+
+
+async def local_draft(context: Context, request: requests.Clone) -> Draft:
+    check_clone_name(request.name)
     original = await _original(context, request.target)
     taken = [record.disk.name for record in await documents_of(context.whole_agent, DISKS)]
     if not request.checkpoint:
@@ -134,14 +138,16 @@ async def _versions(context: Context, draft: Draft) -> AsyncIterator[dict[str, s
             yield versions
 
 
-async def _create(context: Context, draft: Draft) -> requests.Cloned:
+async def create(context: Context, draft: Draft, *, dry_run: bool = False) -> requests.Cloned:
     name, origin = draft.clone.name, draft.original.name
     await check_name(context, name)
     await managed(context, partial(CheckNewVe, ve=draft.clone, clone_of=origin), {name})
+    if dry_run:
+        return requests.Cloned(name, (), draft.notes)
     async with _versions(context, draft) as versions:
         sources = {draft.volumes[volume]: version for volume, version in versions.items()}
-        create = partial(CreateVe, ve=draft.clone, sources=sources, clone_of=origin)
-        outcomes = await placed(context, create, {name, f"{name}.*"})
+        order = partial(CreateVe, ve=draft.clone, sources=sources, clone_of=origin)
+        outcomes = await placed(context, order, {name, f"{name}.*"})
     return requests.Cloned(name, tuple(outcomes), draft.notes)
 
 
@@ -178,7 +184,6 @@ async def create_template(context: Context, request: requests.CreateTemplate) ->
 
 async def _original(context: Context, target: str) -> VirtualEnvironment:
     """The VE of a target, with only the VMs that the target means."""
-    await check_one_site(context, target)
     survey = await survey_of(context.agent)
     vms = resolve_target(survey, target)
     ve = find_ve(survey, ve_of(vms[0])) if vms else None

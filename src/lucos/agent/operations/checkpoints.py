@@ -23,6 +23,7 @@ from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
+from lucos.environments.protection import check_unprotected
 from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, choose, locate
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.ves import VES
@@ -112,7 +113,9 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
             why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"
             raise Refused(why, hint=f"luc checkpoint ls {ve} shows the others") from None
     if request.dry_run:
-        await check_rollback(context.agent, await VES.get(context.agent, ve), chosen.ve)
+        record = await VES.get(context.agent, ve)
+        check_unprotected(record, None, "be rolled back")
+        await check_rollback(context.agent, record, chosen.ve)
         return []
     question = partial(RestoreVe, ve=ve, number=chosen.number)
     outcomes = await placed(context, question, {ve, *chosen.disks})

@@ -16,7 +16,7 @@ from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.agent.operations.ves import checked, missing_backup_target, proposal_for
 from lucos.api import requests
-from lucos.common.errors import InputError, Stale
+from lucos.common.errors import InputError, Refused, Stale
 from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.queries.vjobs import check_name
@@ -106,8 +106,12 @@ async def record_part(context: Context, request: requests.RecordPart) -> list[st
         checked_ve(VirtualEnvironment(ve.name, tuple(map(_without_rules, request.booted))))
     if not await SPANS.record(agent, ve.name):
         await check_name(context, ve.name)
+    part = await VES.get(agent, ve.name)
+    if dry_run and part and not part.vms and part.owner != ve.owner:  # it has missed `luc give`
+        hint = f"luc give {agent.sites.name}/{ve.name} {ve.owner} corrects that"
+        raise Refused(f"{ve.name} still has its former owner here", hint=hint)
     async with AsyncExitStack() as held:
-        if not await VES.record(agent, ve.name):
+        if not part:
             if context.caller.confined_to or ve.owner in await accounts_of(agent):
                 await held.enter_async_context(admitted(agent, ve.owner, [ve.name], {}, dry_run=dry_run))
             elif not dry_run:

@@ -57,7 +57,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.resources.host.orders import SILENCE_S
 from lucos.sites.handover.command import between_sites, own_host
 from lucos.sites.spans.coordinator import is_local, span_of
-from lucos.sites.spans.removal import remove
+from lucos.sites.spans.removal import note_deleted, remove
 from lucos.volumes.records import VOLUMES
 
 
@@ -178,6 +178,14 @@ async def delete(context: Context, request: requests.Delete) -> list[Outcome]:
 async def _delete(context: Context, request: requests.Delete, target: str) -> list[Outcome]:
     if (span := await span_of(context, target)) and (not context.one_site or await is_local(context, span)):
         return await remove(context, span, requests.Delete(target, request.keep_disks))
+    outcomes = await _delete_here(context, request, target)
+    for outcome in outcomes:
+        if outcome.ok and (span or ve_of(outcome.vm) != target):
+            await note_deleted(context, outcome.vm)
+    return outcomes
+
+
+async def _delete_here(context: Context, request: requests.Delete, target: str) -> list[Outcome]:
     if not request.keep_disks:
         return await _manage(context, "remove", request.tags, target)
     survey = await survey_of(context.agent, ve_of(target))

@@ -234,7 +234,12 @@ async def undo(context: Context, request: requests.Undo) -> list[Outcome]:
         f"{name}.*",
         *(volume for undo in undos if undo.ve.name == name for volume in undo.volumes),
     }
-    return await placed(context, partial(UndoVe, ve=name), about)
+    outcomes = await placed(context, partial(UndoVe, ve=name), about)
+    if any(undo.ve.name == name and undo.ve.span and undo.ended_ve for undo in undos):
+        await context.warn(
+            name, f"{name} spanned sites, and each site has its own trash: name it SITE/{name}"
+        )
+    return outcomes
 
 
 @operation(requests.Store, needs=Permission.OPERATE, recorded=False, owners=rule(image=Scope.image))

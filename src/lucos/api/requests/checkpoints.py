@@ -11,6 +11,7 @@ from lucos.api.answers import (
     Outcome,
 )
 from lucos.api.requests.base import Request
+from lucos.model import VirtualEnvironment
 from lucos.model.tags import Tags
 
 
@@ -64,6 +65,17 @@ class Clone(Request[Cloned], frozen=True):
     address: str = ""
     gateway: str = ""
     checkpoint: int = 0
+
+
+class ClonePart(Request[Cloned], frozen=True):
+    """Copy this site's part of `ve` as its part of the whole `clone`. `volumes` has the disks' new names."""
+
+    ve: str
+    clone: VirtualEnvironment
+    volumes: dict[str, str]
+    start: bool | None = None
+    checkpoint: int = 0
+    dry_run: bool = False
 
 
 class CreatedTemplate(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ from lucos.model.ve.departure import Departure
 from lucos.model.ve.edits import Edited, Edits, VeSettings
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
-from lucos.model.ve.rename import Renamed
+from lucos.model.ve.rename import NameChange, Renamed
 from lucos.model.ve.span import PartState, SpanChange
 from lucos.model.vefile import VeFile as VeFile
 from lucos.model.vm.counted import DeviceTable
@@ -229,6 +229,15 @@ class SendPart(Request[list[Outcome]], frozen=True):
     site: str
     vms: dict[str, str] = {}
     overbook: bool = False
+
+
+class RenamePart(Request[Renamed], frozen=True):
+    """As `rename`, for this site's part of `ve`, and its record of the whole."""
+
+    ve: str
+    names: NameChange
+    restart: bool = False
+    dry_run: bool = False
 
 
 class ApplyPart(Request[list[Outcome]], frozen=True):

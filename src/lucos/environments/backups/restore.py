@@ -198,9 +198,10 @@ async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ..
     survey = await ctx.survey()
     ve = await _checked_request(ctx, survey, request)
     ve = replace(ve, life=ctx.calls.number(), owner=ve.owner or ctx.owner)
-    has_addresses = any(vm.interface for vm in ve.vms)
-    ve = await (keep_network if has_addresses else give_addresses)(ctx, survey, ve)
-    ve = with_boards(survey, replace(ve, span=UNSET), ve.life)
+    if not (request.clone_of and ve.span):  # a part of a clone has the addresses of the whole clone
+        has_addresses = any(vm.interface for vm in ve.vms)
+        ve = await (keep_network if has_addresses else give_addresses)(ctx, survey, ve)
+        ve = with_boards(survey, replace(ve, span=UNSET), ve.life)
     on = tuple(vm.id for vm in ve.on if request.start)
     stopped = replace(ve, state=VeState.STOPPED, off=tuple(vm.id for vm in ve.vms))
     await create(ctx.calls, replace(stopped, state=VeState.TERMINATED, settled=False))

@@ -22,7 +22,8 @@ from lucos.environments.records.ves import VES
 from lucos.environments.vefile.pending import as_booted
 from lucos.model import Constraint, Publish, VeState, VirtualEnvironment, VmSpec
 from lucos.model.rules.script import uses_names
-from lucos.model.ve.span import Home, SpanChange
+from lucos.model.ve.rename import NameChange
+from lucos.model.ve.span import Home, PartState, SpanChange
 from lucos.model.vm.durability import HOST
 from lucos.registry.client import NO_WRITE, Caller, NoWrite, compare_and_swap
 from lucos.registry.table import Secret, Table
@@ -37,6 +38,7 @@ class Span(msgspec.Struct, frozen=True):
     `homes` has the VMs whose last migration to this site was an overflow, or the return from one.
     `booted` has the running specs of the VMs that may migrate with pending changes.
     `brings_quota`: an admin moves the VE, and its owner's share of the quota follows afterwards.
+    `deleted` has the VMs that this site has deleted, and that no site has got since.
     """
 
     id: str
@@ -48,6 +50,7 @@ class Span(msgspec.Struct, frozen=True):
     homes: dict[str, Home] = {}
     booted: tuple[VmSpec, ...] = ()
     brings_quota: bool = False
+    deleted: tuple[str, ...] = ()
 
     @property
     def temporary(self) -> bool:
@@ -95,7 +98,8 @@ async def begin_move(caller: Caller, vm: str, span_id: str, revision: str, peer:
         if now.pending or now.revision != revision:
             raise unfinished(name, now.pending or SpanChange.APPLY)
         check_not_moving({vm: now.moving[vm]} if now.moving.get(vm, peer) != peer else {})
-        return replace(now, moving=now.moving | {vm: peer})
+        deleted = tuple(each for each in now.deleted if each != vm)  # the trash has returned it
+        return replace(now, moving=now.moving | {vm: peer}, deleted=deleted)
 
     return await SPANS.update(caller, name, begun) or span
 
@@ -129,6 +133,19 @@ async def record_home(caller: Caller, vm: str, home: Home | None) -> None:
         return replace(span, homes=others | {vm: home} if home else others)
 
     await SPANS.update(caller, ve_of(vm), recorded)
+
+
+def renamed_revision(revision: str, names: NameChange) -> str:
+    return f"{revision}>{names.old}>{names.new}"
+
+
+def check_names_agree(parts: Mapping[str, PartState]) -> None:
+    """After half a rename, `luc apply` would find VMs in no part, and create them again."""
+    for part in (each for each in parts.values() if each.pending is SpanChange.RENAME):
+        for other in (parts[site].span for site in part.members if site in parts):
+            if not other or (part.span and other.revision.startswith(f"{part.span.revision}>")):
+                hint = "repeat luc rename with the same names, in the site where it began"
+                raise Refused("a rename has finished in only some sites of the VE", hint=hint)
 
 
 def unfinished(ve: str, change: SpanChange) -> Refused:

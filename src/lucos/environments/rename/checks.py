@@ -22,9 +22,10 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import read_disks
+from lucos.environments.records.spans import SPANS, check_not_moving
 from lucos.environments.records.ves import check_not_renaming
 from lucos.environments.rename.intent import RENAMES
-from lucos.environments.rename.specs import renamed, with_references
+from lucos.environments.rename.specs import renamed
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.boot_order import checked_after
@@ -73,17 +74,14 @@ async def check_rename(
         if {ve.name, names.new_ve} & {other.names.old_ve, other.names.new_ve}:
             raise Refused(f"a rename to or from {names.old} or {names.new} is in progress", hint=_LATER)
     _check_kind(ve)
+    if ve.is_part and (span := await SPANS.get(ctx.calls, ve.name)):
+        check_not_moving(span.moving)
     await _check_idle(ctx, survey, ve, names)
     await check_free(ctx, survey, ve, names)
     await _check_references(ctx, survey, ve, names)
 
 
 def _check_kind(ve: VirtualEnvironment) -> None:
-    if ve.is_part:
-        hint = (
-            f"migrate its VMs to one site, and take the other sites out with luc ve drop-site {ve.name} SITE"
-        )
-        raise Refused(f"{ve.name} spans autonomous sites, so its names cannot change", hint=hint)
     for vm in (vm for vm in ve.vms if vm.adopted):
         hint = f"luc release {vm.id}, then luc adopt with another --ve"
         raise Refused(f"{vm.id} was adopted from libvirt, which has its name", hint=hint)
@@ -93,7 +91,7 @@ async def _check_idle(
     ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, names: NameChange
 ) -> None:
     ids, here = new_ids(ve, names), instances_of(survey, ve.name)
-    if not ids:
+    if not (ids or ve.is_part):
         raise Refused(f"{names.old} is not on record", hint="luc ps -a lists all VMs")
     if ve.state not in (VeState.RUNNING, VeState.STOPPED):
         raise Refused(f"{ve.name} is {ve.state}", hint="rename it while it runs, or is stopped")
@@ -163,9 +161,6 @@ async def _check_references(
         hint = "write the VM's name out in the Plasma script, and apply the file first"
         raise Refused(f"the rules of {ve.name} would break: {error.message}", hint=hint) from None
     others = [other for other in survey.ves if other.name != ve.name]
-    for other in (each for each in others if each.is_part and with_references(each, names) != each):
-        why = f"{shown(other.name)} spans autonomous sites, and its file names {ve.name}"
-        raise Refused(why, hint="take the name out of that file first")
     living = {new.name, *(other.name for other in others if other.state is not VeState.TERMINATED)}
     checked_after(replace(new, after=tuple(name for name in new.after or () if name in living)), others)
     bases = {vm.id: vm.image for each in survey.ves for vm in each.vms}

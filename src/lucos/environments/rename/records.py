@@ -18,6 +18,7 @@ from lucos.environments.records import checkpoints
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.locks import PATIENCE_S
+from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import PARKED, UNDO, number_in, read_undos
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.intent import Intent, advance, write_with, writing
@@ -144,7 +145,7 @@ async def update_references(ctx: TrackerContext, intent: Intent) -> None:
         record = await find_record(calls, key)
         return [writing(key, record, updated(table.value(record)))] if record else []
 
-    tables: tuple[Table[Any], ...] = VES, CHECKPOINTS, PARKED, UNDO, PUBLISHED
+    tables: tuple[Table[Any], ...] = VES, SPANS, CHECKPOINTS, PARKED, UNDO, PUBLISHED
     for table in tables:
         for record in await table.records(calls):
             if updated(value := table.value(record)) != value:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from lucos.common.errors import InputError
 from lucos.environments.addresses.ve_networks import with_addresses
 from lucos.environments.publishing.ports import Published
+from lucos.environments.records.spans import Span, renamed_revision
 from lucos.environments.vefile.recorded import current_text
 from lucos.environments.vefile.text import VeText, names_in
 from lucos.model import Constraint, Publish, VeCheckpoint, VirtualEnvironment, VmSpec
@@ -60,9 +61,27 @@ def renamed(ve: VirtualEnvironment, names: NameChange) -> VirtualEnvironment:
     if network := new.network:
         by_vm = {field: _by_new_id(getattr(network, field), names) for field in ("fixed", "allow", "macs")}
         new = replace(new, network=replace(network, **by_vm))
-        if names.old_vm:  # the guests' name tables
-            new = with_addresses(new, {vm.id: vm.interface for vm in new.vms if vm.interface})
+        if names.old_vm:
+            new = _with_name_tables(new)
     return replace(new, source=new.source and current_text(new))
+
+
+def _with_name_tables(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The network of a part lists the VMs of all sites, whose names its guests resolve too."""
+    own, fixed = {vm.id: vm for vm in ve.vms}, ve.network.fixed if ve.network else {}
+    ids = fixed if ve.is_part and fixed.keys() >= own.keys() else own
+    whole = replace(ve, vms=tuple(own.get(vm) or VmSpec(vm, ve.name, "") for vm in ids))
+    new = {
+        vm.id: vm for vm in with_addresses(whole, {vm.id: vm.interface for vm in ve.vms if vm.interface}).vms
+    }
+    return replace(ve, vms=tuple(new[vm] for vm in own))
+
+
+def renamed_span(span: Span, names: NameChange) -> Span:
+    revision = renamed_revision(span.revision, names)
+    ve = replace(renamed(span.ve, names), span=span.ve.span and replace(span.ve.span, revision=revision))
+    span = replace(span, deleted=tuple(map(names.vm, span.deleted)))
+    return replace(span, ve=ve, revision=revision, homes=_by_new_id(span.homes, names), booted=())
 
 
 def _by_new_id(values: Mapping[str, T], names: NameChange) -> dict[str, T]:

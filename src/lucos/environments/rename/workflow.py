@@ -27,11 +27,12 @@ from lucos.environments.messages import FinishRename, RenameVe, SwitchVe
 from lucos.environments.name_lookup import doing, instances_of, locations, resolve_ve
 from lucos.environments.ownership import check_own
 from lucos.environments.publishing.ports import notify_hosts
+from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES, Gone
 from lucos.environments.rename.checks import check_free, check_rename, new_ids
 from lucos.environments.rename.intent import RENAMES, Intent, Overtaken, Phase, advance, writing
 from lucos.environments.rename.records import move_records, new_undo_keys, update_references
-from lucos.environments.rename.specs import renamed
+from lucos.environments.rename.specs import renamed, renamed_span
 from lucos.environments.workflows.change import ORDER_TIMEOUT_S
 from lucos.environments.workflows.reboot import check_capacity
 from lucos.environments.workflows.suspend_resume import switch
@@ -155,6 +156,10 @@ async def _commit(calls: Calls, intent: Intent) -> list[RecordChange]:
     names = intent.names
     record, ve = await _read(calls, names.old_ve)
     changes = await note_rename(calls, ve, names, intent.time_s)
+    if span := await SPANS.record(calls, names.old_ve):
+        key, value = SPANS.key(names.new_ve), renamed_span(SPANS.value(span), names)
+        moved = [writing(span.key, span, None), writing(key, None, value)]
+        changes = [*changes, *(moved if names.of_ve else [writing(key, span, value)])]
     if not names.of_ve:
         return [*changes, writing(record.key, record, renamed(ve, names))]
     if await VES.record(calls, names.new_ve):

@@ -118,7 +118,10 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
                 check_not_moving(moving)
             known = before.homes if before else {}
             homes = {vm.id: known[vm.id] for vm in vms if vm.overflow and vm.id in known}
-            return replace(span, ve=whole, members=_members(before, span), moving=moving, homes=homes)
+            unowned = {vm.id for vm in whole.vms}.difference(*(span.ve.sites or {}).values())
+            deleted = tuple(vm for vm in (before.deleted if before else ()) if vm in unowned)
+            members = _members(before, span)
+            return replace(span, ve=whole, members=members, moving=moving, homes=homes, deleted=deleted)
 
         stored = await SPANS.update(ctx.calls, name, recorded)
         if stored and stored.pending is SpanChange.APPLY and not stored.moving:

@@ -31,6 +31,7 @@ class SpanChange(StrEnum):
     NONE = ""
     APPLY = "apply"
     REMOVE = "rm"
+    RENAME = "rename"
     ADD_SITE = "ve add-site"
     DROP_SITE = "ve drop-site"
 

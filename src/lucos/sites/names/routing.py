@@ -27,6 +27,7 @@ from lucos.control.table import TABLE
 from lucos.environments.name_lookup import locations, ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.spans import Span
 from lucos.environments.records.undo_log import UNDO
 from lucos.environments.records.ves import VES
 from lucos.sites.names.memory import Place, recall, remember
@@ -41,6 +42,8 @@ LOOKUP_S = 1.0
 """Consoles of local VMs must open without a quorum, so their lookup gives up on a slow registry."""
 
 _DELETIONS = (r.Delete, r.DeleteDisk)
+_DESTRUCTIVE = (r.Kill, r.Restore, r.Forget, r.RevertDisk, r.Undo, r.Rename)
+"""These are refused if the name was last in another site: its VE may have been removed there."""
 _OF_BACKUPS = (r.Backups, r.VerifyBackups, r.RestoreBackup)
 """This site's target may have backups of a VE whose site is lost."""
 _BY_HANDLER = (*WITH_FILE, r.AddSite, r.DropSite, r.Give, r.TagVe, r.Ps, r.Info, r.Delete, r.Migrate)
@@ -103,7 +106,7 @@ async def route_of(context: Context, request: r.Request[Any], named_site: str = 
 
 def _is_for_this_site(request: r.Request[Any]) -> bool:
     match request:
-        case r.Launch() | r.CreateDisk() | r.Run() | r.RestoreBackup(name=""):
+        case r.Launch() | r.CreateDisk() | r.Run():
             return True
         case r.ProtectVe():
             return request.undo or bool(request.site)
@@ -122,6 +125,8 @@ async def _find(context: Context, request: r.Request[Any], subject: Subject) -> 
         return Route()
     if len(own) == 1 and own[0].span_id:
         route = await _among_members(context, request, subject, own[0].ve)
+    elif isinstance(request, r.RestoreBackup) and not request.name:
+        return Route()  # it creates the VE here
     elif own or await _is_host_or_job(context, request, subject):
         return Route()
     else:
@@ -134,6 +139,8 @@ async def _find(context: Context, request: r.Request[Any], subject: Subject) -> 
 async def _among_members(context: Context, request: r.Request[Any], subject: Subject, ve: str) -> Route:
     span, part = await span_of(context, ve), await VES.get(context.agent, ve)
     is_whole = subject.name.lower() == ve.lower()
+    if span and part and not part.vms and (site := await _site_that_left(context, span)):
+        return Route(site)
     if (
         not (span and part)
         or await is_local(context, span)
@@ -148,6 +155,14 @@ async def _among_members(context: Context, request: r.Request[Any], subject: Sub
     if is_own_trash or isinstance(request, _OF_FILE):
         return Route(spread=spread)
     return _to_parts(context, request, spread)
+
+
+async def _site_that_left(context: Context, span: Span) -> str:
+    """The site with all VMs, if it has dropped this site's empty part."""
+    if await is_local(context, span):
+        return ""
+    spread = await read_spread(context, span.ve.name, span.ve.name, span.id, span.members)
+    return next((site for site in spread.holders if spread.parts[site].members == (site,)), "")
 
 
 def _to_parts(context: Context, request: r.Request[Any], spread: Spread) -> Route:
@@ -197,8 +212,9 @@ async def _search(context: Context, request: r.Request[Any], subject: Subject, p
             await context.warn(name, f"{listed(silent, 3)} did not answer the search for {name}")
         return Route()
     site, match = _only(name, found, silent)
-    if isinstance(request, (*_DELETIONS, *WITH_FILE)) and found.keys().isdisjoint(known):
-        how = f"write {site}/{name}" if isinstance(request, _DELETIONS) else f"add --site {site} after luc"
+    guarded = (*_DELETIONS, *WITH_FILE, *(_DESTRUCTIVE if known else ()))
+    if isinstance(request, guarded) and found.keys().isdisjoint(known):
+        how = f"add --site {site} after luc" if isinstance(request, WITH_FILE) else f"write {site}/{name}"
         raise UnknownObject(
             f"{agent.sites.name} has no {name}, but {site} has", hint=f"if you mean that, {how}"
         )

@@ -20,6 +20,7 @@ from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS, Span
+from lucos.environments.records.undo_log import UNDO
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.parts import LeaveSpan
 from lucos.model import VirtualEnvironment
@@ -117,13 +118,15 @@ async def _leave_abandoned(agent: AgentComponents, peer: str) -> None:
     for span in await SPANS.values(agent):
         with suppress(LucError):
             if peer in span.members and await _is_empty(agent, span) and await _is_abandoned(agent, span):
-                leave = partial(LeaveSpan, ve=span.ve.name, revision=span.revision, vms=())
+                leave = partial(LeaveSpan, ve=span.ve.name, revision=span.revision, vms=(), by_itself=True)
                 await call(agent, ENVIRONMENTS, leave, ACTION_TIMEOUT_S)
                 spans_changed(agent)
 
 
 async def _is_empty(agent: AgentComponents, span: Span) -> bool:
     if span.pending or span.moving or ((part := await VES.get(agent, span.ve.name)) and part.vms):
+        return False
+    if span.deleted and await UNDO.records(agent, f"{span.ve.name}/"):
         return False
     return all(each.void for each in await CHECKPOINTS.values(agent, f"{span.ve.name}/"))
 

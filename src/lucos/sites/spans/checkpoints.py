@@ -54,10 +54,8 @@ async def restore(context: Context, request: r.Restore, spread: Spread) -> list[
     spread = await settled(context, spread)
     if len(spread.sites) == len(spread.holders) == 1:
         return await in_each(context, request, spread)
-    wholes = _wholes(await _all_rows(context, spread), spread)
-    if not (whole := wholes.get(request.checkpoint or max(wholes, default=0))):
-        raise _unknown(spread, request.checkpoint)
-    requests = {site: r.Restore(spread.ve, row.number) for site, row in whole.items()}
+    numbers = await numbers_of(context, spread, request.checkpoint)
+    requests = {site: replace(request, checkpoint=number) for site, number in numbers.items()}
     await ask_each(context, {site: replace(each, dry_run=True) for site, each in requests.items()})
     context.begin_step()
     return outcomes_of(spread.ve, *await collect(context, requests, {}))
@@ -70,6 +68,14 @@ async def forget(context: Context, request: r.Forget, spread: Spread) -> None:
         raise _unknown(spread, request.checkpoint)
     for site in reversed(group):  # the number stays valid until the end, for a repeated command
         await ask(context, site, r.Forget(spread.ve, group[site].number))
+
+
+async def numbers_of(context: Context, spread: Spread, number: int) -> dict[str, int]:
+    """Each site's number for a checkpoint of the whole. 0 means the newest."""
+    wholes = _wholes(await _all_rows(context, spread), spread)
+    if not (whole := wholes.get(number or max(wholes, default=0))):
+        raise _unknown(spread, number)
+    return {site: row.number for site, row in whole.items()}
 
 
 async def _all_rows(context: Context, spread: Spread) -> Rows:

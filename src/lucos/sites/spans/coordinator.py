@@ -31,7 +31,7 @@ from lucos.common.plain import listed
 from lucos.control.context import Context
 from lucos.control.orders import abort_moves
 from lucos.control.queries.trackers import survey_of
-from lucos.environments.records.spans import SPANS, Span, check_not_moving
+from lucos.environments.records.spans import SPANS, Span, check_names_agree, check_not_moving
 from lucos.environments.records.ves import VES
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.waiting.queue import Occupied
@@ -62,6 +62,11 @@ async def span_of(context: Context, name: str) -> Span | None:
         span = replace(span, ve=replace(span.ve, owner=part.owner, tags=part.tags))
         return span if not context.caller.confined_to or part.owner in context.caller.owners else None
     return None if context.caller.confined_to else span
+
+
+def unconfined(context: Context) -> Context:
+    """For a further request of an owner, whose view has only the names from the start of this one."""
+    return dataclasses.replace(context, agent=context.whole_agent)
 
 
 async def site_named(context: Context, name: str) -> str:
@@ -221,7 +226,7 @@ def check_not_dropped(here: str, name: str, parts: Parts) -> None:
 async def is_local(context: Context, span: Span) -> bool:
     """Whether this site has all VMs. No other site gets one without this site's consent."""
     part = await VES.get(context.agent, span.ve.name)
-    own = {vm.id for vm in part.vms} if part else set()
+    own = {*span.deleted, *(vm.id for vm in (part.vms if part else ()))}
     return not (span.pending or span.moving) and own.issuperset(vm.id for vm in span.ve.vms)
 
 
@@ -236,18 +241,22 @@ async def reaches(context: Context, name: str, sites: Iterable[str]) -> bool:
     return False
 
 
+async def is_alone(context: Context, span: Span) -> bool:
+    """Whether all VMs are local, and the other members cannot be told of a change."""
+    if not await is_local(context, span) or await reaches(context, span.ve.name, span.members):
+        return False
+    latest = await span_of(context, span.ve.name)  # a VM may have left meanwhile
+    return latest is not None and await is_local(context, latest)
+
+
 async def without_absent(context: Context, span: Span) -> Span:
     """A VE whose VMs are all local drops its other sites if it cannot tell them of a change."""
     name, here = span.ve.name, context.agent.sites.name
-    if (
-        span.members == (here,)
-        or not await is_local(context, span)
-        or await reaches(context, name, span.members)
-    ):
+    if span.members == (here,) or not await is_alone(context, span):
         return span
     parts = await read_parts(context, name, [here])
     whole = next_revision(span.ve, parts, {})
-    await ask(context, here, RecordPart(whole, revision=span.revision, vms=tuple(vm.id for vm in whole.vms)))
+    await ask(context, here, RecordPart(whole, revision=span.revision, vms=(*parts[here].vms,)))
     await warn_of_absent(context, name, span.members)
     return replace(await span_of(context, name) or span, members=(here,))
 
@@ -276,6 +285,7 @@ def owners_of(parts: Parts) -> dict[str, str]:
     """The site of each VM. Raises during a hand-over, or if a dropped site has returned with duplicates."""
     for part in parts.values():
         check_not_moving(part.moving)
+    check_names_agree(parts)
     owners, addresses = dict[str, str](), dict[str, str]()
     for site, part in parts.items():
         for vm, kept in part.vms.items():

@@ -43,6 +43,7 @@ from lucos.sites.spans.coordinator import (
 )
 from lucos.sites.spans.images import Copies, check_members, copy_images
 from lucos.sites.spans.removal import roll_back
+from lucos.sites.spans.versions import with_plain_images
 
 
 class _Draft(NamedTuple):
@@ -190,8 +191,11 @@ async def _draft(
     if not (span or named):
         raise Stale(f"{ve.name} no longer spans sites", hint="repeat the command")
     local, members = span is not None and context.one_site, (*(span.members if span else [here]), *named)
-    if await _stays_local(context, ve, span, named) and not await reaches(context, ve.name, members):
-        local = span is not None and {vm.id for vm in ve.vms} == {vm.id for vm in span.ve.vms}
+    is_cut = await _stays_local(context, ve, named) and not await reaches(context, ve.name, members)
+    if is_cut and await _stays_local(context, ve, named):  # a VM may have left meanwhile
+        local = (
+            span is not None and _has_same_shape(span, ve) and not {*span.deleted} & {vm.id for vm in ve.vms}
+        )
         if not local:
             await warn_of_absent(context, ve.name, members)
         named, members = {}, (here,)
@@ -212,8 +216,11 @@ async def _draft(
     check_divisible(ve, owners, is_whole=is_whole)
     known = _known(span, await VES.get(context.agent, ve.name), parts, local=local)
     _check_disks(known, ve, owners, parts)
+    ve = await with_plain_images(
+        context, ve, known, () if local else {vm for vm in owners if owners[vm] != here}
+    )
     layout = LayOut(0, ve, known, min(part.mtu for part in parts.values()), dry_run)
-    whole = next_revision(await _laid_out(context, layout), parts, owners)
+    whole = next_revision(await laid_out(context, layout), parts, owners)
     whole = replace(whole, span=parts[here].span) if local else whole
     copies = await check_members(context, whole)
     proposals = await ask_each(context, dict.fromkeys(parts, PlanPart(whole, keep_stopped)))
@@ -224,22 +231,25 @@ async def _draft(
     return _Draft(whole, parts, proposals, merged(ve.name, proposals, settings), copies, local, keep_stopped)
 
 
-async def _stays_local(
-    context: Context, ve: VirtualEnvironment, span: Span | None, named: Mapping[str, Sequence[str]]
-) -> bool:
+async def _stays_local(context: Context, ve: VirtualEnvironment, named: Mapping[str, Sequence[str]]) -> bool:
     """Whether all VMs are in this site, before and after the change."""
-    record = await VES.get(context.agent, ve.name)
+    span, record = await span_of(context, ve.name), await VES.get(context.agent, ve.name)
     elsewhere = {vm for site, vms in named.items() if site != context.agent.sites.name for vm in vms}
     if elsewhere.difference(vm.id for vm in (record.vms if record else ())):
         return False
     return await is_local(context, span) if span else not (record and record.span)
 
 
+def _has_same_shape(span: Span, ve: VirtualEnvironment) -> bool:
+    wanted, recorded = {vm.id for vm in ve.vms}, {vm.id for vm in span.ve.vms}
+    same_vms = wanted in (recorded, recorded.difference(span.deleted))
+    return same_vms and bool(ve.network) == bool(span.ve.network)
+
+
 def _check_local(span: Span, ve: VirtualEnvironment, named: Mapping[str, object]) -> None:
     if span.pending is SpanChange.REMOVE:
         raise unfinished(ve.name, span.pending)
-    same_vms = {vm.id for vm in ve.vms} == {vm.id for vm in span.ve.vms}
-    if not same_vms or named.keys() - span.members or bool(ve.network) != bool(span.ve.network):
+    if not _has_same_shape(span, ve) or named.keys() - span.members:
         why = f"the file adds or removes VMs, sites or the network, which concerns all sites of {ve.name}"
         raise Refused(why, hint="repeat the command without --site")
 
@@ -285,7 +295,7 @@ def _known(
     return replace(known, vms=tuple(specs.values() if local else existing))
 
 
-async def _laid_out(context: Context, request: LayOut) -> VirtualEnvironment:
+async def laid_out(context: Context, request: LayOut) -> VirtualEnvironment:
     for_user = partial(ForUser, context.caller.name, owner=context.caller.owner)
     answer: LaidOut = await call(
         context.agent,

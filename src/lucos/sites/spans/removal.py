@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
 from lucos.api.requests import Delete, DetachPart, GetPart
-from lucos.common.errors import LucError
+from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import listed
 from lucos.control.context import Context
+from lucos.environments.name_lookup import ve_of
 from lucos.environments.protection import refusal
-from lucos.environments.records.spans import Span, check_not_moving, unfinished
+from lucos.environments.records.spans import SPANS, Span, check_names_agree, check_not_moving, unfinished
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.ve.span import PartState, SpanChange
 from lucos.sites.spans.coordinator import (
@@ -17,20 +20,21 @@ from lucos.sites.spans.coordinator import (
     act_on_each,
     ask_each,
     changing,
-    is_local,
+    is_alone,
     next_revision,
-    reaches,
     read_parts,
     revision_of,
+    span_of,
     try_each,
 )
 
 
 async def remove(context: Context, span: Span, request: Delete) -> list[Outcome]:
     name, here = span.ve.name, context.agent.sites.name
-    if await is_local(context, span) and not await reaches(context, name, span.members):
+    if await is_alone(context, span):
         span = replace(span, members=(here,))  # the other sites delete their empty parts themselves
     parts = await read_parts(context, name, span.members, (d.name for vm in span.ve.vms for d in vm.disks))
+    check_names_agree(parts)
     for part in parts.values():
         check_not_moving(part.moving)
         for vm in (vm for vm, kept in part.vms.items() if kept.protected):
@@ -86,3 +90,14 @@ async def roll_back(context: Context, whole: VirtualEnvironment) -> str:
     if left := [*silent, *(each.vm for each in outcomes if not each.ok)]:
         return f"{name} was rolled back, except for {listed(left, 5)}; {ways}"
     return f"{name} was rolled back in all its sites"
+
+
+async def note_deleted(context: Context, vm: str) -> None:
+    """Otherwise commands would look for the VM in the other sites."""
+
+    def noted(span: Span | None) -> Span | None:
+        return span and replace(span, deleted=tuple(sorted({*span.deleted, vm})))
+
+    with suppress(Unreachable):
+        if await span_of(context, ve_of(vm)):
+            await SPANS.update(context.whole_agent, ve_of(vm), noted)

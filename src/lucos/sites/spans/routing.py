@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 from lucos.access.dispatch import answer
 from lucos.api import requests
 from lucos.common.errors import LucError, Refused
@@ -12,7 +10,7 @@ from lucos.control.context import Context
 from lucos.control.federation.summary import State, last_known
 from lucos.environments.records.ves import VES
 from lucos.model import Detail, VirtualEnvironment
-from lucos.sites.spans.coordinator import span_of, try_each
+from lucos.sites.spans.coordinator import span_of, try_each, unconfined
 
 
 async def span_facts(context: Context, name: str) -> dict[str, Detail]:
@@ -23,20 +21,12 @@ async def span_facts(context: Context, name: str) -> dict[str, Detail]:
     facts: dict[str, Detail] = {"sites": [*span.members]}
     if absent := sorted({vm.id for vm in span.ve.vms} - {vm.id for vm in (part.vms if part else ())}):
         facts["VMs of other sites"] = listed(absent, 8)
-    unconfined = dataclasses.replace(context, agent=context.whole_agent)
-    for row in await answer(unconfined, requests.SiteVms(stopped=True, ve=name)):
+    for row in await answer(unconfined(context), requests.SiteVms(stopped=True, ve=name)):
         if row.backup:
             facts[f"backup of {row.ve}"] = row.backup
     if span.pending:
         facts["unfinished"] = f"repeat luc {span.pending}"
     return facts
-
-
-async def check_one_site(context: Context, name: str) -> None:
-    """Checkpoints cover one site. Refuse a command that may mean the VMs of other sites too."""
-    if not context.one_site and await span_of(context, name):
-        hint = f"name one site's part, such as {context.agent.sites.name}/{name}"
-        raise Refused(f"{name} spans sites, and each site has its own checkpoints", hint=hint)
 
 
 async def check_in_no_site(context: Context, backup: VirtualEnvironment) -> None:

@@ -14,13 +14,13 @@ from lucos.access.site_login import signer_of
 from lucos.api import requests as r
 from lucos.api.answers import GuestRan, Info, VmRow
 from lucos.api.backups import BackupRow
-from lucos.common.errors import LucError
+from lucos.common.errors import LucError, Refused
 from lucos.common.site_commands import at_site
 from lucos.control.context import Context
-from lucos.environments.records.spans import SPANS, check_not_moving
+from lucos.environments.records.spans import SPANS, Span, check_not_moving, unfinished
 from lucos.model import Outcome
 from lucos.model.tags import has_tags
-from lucos.model.ve.span import PartState
+from lucos.model.ve.span import PartState, SpanChange
 from lucos.sites.spans.coordinator import check_not_dropped, is_local, read_parts, span_of, try_each
 
 T = TypeVar("T")
@@ -89,8 +89,18 @@ async def read_spread(context: Context, ve: str, target: str, span_id: str, memb
     }
     found = vms_meant(target, (vm for part in parts.values() for vm in part.vms))
     span = await span_of(context, ve)
+    if span and span.pending is SpanChange.RENAME:
+        silent = {site: unfinished(ve, span.pending) for site in answers if site not in parts} | silent
     wanted = vms_meant(target, (vm.id for vm in span.ve.vms)) if span else {target}
     return Spread(ve, target, parts, silent, {} if wanted <= found else silent)
+
+
+async def member_span(context: Context, spread: Spread) -> Span:
+    """For a change of the VE's file, which only members have."""
+    if span := await span_of(context, spread.ve):
+        return span
+    why = f"{context.agent.sites.name} is not among the sites of {spread.ve}"
+    raise Refused(why, hint=f"type the command on a host of {spread.sites[0]}")
 
 
 async def settled(context: Context, spread: Spread) -> Spread:
@@ -155,11 +165,18 @@ async def _switch(context: Context, request: r.Request[list[Outcome]], spread: S
 @across(r.Exec)
 async def _execute(context: Context, request: r.Exec, spread: Spread) -> list[GuestRan]:
     sites = [site for site in spread.holders if not spread.parts[site].stopped] or spread.holders
+    requests = dict.fromkeys(sites, request)
     ran = [GuestRan(f"{site}/{spread.ve}", error=error.in_full) for site, error in spread.missing.items()]
-    for batch in [[site] for site in sites] if request.parallel else [sites]:
-        results, left_out = await collect(context, dict.fromkeys(batch, request), {})
+    if request.vms:
+        shares = {site: tuple(vm for vm in request.vms if vm in it.vms) for site, it in spread.parts.items()}
+        requests = {site: replace(request, vms=vms) for site, vms in shares.items() if vms}
+        absent = sorted({*request.vms}.difference(*shares.values()))
+        ran = [GuestRan(vm, error="it is in no site that answers") for vm in absent]
+    for batch in [{site: each} for site, each in requests.items()] if request.parallel else [requests]:
+        results, left_out = await collect(context, batch, {})
         ran += [each for result in results.values() for each in result]
-        ran += [GuestRan(f"{site}/{spread.ve}", error=why) for site, why in left_out.items()]
+        for site, why in left_out.items():
+            ran += [GuestRan(vm, error=why) for vm in batch[site].vms or [f"{site}/{spread.ve}"]]
     return ran
 
 

@@ -50,7 +50,7 @@ async def whole_of(context: Context, record: VirtualEnvironment) -> VirtualEnvir
     ports = (*record.published, *foreign)
     return replace(
         whole,
-        vms=tuple(own.get(vm.id, vm) for vm in whole.vms),
+        vms=tuple(own.get(vm.id, vm) for vm in whole.vms if vm.id in own or vm.id not in span.deleted),
         source=record.source,
         reliability=record.reliability,
         network=whole.network and record.network and replace(record.network, fixed=whole.network.fixed),

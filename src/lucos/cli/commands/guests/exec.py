@@ -9,6 +9,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -20,7 +21,8 @@ from lucos.api.client import Client
 from lucos.cli.commands.guests.ssh_forward import ssh_command
 from lucos.cli.invocation import Cli
 from lucos.cli.options import Tagged, TimeoutS, tags_of
-from lucos.cli.output.render import say
+from lucos.cli.output.other_sites import rows_of_other_sites
+from lucos.cli.output.render import say, warn
 from lucos.cli.signatures import command
 from lucos.common.child_processes import ProgramTimedOut, run_program
 from lucos.common.errors import InputError, OperationFailed, UnknownObject
@@ -121,7 +123,13 @@ def _by_ssh(
     client: Client, target: str, tags: tuple[str, ...], line: str, timeout_s: float, parallel: int
 ) -> list[GuestRan]:
     user, _, name = target.rpartition("@")
-    rows = client.call(requests.Ps(tags=tags))
+    rows, ve = client.call(requests.Ps(tags=tags)), name.partition(".")[0]
+    if not tags and not any(ve in row.id.split(".") for row in rows):
+        with suppress(UnknownObject):  # finds a VE of another site
+            rows = client.call(requests.Ps(ve))
+    for row in rows_of_other_sites(client, requests.SiteVms(tags=tags, ve=ve), warn):
+        if tags or name == ve:
+            say(one_line(f"warning: this leaves out {row.id}"))
     if tags and not rows:
         raise UnknownObject("no VM of the selected VEs runs", hint="luc ps -a lists stopped VMs, too")
     vms = [
