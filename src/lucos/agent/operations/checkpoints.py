@@ -25,6 +25,7 @@ from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreV
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, choose, locate
+from lucos.environments.records.partial_checkpoints import for_present_vms
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.ves import VES
 from lucos.model import VeCheckpoint
@@ -115,7 +116,7 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
     if request.dry_run:
         record = await VES.get(context.agent, ve)
         check_unprotected(record, None, "be rolled back")
-        await check_rollback(context.agent, record, chosen.ve)
+        await check_rollback(context.agent, record, for_present_vms(chosen, record).ve)
         return []
     question = partial(RestoreVe, ve=ve, number=chosen.number)
     outcomes = await placed(context, question, {ve, *chosen.disks})
