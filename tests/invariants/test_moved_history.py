@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 import test_whole_moves
@@ -14,8 +15,9 @@ from lucos.api import requests
 from lucos.backups.control import service
 from lucos.backups.control.health import overview
 from lucos.backups.operations import restore, settings
-from lucos.common.errors import LucError
+from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.control.calls import call
+from lucos.control.context import Caller, Context
 from lucos.environments.backups.restore import CreateVe
 from lucos.environments.cargo.messages import Close, Deliver, Open, Record, Secure, Write
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, RestoreVe
@@ -23,9 +25,11 @@ from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
+from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.model import LanLink
 from lucos.model.ve.backup import Keep, Schedule
 from lucos.sites.cargo.channel import Channel
+from lucos.sites.spans import routing
 from lucos.volumes.records import VOLUMES
 from support.images.simulated_backups import at_once, disk_service, nobody
 
@@ -174,6 +178,48 @@ def test_no_fault_of_the_target_costs_a_checkpoint(play, monkeypatch, step, faul
         await history.only_in("lyon")
         await history.agent("lyon").call(requests.Start("shop"))
         await roll_back(history, "lyon", *made)
+
+    play(story)
+
+
+@pytest.mark.parametrize("text", [SHOP, STORED], ids=["replicated", "stored"])
+def test_a_dropped_site_gives_its_checkpoints_to_one_that_stays(play, text):
+    async def story(history):
+        made = await checkpoint(history, "paris")
+        await history.agent("paris").call(requests.AddSite("shop", "lyon"))
+        await history.agent("paris").call(requests.DropSite("shop", "paris"))
+        await roll_back(history, "lyon", *made)
+
+    play(story, text)
+
+
+def test_a_broken_live_transfer_resumes_on_the_copied_checkpoints(play, monkeypatch):
+    async def story(history):
+        made = await checkpoint(history, "paris")
+        with monkeypatch.context() as broken:
+            broken.setattr(Crossings, "_copy", Mock(side_effect=OperationFailed("the guest is too busy")))
+            assert not (await history.agent("paris").call(requests.Migrate("shop", "lyon"))).ok
+        await history.only_in("paris")
+        assert not await CHECKPOINTS.values(history.agent("lyon"))
+        before(monkeypatch, Write, lambda: pytest.fail("a checkpoint is sent again"))
+        await history.move("shop", "lyon")
+        assert all(it.current.seals for it in await VOLUMES.values(history.agent("lyon")))
+        await roll_back(history, "lyon", *made)
+
+    play(story)
+
+
+def test_only_a_site_that_had_the_ve_holds_up_its_restore(play):
+    async def story(history):
+        await history.move("shop.web", "lyon")
+        await history.wait(60.0)
+        context = Context(history.agent("paris"), Caller.local(0), nobody)
+        backup, silence = await VES.get(context.agent, "shop"), Unreachable("no answer")
+        with patch.object(routing, "try_each", AsyncMock(return_value={"nice": silence})) as answers:
+            await routing.check_in_no_site(context, backup)
+            answers.return_value["lyon"] = silence
+            with pytest.raises(LucError, match="lyon may have its VMs"):
+                await routing.check_in_no_site(context, backup)
 
     play(story)
 

@@ -25,7 +25,7 @@ from lucos.sites.split.record import Split
 
 RESTORED = """rules/luc removed/ network/last network/settings network/lan/
 reserved-name/ web/access owner/ usage/
-alert/receivers backup/schedule/ backup/renamed/ image-sources backup/target/"""
+alert/receivers backup/schedule/ backup/renamed/ backup/inherited/ image-sources backup/target/"""
 NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ claimed/
 disk/ energy/ host/ images/ invitation/
 member/ move/ network/host/ network/hosts network/sites network/spanning/
@@ -49,6 +49,7 @@ FATES = {
     (False, True): """address/ backup/state/ backup/test/ checkpoint/ disk/ energy/ host/ network/host/
         platform/ power/bmc/ power/host/ undo-checkpoint/ undo/ upgraded/ ve/ vm/""",
     (True, True): """alert/receivers backup/renamed/ backup/schedule/ backup/target/ image-sources
+    backup/inherited/
         network/lan/ power/saving removed/ reserved-name/ rules/luc shared/copy sites/cell/ totp-uses
         web/access web/settings""",
     (False, False): "claimed/ network/spanning/ split/host/",

@@ -45,13 +45,20 @@ def unloaded(volume_id: str, lineage: Lineage) -> Lineage:
     return lineage.claimed().recover_in_place(volume, ()).with_current(cargo=volume.cargo)
 
 
+def secured(seals: Container[str], lineage: Lineage) -> Lineage:
+    """Keep these seals at two copies. A copy in the trash then counts as an earlier stay of its VM."""
+    for volume in (it for it in lineage.trash if any(seal.id in seals for seal in it.seals)):
+        lineage = lineage.put(replace(volume, departed=volume.departed or bool(volume.cargo)))
+    return lineage.with_seals(lambda it: replace(it, parked=False) if it.id in seals else it)
+
+
 def abandoned(ve: str, needed: Container[str], lineage: Lineage, *, is_own: bool) -> Lineage:
     """Let the copies expire soon, and delete the arrived seals of an own VM's disk that are not `needed`."""
     for volume in (it for it in lineage.trash if it.cargo and it.cargo.ve == ve):
         seals = tuple(replace(it, parked=it.id not in needed) for it in volume.seals)
         is_needed = any(it.id in needed for it in seals)
         cargo = None if is_needed else volume.cargo
-        lineage = lineage.put(replace(volume, why=Why.RM, seals=seals, cargo=cargo, departed=is_needed))
+        lineage = lineage.put(replace(volume, why=Why.RM, seals=seals, cargo=cargo))
     if lineage.current and is_own:
         kept = (it for it in lineage.current.seals if it.id in needed or it.standalone or not it.copy_of)
         lineage = lineage.with_current(seals=tuple(kept))

@@ -223,12 +223,16 @@ class CheckPart(Request[dict[str, str]], frozen=True):
 
 
 class SendPart(Request[list[Outcome]], frozen=True):
-    """Migrate `vms` to a `site` of their VE, each to its host ("": any). `overbook` ignores CPU load."""
+    """Migrate `vms` to a `site` of their VE, each to its host ("": any). `overbook` ignores CPU load.
+
+    With `history`, a part without VMs gives that site its checkpoints and backups.
+    """
 
     ve: str
     site: str
     vms: dict[str, str] = {}
     overbook: bool = False
+    history: bool = False
 
 
 class RenamePart(Request[Renamed], frozen=True):

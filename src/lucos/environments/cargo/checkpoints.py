@@ -28,7 +28,7 @@ from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSp
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image, sealed
 from lucos.registry.client import update
-from lucos.volumes.cargo import abandoned, copies_of
+from lucos.volumes.cargo import abandoned, copies_of, secured
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.moves import copy_seal
 from lucos.volumes.records import change, finish_tasks, look_up, read_lineage, read_lineages, read_named
@@ -77,9 +77,7 @@ async def arrived_seals(ctx: TrackerContext, name: str) -> dict[str, tuple[str, 
 async def secure_seals(ctx: TrackerContext, span: Span, peer: str, vm: VmSpec, name: str) -> None:
     calls, arrived = ctx.calls, await arrived_seals(ctx, name)
     ids = [seal for state, (_, seal) in arrived.items() if state.startswith(f"{peer}/")]
-    (lineage,) = await change_seals(
-        calls, [name], lambda it: replace(it, parked=False) if it.id in ids else it
-    )
+    lineage = await change(calls, name, partial(secured, ids))
     current = [it for it in lineage.current.seals if it.id in ids] if lineage.current else []
     for seal in (it for it in current if not it.number):
         await number_seal(calls, name, seal.id, f"from the site {peer}")

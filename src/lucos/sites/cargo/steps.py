@@ -112,7 +112,9 @@ async def is_complete(agent: AgentComponents, move: Move) -> bool:
 
 async def hand_over_history(agent: AgentComponents, ve: str, peer: str, progress: Progress) -> None:
     """Give `peer` the checkpoints and backups of a part that has no VM left."""
-    span = await _span(agent, ve)
+    span, part = await _span(agent, ve), await VES.get(agent, ve)
+    if part and part.vms:
+        raise Stale(f"{part.vms[0].id} is in {agent.sites.name} again", hint="repeat the command")
     found, ancestry = await _checkpoints(agent, span), await ancestry_of(agent, span.ve, unix_s())
     async with aclosing(Channel(agent, span, peer, secrets.token_hex(16))) as channel:
         if ancestry.left_s:

@@ -370,3 +370,7 @@ async def empty_sites(context: Context, name: str, sites: Collection[str]) -> No
         if not outcome.ok:
             raise OperationFailed(f"{outcome.vm}: {outcome.error}", hint="no site was dropped")
         await context.warn(name, "; ".join(filter(None, (f"VMs have migrated to {target}", outcome.note))))
+    states = await try_each(context, dict.fromkeys((*sites, target), GetPart(name)))
+    able = {site: it.members for site, it in states.items() if isinstance(it, PartState) and it.moves_whole}
+    for site in (it for it in sites if target in able.get(it, ()) and it in able.get(target, ())):
+        await ask(context, site, SendPart(name, target, history=True))

@@ -64,6 +64,8 @@ async def send_part(context: Context, request: SendPart) -> list[Outcome]:
     try:
         async with keeping_span(agent, request.ve):
             outcomes = await _send_all(context, span, request) if request.vms else []
+            if request.history:
+                await cargo.hand_over_history(agent, request.ve, request.site, context.progress)
     except LucError:
         await shrink_everywhere(agent, span)
         raise

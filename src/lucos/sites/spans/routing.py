@@ -35,8 +35,8 @@ async def check_in_no_site(context: Context, backup: VirtualEnvironment) -> None
     questions = dict.fromkeys(context.agent.sites.others, requests.GetPart(backup.name))
     hint = "--as NAME restores a copy"
     states = await try_each(context, questions)
-    spans = (it.span for it in states.values() if not isinstance(it, LucError))
-    members = {site for span in spans if span and span.id == backup.span.id for site in span.members}
+    parts = (it for it in states.values() if not isinstance(it, LucError))
+    members = {site for it in parts if it.span and it.span.id == backup.span.id for site in it.members}
     for site, state in states.items():
         if isinstance(state, LucError):
             if site not in members and await _was_without(context, site, backup.name):
