@@ -6,6 +6,7 @@ from functools import partial
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
+import test_signed_moves
 import test_whole_moves
 from migration_history import SHOP
 from msgspec.structs import replace
@@ -272,12 +273,37 @@ def test_a_site_fills_only_disks_of_the_ve_and_replaces_none(play):
     play(story)
 
 
-def test_backups_follow_their_ve_and_spare_its_namesake(play, monkeypatch, tmp_path):
+@pytest.fixture
+def real_targets(monkeypatch):
     monkeypatch.setattr(service, "in_thread", at_once)
     monkeypatch.setattr(service, "ask_service", partial(disk_service, []))
     for module in (settings, restore):
         monkeypatch.setattr(module, "hosts_without", nobody)
 
+
+def test_the_former_site_finds_the_backups_on_its_own_target(real_targets, tmp_path):
+    async def story(_history, luc):
+        await luc(requests.AddTarget("nas", str(tmp_path / "nas")))
+        await luc(requests.AddTarget("usb", str(tmp_path / "usb")), "nice")
+        await luc(requests.Migrate("shop", "paris"))
+        (old,) = await luc(requests.RunBackup("shop"))
+        await luc(requests.Migrate("shop", "nice"))
+        assert [row.site for row in await luc(requests.Backups("shop"))] == ["paris"]
+        await luc(requests.RunBackup("shop"))
+        assert [row.site for row in await luc(requests.Backups("shop"))] == ["paris", "nice"]
+        assert "site nice" in (await luc(requests.RestoreBackup("shop", name="new")))[0].note
+        assert (
+            "site paris" in (await luc(requests.RestoreBackup("shop", backup=old.image, name="old")))[0].note
+        )
+        with pytest.raises(LucError, match="exists already in nice"):
+            await luc(requests.RestoreBackup("shop", backup=old.image))
+        await luc(requests.Delete("shop"), "nice")
+        assert "site paris" in (await luc(requests.RestoreBackup("shop", backup=old.image)))[0].note
+
+    test_signed_moves.play(story)
+
+
+def test_backups_follow_their_ve_and_spare_its_namesake(play, real_targets, tmp_path):
     async def story(history):
         paris, lyon, nice = map(history.agent, SITES)
         key = await paris.call(requests.AddTarget("nas", str(tmp_path)))

@@ -47,6 +47,7 @@ from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume
 from lucos.registry.releases import all_upgraded
+from lucos.sites.names.backups import check_not_migrated
 from lucos.sites.spans.routing import check_in_no_site
 from lucos.storage import protocol
 from lucos.storage.repository import Damaged, Repository
@@ -168,6 +169,8 @@ async def restore(
     in_place = bool(now and (now.span or ve.is_part) and (is_of(row, now) or _is_same_span(now, ve)))
     if ve.span and name == ve.name and not in_place:
         await check_in_no_site(context, ve)
+    elif name == ve.name and not (now or row.foreign):
+        await check_not_migrated(context, ve)
     ve, images = await _images_for(context, target, row, ve)
     if name != ve.name:
         taken = [record.disk.name for record in await documents_of(agent, DISKS)]

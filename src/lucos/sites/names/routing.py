@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from lucos.access import dispatch
 from lucos.access.forwarding.origin import is_other_site
 from lucos.access.site_login import signer_of
 from lucos.api import requests as r
+from lucos.api.backups import BackupRow
 from lucos.common.errors import Forbidden, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.control.context import Context, Permission
@@ -30,6 +31,7 @@ from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import Span
 from lucos.environments.records.undo_log import UNDO
 from lucos.environments.records.ves import VES
+from lucos.sites.names.backups import is_only_here, left_behind, with_remote
 from lucos.sites.names.memory import Place, recall, remember
 from lucos.sites.names.search import Match, Matches, ask_sites, last_matches, matches_here
 from lucos.sites.names.subjects import WITH_FILE, Kind, Subject, subject_of, with_name
@@ -59,16 +61,22 @@ _SHARED_CHANGES = (
 
 
 class Route(NamedTuple):
-    """One other `site`, or the parts of a spanning VE. By default this site answers alone."""
+    """One other `site`, or the parts of a spanning VE. By default this site answers alone.
+
+    `backups` is the answer to a listing that covers the VE's present site and this one.
+    """
 
     site: str = ""
     spread: Spread | None = None
+    backups: list[BackupRow] | None = None
 
 
 async def answer(context: Context, request: r.Request[T], route: Route | None = None) -> T:
     """Carry out a request, wherever its subject is."""
     dispatch.check_permission(context, request)
-    site, spread = route or await route_of(context, request)
+    site, spread, backups = route or await route_of(context, request)
+    if backups:
+        return cast("T", backups)
     if site:
         return await ask(context, site, request)
     if spread and spread.target != spread.ve and spread.target.lower() == spread.ve.lower():
@@ -98,10 +106,22 @@ async def route_of(context: Context, request: r.Request[Any], named_site: str = 
     subject = await subject_of(request)
     if subject and not (named_site or context.one_site or _is_for_this_site(request)):
         route = await _find(context, request, subject)
+        if route.site and isinstance(request, _OF_BACKUPS):
+            route = await _to_backups(context, request, route.site)
     if sites.federated and sites.has_registry and TABLE[type(request)].recorded:
         with suppress(Unreachable):
             await _note(context, request, subject, route.site or sites.name, is_named=bool(named_site))
     return route
+
+
+async def _to_backups(
+    context: Context, request: r.Backups | r.VerifyBackups | r.RestoreBackup, site: str
+) -> Route:
+    if not (own := await left_behind(context, request.ve, request.target)):
+        return Route(site)
+    if isinstance(request, r.Backups):
+        return Route(backups=await with_remote(context, request, site, own))
+    return Route("" if await is_only_here(context, request, site, own) else site)
 
 
 def _is_for_this_site(request: r.Request[Any]) -> bool:
