@@ -7,6 +7,7 @@ their own: they reach each other and nothing else. `python tests/servers/machine
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
 import shutil
@@ -20,6 +21,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # as a program, it has no conftest
+
+from routers import LAN, Router, add_switch
 
 from support.stock_debian import CODENAMES, newest_package, overlay, run, with_package
 
@@ -65,7 +68,10 @@ class Machine:
 
     def __init__(self, bed: Bed, name: str) -> None:
         self.bed, self.name = bed, name
-        self.address = f"{NETWORK}.{name.removeprefix('h')}"
+        self.network, self.address = bed.network, f"{NETWORK}.{name.removeprefix('h')}"
+        for router, names in bed.lans().items():
+            if name in names:
+                self.network, self.address = bed.router(router).network, f"{LAN}.{2 + names.index(name)}"
         self._folder = bed.folder / name
         self.root = self._folder / "root"
         self.console = self._folder / "console"
@@ -103,7 +109,7 @@ class Machine:
         (etc / "product_uuid").write_text(f"{board}\n")
         (etc / "machine-id").write_text(f"{board.hex}\n")
         (etc / "hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {self.name}\n")
-        cable = _CABLE.format(address=self.address, network=NETWORK)
+        cable = _CABLE.format(address=self.address, network=self.address.rpartition(".")[0])
         # Before Debian's own file for this interface.
         (etc / "systemd/network/10-host0.network").write_text(cable)
         (etc / "systemd/system/machine.service").write_text(_AT_BOOT)
@@ -117,7 +123,7 @@ class Machine:
             layers = [Path(line) for line in (self._folder / "layers").read_text().splitlines()]
             overlay(layers, self._folder / "up", self.root)
         with suppress(RuntimeError):  # that of a machine that was switched off may last for a moment
-            run("ip", "-n", self.bed.network, "link", "del", self.cable)
+            run("ip", "-n", self.network, "link", "del", self.cable)
         # systemd-nspawn ends where an earlier run left its group in one hierarchy and not in the other.
         self._remove_groups()
         for group in self._groups():
@@ -133,7 +139,7 @@ class Machine:
         binds = [f"--bind={device}" for device in ("/dev/fuse", "/dev/net/tun")]
         if source := self.bed.source:
             binds.append(f"--bind-ro={source}/src/lucos:/opt/luc/src/lucos")
-        command = ["nsenter", f"--net=/run/netns/{self.bed.network}", "systemd-nspawn", "-q", "-b"]
+        command = ["nsenter", f"--net=/run/netns/{self.network}", "systemd-nspawn", "-q", "-b"]
         command += ["-D", str(self.root), "--register=no", "--keep-unit", f"--machine={self._title}"]
         command += ["--network-bridge=br0", "--capability=all", "--console=read-only", *binds]
         self._pid_file.unlink(missing_ok=True)
@@ -196,7 +202,7 @@ class Machine:
         return time.monotonic() - began_s
 
     def plug(self, in_: bool) -> None:
-        run("ip", "-n", self.bed.network, "link", "set", self.cable, "up" if in_ else "down")
+        run("ip", "-n", self.network, "link", "set", self.cable, "up" if in_ else "down")
 
     def throttle(self, mbit: float | None, ports: tuple[int, ...] = (TRANSFER_PORT,)) -> None:
         """Limit what the machine receives from and at these ports, until None or a power cut.
@@ -242,7 +248,7 @@ class Machine:
         self._tc("qdisc replace", f"parent 2:1 handle 3: bfifo limit {limit_bytes}")
 
     def _tc(self, verb: str, words: str = "") -> str:
-        return run("tc", "-n", self.bed.network, *verb.split(), "dev", self.cable, *words.split())
+        return run("tc", "-n", self.network, *verb.split(), "dev", self.cable, *words.split())
 
     def _groups(self) -> list[Path]:
         """Control groups of its own, or machines take each other's services for theirs."""
@@ -282,7 +288,7 @@ class Bed:
         self.name, self.source = name, source and source.resolve()
         self.network = f"luc-{name}"
         self.folder = MACHINES / name
-        self._record = self.folder / "source"
+        self._record, self._lans_file = self.folder / "source", self.folder / "lans"
         if source is None and self._record.exists():
             self.source = Path(self._record.read_text())
 
@@ -292,10 +298,9 @@ class Bed:
         if self.source:
             self._record.write_text(str(self.source))
         if not Path(f"/run/netns/{self.network}").exists():
-            run("ip", "netns", "add", self.network)
-            run("ip", "-n", self.network, "link", "add", "br0", "type", "bridge")
-            run("ip", "-n", self.network, "addr", "add", f"{NETWORK}.254/24", "dev", "br0")
-            run("ip", "-n", self.network, "link", "set", "br0", "up")
+            add_switch(self.network, NETWORK)
+        for number, name in enumerate(self.lans(), 101):
+            self.router(name).start(f"{NETWORK}.{number}")
         machines = [Machine(self, f"h{number}") for number in range(1, count + 1)]
         for machine in machines:
             if not (self.folder / machine.name).exists():
@@ -304,6 +309,17 @@ class Bed:
         for machine in machines:
             machine.wait()
         return machines
+
+    def hide(self, router: str, *names: str) -> None:
+        """Put machines behind a router, before their first start."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self._lans_file.write_text(json.dumps(self.lans() | {router: names}))
+
+    def lans(self) -> dict[str, list[str]]:
+        return json.loads(self._lans_file.read_text()) if self._lans_file.exists() else {}
+
+    def router(self, name: str) -> Router:
+        return Router(self.network, name)
 
     def machines(self) -> Iterator[Machine]:
         for folder in sorted(self.folder.glob("h*"), key=lambda path: int(path.name[1:])):
@@ -328,9 +344,10 @@ class Bed:
         """Switch all off and forget their disks."""
         for machine in self.machines():
             machine.remove()
+        for network in (*(self.router(name).network for name in self.lans()), self.network):
+            if Path(f"/run/netns/{network}").exists():
+                run("ip", "netns", "del", network)
         shutil.rmtree(self.folder, ignore_errors=True)
-        if Path(f"/run/netns/{self.network}").exists():
-            run("ip", "netns", "del", self.network)
 
 
 def main() -> None:
@@ -342,6 +359,7 @@ def main() -> None:
     up.add_argument("--package", type=Path, help="the .deb that is installed; default: the newest in dist/")
     up.add_argument("--debian", type=int, choices=CODENAMES, default=13, help="the release of new ones")
     up.add_argument("--source", type=Path, help="a checkout whose code they run instead of the package's")
+    up.add_argument("--router", nargs="+", action="append", default=[], help="its name, then its machines")
     for name, text in {
         "sh": "run a command there; without one a shell",
         "cut": "power cut",
@@ -360,6 +378,8 @@ def main() -> None:
     bed = Bed(asked.bed)
     if asked.does == "up":
         layers = with_package((asked.package or newest_package()).resolve(), asked.debian)
+        for words in asked.router:
+            bed.hide(*words)
         Bed(asked.bed, asked.source).up(asked.count, layers)
     elif asked.does == "ls":
         for machine in bed.machines():
