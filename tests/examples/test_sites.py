@@ -1,4 +1,4 @@
-"""The examples of docs/how-to/sites.md, in labs with real guests."""
+"""The examples of docs/reference/sites/shared-registry.md, in labs with real guests."""
 
 import re
 
@@ -27,7 +27,7 @@ def goes_on():
 
 
 def test_vms_on_two_sites_talk_through_wireguard(lab_name):
-    save("how-to/sites.md", "toml ve", 'name = "chat"', "chat.luc")
+    save("reference/sites/shared-registry.md", "toml ve", 'name = "chat"', "chat.luc")
     sh(f"luc lab up --nodes 2 --sites 2 --name {lab_name}")
     sh("luc run chat.luc")
     sh("luc migrate chat.ben h2")
@@ -53,7 +53,7 @@ def test_vms_on_two_sites_talk_through_wireguard(lab_name):
 
 
 def test_a_vm_keeps_its_connection_when_it_moves_behind_nat_and_back(lab_name):
-    save("how-to/sites.md", "toml ve", 'name = "chat"', "chat.luc")
+    save("reference/sites/shared-registry.md", "toml ve", 'name = "chat"', "chat.luc")
     sh(f"luc lab up --nodes 4 --sites 2 --nat --registry etcd --name {lab_name}")
     on("h3", "! busybox ping -c1 -W1 10.77.1.2")
     sh("luc run chat.luc")
