@@ -93,7 +93,8 @@ def test_a_cancelled_move_brings_the_first_vm_back():
 
 def test_a_stop_waits_for_the_move_and_follows_the_ve():
     async def story(history, luc):
-        assert (await luc(requests.Migrate("shop", "paris"))).ok
+        assert (await luc(requests.Migrate("db", "paris"))).vm == "shop.db"
+        assert (await luc(requests.Migrate("lyon/shop", "paris"))).vm == "shop.web"
         moving = asyncio.create_task(luc(requests.Migrate("shop", "nice")))
         await until_arriving(history, moving, "shop.db")
         assert [each.ok for each in await luc(requests.Stop("shop"))] == [True, True]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from migration_history import SHOP, MigrationHistory
+from msgspec.structs import replace
 from site_history import SITES
 
 from lucos.agent.operations import spans
@@ -22,6 +23,7 @@ from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.model.ve.edits import Edits
+from lucos.model.ve.span import SpanChange
 from lucos.simulator.federation import Federation
 from lucos.sites.handover import departure
 from lucos.sites.spans import coordinator
@@ -241,5 +243,28 @@ def test_a_site_of_release_0_4_takes_running_vms_as_before(play, monkeypatch):
         await history.only_in("paris")
         await history.move("shop.db", "lyon")
         assert not (await SPANS.get(history.agent("paris"), "shop")).temporary
+
+    play(story)
+
+
+def test_a_failed_move_adds_no_site_to_a_permanent_span(play, monkeypatch):
+    async def story(history):
+        paris = history.agent("paris")
+        await paris.call(requests.AddSite("shop", "nice"))
+        monkeypatch.setattr(Crossings, "_copy", Mock(side_effect=Refused("the drive is broken")))
+        assert "broken" in (await paris.call(requests.Migrate("shop.db", "lyon"))).error
+        assert not await VES.get(history.agent("lyon"), "shop")
+        for site in ("paris", "nice"):
+            assert (await SPANS.get(history.agent(site), "shop")).members == ("paris", "nice")
+
+    play(story)
+
+
+def test_an_interrupted_apply_does_not_keep_a_ve_in_two_sites(play):
+    async def story(history):
+        await history.move("shop.web", "lyon")
+        await SPANS.update(history.agent("paris"), "shop", lambda it: replace(it, pending=SpanChange.APPLY))
+        await history.move("shop", "lyon")
+        assert len((await history.only_in("lyon")).on) == 2
 
     play(story)

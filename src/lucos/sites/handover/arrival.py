@@ -37,6 +37,8 @@ async def check_part(context: Context, request: CheckPart) -> dict[str, str]:
     hosts = _placed(survey, agent.sites.name, request)
     if not brings_quota(context, whole):
         await _check_quota(context, part)
+    for name in (name for name in whole.after or () if not find_ve(survey, name)):
+        await context.warn(whole.name, f"it will not start after {name}, which is not in {request.site}")
     if part.published:
         await call(agent, ENVIRONMENTS, partial(CheckPorts, ve=part, force=request.force), ACTION_TIMEOUT_S)
     if len(hosts) > 1 and part.constraints and not (request.host or find_ve(survey, whole.name)):

@@ -54,6 +54,7 @@ from lucos.sites.spans.coordinator import (
     try_each,
 )
 from lucos.sites.spans.images import check_members, copy_images
+from lucos.sites.spans.members import undo_addition
 
 POLL_S = 2.0
 
@@ -62,7 +63,8 @@ async def between_sites(context: Context, request: Migrate) -> SiteMigration | N
     """None for a migration within this cell."""
     agent, (home, _, name) = context.agent, request.vm.rpartition("/")
     if home:
-        return SiteMigration(context, agent.sites.cell_of(home).name, replace(request, vm=name))
+        home = agent.sites.cell_of(home).name
+        return SiteMigration(context, home, replace(request, vm=await _full_name(context, home, name)))
     if not (site := await _site_in(context, request.node)):
         return None
     part, span = await VES.get(agent, name), await span_of(context, name)
@@ -71,6 +73,16 @@ async def between_sites(context: Context, request: Migrate) -> SiteMigration | N
             return None
         name = part.vms[0].id if part else resolve_vm(await survey_of(agent, name.rpartition(".")[0]), name)
     return SiteMigration(context, agent.sites.name, replace(request, vm=name))
+
+
+async def _full_name(context: Context, site: str, name: str) -> str:
+    """The name of a VE of that site, or the id of a VM. `name` may be a VM's short name."""
+    if (await ask(context, site, GetPart(ve_of(name)))).span:
+        return name
+    ids = [row.id for row in await ask(context, site, requests.Ps())]
+    if len(found := [vm for vm in ids if vm.partition(".")[2] == name]) != 1:
+        raise unknown(f"VM of {site}", name, found or ids)
+    return found[0]
 
 
 async def _site_in(context: Context, name: str) -> str:
@@ -130,8 +142,10 @@ class SiteMigration:
         if await self._is_recorded():
             return await self._send({self._home: {subject: self._host}})
         self._home, part = await self._part_with_vms()
-        if self._home != context.agent.sites.name and not (part.span and part.moves_whole):
-            return await ask(context, self._home, self._request)  # a VM's short name, or release 0.4.0
+        if self._home != context.agent.sites.name and not part.moves_whole:
+            return await ask(context, self._home, self._request)
+        if context.one_site and subject == self._name and part.vms:  # SITE/VE names one part
+            only_from = only_from or [self._home]
         parts = await self._settled_parts((*(part.members or [self._home]), self._target))
         owners = owners_of(parts)
         if not (vms := [vm for vm in owners if subject in (vm, self._name)]):
@@ -145,11 +159,21 @@ class SiteMigration:
                 raise Refused(f"{subject} is in {self._target} already", hint=hint)
             return Outcome(subject, True, node=self._target, note=f"it is in {self._target} already")
         leaving = {site: tuple(vm for vm in vms if owners[vm] == site) for site in sorted(sources)}
+        return await self._move(parts, leaving)
+
+    async def _move(self, parts: Parts, leaving: dict[str, tuple[str, ...]]) -> Outcome:
+        context = self._context
         departures = await ask_each(context, {s: DescribePart(self._name, own) for s, own in leaving.items()})
         self._former_hosts = {vm.spec.id: vm.node or "" for each in departures.values() for vm in each.vms}
-        whole = standby_after_move(await self._whole(parts, departures), min(sources), self._target)
-        hosts = await self._prepare(whole, parts, departures)
-        outcome = await self._send({s: {vm: hosts.get(vm, self._host) for vm in leaving[s]} for s in leaving})
+        whole = standby_after_move(await self._whole(parts, departures), min(leaving), self._target)
+        try:
+            hosts = await self._prepare(whole, parts, departures)
+            outcome = await self._send(
+                {s: {vm: hosts.get(vm, self._host) for vm in leaving[s]} for s in leaving}
+            )
+        finally:
+            with suppress(LucError):
+                await undo_addition(context, whole, parts, self._target)
         if whole.owner and brings_quota(context, whole):
             await follow_usage(context, whole.owner)
         return await self._with_standby(outcome, whole) if outcome.ok else outcome

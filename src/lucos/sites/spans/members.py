@@ -7,7 +7,7 @@ from collections.abc import Collection
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.api.requests import DetachPart, GetPart
+from lucos.api.requests import DetachPart, GetPart, RecordPart
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.control.context import Context
@@ -108,6 +108,23 @@ async def drop_members(context: Context, name: str, sites: Collection[str], *, l
     async with changing(context, whole, parts, SpanChange.DROP_SITE):
         await finish(context, whole, earlier)
     return [*parts]
+
+
+async def undo_addition(context: Context, whole: VirtualEnvironment, before: Parts, site: str) -> None:
+    """Drop a site that a migration has added to a permanent span, unless a VM has gone there."""
+    if not whole.span or whole.span.temporary or any(site in part.members for part in before.values()):
+        return
+    name, revision = whole.name, whole.span.revision
+    parts = await ask_each(context, dict.fromkeys(before, GetPart(name)))
+    if parts[site].vms or any(part.moving or revision_of(part) != revision for part in parts.values()):
+        return
+    await ask(context, site, DetachPart(name, revision_of(parts.pop(site))))
+    restored = next_revision(whole, parts, {})
+    for member, part in parts.items():
+        if before[member].members:
+            await ask(context, member, RecordPart(restored, revision=revision, vms=(*part.vms,)))
+        else:
+            await ask(context, member, DetachPart(name, revision, (*part.vms,)))
 
 
 def _with_span(whole: VirtualEnvironment, *, temporary: bool) -> VirtualEnvironment:
