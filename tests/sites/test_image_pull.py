@@ -54,3 +54,23 @@ def test_a_sparse_terabyte_crosses_once_despite_a_cut(tmp_path, monkeypatch, cap
             2**39,
             True,
         )
+
+
+@pytest.mark.slow
+def test_a_forwarded_pull_into_a_shop_survives_the_reconnect_of_its_router(tmp_path, monkeypatch, capfd):
+    received = [0]
+
+    async def reconnect_early(stream, read=FramedStream.read):
+        frame = await read(stream)
+        received.append(received[-1] + len(frame))
+        if received[-2] < 4 * MIB <= received[-1]:
+            cluster.net.cut("lyon")
+            cluster.net.heal("lyon")
+        return frame
+
+    monkeypatch.setattr(FramedStream, "read", reconnect_early)
+    with served_cells(tmp_path, hidden=True) as cluster:
+        import_image(cluster.paris, requests.ImportImage("debian", (2**30,)), [[(0, os.urandom(16 * MIB))]])
+        with pytest.raises(SystemExit):
+            main(f"--site lyon image pull debian --from paris --socket {cluster.paris.path}".split())
+        assert "".join(capfd.readouterr()).startswith("copied debian@1")

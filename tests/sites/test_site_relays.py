@@ -6,9 +6,9 @@ import os
 import pytest
 
 from lucos.api import requests
+from lucos.common.backoff import Backoff
 from lucos.common.errors import Busy, Unreachable
-from lucos.control.federation import relay, service
-from lucos.control.federation.link import tolerate_outage
+from lucos.control.federation import relay, resumption, service
 from lucos.sites import tls_link
 from lucos.sites.health import examine_sites
 from lucos.sites.reachability import examine_relays
@@ -51,8 +51,6 @@ async def test_a_relay_sees_no_content_and_serves_only_members(tmp_path, monkeyp
         assert text[:20].encode() not in seen
 
         stream = await one.open("shop2", "echo")
-        tolerate_outage(stream, 600.0)
-        await until(lambda: any(each._raw._silent_max_s == 600 for each in office._streams["shop2"]))
         await office.remove(one.cells["shop1"].number, "shop1")
         with pytest.raises(Unreachable, match="shop2 is unreachable: the connection was lost"):
             await stream.read()
@@ -61,6 +59,43 @@ async def test_a_relay_sees_no_content_and_serves_only_members(tmp_path, monkeyp
             await one.call("shop2", "echo", "", str)
         with pytest.raises(Unreachable, match="not connected"):
             await two.call("shop1", "echo", "", str)
+
+
+@in_loop
+async def test_a_transfer_continues_through_the_other_relay(tmp_path, monkeypatch):
+    monkeypatch.setattr(resumption, "RETRIES", Backoff(0.01, 0.1))
+    data, received = os.urandom(6 * resumption.WINDOW_BYTES), bytearray()
+    async with cells(tmp_path, "hq", "lyon") as net:
+        one, two = await add_shops(net)
+        stream = await one.open("shop2", "echo", resumable=True)
+        writing = asyncio.create_task(stream.write(data))
+        while len(received) < resumption.WINDOW_BYTES:
+            received += await stream.read()
+        net.cut("hq")
+        assert not writing.done()
+        while len(received) < len(data):
+            received += await stream.read()
+        assert received == data
+        await stream.finish()
+        assert await stream.read() == b""
+        await stream.close()
+        await until(lambda: not (one._resumption._tasks or two._resumption._tasks))
+
+
+@in_loop
+async def test_a_stream_does_not_wait_for_an_agent_that_has_stopped_or_cannot_resume(tmp_path):
+    async with cells(tmp_path, "hq") as net:
+        one, two = await add_shops(net)
+        net["hq"].sites.serve("echo", echo)
+        del net["hq"].sites._handlers[resumption.RESUME]  # as in 0.4.0
+        for target in (two, net["hq"].sites):
+            stream = await one.open(target.name, "echo", resumable=True)
+            await stream.write(b"up")
+            assert await stream.read() == b"up"
+            await target.close()
+            with pytest.raises(Unreachable, match="the connection was lost"):
+                await stream.read()
+            await stream.close()
 
 
 @in_loop

@@ -72,6 +72,42 @@ def relays_of(world, host):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("host", "target"), [("h1", "shop"), ("h5", "hq")])
+def test_a_stream_survives_new_addresses_and_ends_in_a_long_cut(world, host, target):
+    ended = []
+
+    async def echo(_peer, stream):
+        try:
+            while data := await stream.read():
+                await stream.write(data)
+        finally:
+            ended.append(True)
+
+    async def story():
+        await asyncio.sleep(10)
+        stream = await world.agents[host].sites.open(target, "echo", resumable=True)
+        await asyncio.sleep(1)
+        for offline_s in (0, 120):
+            world.wan.reset_router("shop")
+            world.wan.one_way = {("shop", "hq"), ("shop", "lyon")}
+            await stream.write(b"%d" % offline_s)
+            await asyncio.sleep(offline_s)
+            world.wan.one_way = set()
+            assert await stream.read() == b"%d" % offline_s
+        await asyncio.sleep(400)
+        assert not ended
+        world.wan.one_way = {("shop", "hq"), ("shop", "lyon")}
+        with pytest.raises(Unreachable, match="the connection was lost"):
+            await stream.read()
+        await asyncio.sleep(20)
+        assert ended
+
+    for agent in world.agents.values():
+        agent.sites.serve("echo", echo)
+    world.run(story())
+
+
+@pytest.mark.slow
 def test_relays_follow_a_replaced_router(world):
     assert not failed_calls(world, 10)
     assert (relays_of(world, "h5"), relays_of(world, "h4")) == (["hq", "lyon"], [])

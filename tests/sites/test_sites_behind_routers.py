@@ -15,10 +15,11 @@ from msgspec.structs import replace
 from hostnet.namespaces import ip, machine, run_apart, within
 from lucos.api import requests
 from lucos.common.errors import Unreachable
-from lucos.control.federation import relay
+from lucos.control.federation import relay, resumption
 from lucos.control.federation.service import Sites
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.sites.tls_link import TlsLink
+from sites.test_site_relays import echo
 from support.cells import Cells
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces")]
@@ -105,10 +106,19 @@ def story(stack, folder):
         return all(one.reaches(other) for one in sites for other in sites if one is not other)
 
     wait_until(connected, PATIENCE_S, "all hosts")
+    for site in (office, shops[1]):
+        site.hosts[1].serve("echo", echo)
+    streams = [
+        shops[0].run(shops[0].hosts[0].open(name, "echo", f"{HOSTS[1]}:7416", resumable=True))
+        for name in ("hq", "shop2")
+    ]
     # Masquerading forgets its connections when the address is removed, even if the same one returns.
     for address in ("203.0.113.11", "203.0.113.99"):
         ip(f"address flush dev eth0\naddress add {address}/24 dev eth0\n", shops[0].router)
         wait_until(connected, PATIENCE_S, f"the shop at {address}")
+        for stream in streams:
+            shops[0].run(stream.write(address.encode()))
+            assert shops[0].run(stream.read()) == address.encode()
 
     office.run(office.hosts[0].close())
     for site in (office, shops[0]):
@@ -131,5 +141,6 @@ def story(stack, folder):
 
 if __name__ == "__main__":
     relay.HEARTBEAT_S, relay.REPLY_S = 0.5, 2.0
+    resumption.HEARTBEAT_S, resumption.SILENT_S = 0.5, 3.0
     with tempfile.TemporaryDirectory() as temporary, ExitStack() as held:
         story(held, Path(temporary))

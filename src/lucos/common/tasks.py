@@ -52,3 +52,10 @@ def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
 
     Thread(target=run, daemon=True).start()
     return asyncio.wrap_future(done)
+
+
+async def race(*works: Coroutine[Any, Any, object]) -> None:
+    """Run until the first of `works` returns or raises."""
+    async with running(*works) as tasks:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        next(task for task in tasks if task.done()).result()

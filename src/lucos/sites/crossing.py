@@ -33,7 +33,7 @@ def link_crossings(agent: AgentContext, sites: Sites, hypervisor: Hypervisor) ->
 
     async def connect(request: SendVm, opening: Opening) -> ByteStream:
         address = request.address or await sites.call(request.cell, LOCATE, request.host, str)
-        stream = await sites.open(request.cell, STREAM, address)
+        stream = await sites.open(request.cell, STREAM, address, resumable=True)
         tolerate_outage(stream, OUTAGE_S)
         try:
             await stream.write(msgspec.json.encode(opening))

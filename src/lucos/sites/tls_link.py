@@ -32,7 +32,6 @@ from lucos.control.federation.link import (
     decode,
     first_of,
     reason_of,
-    tolerate_outage,
     unreachable,
 )
 
@@ -261,9 +260,6 @@ class _InnerTls:
     async def write(self, data: bytes) -> None:
         self._tls.write(data)
         await self._flush()
-
-    def limit_silence(self, limit_s: float) -> None:
-        tolerate_outage(self._carrier, limit_s)
 
     async def finish(self) -> None:
         """TLS has no half-close."""

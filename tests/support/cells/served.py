@@ -13,9 +13,10 @@ from support.web_luc import free_port
 
 
 class ServedCells:
-    def __init__(self, loop, stack, folder):
+    def __init__(self, loop, stack, folder, hidden):
         self._loop, self._stack = loop, stack
-        self.net = self.run(stack.enter_async_context(cells(folder, "paris", "lyon")))
+        self.net = self.run(stack.enter_async_context(cells(folder, "paris")))
+        self.net.printed = self.run(self.net.join("lyon", hidden=hidden))
         self.paris, self.lyon = (Client(agent.socket) for agent in self.net.values())
         self.forwarded = Client(self.paris.path, "lyon")
         (self.token,) = re.findall(r"luc_\w+", "\n".join(self.net.printed))
@@ -43,7 +44,7 @@ class ServedCells:
 
 
 @contextmanager
-def served_cells(folder):
+def served_cells(folder, *, hidden=False):
     loop, stack, ended = asyncio.new_event_loop(), AsyncExitStack(), asyncio.Event()
 
     async def serve():
@@ -56,7 +57,7 @@ def served_cells(folder):
 
     (thread := threading.Thread(target=run)).start()
     try:
-        yield ServedCells(loop, stack, folder)
+        yield ServedCells(loop, stack, folder, hidden)
     finally:
         loop.call_soon_threadsafe(ended.set)
         thread.join()

@@ -80,7 +80,7 @@ async def signed_stream(context: Context, site: str, envelope: Envelope) -> Asyn
     async with AsyncExitStack() as held:
         try:
             async with asyncio.timeout(protocol.HANDSHAKE_S):
-                target = await agent.sites.open(site, protocol.SERVICE)
+                target = await agent.sites.open(site, protocol.SERVICE, resumable=True)
                 held.push_async_callback(target.close)
                 nonce = await target.read()
         except TimeoutError:

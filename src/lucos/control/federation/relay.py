@@ -11,13 +11,11 @@ A host also relays to the other hosts of its own cell, which a port forward does
 from __future__ import annotations
 
 import asyncio
-import struct
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import partial
 from itertools import count
 from math import inf
 from typing import Annotated, Protocol
@@ -28,18 +26,16 @@ from msgspec.structs import replace
 from lucos.common.clock import now_s
 from lucos.common.errors import Busy, LucError, Refused, Unreachable
 from lucos.common.streams import ByteStream, copy_stream
-from lucos.common.tasks import Tasks, running
+from lucos.common.tasks import race
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import Cell
 from lucos.control.federation.link import (
-    FRAME_BYTES_MAX,
     LINK_OFFSET,
     Handler,
     Link,
     closed_on_error,
     decode,
     start_service,
-    tolerate_outage,
 )
 from lucos.control.federation.routes import Relay
 from lucos.model.host_port import at_port
@@ -52,9 +48,7 @@ NEXT_ROUTE_S = 1.0
 RETURN_S = 6.0
 """Calls wait this long for a cell that has lost its attachment, as after a restart of either host."""
 HOSTS_PER_CELL_MAX = 256
-OUTAGE_MAX_S = 3600
 ALIVE = b"."
-_LIMIT = struct.Struct("!H")
 
 
 class Cells(Protocol):
@@ -104,82 +98,31 @@ class _Attachment:
 
 
 class Carrier:
-    """One end of a spliced connection. Each frame starts with the outage that this end tolerates.
+    """One end of a spliced connection.
 
     A relay's error becomes a lost connection, so that it cannot pass for an answer of the other end.
     """
 
     def __init__(self, stream: ByteStream) -> None:
-        self._stream, self._header, self._sending = stream, _LIMIT.pack(0), Tasks()
+        self._stream, self.closed = stream, asyncio.Event()
 
     async def read(self) -> bytes:
         with suppress(LucError):
-            while frame := await self._stream.read():
-                if data := frame[_LIMIT.size :]:
-                    return data
+            return await self._stream.read()
         return b""
 
     async def write(self, data: bytes) -> None:
-        size = FRAME_BYTES_MAX - _LIMIT.size
-        frames = (self._header + data[start : start + size] for start in range(0, len(data), size))
         try:
-            await self._stream.write(b"".join(frames))
+            await self._stream.write(data)
         except LucError:
             raise ConnectionResetError from None
 
-    def limit_silence(self, limit_s: float) -> None:
-        async def tell_relay() -> None:
-            with suppress(LucError):
-                await self._stream.write(self._header)
-
-        tolerate_outage(self._stream, limit_s)
-        self._header = _LIMIT.pack(int(min(limit_s, OUTAGE_MAX_S)))
-        self._sending.spawn(tell_relay())
-
     async def finish(self) -> None:
         await self._stream.finish()
 
     async def close(self) -> None:
         await self._stream.close()
-
-
-async def _splice(one: ByteStream, other: ByteStream) -> None:
-    outage_s = 0
-
-    async def forward(target: ByteStream, frame: bytes) -> None:
-        nonlocal outage_s
-        if (asked_s := min(int.from_bytes(frame[: _LIMIT.size]), OUTAGE_MAX_S)) > outage_s:
-            outage_s = asked_s
-            tolerate_outage(one, outage_s)
-            tolerate_outage(other, outage_s)
-        await target.write(frame)
-
-    copies = copy_stream(one.read, partial(forward, other)), copy_stream(other.read, partial(forward, one))
-    async with running(*copies) as tasks:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-
-
-class _Borrowed:
-    """The stream of a handler, which waits for `returned`."""
-
-    def __init__(self, stream: ByteStream) -> None:
-        self._stream, self.returned = stream, asyncio.Event()
-
-    async def read(self) -> bytes:
-        return await self._stream.read()
-
-    async def write(self, data: bytes) -> None:
-        await self._stream.write(data)
-
-    def limit_silence(self, limit_s: float) -> None:
-        tolerate_outage(self._stream, limit_s)
-
-    async def finish(self) -> None:
-        await self._stream.finish()
-
-    async def close(self) -> None:
-        await self._stream.close()
-        self.returned.set()
+        self.closed.set()
 
 
 def own_address(agent: AgentContext) -> str:
@@ -270,10 +213,10 @@ class RelayServer:
             ticket = await stream.read()
         if (answer := self._tickets.pop((peer, ticket), None)) is None:
             raise Refused("the caller has left")
-        answer.set_result(borrowed := _Borrowed(stream))
+        answer.set_result(carrier := Carrier(stream))
         self._answers[peer] += 1
         try:
-            await borrowed.returned.wait()
+            await carrier.closed.wait()
         finally:
             self._answers[peer] -= 1
 
@@ -311,7 +254,8 @@ class RelayServer:
             return await stream.write(msgspec.json.encode(error.outcome))
         try:
             await stream.write(msgspec.json.encode(Outcome.CONNECTED))
-            await _splice(stream, target)
+            with suppress(LucError, OSError):
+                await race(copy_stream(stream.read, target.write), copy_stream(target.read, stream.write))
         finally:
             await target.close()
 

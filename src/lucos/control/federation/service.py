@@ -42,7 +42,8 @@ from lucos.control.federation.link import (
     start_service,
     unreachable,
 )
-from lucos.control.federation.relay import CALL
+from lucos.control.federation.relay import CALL, own_address
+from lucos.control.federation.resumption import RESUME, STREAMS_PER_CELL_MAX, Resumption
 from lucos.control.federation.router import Router
 from lucos.control.federation.summary import CONFIRMED, OUTAGES, SUMMARIES
 from lucos.networks.allotments import CELLS_MAX
@@ -52,7 +53,6 @@ RETRY_S = 2.0
 POLL_S = 30.0
 CALL_S = 10.0
 REQUEST_S = 120.0
-STREAMS_PER_CELL_MAX = 128
 _REMOVED = "#"
 """On the link, the name of a removed cell is this prefix and its number."""
 
@@ -108,6 +108,8 @@ class Sites:
         self._version = self._reads = self._applied = 0
         self._listening = False
         self.relays = Router(agent, self)
+        self._resumption = Resumption(lambda cell, at: self.open(cell, RESUME, at), self._accept)
+        self.serve(RESUME, lambda peer, stream: self._resumption.serve(own_address(agent), peer, stream))
         self.on_new_route: Callable[[], object] = lambda: None
 
     @property
@@ -185,6 +187,7 @@ class Sites:
                 raise
 
     async def close(self) -> None:
+        await self._resumption.close()
         await self.link.close()
         await self.relays.close()
         self._listening = False
@@ -270,13 +273,19 @@ class Sites:
 
         self.serve(service, handle)
 
-    async def open(self, cell: str, service: str, address: str = "", *, direct: bool = False) -> ByteStream:
+    async def open(
+        self, cell: str, service: str, address: str = "", *, direct: bool = False, resumable: bool = False
+    ) -> ByteStream:
         """Connect to a service on any host of another cell, or at `IP:PORT`. Raises `Unreachable`.
 
         Only a `direct` connection, which uses no relay, proves that the cell has the address.
+        A `resumable` stream survives a router's new address, and the loss of a relay.
         """
         if cell not in self.cells:
             raise UnknownObject(f"there is no site {cell!r}", hint="luc site ls lists the sites")
+        has_router = any(end.relayed or end.forwarded for end in (self.cells[cell], self.cells[self.name]))
+        if resumable and has_router and (stream := await self._resumption.open(cell, address)):
+            return await start_service(cell, stream, service)
         connect = self.relays.dial if direct else self.relays.connect
         return await start_service(cell, await connect(self.cells[cell], address), service)
 
@@ -310,8 +319,8 @@ class Sites:
         self.heard_s[peer] = now_s()
         try:
             with suppress(Unreachable, OSError):
-                own_streams = len(streams) - self.relays.server.streams_for(peer)
-                if own_streams > STREAMS_PER_CELL_MAX and peer != self.name:
+                exempt = self.relays.server.streams_for(peer) + len(self._resumption.served[peer])
+                if len(streams) - exempt > STREAMS_PER_CELL_MAX and peer != self.name:
                     return await stream.fail(Busy(f"{self.name} has too many connections from {peer}"))
                 await self._handle(peer, stream)
                 # Closing a socket with unread data resets the connection, and could lose the answer.

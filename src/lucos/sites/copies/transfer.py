@@ -51,7 +51,7 @@ def serve(
 async def connected(
     sites: Sites, cell: str, service: str, request: msgspec.Struct
 ) -> AsyncIterator[ByteStream]:
-    stream = await sites.open(cell, service)
+    stream = await sites.open(cell, service, resumable=True)
     try:
         await stream.write(encode_line(request))
         yield stream

@@ -25,7 +25,7 @@ from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import Busy, LucError, Unreachable
 from lucos.common.frames import Framing
 from lucos.common.streams import ByteStream
-from lucos.common.tasks import running
+from lucos.common.tasks import race
 from lucos.control.federation.link import LINK_OFFSET
 from lucos.control.federation.service import CALL_S, Sites
 from lucos.model.host_port import at_port
@@ -78,12 +78,6 @@ def has_session(handshakes_s: dict[bytes, float], public_key: bytes) -> bool:
     return unix_s() < handshakes_s.get(public_key, -inf) + SESSION_S
 
 
-async def _race(*works: Coroutine[Any, Any, object]) -> None:
-    async with running(*works) as tasks:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        next(task for task in tasks if task.done()).result()
-
-
 class Pipe:
     """Copies datagrams between a device and a stream. Each write ends with the count of received bytes."""
 
@@ -94,7 +88,7 @@ class Pipe:
 
     async def run(self, probe: Probe | None = None) -> None:
         """Returns when the stream ends or `probe` succeeds. Raises `LucError`s."""
-        await _race(self._send(probe), self._receive())
+        await race(self._send(probe), self._receive())
 
     async def _send(self, probe: Probe | None) -> None:
         while True:
@@ -239,7 +233,7 @@ class Callee:
         self._replaced.set()
         self._replaced = replaced = asyncio.Event()
         async with self.busy:
-            await _race(replaced.wait(), Pipe(stream, self._device).run())
+            await race(replaced.wait(), Pipe(stream, self._device).run())
 
     async def run(self) -> None:
         """Hold the socket until cancelled."""
