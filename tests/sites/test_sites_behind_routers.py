@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import socket
 import subprocess
 import tempfile
 from contextlib import AsyncExitStack, ExitStack, suppress
@@ -25,6 +26,7 @@ from support.cells import Cells
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces")]
 
 HOSTS = ("192.168.1.10", "192.168.1.11")
+DNS = {"office.test": "203.0.113.1"}
 ROUTER = """table ip router {
     chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade random; }
     chain in { type nat hook prerouting priority dstnat; %s }
@@ -37,6 +39,12 @@ COUNT_DIALS = """table ip lan {
 
 def test_sites_behind_routers_reach_each_host_of_each_other():
     run_apart(__file__)
+
+
+def resolve(name):
+    if name not in DNS:
+        raise socket.gaierror
+    return DNS[name]
 
 
 def nft(pid, rules):
@@ -92,7 +100,7 @@ def story(stack, folder):
     shops = [Site(stack, folder, f"shop{n}", f"203.0.113.1{n}") for n in (1, 2)]
     _, token = office.run(office.net.invite("hq"))
     for shop in shops:
-        printed = shop.run(shop.agent.call(requests.SiteJoin("203.0.113.1", token)))
+        printed = shop.run(shop.agent.call(requests.SiteJoin("office.test", token)))
         assert "reach it through relays" in printed[0]
         assert not any(row.error for row in office.run(office.agent.call(requests.SiteLs())))
     sites = [office, *shops]
@@ -120,6 +128,12 @@ def story(stack, folder):
             shops[0].run(stream.write(address.encode()))
             assert shops[0].run(stream.read()) == address.encode()
 
+    ip("address flush dev eth0\naddress add 203.0.113.2/24 dev eth0\n", office.router)
+    DNS["office.test"] = "203.0.113.2"
+    wait_until(connected, PATIENCE_S, "the office at its new address")
+    DNS.clear()
+    wait_until(connected, PATIENCE_S, "the office without DNS")
+
     office.run(office.hosts[0].close())
     for site in (office, shops[0]):
         with pytest.raises(Unreachable, match="its relay is lost"):
@@ -140,6 +154,8 @@ def story(stack, folder):
 
 
 if __name__ == "__main__":
+    socket.gethostbyname, lookup = resolve, socket.getaddrinfo
+    socket.getaddrinfo = lambda host, *more, **options: lookup(DNS.get(host, host), *more, **options)
     relay.HEARTBEAT_S, relay.REPLY_S = 0.5, 2.0
     resumption.HEARTBEAT_S, resumption.SILENT_S = 0.5, 3.0
     with tempfile.TemporaryDirectory() as temporary, ExitStack() as held:

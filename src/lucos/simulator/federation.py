@@ -92,6 +92,7 @@ class SimulatedLink:
         self._network = node.simulation.network
         self._cell, self._sites, self._wan = cell, sites, wan
         self._accept: Handler | None = None
+        self.resolved: dict[str, str] = {}
         self._serving: dict[asyncio.Future[None], None] = {}
 
     @property

@@ -59,12 +59,13 @@ INTRODUCE_S = 8.0
 
 @ready
 class Proposal(msgspec.Struct, frozen=True):
-    """`dialled` is the inviting host's link address as the new cell sees it."""
+    """`dialled` is the inviting host's link address as the new cell sees it, and `named` its DNS form."""
 
     site: str
     entry: Entry | None = None
     dry_run: bool = False
     dialled: str = ""
+    named: str = ""
 
 
 @ready
@@ -109,7 +110,7 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
         raise Refused(f"the directory entry is not that of {site}")
     copy.with_cell(entry.cell)
     await _federate(agent, sites, copy)
-    await _publish_forward(agent, sites, proposal.dialled)
+    await _publish_forward(agent, sites, proposal)
     await sites.add(entry)
     await introduce(sites, entry)
     hooks = {key: await hook(entry.cell) for key, hook in sorted(sites.on_admit.items())}
@@ -134,14 +135,14 @@ async def _federate(agent: AgentContext, sites: Sites, copy: Directory) -> None:
         await sites.install(copy, [await describe(agent, copy.me, copy.numbers[copy.me])])
 
 
-async def _publish_forward(agent: AgentContext, sites: Sites, dialled: str) -> None:
-    if not dialled or dialled == own_address(agent):
+async def _publish_forward(agent: AgentContext, sites: Sites, proposal: Proposal) -> None:
+    if proposal.dialled in ("", own_address(agent)):
         return
     try:
-        endpoint(dialled)
+        endpoint(address := proposal.named or proposal.dialled, named=True)
     except ValueError as error:
         raise InputError(str(error)) from None
-    if not await publish(agent, sites.cells[sites.name], partial(with_forward, address=dialled)):
+    if not await publish(agent, sites.cells[sites.name], partial(with_forward, address=address)):
         raise Busy(f"another host is updating the addresses of {sites.name}", hint="repeat the command")
     await sites.refresh()
 
@@ -257,7 +258,7 @@ class Admissions:
         welcome = decode(answer.encode(), Welcome)
         if welcome.directory is None:
             return welcome
-        await _publish_forward(agent, sites, proposal.dialled)
+        await _publish_forward(agent, sites, proposal)
         return replace(welcome, entries=(*welcome.entries, sites.entries[sites.name]))
 
     async def check_host(self, application: Application) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from lucos.cluster.join.token import read_token
 from lucos.common.clock import unix_s
 from lucos.common.errors import Refused
 from lucos.control.context import Context, Permission
+from lucos.control.federation.directory import DNS_NAME
 from lucos.control.federation.link import LINK_OFFSET, RELAY_LOST, decode
 from lucos.control.federation.summary import State, last_known
 from lucos.control.table import operation
@@ -38,9 +40,12 @@ async def site_join(context: Context, request: requests.SiteJoin) -> list[str]:
         )
     target, hidden = await asyncio.to_thread(find_route, place, token)
     dialled = at_port(target, place.port + LINK_OFFSET)
+    has_name = re.match(DNS_NAME, place.host) and ":" not in target
+    named = at_port(place.host.lower(), place.port + LINK_OFFSET) if has_name else ""
 
     async def propose(proposal: admission.Proposal) -> admission.Welcome:
-        return await asyncio.to_thread(admission.send, place, token, replace(proposal, dialled=dialled))
+        proposal = replace(proposal, dialled=dialled, named=named)
+        return await asyncio.to_thread(admission.send, place, token, proposal)
 
     texts = await admission.join(agent, agent.sites, propose, hidden=hidden)
     return [*await check_new_link(agent, agent.sites, dialled), *texts]

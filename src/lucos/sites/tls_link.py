@@ -20,7 +20,7 @@ from lucos.common.connections import keep_alive, tcp_info
 from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import encode_line
 from lucos.common.streams import READ_BYTES, ByteStream, SocketStream
-from lucos.common.tasks import Tasks, cancel_and_wait
+from lucos.common.tasks import Tasks, cancel_and_wait, in_thread
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import Cell, Entry, endpoint
 from lucos.control.federation.link import (
@@ -34,8 +34,9 @@ from lucos.control.federation.link import (
     reason_of,
     unreachable,
 )
+from lucos.model.host_port import at_port, is_address
 
-CONNECT_S = 6.0
+CONNECT_S, RESOLVE_S = 6.0, 1.0
 NEXT_ADDRESS_S = 0.7
 """The head start of each address of a cell over the next address."""
 HANDSHAKES_MAX = 512
@@ -68,6 +69,7 @@ class TlsLink:
         self._accept: Handler
         self._handshakes: dict[asyncio.StreamWriter, str] = {}
         self._preferred: dict[str, str] = {}
+        self.resolved: dict[str, str] = {}
 
     async def listen(self, accept: Handler) -> None:
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -103,15 +105,31 @@ class TlsLink:
     async def _dial(self, cell: Cell, address: str) -> ByteStream:
         turn = self._dialling.setdefault(address, asyncio.Semaphore(DIALS_PER_ADDRESS_MAX))
         async with asyncio.timeout(3 * CONNECT_S), turn, asyncio.timeout(CONNECT_S):
-            reader, writer = await asyncio.open_connection(*endpoint(address))
+            target = await self._resolve(address) if address in cell.forwarded else address
+            reader, writer = await asyncio.open_connection(*endpoint(target))
             try:
                 writer.write(encode_line(self._own()))
-                return await self._encrypt(
-                    writer, await self._expect(cell, await reader.readline()), server=False
-                )
+                peer = await self._expect(cell, await reader.readline())
+                stream = await self._encrypt(writer, peer, server=False)
             except BaseException:
                 writer.transport.abort()
                 raise
+        if target != address:
+            self.resolved[address] = target
+        return stream
+
+    async def _resolve(self, address: str) -> str:
+        """While DNS fails, the last address serves. A port forward is for IPv4."""
+        host, port = endpoint(address, named=True)
+        if is_address(host):
+            return address
+        try:
+            async with asyncio.timeout(RESOLVE_S if address in self.resolved else None):
+                return at_port(await in_thread(partial(socket.gethostbyname, host)), port)
+        except OSError:
+            if address not in self.resolved:
+                raise Refused("DNS has no address for this name") from None
+            return self.resolved[address]
 
     async def _expect(self, cell: Cell, line: bytes) -> Cell:
         if not line.strip():

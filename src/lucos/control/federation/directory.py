@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import zlib
+from collections.abc import Iterable
 from itertools import pairwise
 from typing import Annotated
 
@@ -30,6 +31,7 @@ SITES_MAX = 256
 KEYS_MAX = 64
 """A cell that misses this many CA rotations of another cell cannot verify that cell."""
 NAME = r"^[a-z0-9][a-z0-9_.-]{0,62}\Z"
+DNS_NAME = r"^(?=.{1,254}\Z)([A-Za-z0-9_-]{1,63}\.)+[A-Za-z][A-Za-z0-9-]*\.?\Z"
 
 _ECDSA = ec.ECDSA(hashes.SHA256())
 _ENTRY, _SUCCESSOR = b"luc cell entry 1 ", b"luc cell key 1 "
@@ -40,8 +42,8 @@ class Cell(msgspec.Struct, frozen=True):
     """`name` is the cell's first site, in lower case. `ca` has CA certificates, as PEM.
 
     `number` selects the cell's allotments, and is never reused. `pool` is `NetworkSettings.pool`.
-    `forwarded` has the addresses of port forwards to the cell. `unreached_by` names a cell that cannot dial
-    this one. A `hidden` cell is behind NAT, and lists no addresses.
+    `forwarded` has the addresses or DNS names of port forwards to the cell. `unreached_by` names a cell that
+    cannot dial this one. A `hidden` cell is behind NAT, and lists no addresses.
     """
 
     name: Annotated[str, Meta(pattern=NAME)]
@@ -165,12 +167,18 @@ def check_name(site: str) -> None:
         )
 
 
-def endpoint(address: str) -> tuple[str, int]:
-    """Parse `IP:PORT`. Raises `ValueError`."""
+def endpoint(address: str, *, named: bool = False) -> tuple[str, int]:
+    """Parse `IP:PORT`, and with `named` also `DNS_NAME:PORT`. Raises `ValueError`."""
     host, _, port = address.rpartition(":")
-    if not is_address(host := host.strip("[]")) or not 0 < int(port) < 2**16:
+    is_host = is_address(host := host.strip("[]")) or (named and re.match(DNS_NAME, host))
+    if not is_host or not 0 < int(port) < 2**16:
         raise ValueError(f"{address!r} is not an IP address with a port")
     return host, int(port)
+
+
+def ip_endpoints(addresses: Iterable[str]) -> list[tuple[str, int]]:
+    """Leaves out DNS names."""
+    return [found for address in addresses if is_address((found := endpoint(address, named=True))[0])]
 
 
 def public_of(key: ec.EllipticCurvePrivateKey) -> bytes:
@@ -203,7 +211,7 @@ def newest(known: Entry | None, offered: Entry) -> Entry:
         _verify(keys[-1], offered.signature, _ENTRY + offered.content)
         x509.load_pem_x509_certificates(cell.ca.encode("ascii"))
         for address in (*cell.addresses, *cell.forwarded):
-            endpoint(address)
+            endpoint(address, named=address not in cell.addresses)
     except (InvalidSignature, ValueError, x509.InvalidVersion):
         raise Refused(f"the directory entry of {cell.name} is invalid") from None
     # A relay could alter the keys that were not verified here.

@@ -39,6 +39,9 @@ _BY_CAUSE = {kind.cause: kind for kind in (Busy, FileNotSent, Forbidden, Stale, 
 
 
 class Link(Protocol):
+    resolved: dict[str, str]
+    """The `IP:PORT` at which each `DNS_NAME:PORT` has last answered."""
+
     async def listen(self, accept: Handler) -> None: ...
 
     async def connect(self, cell: Cell) -> ByteStream:

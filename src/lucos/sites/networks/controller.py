@@ -244,7 +244,10 @@ class SiteNetworks(Controller):
 
     def _read_directory(self) -> None:
         needed_alias = self._known.needs_alias
-        self._peers.set_directory(self._sites.name, self._sites.cells)
+        cells, resolved = dict(self._sites.cells), self._sites.link.resolved
+        for cell in (cell for cell in self._sites.cells.values() if cell.forwarded):
+            cells[cell.name] = replace(cell, forwarded=tuple(resolved.get(at, at) for at in cell.forwarded))
+        self._peers.set_directory(self._sites.name, cells)
         if self._known.needs_alias != needed_alias:
             self.wake()
 

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from msgspec.structs import replace
 
 from lucos.common.errors import Refused
-from lucos.control.federation.directory import Cell, endpoint
+from lucos.control.federation.directory import Cell, ip_endpoints
 from lucos.control.federation.link import LINK_OFFSET
 from lucos.environments.records.spans import Span
 from lucos.model import Interface, mac_of
@@ -351,7 +351,7 @@ class Peers:
 
 
 def _udp_addresses(cell: Cell, host: ListedHost) -> tuple[tuple[str, int], ...]:
-    forwards = ((ip, port - LINK_OFFSET) for ip, port in map(endpoint, cell.forwarded) if port > LINK_OFFSET)
+    forwards = ((ip, port - LINK_OFFSET) for ip, port in ip_endpoints(cell.forwarded) if port > LINK_OFFSET)
     return tuple(forwards) if cell.forwarded else ((host.address, host.port),)
 
 

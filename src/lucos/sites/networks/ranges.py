@@ -10,7 +10,7 @@ from lucos.api.answers import Finding, Status
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.control.agent import AgentContext
-from lucos.control.federation.directory import endpoint
+from lucos.control.federation.directory import ip_endpoints
 from lucos.control.federation.service import Sites
 from lucos.networks.allotments import LATER_POOLS
 from lucos.networks.settings import DEFAULT_POOLS, NETWORK_SETTINGS, OTHER_SITES, NetworkSettings, OtherSites
@@ -22,7 +22,7 @@ def ranges_of(sites: Sites) -> OtherSites:
     for cell in (sites.cells[name] for name in sites.others):
         is_private = cell.forwarded and sites.cells[sites.name].hidden
         dialled = cell.forwarded if is_private else cell.forwarded + cell.addresses
-        hosts |= {ip: cell.name for ip, _ in map(endpoint, dialled) if ":" not in ip}
+        hosts |= {ip: cell.name for ip, _ in ip_endpoints(dialled) if ":" not in ip}
         with suppress(InputError):
             pools[cell.name] = NetworkSettings().with_pool(cell.pool or "default").pools_of(cell.number)
     return OtherSites(sites.cells[sites.name].number, hosts, pools)
