@@ -15,7 +15,7 @@ from lucos.model import Resources
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.federation import Federation
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
-from lucos.sites.liveness import check_silent
+from lucos.sites.liveness import PROBE, check_silent
 
 OFFICE = Cell("hq", 0, (), "", ("a", "b", "c"))
 SHOPS = {f"shop{n}": Cell(f"shop{n}", n, (), "", (), hidden=True) for n in range(1, 200)}
@@ -153,3 +153,29 @@ def test_a_site_is_lost_only_if_no_host_hears_it_and_its_relays_work(world):
         cluster.crash_host(host)
     with pytest.raises(Refused, match="nothing shows that shop is off"):
         world.run(check_silent(world.agents["h4"], "shop"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("relays", "survivor"), [(["h4"], "h2"), (["h1", "h2", "h3"], "h4")])
+def test_a_shop_that_is_lost_with_one_of_its_relays_counts_as_lost(world, relays, survivor):
+    world.run(asyncio.sleep(30))
+    for host in (*relays, "h5"):
+        world.agents[survivor].luc.crash_host(host)
+    world.run(asyncio.sleep(90))
+    assert world.run(check_silent(world.agents[survivor], "shop")) is False
+
+
+@pytest.mark.slow
+def test_a_shop_that_returns_while_other_sites_are_asked_is_not_lost(world):
+    async def answer_late(_peer, _site):
+        await asyncio.sleep(15)
+        world.wan.one_way = set()
+        await asyncio.sleep(12)
+        return False
+
+    world.run(asyncio.sleep(30))
+    world.wan.one_way = {("shop", "hq"), ("shop", "lyon")}
+    world.run(asyncio.sleep(90))
+    world.agents["h4"].sites.answer(PROBE, str, answer_late)
+    with pytest.raises(Refused, match="shop answers hq"):
+        world.run(check_silent(world.agents["h1"], "shop"))

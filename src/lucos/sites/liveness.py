@@ -65,10 +65,13 @@ async def _probe_error(sites: Sites, cell: str) -> str:
 
 async def is_alive(agent: AgentComponents, cell: str) -> bool:
     """Whether the cell has recently called any host of this cell, or answers now."""
+    return await _was_heard(agent, cell) or await answers(agent.sites, cell)
+
+
+async def _was_heard(agent: AgentComponents, cell: str) -> bool:
     hosts = (host for host in agent.present() if host != agent.node)
     replies = await call_each(agent, hosts, PORT, partial(AskSiteHeard, cell=cell), HOST_ANSWER_S)
-    heard = _has_called(agent.sites, cell) or any(reply.heard for reply in replies.values())
-    return heard or await answers(agent.sites, cell)
+    return _has_called(agent.sites, cell) or any(reply.heard for reply in replies.values())
 
 
 async def check_silent(
@@ -78,25 +81,21 @@ async def check_silent(
     sites, override = agent.sites, override or f"if they are stolen or destroyed: luc site rm {site}"
 
     async def finds_alive(prober: str) -> bool | None:
-        if prober == sites.name:
-            return await is_alive(agent, site)
         with suppress(LucError):
             return await sites.call(prober, PROBE, site, bool, PROBE_S)
         return None
 
     probers = [sites.name, *(name for name in sites.others if name != site)]
-    results = await asyncio.gather(*map(finds_alive, probers))
+    results = await asyncio.gather(*map(finds_alive, probers[1:]))
+    why = await _probe_error(sites, site)  # last, as the site may return while slow sites are asked
+    results.insert(0, not why or await _was_heard(agent, site))
     if True in results:
         prober, wait = probers[results.index(True)], lasted(silence_min_s(sites))
         raise Refused(
             f"{site} answers {prober}, or has called it in the last {wait}, so {risk}",
             hint=f"repeat the command when all hosts of {site} have been off for {wait}; {override}",
         )
-    if (
-        site in sites.cells
-        and sites.cells[site].relayed
-        and RELAY_LOST in (why := await _probe_error(sites, site))
-    ):
+    if RELAY_LOST in why:
         hint = f"restore the relay, so that the hosts of {site} can answer; {override}"
         raise Refused(f"nothing shows that {site} is off: {why}", hint=hint)
     return False in results[1:]
