@@ -96,7 +96,8 @@ class TlsLink:
         errors: dict[str, Exception] = {}
         attempts = {address: partial(self._dial, cell, address) for address in addresses}
         if not (first := await first_of(attempts, NEXT_ADDRESS_S, errors)):
-            reasons = (f"{address}: {reason_of(error)}" for address, error in errors.items())
+            failed = sorted(errors, key=lambda address: address not in cell.forwarded)
+            reasons = (f"{address}: {reason_of(errors[address])}" for address in failed)
             raise unreachable(cell.name, next(reasons, "it has no address"))
         if len(addresses) > 1:
             self._preferred[cell.name] = first[0]

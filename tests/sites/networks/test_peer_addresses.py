@@ -64,3 +64,10 @@ def test_a_host_of_release_0_4_keeps_its_tunnel_and_a_hidden_site_asks_for_its_u
     shop.set_directory("shop", {"hq": HQ, "shop": HIDDEN})
     with pytest.raises(Refused, match="its release"):
         shop.request("hq", old, 0.0)
+
+
+def test_a_host_with_the_alias_of_another_is_noticed():
+    hq = host(HQ, HIDDEN, "203.0.113.1")
+    hq.set_listed("shop", tuple(host(HIDDEN, HQ, at).presence()["hq"] for at in ("10.0.0.1", "10.15.66.68")))
+    hq.set_directory("hq", {"hq": FORWARDED, "shop": HIDDEN})
+    assert [each.address for each in hq.shadowed["shop"]] == ["10.0.0.1"]

@@ -78,10 +78,10 @@ async def signed_stream(context: Context, site: str, envelope: Envelope) -> Asyn
         sha256(line).digest(),
     )
     async with AsyncExitStack() as held:
+        target = await agent.sites.open(site, protocol.SERVICE, resumable=True)
+        held.push_async_callback(target.close)
         try:
             async with asyncio.timeout(protocol.HANDSHAKE_S):
-                target = await agent.sites.open(site, protocol.SERVICE, resumable=True)
-                held.push_async_callback(target.close)
                 nonce = await target.read()
         except TimeoutError:
             raise unreachable(site, f"no answer within {protocol.HANDSHAKE_S:g} s") from None

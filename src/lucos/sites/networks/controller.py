@@ -291,6 +291,9 @@ class SiteNetworks(Controller):
             if error := self._peers.unreachable.get(name):
                 yield Status.WARNING, f"VMs may not reach {name}: {error}", "luc site ls"
                 continue
+            for host in self._peers.shadowed.get(name, ()):
+                text = f"VMs cannot reach {host.address} of {name}: another host there has its tunnel alias"
+                yield Status.ERROR, text, "give that host another address, and run luc host readdress there"
             working = []
             for at, host in self._known.listed.get(name, {}).items():
                 where = f"the host {host.address} of {name}"

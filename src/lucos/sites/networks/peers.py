@@ -138,6 +138,8 @@ class Peers:
         self.known = known if known.public_key == keys.public_key else Known(keys.public_key)
         self.own: Reports = {}
         self.unreachable: dict[str, str] = {}
+        self.shadowed: dict[str, list[ListedHost]] = {}
+        """By cell, the hosts that have the alias of another host."""
         self._cells: dict[str, Cell] = {}
         self._name = ""
 
@@ -150,7 +152,7 @@ class Peers:
         self.known.needs_alias |= self._reach > Reach.OPEN
         for cell, hosts in self.known.listed.items():
             if cell in cells:
-                self.set_listed(cell, tuple(hosts.values()))
+                self.set_listed(cell, (*self.shadowed.get(cell, ()), *hosts.values()))
 
     @property
     def _reach(self) -> Reach:
@@ -201,8 +203,10 @@ class Peers:
 
     def set_listed(self, cell: str, hosts: tuple[ListedHost, ...]) -> None:
         """Also drops the peers that the cell no longer lists with their key."""
-        valid = (host for host in hosts if is_address(host.address) and cell in self._cells)
+        valid = [host for host in hosts if is_address(host.address) and cell in self._cells]
         listed = self.known.listed[cell] = {self._address_of(self._cells[cell], host): host for host in valid}
+        addresses = {host.address for host in listed.values()}
+        self.shadowed[cell] = [host for host in valid if host.address not in addresses]
         kept = {(at, host.public_key) for at, host in listed.items()}
         self.known.peers = {
             at: peer
