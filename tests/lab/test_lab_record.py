@@ -117,11 +117,17 @@ def test_an_autonomous_site_has_its_own_voters() -> None:
 
 
 @pytest.mark.parametrize(
-    ("site", "nat", "reason"), [("s1", False, "sites join"), ("s3", False, "no site"), ("s2", True, "NAT")]
+    ("site", "nat", "reason"), [("s1", False, "sites join"), ("s4", False, "no site"), ("s2", True, "NAT")]
 )
 def test_sites_that_cannot_be_autonomous_are_refused(site: str, nat: bool, reason: str) -> None:
     with pytest.raises(InputError, match=reason):
-        record.check_record(msgspec.structs.replace(LAB, autonomous=(site,), nat=nat))
+        record.check_record(msgspec.structs.replace(LAB, nodes=3, sites=3, autonomous=(site,), nat=nat))
+
+
+def test_an_autonomous_site_behind_nat_votes_at_its_private_address() -> None:
+    lab = msgspec.structs.replace(LAB, nodes=2, registry="etcd", autonomous=("s2",), nat=True)
+    record.check_record(lab)
+    assert [host.address for host in lab.etcd_hosts] == ["10.77.1.1", "192.168.77.2"]
 
 
 def test_cuts_become_one_set_of_sender_and_port() -> None:

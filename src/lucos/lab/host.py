@@ -327,7 +327,7 @@ def _write_agent_files(record: LabRecord, host: Host) -> None:
         registry=RegistryConfig("/var/lib/luc/registry/registry.db", _etcd_urls(record, host)),
         scheduler=record.scheduler,
         network=NetworkConfig(encrypt="between-sites", relay=Relay(first.name, first.address))
-        if host.nat
+        if host.nat and not host.autonomous
         else NetworkConfig({"lab": "eth1"}, encrypt="between-sites"),
     )
     luc, pki = host.root_dir / "etc/luc", host.cell_dir / "pki"

@@ -71,7 +71,7 @@ def create_switch(record: LabRecord) -> None:
 
 
 def _create_router(record: LabRecord, switch_pid: int) -> None:
-    """Put the last site behind a router with NAT, which lets it reach only the first host."""
+    """Put the last site behind a router with NAT, which lets it reach only its relays."""
     start(cgroups.create(record.name, "nat"), ["unshare", "--net", "sh", "-c", _SWITCH])
     pid, site = holder_pid(record.name, "nat"), record.sites
     ports = "link add inside type bridge forward_delay 0 mcast_snooping 0\nlink set inside up\n"
@@ -81,7 +81,8 @@ def _create_router(record: LabRecord, switch_pid: int) -> None:
     run(_inside(switch_pid, "ip", "-batch", "-"), ports)
     addresses = f"addr add 10.77.{site}.254/16 dev out0\naddr add {_ROUTER}/24 dev in0\n"
     run(_inside(pid, "ip", "-batch", "-"), f"{addresses}link set out0 up\nlink set in0 up\n")
-    run(_inside(pid, "nft", "-f", "-"), _NAT.format(relay=record.hosts[0].address))
+    relays = "10.77.0.0/16" if record.autonomous else record.hosts[0].address
+    run(_inside(pid, "nft", "-f", "-"), _NAT.format(relay=relays))
     run(_inside(pid, "sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"))
 
 
@@ -101,7 +102,8 @@ def connect_host(host: Host) -> None:
     address = f"addr add {host.address}/16 brd + dev eth0\nlink set eth0 up\n"
     if host.nat:
         address = f"addr add 192.168.77.{host.number}/24 dev eth0\nlink set eth0 up\n"
-        address += f"route add default via {_ROUTER}\naddr add {host.address} dev lo\n"
+        address += f"route add default via {_ROUTER}\n"
+        address += "" if host.autonomous else f"addr add {host.address} dev lo\n"
     run(_inside(pid, "ip", "-batch", "-"), address)
 
 

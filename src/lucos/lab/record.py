@@ -62,6 +62,8 @@ class Host(msgspec.Struct, frozen=True):
 
     @property
     def address(self) -> str:
+        if self.nat and self.autonomous:
+            return f"192.168.77.{self.number}"
         return f"{'198.18' if self.nat else '10.77'}.{self.site_number}.{self.number}"
 
     @property
@@ -157,7 +159,7 @@ class LabRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         """The etcd members of the host's cell: three, of which one may fail, or one, as two are no safer."""
         if self.registry != "etcd":
             return ()
-        able = tuple(other for other in self.cell_of(host) if not other.nat)
+        able = tuple(other for other in self.cell_of(host) if other.autonomous or not other.nat)
         return able[: 3 if len(able) >= 3 else 1]
 
     @property
@@ -214,8 +216,10 @@ def _check_autonomous(record: LabRecord, site: str) -> None:
         raise InputError(f"the lab has no site {site!r}", hint="--sites 3 makes the sites s1, s2 and s3")
     if first.site_number == 1:
         raise InputError("s1 is the site that autonomous sites join", hint="use --sites 2 --autonomous s2")
-    if record.nat:
-        raise InputError("a lab with NAT cannot have autonomous sites", hint="omit --nat or --autonomous")
+    if record.nat and not record.hosts[-1].autonomous:
+        raise InputError(
+            "the site behind NAT must be autonomous too", hint=f"add --autonomous s{record.sites}"
+        )
 
 
 def check_name(name: str) -> None:
