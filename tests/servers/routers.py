@@ -69,8 +69,5 @@ class Router:
             *(("master", "br0") if in_ else ("nomaster",)),
         )
 
-    def sent_bytes(self) -> int:
-        return int(run("ip", "netns", "exec", self.network, "cat", "/sys/class/net/wan/statistics/tx_bytes"))
-
     def _ip(self, words: str) -> None:
         run("ip", "-n", self.network, *words.split())
