@@ -21,7 +21,6 @@ from lucos.environments.tracker import Environments
 from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.alerts.messages import AskAlerts
 from lucos.monitoring.alerts.status import examine_alerts
-from lucos.sites import liveness
 from lucos.sites.copies import boot_gate, controller, holder, messages, recovery, transfer
 from lucos.sites.copies.records import PROTECTED, RECOVERIES, Recovery
 from lucos.sites.health import examine_sites
@@ -188,16 +187,14 @@ def test_only_the_first_copy_waits_for_an_approval(story):
     assert not any(each["note"] for each in story.luc("checkpoint ls shop --format json"))
 
 
-def test_a_third_site_vetoes_and_a_taken_name_needs_another(story, monkeypatch):
-    async def only_nantes(agent, cell, is_alive=liveness.is_alive):
-        return agent.sites.name == "nantes" and await is_alive(agent, cell)
-
+def test_a_third_site_vetoes_and_a_taken_name_needs_another(story):
     story.run(story.net.join("nantes"))
     story.run(story.net.exchange())
     story.luc(f"run {story.file('')}", at="lyon")
     assert "lyon could not start shop now" in story.luc(f"run {story.file()}")
     story.period()
-    monkeypatch.setattr(liveness, "is_alive", only_nantes)
+    story.net.one_way = {("lyon", "paris"), ("paris", "lyon")}
+    story.net["lyon"].sites.heard_s.clear()
     assert "paris answers nantes" in story.luc("site recover paris --yes", at="lyon", fails=True)
     with story.cells.lyon_cut():
         assert "exists already" in story.luc("site recover paris --yes", at="lyon", fails=True)
