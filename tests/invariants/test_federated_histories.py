@@ -93,3 +93,11 @@ def test_the_share_of_a_full_quota_follows_its_ve(sites, monkeypatch):
     assert shares() == {"hq": 2}
     do(sites, "hq", requests.Migrate("a", "lyon"))
     assert shares() == {"lyon": 2}
+
+
+def test_a_site_of_one_host_detaches_a_replicated_disk(sites):
+    text = TILL + 'durability = "replicated"\n[[disk]]\nname = "d"\nvm = "x"\nsize_gib = 1\n'
+    do(sites, "lyon", requests.Run(file=VeFile(text)))
+    for request in (requests.DetachDisk("d"), requests.AttachDisk("d", "a.x"), requests.Stop("a")):
+        do(sites, "lyon", request)
+    do(sites, "lyon", requests.DetachDisk("d"))

@@ -37,6 +37,7 @@ from support.history.hosts import Hosts
 from support.history.model import State
 from support.history.observation import Observer, values_in
 from support.history.operations import DRAWS
+from support.history.refusals import Refusal
 from support.history.runner import History
 from support.history.scale import Scale
 from support.history.site_agents import SiteAgent, federated, jump_wall_clock
@@ -80,6 +81,7 @@ class FederatedBackend(Hosts):
         self._homes: dict[str, set[str]] = {}  # the sites in which each VM may be
         self._unsettled: set[str] = set()  # VEs whose last redefinition may still take effect
         self._renames: set[int] = set()
+        self._removed: set[str] = set()  # VEs and VMs
         self._tokens: dict[str, str] = {}
         self._revoked: list[str] = []
         self._events: list[Event] = []
@@ -291,7 +293,14 @@ class FederatedBackend(Hosts):
         except TimeoutError:
             answer = Answer(error="Ctrl-C")
         self.note(f"    {request.op}: {answer.error or 'done'}")
+        if not only and command.typed_in != command.site and self._needs_site(request, answer.error):
+            return await self._type(command, ids, only=command.site)
         return answer
+
+    def _needs_site(self, request: requests.Request[Any], error: str) -> bool:
+        """No deletion finds its VE by a search, and a removed name keeps meaning its last site."""
+        is_reused = not self._removed.isdisjoint(names_in(request))
+        return "if you mean that" in error or (is_reused and Refusal.UNKNOWN.explains(error))
 
     def _is_local(self, command: Command) -> bool:
         request, places = command.request, self.layout.places
@@ -351,6 +360,8 @@ class FederatedBackend(Hosts):
                 self._tokens[name] = answer.result.secret
             case requests.RemoveToken(name=name) if answer.ok:
                 self._revoked.append(self._tokens.pop(name))
+            case requests.Delete(target=name) | requests.Rename(target=name):
+                self._removed.add(name)
             case requests.PromoteSite():
                 self._is_promoted = self._is_disturbed = True
 
@@ -388,6 +399,7 @@ class FederatedBackend(Hosts):
                 *(it + OF_DISK for it in state.disks),
                 *state.hosts,
                 *state.trash,
+                *state.checkpoints,
             ):
                 layout.places.setdefault(name, []).append(site)
             layout.undoable |= dict.fromkeys(state.undoable, site)

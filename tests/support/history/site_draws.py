@@ -33,7 +33,7 @@ SITE_DRAWS: Draws = {}
 class Layout:
     """What the user knows of the sites.
 
-    `places`: the sites of each VE, VM, data disk volume, host and id in the trash.
+    `places`: the sites of each VE, VM, data disk volume, checkpoint's note, host and id in the trash.
     `undoable`: the site that can undo the last command on a VE. `standby`: the site with a VE's copy.
     `declared`: the VEs that span sites by a file or command. `lost`: the sites and VEs that were taken over.
     """
@@ -47,6 +47,9 @@ class Layout:
     standby: dict[str, str] = field(default_factory=dict)
     declared: set[str] = field(default_factory=set)
     lost: Collection[tuple[str, str]] = ()
+
+    def spans(self, ve: str) -> bool:
+        return len(self.places.get(ve, ())) > 1
 
 
 def names_in(request: requests.Request[Any]) -> Iterator[str]:
@@ -101,11 +104,27 @@ class SiteDraw(Draw):
         """Type it in its own site, or by its bare name in any site."""
         if command.site:
             return command
-        request, home = command.request, self.home_of(command.request, command.back)
+        request = command.request
+        if isinstance(request, requests.Restore | requests.Forget) and self.layout.spans(request.ve):
+            return self._on_parts(command)
+        home = self.home_of(request, command.back)
         is_ambiguous = any(ve in names_in(request) for _, ve in self.layout.lost)
         if isinstance(request, BY_NAME) and not is_ambiguous and self.chance(0.5):
             return command._replace(site=home, typed_in=self.pick(self.layout.sites))
         return command._replace(site=home, typed_in=home)
+
+    def _on_parts(self, command: Command) -> Command:
+        """Each site numbers its checkpoints, and the model has the last site's numbers."""
+        ve, number = command.request.ve, command.request.checkpoint
+        note = next(note for note, it in self.state.checkpoints.items() if it[:2] == (ve, number))
+        places = self.layout.places
+        if {*places[note]} != {site for vm in self.state.members(ve) for site in places[vm]}:
+            raise NotNow  # it is no checkpoint of the whole VE
+        site = places[note][-1]
+        if isinstance(command.request, requests.Restore):
+            back = sorted({*command.back, *self.state.volumes(ve)})
+            command = Command(command.request, lambda state: state.roll_back(ve, None), back, Refusal)
+        return command._replace(site=site, typed_in=site)
 
 
 def _at(site: str, request: requests.Request[Any], **fields: Any) -> Command:
@@ -129,7 +148,9 @@ def migrate(draw: SiteDraw) -> Command:
 
     def effect(state: State) -> None:
         state.may_move([target])
-        state.checkpoints = {note: it._replace(number=ANY) for note, it in state.checkpoints.items()}
+        state.checkpoints = {
+            note: it._replace(number=ANY, volumes=ANY) for note, it in state.checkpoints.items()
+        }
 
     refusals = [Refusal.CAPACITY, *([Refusal.STATE] if now.members(ve_of(target), SUSPENDED, PAUSED) else [])]
     refusals += [Refusal.SITES] if now.members(target) != now.members(ve_of(target)) else []
@@ -158,7 +179,7 @@ def add_site(draw: SiteDraw) -> Command:
 @draws(requests.DropSite, 60, SITE_DRAWS)
 def drop_site(draw: SiteDraw) -> Command:
     layout = draw.layout
-    ve = draw.pick(it for it in draw.state.ves if len(layout.places[it]) > 1 and not draw.running)
+    ve = draw.pick(it for it in draw.state.ves if layout.spans(it) and not draw.running)
     used = {site for vm in draw.state.members(ve) for site in layout.places[vm]}
     site = draw.pick(
         it for it in layout.places[ve] if it in layout.silent or (it not in used and draw.chance(0.05))

@@ -176,8 +176,14 @@ async def _secure(ctx: TrackerContext, disk: DataDisk, *, in_store: bool) -> Non
     def tell(_name: str, progress: str) -> None:
         ctx.progress(disk.name, progress)
 
+    async def is_alone() -> bool:
+        return await count_hosts(ctx.calls, (await ctx.survey()).hosts) <= 1
+
+    volume = (await read_lineage(ctx.calls, disk.kept)).current
+    if volume and volume.replicated and not (volume.replica or in_store) and await is_alone():
+        return  # it has no host to wait for
     is_secured = await secure(ctx.world, ctx.calls, disk.kept, tell, ctx.gone, in_store=in_store)
-    if not is_secured and await count_hosts(ctx.calls, (await ctx.survey()).hosts) > 1:
+    if not (is_secured or await is_alone()):
         raise OperationFailed("it has only one copy: no other host answers")
 
 
