@@ -56,7 +56,7 @@ class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
         if spec.adopted:
             raise Refused(f"{spec.id} was adopted from libvirt, so it cannot leave its site")
         if spec.devices:
-            raise Refused(has_devices(spec.id, "migrate live"))
+            raise Refused(has_devices(spec.id, "migrate live"), hint=f"luc stop {spec.id}, then repeat this")
         disks = tuple(sorted(disk.name for disk in spec.disks))
         return cls(spec.cpu, spec.memory_mib, disks, spec.cpu_model, spec.machine, spec.hardware, spec.uuid)
 

@@ -104,10 +104,12 @@ class FederatedBackend(Hosts):
         self.note(
             f"{ {site: cell.names for site, cell in self._cells.items()} }, hidden: {hidden}, {self.scale}"
         )
-        backups = {site: BackupService(it, self.scale.link_mibps) for site, it in self.invariants.items()}
+        self.backups = {
+            site: BackupService(it, self.scale.link_mibps) for site, it in self.invariants.items()
+        }
 
         def ask_service(agent: SiteAgent, *arguments: Any) -> Any:
-            return backups[agent.cell.name].ask(agent, *arguments)
+            return self.backups[agent.cell.name].ask(agent, *arguments)
 
         stack.enter_context(patch.multiple(service, in_thread=at_once, ask_service=ask_service))
         for cell in self.luc.cells:

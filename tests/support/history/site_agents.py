@@ -24,6 +24,7 @@ from lucos.control.federation.link import error_of, read_message
 from lucos.control.journal import JOURNAL
 from lucos.environments.tracker import Environments
 from lucos.hypervisors.simulated.host import Disk
+from lucos.model.events import EventKind
 from lucos.simulator import federation, runtime
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.served.agent import add_host_ports
@@ -37,6 +38,7 @@ class SiteAgent(federation._SiteAgent, LiveAgent):
     def start_cluster_controllers(self) -> None:
         if not (ca := Path(self.config.security.ca)).exists():
             ca.symlink_to(ca.parents[2] / "cells" / self.cell.name / ca.name)
+        self.warnings: list[str] = []  # of submitted commands
         add_host_ports(self)
         self.runtime.register_port(JOURNAL, self.journal.receive)
         self.gate, self.api = BootGate(self), Api(self, None)
@@ -59,6 +61,8 @@ class SiteAgent(federation._SiteAgent, LiveAgent):
                 match msgspec.json.decode(text):
                     case {"operation": operation}:
                         on_id(operation)
+                    case {"item": {"kind": EventKind.WARNING, "text": warning}}:
+                        self.warnings.append(warning)
                     case {"ok": True, "result": result}:
                         return msgspec.json.decode(msgspec.json.encode(result), type=request.result_type())
                     case {"error": error}:

@@ -36,7 +36,7 @@ from lucos.model.vm.near import site_in
 from lucos.networks.underlay import spanning_mtu
 from lucos.registry.releases import all_upgraded
 from lucos.sites.handover import arrival, departure
-from lucos.sites.handover.command import empty_sites
+from lucos.sites.handover.command import SiteMigration, empty_sites
 from lucos.sites.handover.span_cell import shrink_everywhere
 from lucos.sites.networks.hooks import spans_changed
 from lucos.sites.spans.images import missing_images
@@ -48,6 +48,9 @@ _step = partial(operation, needs=Permission.OPERATE, local=True, forwarded=True)
 
 @operation(requests.AddSite, needs=Permission.OPERATE, owners=rule("member", ve=Scope.ve))
 async def add_site(context: Context, request: requests.AddSite) -> list[str]:
+    home, _, name = request.ve.rpartition("/")
+    if home:
+        return await SiteMigration(context, home, requests.Migrate(name, request.member)).add_site()
     return [*(await add_member(context, request.ve, request.member)).members]
 
 

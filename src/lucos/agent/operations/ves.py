@@ -60,6 +60,7 @@ from lucos.monitoring.doctor.checks.replicas import examine_replicas
 from lucos.sites.copies.approval import approve_standby, check_standby
 from lucos.sites.spans import files as spanning
 from lucos.sites.spans.coordinator import repeat_in_other_parts
+from lucos.sites.spans.schedules import warn_of_unscheduled
 
 
 @operation(requests.Ves, needs=Permission.LOOK, owners=rule("tags"))
@@ -213,7 +214,9 @@ async def suspend(context: Context, request: requests.Suspend) -> list[Outcome]:
 async def tag_ve(context: Context, request: requests.TagVe) -> Outcome:
     await repeat_in_other_parts(context, request.ve, request)
     question = partial(TagVe, ve=request.ve, add=request.add, remove=request.remove)
-    return (await managed(context, question, {request.ve}))[0]
+    outcomes = await managed(context, question, {request.ve})
+    await warn_of_unscheduled(context, request.ve)
+    return outcomes[0]
 
 
 async def missing_backup_target(context: Context, ve: VirtualEnvironment) -> str:

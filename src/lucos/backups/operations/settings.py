@@ -43,6 +43,7 @@ from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.registry.client import delete, update
 from lucos.registry.lease import Lease
+from lucos.sites.spans.schedules import warn_of_tagged
 from lucos.storage.repository import Repository, check_key, new_key
 
 SCHEDULES_MAX = 256
@@ -189,6 +190,7 @@ async def add_schedule(context: Context, request: requests.AddSchedule) -> None:
         )
     await update(context.agent, record.key, TagSchedule, lambda _: record)
     _changed(context, request.tag, f"VEs with this tag get a backup {request.schedule}")
+    await warn_of_tagged(context, request.tag)
 
 
 @operation(requests.RemoveSchedule, needs=Permission.GOVERN)
@@ -200,6 +202,7 @@ async def remove_schedule(context: Context, request: requests.RemoveSchedule) ->
     for each in going:
         await delete(context.agent, each.key)
         _changed(context, each.tag, f"this tag no longer asks for a backup {each.schedule}")
+    await warn_of_tagged(context, request.tag)
 
 
 @operation(requests.Schedules, needs=Permission.LOOK, owners=rule(work=owners.schedules))

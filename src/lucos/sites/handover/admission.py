@@ -146,6 +146,8 @@ def consequences(spec: VmSpec, offer: Offer, accepted: Accepted, peer: str) -> I
         yield f"{peer} makes no scheduled backup of it: see luc --site {peer} backup target ls"
     for lan in spec.lan_names:
         yield f"it is on the LAN {lan} of {peer} now"
+    if spec.fresh and spec.image:
+        yield f"its fresh disk starts from the image {spec.image} of {peer} now"
     for image in filter(None, spec.cdroms):
         yield f"its CD is the image {image} of {peer} now"
 

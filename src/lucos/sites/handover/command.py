@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from lucos.access.owners.stock import images_in
 from lucos.api import requests
-from lucos.api.requests import CheckPart, DescribePart, GetPart, Migrate, RecordPart, SendPart
+from lucos.api.requests import AddSite, CheckPart, DescribePart, GetPart, Migrate, RecordPart, SendPart
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
@@ -27,6 +27,7 @@ from lucos.control.context import Context
 from lucos.control.journal import Cancellation
 from lucos.control.orders import until_abort
 from lucos.control.queries.trackers import survey_of
+from lucos.control.queries.vjobs import vjobs_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import host_of, resolve_vm, unknown, ve_of
 from lucos.environments.records.spans import check_divisible, check_movable, described, unfinished
@@ -54,7 +55,7 @@ from lucos.sites.spans.coordinator import (
     try_each,
 )
 from lucos.sites.spans.images import check_members, copy_images
-from lucos.sites.spans.members import undo_addition
+from lucos.sites.spans.members import undo_addition, unfinished_work, with_span
 
 POLL_S = 2.0
 
@@ -71,6 +72,9 @@ async def between_sites(context: Context, request: Migrate) -> SiteMigration | N
     if not part or (len(part.vms) == 1 and (not span or len(span.ve.vms) == 1)):
         if agent.sites.cell_of(site).name == agent.sites.name:
             return None
+        if not part and ve_of(name) in await vjobs_of(context):
+            why = f"{ve_of(name)} is a batch job, and each site has its own queue"
+            raise Refused(why, hint=f"luc --site {site} job submit runs a job there")
         name = part.vms[0].id if part else resolve_vm(await survey_of(agent, name.rpartition(".")[0]), name)
     return SiteMigration(context, agent.sites.name, replace(request, vm=name))
 
@@ -116,8 +120,12 @@ async def own_host(context: Context, survey: Surveyed, vm: str, destination: str
     return here.name
 
 
-def coordinated_here(context: Context, request: requests.Request[object], home: str) -> Migrate | None:
-    """The request to handle in this site, in place of a migration between sites that would go to `home`."""
+def coordinated_here(
+    context: Context, request: requests.Request[object], home: str
+) -> Migrate | AddSite | None:
+    """The request to handle in this site, in place of one for which `home` would have to sign."""
+    if isinstance(request, AddSite) and home and not (context.caller.from_site or context.caller.confined_to):
+        return replace(request, ve=f"{home}/{request.ve}")
     if isinstance(request, Migrate) and home and not context.caller.from_site:
         sites = context.agent.sites
         with suppress(UnknownObject):
@@ -177,6 +185,21 @@ class SiteMigration:
         if whole.owner and brings_quota(context, whole):
             await follow_usage(context, whole.owner)
         return await self._with_standby(outcome, whole) if outcome.ok else outcome
+
+    async def add_site(self) -> list[str]:
+        """Only step 2, for a span that lasts. Returns its members."""
+        context, (home, part) = self._context, await self._part_with_vms()
+        if not (part.span and part.moves_whole):
+            return await ask(context, home, AddSite(self._name, self._site))
+        parts = await read_parts(context, self._name, (*(part.members or [home]), self._target), home=home)
+        if change := unfinished_work(parts):
+            raise unfinished(self._name, change)
+        whole = await self._whole(parts, {home: await ask(context, home, DescribePart(self._name, ()))})
+        whole = with_span(whole, temporary=False)
+        check_divisible(whole, owners_of(parts))
+        await copy_images(context, await check_members(context, whole, home), home)
+        await self._record(whole, parts, home, ())
+        return [*parts]
 
     async def _with_standby(self, outcome: Outcome, whole: VirtualEnvironment) -> Outcome:
         if not (holder := standby_of(whole.reliability.standby).site):

@@ -144,7 +144,8 @@ class SpanCell:
                 text = f"its checkpoints and backups have yet to follow it to {heir}: {error.in_full}"
                 agent.runtime.emit(EventKind.WARNING, name, text, {})
                 raise
-        await remember(agent, [name], [heir])
+        disks = (disk.kept for vm in self._span.ve.vms for disk in vm.disks)
+        await remember(agent, [name, *disks], [heir], migrated=True)
 
     async def leave(self) -> None:
         await self._end(())

@@ -16,11 +16,15 @@ REMOVED_S = 7 * 86_400.0
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True):
-    """A name is in one of `sites`, or was `removed` from the only one. `time_s` is Unix time."""
+    """A name is in one of `sites`, or was `removed` from the only one. `time_s` is Unix time.
+
+    `migrated`: it has left this site, so a VE file or a backup of that name means no new VE.
+    """
 
     sites: tuple[str, ...]
     time_s: float
     removed: bool = False
+    migrated: bool = False
 
 
 class Places(msgspec.Struct, frozen=True):
@@ -40,9 +44,15 @@ async def recall(agent: Caller, names: Iterable[str], operator: str = "") -> Pla
 
 
 async def remember(
-    agent: Caller, names: Iterable[str], sites: Iterable[str], operator: str = "", *, removed: bool = False
+    agent: Caller,
+    names: Iterable[str],
+    sites: Iterable[str],
+    operator: str = "",
+    *,
+    removed: bool = False,
+    migrated: bool = False,
 ) -> None:
-    new = dict.fromkeys(map(str.lower, names), Place((*sites,), unix_s(), removed))
+    new = dict.fromkeys(map(str.lower, names), Place((*sites,), unix_s(), removed, migrated))
 
     def added(known: Places | None) -> Places:
         places = (known.by_name if known else {}) | new

@@ -6,6 +6,7 @@
 4. Any other name goes to the one site that has it. An unreachable site counts with its last known state.
 5. A deletion or a VE file goes only to a site to which this site has sent that name before. Any site can
    claim a name, and shops have VEs of the same names.
+6. A VE file or a backup creates no twin of a VE that has migrated away from this site.
 """
 
 from __future__ import annotations
@@ -19,22 +20,25 @@ from lucos.access.forwarding.origin import is_other_site
 from lucos.access.site_login import signer_of
 from lucos.api import requests as r
 from lucos.api.backups import BackupRow
-from lucos.common.errors import Forbidden, LucError, Refused, UnknownObject, Unreachable
+from lucos.common.errors import AlreadyExists, Forbidden, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.control.context import Context, Permission
+from lucos.control.federation.summary import last_known
 from lucos.control.queries.trackers import survey_of
 from lucos.control.queries.vjobs import vjobs_of
 from lucos.control.table import TABLE
 from lucos.environments.name_lookup import locations, ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import Span
 from lucos.environments.records.undo_log import UNDO
 from lucos.environments.records.ves import VES
+from lucos.model.names import is_ve_name
+from lucos.model.tags import has_tags
 from lucos.sites.names.backups import is_only_here, left_behind, with_remote
+from lucos.sites.names.disks import apart, attach_in
 from lucos.sites.names.memory import Place, recall, remember
 from lucos.sites.names.search import Match, Matches, ask_sites, last_matches, matches_here
-from lucos.sites.names.subjects import WITH_FILE, Kind, Subject, subject_of, with_name
+from lucos.sites.names.subjects import NAME_CHARS_MAX, WITH_FILE, Kind, Subject, subject_of, with_name
 from lucos.sites.spans.coordinator import SpanChanged, ask, is_local, span_of
 from lucos.sites.spans.spread import ACROSS, Spread, read_spread, vms_meant, with_tagged_parts
 
@@ -69,19 +73,27 @@ class Route(NamedTuple):
     site: str = ""
     spread: Spread | None = None
     backups: list[BackupRow] | None = None
+    disk_to: str = ""  # the site of the VM that attaches a disk of this site
 
 
 async def answer(context: Context, request: r.Request[T], route: Route | None = None) -> T:
     """Carry out a request, wherever its subject is."""
     dispatch.check_permission(context, request)
-    site, spread, backups = route or await route_of(context, request)
+    site, spread, backups, disk_to = route or await route_of(context, request)
     if backups:
         return cast("T", backups)
+    if disk_to and isinstance(request, r.AttachDisk):
+        attached = await attach_in(context, request, disk_to)
+        await _note_use(context, Subject(request.disk, Kind.DISK).keys, disk_to)
+        return cast("T", attached)
     if site:
         return await ask(context, site, request)
     if spread and spread.target != spread.ve and spread.target.lower() == spread.ve.lower():
         spread, request = spread._replace(target=spread.ve), with_name(request, spread.ve)
     if spread is None:
+        is_change = type(request) in ACROSS and TABLE[type(request)].recorded and not context.one_site
+        if is_change and context.agent.sites.federated and (tags := getattr(request, "tags", ())):
+            await _mention_migrated(context, tags)
         return await with_tagged_parts(context, request)
     if across := ACROSS.get(type(request)):
         try:
@@ -126,7 +138,7 @@ async def _to_backups(
 
 def _is_for_this_site(request: r.Request[Any]) -> bool:
     match request:
-        case r.Launch() | r.CreateDisk() | r.Run():
+        case r.Launch() | r.CreateDisk():
             return True
         case r.ProtectVe():
             return request.undo or bool(request.site)
@@ -135,6 +147,8 @@ def _is_for_this_site(request: r.Request[Any]) -> bool:
 
 
 async def _find(context: Context, request: r.Request[Any], subject: Subject) -> Route:
+    if isinstance(request, r.Run):
+        return await _instead_of_twin(context, request, subject)
     agent, limit_s = context.agent, None if TABLE[type(request)].recorded else LOOKUP_S
     try:
         async with asyncio.timeout(limit_s):
@@ -146,14 +160,31 @@ async def _find(context: Context, request: r.Request[Any], subject: Subject) -> 
     if len(own) == 1 and own[0].span_id:
         route = await _among_members(context, request, subject, own[0].ve)
     elif isinstance(request, r.RestoreBackup) and not request.name:
-        return Route()  # it creates the VE here
+        return await _instead_of_twin(context, request, subject)
     elif own or await _is_host_or_job(context, request, subject):
-        return Route()
+        route = Route()
     else:
         route = await _elsewhere(context, request, subject)
-    if isinstance(request, r.AttachDisk) and route.site:
-        await _check_disk(context, request, route.site)
-    return route
+    return await _to_disk(context, request, route) if isinstance(request, r.AttachDisk) else route
+
+
+async def _instead_of_twin(context: Context, request: r.Request[Any], subject: Subject) -> Route:
+    """For a request that would create the VE here, with other data than it has after its migration."""
+    agent, name = context.agent, subject.name
+    place = await recall(agent, subject.keys, _operator(context))
+    if not (place and place.migrated) or await matches_here(agent, subject):
+        return Route()
+    answers = await ask_sites(agent, subject)
+    found = _best(context, subject, answers)
+    silent = [site for site in place.sites if site in agent.sites.others and site not in answers]
+    if not (homes := [site for site in place.sites if site in found] or silent or [*found]):
+        return Route()
+    if isinstance(request, r.Run) and len(homes) == 1 and homes[0] in found.keys() & {*place.sites}:
+        return Route(homes[0])
+    hint = f"for another {name} in this site, add --site {agent.sites.name} after luc"
+    if isinstance(request, r.RestoreBackup):
+        hint = f"--as NAME restores a copy; {hint}"
+    raise AlreadyExists(f"{name} has migrated, and may run in {listed(homes, 3)}", hint=hint)
 
 
 async def _among_members(context: Context, request: r.Request[Any], subject: Subject, ve: str) -> Route:
@@ -297,11 +328,25 @@ async def _has_remains(context: Context, subject: Subject) -> bool:
     return subject.name in vms or subject.is_short_for(vms)
 
 
-async def _check_disk(context: Context, request: r.AttachDisk, site: str) -> None:
-    disk = await DISKS.get(context.agent, request.disk)
-    if disk and _may_see(context, Match("", disk.owner)):
-        why = f"the disk {request.disk} is in {context.agent.sites.name}, and {request.vm} is in {site}"
-        raise Refused(why, hint=f"luc --site {site} disk ls lists the disks that it can have")
+async def _to_disk(context: Context, request: r.AttachDisk, to_vm: Route) -> Route:
+    agent, disk = context.agent, Subject(request.disk[:NAME_CHARS_MAX], Kind.DISK)
+    if any(_may_see(context, each) for each in await matches_here(agent, disk)):
+        return Route(disk_to=to_vm.site) if to_vm.site else to_vm
+    if not to_vm.site and (found := _best(context, disk, await ask_sites(agent, disk))):
+        raise apart(request, min(found), agent.sites.name)
+    return to_vm
+
+
+async def _mention_migrated(context: Context, tags: tuple[str, ...]) -> None:
+    """Tags select the VEs of this site. Needs no WAN."""
+    agent, names = context.whole_agent, []
+    for site, state in (await last_known(agent, [*agent.sites.others])).items():
+        for row in state.summary.ves if state.summary else ():
+            if has_tags(row.tags, tags) and _may_see(context, Match(row.name, row.owner)):
+                place = await recall(agent, [row.name.lower()])
+                names += [f"{site}/{row.name}"] if place and place.migrated and site in place.sites else []
+    if names:
+        await context.warn(tags[0], f"this leaves out {listed(names, 5)}: name a VE that has migrated")
 
 
 async def _note(
@@ -314,12 +359,23 @@ async def _note(
         case r.Delete() | r.DeleteDisk() | r.Release() | r.Rename(dry_run=False) if keys:
             await remember(agent, keys[:1], [site], operator, removed=True)
         case r.Migrate(node=node) if (target := node.partition("/")[0].lower()) in agent.sites.cells:
-            await remember(agent, keys, [site, target], operator)
-        case _ if keys and is_named and site != agent.sites.name:
             place = await recall(agent, keys, operator)
-            # A change of a namesake must not redirect a repeated removal.
-            if not place or (site in place.sites if place.removed else site not in place.sites):
-                await remember(agent, keys, [site], operator)
+            await remember(agent, keys, [site, target], operator, migrated=bool(place and place.migrated))
+        case _ if keys and is_named:
+            await _note_use(context, keys, site)
+    match request:
+        case r.Clone(name=new) | r.Rename(name=new, dry_run=False) | r.RestoreBackup(name=new):
+            if is_ve_name(new):
+                await _note_use(context, (new.lower(),), site)
+
+
+async def _note_use(context: Context, keys: tuple[str, ...], site: str) -> None:
+    if site == context.agent.sites.name:
+        return
+    place = await recall(context.agent, keys, _operator(context))
+    # A change of a namesake must not redirect a repeated removal.
+    if not place or (site in place.sites if place.removed else site not in place.sites):
+        await remember(context.agent, keys, [site], _operator(context))
 
 
 def _operator(context: Context) -> str:

@@ -265,7 +265,7 @@ async def warn_of_absent(context: Context, name: str, sites: Iterable[str]) -> N
     if others := sorted({*sites} - {context.agent.sites.name}):
         why = "which has none of its VMs, and cannot be asked now"
         await context.warn(
-            name, f"{name} leaves {listed(others)}, {why}; applying its file adds the site again"
+            name, f"{name} leaves {listed(others)}, {why}; luc ve add-site {name} {others[0]} adds it"
         )
 
 

@@ -43,6 +43,7 @@ from lucos.sites.spans.coordinator import (
 )
 from lucos.sites.spans.images import Copies, check_members, copy_images
 from lucos.sites.spans.removal import roll_back
+from lucos.sites.spans.schedules import warn_of_unscheduled
 from lucos.sites.spans.versions import with_plain_images
 
 
@@ -180,6 +181,7 @@ async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: flo
         if may_undo:
             error.hint = await roll_back(context, whole)
         raise
+    await warn_of_unscheduled(context, whole.name)
     return outcomes
 
 

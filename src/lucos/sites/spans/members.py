@@ -48,13 +48,13 @@ async def add_member(context: Context, name: str, site: str) -> Span:
     if span and is_member and whole.vms == tuple(map(described, span.ve.vms)):
         return span
     parts = await read_parts(context, name, (*(span.members if span else [agent.sites.name]), site))
-    if change := _unfinished_work(parts):
+    if change := unfinished_work(parts):
         raise unfinished(name, change)
     owners = owners_of(parts)
     for vm in sorted(owners.keys() - {vm.id for vm in whole.vms}):
         raise Refused(f"this site has no description of {vm}", hint="luc apply with sites joins the parts")
     check_divisible(whole, owners)
-    whole = _with_span(next_revision(whole, parts, owners), temporary=False)
+    whole = with_span(next_revision(whole, parts, owners), temporary=False)
     await copy_images(context, await check_members(context, whole))
     async with changing(context, whole, parts, SpanChange.ADD_SITE):
         await finish(context, whole)
@@ -99,12 +99,12 @@ async def drop_members(context: Context, name: str, sites: Collection[str], *, l
                 raise Refused(f"{site} answers, and still has {listed(part.vms, 3)}", hint=hint)
             leaving[site] = DetachPart(name, revision_of(part))
     await ask_each(context, leaving)
-    whole, earlier = next_revision(span.ve, parts, {}), _unfinished_work(parts)
+    whole, earlier = next_revision(span.ve, parts, {}), unfinished_work(parts)
     kept = {vm for part in parts.values() for vm in (*part.vms, *part.moving)}
     if lost and any(vm.id not in kept for vm in whole.vms):  # the lost site may return with these VMs
-        whole = _with_span(whole, temporary=False)
+        whole = with_span(whole, temporary=False)
     elif not lost and len(parts) == 1 and kept and parts[staying[0]].moves_whole:
-        whole = _with_span(whole, temporary=True)
+        whole = with_span(whole, temporary=True)
     async with changing(context, whole, parts, SpanChange.DROP_SITE):
         await finish(context, whole, earlier)
     return [*parts]
@@ -127,11 +127,11 @@ async def undo_addition(context: Context, whole: VirtualEnvironment, before: Par
             await ask(context, member, DetachPart(name, revision, (*part.vms,)))
 
 
-def _with_span(whole: VirtualEnvironment, *, temporary: bool) -> VirtualEnvironment:
+def with_span(whole: VirtualEnvironment, *, temporary: bool) -> VirtualEnvironment:
     return replace(whole, span=whole.span and replace(whole.span, temporary=temporary or UNSET))
 
 
-def _unfinished_work(parts: Parts) -> SpanChange:
+def unfinished_work(parts: Parts) -> SpanChange:
     changes = (part.pending for part in parts.values())
     return next((each for each in changes if each in (SpanChange.APPLY, SpanChange.REMOVE)), SpanChange.NONE)
 
