@@ -261,6 +261,9 @@ def test_published_port_and_floating_ip(shop):
     assert sites_with(lambda it: it.addresses == {"192.168.1.50": "shop"}) == {shop.home}
     shop.do(r.Edit(DB, Edits(ports=(PortEdit(5432),))))
     assert sites_with(lambda it: "5432" in str(it)) == {*shop.homes.values()}
+    for site in ({*shop.sites} - {shop.home}).pop(), shop.home:
+        shop.do(r.Migrate(DB, site, force=True), shop.running()[DB])
+        assert sites_with(lambda it: it.addresses) == {site}
 
 
 @with_sites(strategy="queue")
@@ -294,8 +297,11 @@ def test_plasma_rules(shop):
     shop.do(r.Stop("shop.log"))
     shop.do(r.Start("shop.log"))
     assert shop.domain("shop.log").host is host
-    if not shop.spans:
-        shop.refused(r.Migrate(WEB, host.name), "spread")
+    if shop.spans:
+        shop.refused(r.Migrate(DB, "paris"), "luc migrate shop SITE")
+        shop.do(r.Migrate("shop", "paris"))
+        assert shop.domain(WEB).host is not shop.domain(DB).host is shop.domain("shop.log").host
+    shop.refused(r.Migrate(WEB, shop.domain(DB).host.name), "spread")
 
 
 def test_quotas(shop):
@@ -311,6 +317,10 @@ def test_quotas(shop):
         shop.do(r.Edit(DB, Edits(cpu=4)))
         shop.do(r.Reboot(DB))
     assert shop.domain(DB).spec.cpu == 4
+    if shop.spans:
+        shop.do(r.SetQuota("token:anna", cpus=5))
+        shop.do(r.Migrate(WEB, "lyon"))
+        assert {it.site: it.cpus for it in shop.do(r.Quotas())[0].shares if it.cpus} == {"lyon": 5}
 
 
 async def sign_on(agent, provider, folder):

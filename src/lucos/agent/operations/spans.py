@@ -98,13 +98,13 @@ async def plan_part(context: Context, request: requests.PlanPart) -> Proposal:
 
 @_step(
     requests.RecordPart,
-    owners=rule("ve pending revision vms dry_run", owned.record, booted=None),
+    owners=rule("ve pending revision vms dry_run", owned.record, booted=None, migrating=None),
     recorded=False,
 )
 async def record_part(context: Context, request: requests.RecordPart) -> list[str]:
     agent, ve, dry_run = context.whole_agent, request.ve, request.dry_run
     span = replace(_span_in(context, ve), pending=request.pending, booted=request.booted)
-    span = replace(span, brings_quota=arrival.brings_quota(context, ve))
+    span = replace(span, migrating=request.migrating if context.may(Permission.GOVERN) else ())
     if request.booted:
         checked_ve(VirtualEnvironment(ve.name, tuple(map(_without_rules, request.booted))))
     if not await SPANS.record(agent, ve.name):

@@ -192,6 +192,7 @@ class RecordPart(Request[list[str]], frozen=True):
 
     A `dry_run` only checks the VE, and returns the images that this site lacks.
     `booted` has the running specs of migrating VMs with pending changes.
+    `migrating` has the VMs that an admin moves to or from this site.
     """
 
     ve: VirtualEnvironment
@@ -200,6 +201,7 @@ class RecordPart(Request[list[str]], frozen=True):
     vms: tuple[str, ...] | None = None
     dry_run: bool = False
     booted: tuple[VmSpec, ...] = ()
+    migrating: tuple[str, ...] = ()
 
 
 class DescribePart(Request[Departure], frozen=True):

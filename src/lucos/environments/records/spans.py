@@ -37,7 +37,7 @@ class Span(msgspec.Struct, frozen=True):
 
     `homes` has the VMs whose last migration to this site was an overflow, or the return from one.
     `booted` has the running specs of the VMs that may migrate with pending changes.
-    `brings_quota`: an admin moves the VE, and its owner's share of the quota follows afterwards.
+    `migrating` has the VMs that an admin moves. Their rules, floating IPs and share of a quota follow them.
     `deleted` has the VMs that this site has deleted, and that no site has got since.
     """
 
@@ -49,7 +49,7 @@ class Span(msgspec.Struct, frozen=True):
     moving: dict[str, str] = {}
     homes: dict[str, Home] = {}
     booted: tuple[VmSpec, ...] = ()
-    brings_quota: bool = False
+    migrating: tuple[str, ...] = ()
     deleted: tuple[str, ...] = ()
 
     @property
@@ -87,7 +87,7 @@ async def begin_move(caller: Caller, vm: str, span_id: str, revision: str, peer:
     if span.moving.get(vm) == peer:
         return span
     spec, part = span.spec(vm), await VES.get(caller, name) or part_of(span.ve, ())
-    if not span.temporary:  # else the source knows which VMs follow
+    if not (span.temporary or vm in span.migrating):  # else the source knows which VMs follow
         check_movable(span.ve, vm)
         check_movable(part, vm)
     if all(each.id != vm for each in part.vms):
@@ -224,7 +224,7 @@ def is_tied_to_site(ve: VirtualEnvironment, vm: str) -> bool:
 
 
 def check_movable(ve: VirtualEnvironment, vm: str, staying: Collection[str] | None = None) -> None:
-    """Tied VMs leave together, and only in a temporary span. There, `staying` has the site's other VMs."""
+    """Tied VMs leave together, and only by a command. Then `staying` has the site's other VMs."""
     for what, vms in _ties(ve):
         if vm in vms and staying is None:
             raise Refused(f"{what} keeps {vm} in its site", hint="change the VE file, then run luc apply")

@@ -249,7 +249,7 @@ def _with_ties(part: VirtualEnvironment, whole: VirtualEnvironment) -> VirtualEn
 async def add_vm(ctx: TrackerContext, span: Span, move: Move) -> None:
     """Record an arrived VM and its data disks. Idempotent. The caller holds the VE's lock."""
     spec = span.spec(move.vm)
-    is_tied = span.temporary and is_tied_to_site(span.ve, spec.id)
+    is_tied = is_tied_to_site(span.ve, spec.id)
 
     def added(part: VirtualEnvironment) -> VirtualEnvironment:
         if any(vm.id == spec.id for vm in part.vms):
@@ -262,18 +262,28 @@ async def add_vm(ctx: TrackerContext, span: Span, move: Move) -> None:
             await disk_claims.create(ctx, replace(disk, serial=""), tags=part.tags or (), owner=part.owner)
             await disk_claims.claim_one(ctx, disk, spec.id)
     await amend(ctx.calls, spec.ve, added)
-    if is_tied and (part := await VES.get(ctx.calls, spec.ve)):
-        try:
-            await publish(ctx, part, may_be_taken=True)
-        except Refused as error:  # the VM is here for good
-            ctx.world.emit(EventKind.WARNING, spec.ve, f"its ports are not published: {error.in_full}")
+    if is_tied:
+        await _publish_ties(ctx, spec.ve)
 
 
 async def drop_vm(ctx: TrackerContext, vm: str) -> None:
     """Forget a departed VM. Idempotent. The caller holds the VE's lock."""
+    span = await SPANS.get(ctx.calls, ve_of(vm))
+    is_tied = span and is_tied_to_site(span.ve, vm)
 
     def dropped(part: VirtualEnvironment) -> VirtualEnvironment | None:
-        return only(part, {each.id for each in part.vms} - {vm})
+        rest = only(part, {each.id for each in part.vms} - {vm})
+        return _with_ties(rest, part) if rest and is_tied else rest
 
     with suppress(Gone):
         await amend(ctx.calls, ve_of(vm), dropped)
+    if is_tied:
+        await _publish_ties(ctx, ve_of(vm))
+
+
+async def _publish_ties(ctx: TrackerContext, name: str) -> None:
+    if part := await VES.get(ctx.calls, name):
+        try:
+            await publish(ctx, part, may_be_taken=True)
+        except Refused as error:  # the migration is committed
+            ctx.world.emit(EventKind.WARNING, name, f"its ports are not published: {error.in_full}")

@@ -82,7 +82,7 @@ async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -
         raise Refused(f"{peer} is not another site of {name}", hint=f"luc ve add-site {name} {peer}")
     instance = await leaving_instance(agent, survey, vm)
     specs = {each.id: each for each in resolve_ve(survey, name).vms}
-    check_movable(span.ve, vm, specs.keys() - {*request.along} if span.temporary and request.by else None)
+    check_movable(span.ve, vm, specs.keys() - {*request.along} if request.by else None)
     spec, is_pending = specs[vm], bool(instance.node and pending_changes(instance.spec, specs[vm]))
     if described(spec) != described(span.spec(vm)) or (
         is_pending and pending_changes(instance.spec, span.booted_spec(vm))
@@ -300,7 +300,7 @@ async def quota_for(agent: AgentComponents, peer: str, offer: Offer) -> Abstract
     if account is None or spec.ve not in account.names:
         return nullcontext()
     names = {spec.ve, *(disk.kept for disk in spec.disks)}
-    if span.brings_quota and offer.by_user:
+    if spec.id in span.migrating and offer.by_user:
         return admitted(agent, account.owner, names, {})
     amounts = of_vms([spec], (await sizes_of(agent, images_in([spec]))).__getitem__)
     return admitted(agent, account.owner, names, amounts)

@@ -35,7 +35,7 @@ async def check_part(context: Context, request: CheckPart) -> dict[str, str]:
         await check_disk_names(agent, spec)
     _check_rules(survey, part)
     hosts = _placed(survey, agent.sites.name, request)
-    if not brings_quota(context, whole):
+    if not brings_quota(context):
         await _check_quota(context, part)
     for name in (name for name in whole.after or () if not find_ve(survey, name)):
         await context.warn(whole.name, f"it will not start after {name}, which is not in {request.site}")
@@ -83,9 +83,9 @@ async def _planned(context: Context, part: VirtualEnvironment) -> dict[str, str]
     }
 
 
-def brings_quota(context: Context, whole: VirtualEnvironment) -> bool:
+def brings_quota(context: Context) -> bool:
     """A move adds nothing to its owner's total. But only an admin can divide the quota anew."""
-    return bool(whole.span and whole.span.temporary) and Permission.GOVERN in context.caller.permissions
+    return Permission.GOVERN in context.caller.permissions
 
 
 async def _check_quota(context: Context, part: VirtualEnvironment) -> None:

@@ -28,11 +28,18 @@ from lucos.control.journal import Cancellation
 from lucos.control.orders import until_abort
 from lucos.control.queries.trackers import survey_of
 from lucos.control.queries.vjobs import vjobs_of
+from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import host_of, resolve_vm, unknown, ve_of
-from lucos.environments.records.spans import check_divisible, check_movable, described, unfinished
+from lucos.environments.records.spans import (
+    check_divisible,
+    check_movable,
+    described,
+    is_tied_to_site,
+    unfinished,
+)
 from lucos.environments.records.ves import VES
-from lucos.model import Outcome, VirtualEnvironment, VmSpec, VmState
+from lucos.model import Outcome, VirtualEnvironment, VmState
 from lucos.model.ve.departure import Departure
 from lucos.model.ve.span import PartState, SpanChange
 from lucos.model.vm.durability import standby_of
@@ -49,6 +56,7 @@ from lucos.sites.spans.coordinator import (
     ask_each,
     next_revision,
     owners_of,
+    reaches,
     read_parts,
     revision_of,
     span_of,
@@ -182,7 +190,7 @@ class SiteMigration:
         finally:
             with suppress(LucError):
                 await undo_addition(context, whole, parts, self._target)
-        if whole.owner and brings_quota(context, whole):
+        if whole.owner and brings_quota(context):
             await follow_usage(context, whole.owner)
         return await self._with_standby(outcome, whole) if outcome.ok else outcome
 
@@ -198,7 +206,7 @@ class SiteMigration:
         whole = with_span(whole, temporary=False)
         check_divisible(whole, owners_of(parts))
         await copy_images(context, await check_members(context, whole, home), home)
-        await self._record(whole, parts, home, ())
+        await self._record(whole, parts, home, {})
         return [*parts]
 
     async def _with_standby(self, outcome: Outcome, whole: VirtualEnvironment) -> Outcome:
@@ -232,7 +240,10 @@ class SiteMigration:
         departure = await describe(context, self._name, [vm])
         if departure.booted or departure.vms[0].state is not VmState.RUNNING:
             return False
-        if departure.ve.reliability.standby:
+        if departure.ve.reliability.standby or is_tied_to_site(departure.ve, vm):
+            return False
+        has_quota = span.ve.owner and await ACCOUNTS.record(context.agent, span.ve.owner)
+        if has_quota and await reaches(context, self._name, span.members):
             return False
         is_same_file = departure.ve.source == span.ve.source or not span.temporary
         return is_same_file and departure.ve.vms == tuple(map(described, span.ve.vms))
@@ -282,7 +293,6 @@ class SiteMigration:
         """Check all, and then record the span. Returns the hosts that the VMs' rules need."""
         context, source, hosts = self._context, min(departures), {}
         vms = tuple(vm for departure in departures.values() for vm in departure.vms)
-        booted = tuple(vm for departure in departures.values() for vm in departure.booted)
         self._check_ve(whole, owners_of(parts) | {vm.spec.id: self._target for vm in vms})
         for site in (site for site, part in parts.items() if not part.moves_whole):
             _check_earlier_release(site, departures)
@@ -291,7 +301,7 @@ class SiteMigration:
             check = CheckPart(whole, vms, self._site, self._host, self._request.force)
             hosts = await ask(context, self._target, check)
         await copy_images(context, copies, source)
-        await self._record(whole, parts, source, booted)
+        await self._record(whole, parts, source, departures)
         return hosts
 
     def _check_ve(self, whole: VirtualEnvironment, owners: dict[str, str]) -> None:
@@ -303,18 +313,22 @@ class SiteMigration:
                 raise Refused(f"{vm.id} is to be near {site}", hint=hint)
 
     async def _record(
-        self, whole: VirtualEnvironment, parts: Parts, source: str, booted: tuple[VmSpec, ...]
+        self, whole: VirtualEnvironment, parts: Parts, source: str, departures: dict[str, Departure]
     ) -> None:
         """The target is last, so that every member knows a site that can have VMs."""
         assert whole.span
         context, sites = self._context, sorted(parts, key=lambda site: (site != source, site == self._target))
+        booted = tuple(vm for departure in departures.values() for vm in departure.booted)
+        vms = {site: tuple(vm.spec.id for vm in departure.vms) for site, departure in departures.items()}
+        vms[self._target] = tuple(vm for own in vms.values() for vm in own)
+        vms = {site: own for site, own in vms.items() if parts[site].moves_whole}
         context.begin_step()
         try:
             for site in sites:
                 was = revision_of(parts[site]), tuple(parts[site].vms)
                 await ask(context, site, RecordPart(whole, SpanChange.ADD_SITE, *was))
             finish = RecordPart(whole, SpanChange.NONE, whole.span.revision, booted=booted)
-            await ask_each(context, dict.fromkeys(sites, finish))
+            await ask_each(context, {site: replace(finish, migrating=vms.get(site, ())) for site in sites})
         except LucError:
             with suppress(LucError):
                 await ask(context, source, SendPart(self._name, self._site))

@@ -46,7 +46,7 @@ async def describe(context: Context, name: str, vms: Collection[str]) -> Departu
     await check_standby(context, part)
     specs, instances, booted = {vm.id: vm for vm in part.vms}, [], []
     for vm in vms:
-        check_movable(part, vm, specs.keys() - {*vms} if span is None or span.temporary else None)
+        check_movable(part, vm, specs.keys() - {*vms})
         instances.append(instance := await leaving_instance(agent, survey, vm))
         if instance.node:
             Machine.of(instance.spec)

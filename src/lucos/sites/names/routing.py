@@ -363,10 +363,8 @@ async def _note(
             await remember(agent, keys, [site, target], operator, migrated=bool(place and place.migrated))
         case _ if keys and is_named:
             await _note_use(context, keys, site)
-    match request:
-        case r.Clone(name=new) | r.Rename(name=new, dry_run=False) | r.RestoreBackup(name=new):
-            if is_ve_name(new):
-                await _note_use(context, (new.lower(),), site)
+    if isinstance(request, r.Clone | r.Rename | r.RestoreBackup) and is_ve_name(request.name):
+        await _note_use(context, (request.name.lower(),), site)
 
 
 async def _note_use(context: Context, keys: tuple[str, ...], site: str) -> None:
