@@ -6,6 +6,7 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
+from test_site_recovery import story  # noqa: F401
 
 from lucos.agent.host_site import set_site
 from lucos.api import requests
@@ -20,7 +21,6 @@ from lucos.common.jsonlines import LineReader
 from lucos.control.config import dump_config, load_config
 from lucos.environments.backups.records import TARGETS, TargetRecord
 from lucos.images.formats.writer import export_disk
-from sites.test_site_recovery import story  # noqa: F401
 from support.images.backups import CHUNK, Site, content
 
 

@@ -3,6 +3,9 @@
 import re
 
 import pytest
+from test_commands_from_afar import invitations  # noqa: F401
+from test_site_recovery import DISK, story  # noqa: F401
+from test_spanning_ves import anna  # noqa: F401
 
 from lucos.api import requests
 from lucos.api.requests import VeFile
@@ -15,9 +18,6 @@ from lucos.environments.records.standbys import STANDBYS
 from lucos.hosts.lans.records import LANS, Lan
 from lucos.networks.settings import NETWORK_SETTINGS
 from lucos.volumes.records import VOLUMES
-from sites.test_commands_from_afar import invitations  # noqa: F401
-from sites.test_site_recovery import DISK, story  # noqa: F401
-from sites.test_spanning_ves import anna  # noqa: F401
 from support.cells import cells
 
 pytestmark = pytest.mark.slow

@@ -12,6 +12,7 @@ from threading import Thread
 
 import pytest
 from msgspec.structs import replace
+from test_site_relays import echo
 
 from hostnet.namespaces import ip, machine, run_apart, within
 from lucos.api import requests
@@ -20,7 +21,6 @@ from lucos.control.federation import relay, resumption
 from lucos.control.federation.service import Sites
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.sites.tls_link import TlsLink
-from sites.test_site_relays import echo
 from support.cells import Cells
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces")]

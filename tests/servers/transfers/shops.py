@@ -7,6 +7,7 @@ Only the head office has an admin's login.
 import re
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import count
 
@@ -156,8 +157,11 @@ def test_a_shop_operates_it_without_its_line(luc):
 
 def test_it_moves_between_shops_running_and_stopped(luc):
     boot = luc.boot_id("till")
-    with timed("a running VE moved between two shops"):
-        office(luc, f"migrate till shop1/{SECOND_OF_SHOP1}")
+    with timed("a running VE moved between two shops, with a reconnect"), ThreadPoolExecutor() as threads:
+        move = threads.submit(office, luc, f"migrate till shop1/{SECOND_OF_SHOP1}")
+        wait("the transfer", lambda: luc.ps(SITES["shop2"])["till.db"].migrating_to)
+        luc.bed.router("shop2").readdress(next(_public_addresses))
+        move.result()
     assert (homes(luc, "till"), luc.boot_id("till")) == (["shop1"], boot)
     assert luc.host_of("till", SITES["shop1"]) == SECOND_OF_SHOP1
     office(luc, "stop till")

@@ -29,7 +29,7 @@ def test_a_vm_migrates_to_another_site_and_outlasts_a_cut(bed, pytestconfig):
         wait_reaches(luc, "h1", "paris")
         assert "lyon" in luc.refused("h1", "stop shop")
         data = luc.fill("shop", 4, on="h2")
-        luc.luc("h2", "checkpoint create lyon/shop")
+        luc.luc("h2", "checkpoint create shop")
 
         bed.heal()
         wait_reaches(luc, "h1", "paris", "lyon")
