@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from threading import Event
 
@@ -262,3 +263,20 @@ def test_presence_travels_in_pages() -> None:
     theirs.learn({**mine.news(stamp), 10**9: b"x", -1: b"x"})
     assert theirs.bits == mine.bits
     assert [chunk for chunk in range(10_000) if chunk in theirs] == [0, 9, 10, 5000, 9999]
+
+
+def test_a_larger_disk_of_the_same_image_is_written_at_its_end(site: Site, tmp_path: Path) -> None:
+    site.start(1)
+    blobs, peers = site.blobs, site.copies[0].peers
+    small = blobs.enlarge(site.snapshot.version, CHUNKS * CHUNK_BYTES)
+    large = blobs.enlarge(blobs.branch(small), 2 * small.size_bytes)
+    assert large.root == small.root
+    with ExitStack() as stack:
+        for name, version in (("small", small), ("large", large)):
+            mirror = Mirror.create(tmp_path / name, blobs, blobs.snapshot(version), QUIET, peers=peers)
+            stack.callback(mirror.close)
+            mirror.ready(0, 10)
+            peers.offer(mirror, blobs.snapshot(version), range(CHUNKS, version.chunks))
+            mirror.write(version.size_bytes - 3, memoryview(b"end"))
+            mirror.read_chunk(version.chunks - 1, last := memoryview(bytearray(CHUNK_BYTES)))
+            assert last == b"end".rjust(CHUNK_BYTES, b"\0")

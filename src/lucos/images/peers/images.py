@@ -138,7 +138,10 @@ class Originals:
 
 
 class Image:
-    """Chunks are numbered as in the disk; `root` names the tree, which clones share."""
+    """Chunks are numbered as in the disk; `root` names the tree, which clones share.
+
+    A larger disk can have the same tree. Its further chunks are zeros, which no host asks for.
+    """
 
     def __init__(self, root: bytes, chunks: int, chunk_bytes: int, folder: Path | None) -> None:
         self.root = root
@@ -181,7 +184,7 @@ class Image:
 
     def held_by(self, holder: Holder, chunk: int) -> bool:
         held = self.holders.get(holder)
-        return held is not None and bool(held[chunk >> 3] >> (chunk & 7) & 1)
+        return held is not None and chunk < self.chunks and bool(held[chunk >> 3] >> (chunk & 7) & 1)
 
     def interested(self, host: str) -> PeerChunks:
         if host not in self.elsewhere:

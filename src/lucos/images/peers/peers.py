@@ -223,7 +223,7 @@ class Peers:
     def offer(self, holder: Holder, snapshot: Snapshot, chunks: Iterable[int]) -> None:
         """Advertise the unmodified chunks of a newly opened mirror."""
         image = self._image(snapshot, holder)
-        for chunk in chunks:
+        for chunk in (each for each in chunks if each < image.chunks):
             with image.lock:
                 image.add(holder, chunk)
 
