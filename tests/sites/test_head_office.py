@@ -273,3 +273,20 @@ def test_a_spanning_ve_gets_its_part_on_the_new_server_by_its_file(office):
     office.luc("site replace lyon")
     office.luc(f"apply {file} --yes")
     assert office.states("lyon") == {"shop.web": "running"}
+
+
+def test_the_copy_continues_after_a_vm_with_a_port_and_a_rule_is_removed(office):
+    web = '[[vm]]\nname = "web"\n[constraints]\nplasma = "gather({web, db});"\n' + PORT.replace("db", "web")
+    office.luc(f"--site lyon run {office.file(TO_PARIS, web)}")
+    office.luc("rm lyon/shop.web --yes")
+    assert office.period("lyon", "paris").disks.keys() == {"shop.db"}
+    assert "the copy lacks shop.web" in recover(office)
+
+
+def test_a_twin_from_the_same_backup_does_not_pass_for_the_lost_ve(office, monkeypatch):
+    monkeypatch.setattr("lucos.sites.copies.holdings._identities", lambda _: ("shop.db same-uuid",))
+    monkeypatch.setattr("lucos.sites.copies.holdings.CLOCK_SKEW_S", 0.0)
+    office.luc(f"--site nantes run {office.file(TO_PARIS)}")
+    office.period("nantes", "paris")
+    protect(office)
+    assert "lyon will get shop from paris" in lose_lyon(office)

@@ -7,6 +7,7 @@ import pytest
 from lucos.agent.catalog import TABLE
 from lucos.api import Client, requests
 from lucos.cli.main import main
+from lucos.sites.names.memory import remember
 from lucos.sites.names.search import FIND
 from lucos.sites.names.subjects import WITH_FILE, naming_field
 from support.cells.served import served_cells
@@ -109,13 +110,14 @@ def test_a_removal_typed_twice_spares_the_namesake(chain, luc, name, site, typed
 
 
 @pytest.mark.slow
-def test_a_file_or_a_deletion_goes_only_where_this_site_has_sent_the_name(chain, luc, tmp_path):
+def test_a_file_or_a_deletion_follows_only_a_ve_that_came_from_this_site(chain, luc, tmp_path):
     (file := tmp_path / "f.luc").write_text('[ve]\nname = "cam"\nimage = "mini"\n[[vm]]\nname = "door"\n')
     luc(f"run {file}", at="lyon")
     chain.run(chain.net.exchange())
+    luc("stop lyon/cam")
     assert "not lyon/cam" in luc(f"plan {file}")
     assert "write lyon/cam" in luc("rm cam --yes", 2)
-    luc("stop lyon/cam")
+    chain.run(remember(chain.net["paris"], ["cam"], ["lyon"]))  # as a migration does
     assert "at the site lyon" in luc(f"apply {file} --yes")
     with chain.lyon_cut():
         luc(f"apply {file} --yes", 4)

@@ -257,10 +257,10 @@ class HeldCopy(msgspec.Struct, frozen=True):
 
 
 class Holdings(msgspec.Struct, frozen=True):
-    """`running` compares with `HeldCopy.vms`. The VEs `sent` have their copies in the lost site."""
+    """`running` says since when this site has each of `HeldCopy.vms`. `sent` are copied to the lost site."""
 
     copies: tuple[HeldCopy, ...]
-    running: tuple[str, ...]
+    running: dict[str, float]
     sent: tuple[VeName, ...]
 
 

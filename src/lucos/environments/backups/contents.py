@@ -75,6 +75,22 @@ def as_new(ve: VirtualEnvironment) -> VirtualEnvironment:
     return replace(ve, leaving=(), stopping=(), deleting=(), life=0, restored=0, sleep=0)
 
 
+def without_absent_vms(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """Rules, ports and the network still name the VMs that were deleted, or have left the site."""
+    ids = {vm.id: vm.id for vm in ve.vms}
+    rules = (_renamed(rule, ve.name, ids) for rule in ve.constraints)
+    ve = replace(ve, constraints=tuple(rule for rule in rules if ids.keys() >= {*rule.members}))
+    for field in ("publish", "publish_udp"):
+        ports = (replace(it, vms=tuple(vm for vm in it.vms if vm in ids)) for it in getattr(ve, field))
+        ve = replace(ve, **{field: tuple(it for it in ports if it.vms)})
+    for field in ("fixed", "macs", "allow"):
+        if ve.network:
+            own = {vm: it for vm, it in getattr(ve.network, field).items() if vm in ids or not vm}
+            ve = replace(ve, network=replace(ve.network, **{field: own}))
+    vms = (replace(vm, near=UNSET) if vm.near == USERS and not ve.published else vm for vm in ve.vms)
+    return replace(ve, vms=tuple(replace(vm, constraints=()) for vm in vms))
+
+
 def without_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
     """The VE without placement rules and pools, which may refer to hosts or sites."""
     vms = tuple(replace(vm, constraints=(), near=UNSET, other_site=False, pool=UNSET) for vm in ve.vms)

@@ -19,7 +19,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.common.clock import unix_s
-from lucos.common.errors import Refused, Stale
+from lucos.common.errors import LucError, Refused, Stale
 from lucos.common.plain import listed, one_line
 from lucos.control.calls import call
 from lucos.control.components import AgentComponents
@@ -83,11 +83,20 @@ async def send_ahead(
     """Copy the stopped disks of the VMs in `hosts`, and if `whole` all checkpoints. Changes nothing here."""
     span, part = await _span(agent, ve), await VES.get(agent, ve)
     stopped = _kept(span, hosts.keys() & (part.off if part else ()))
-    loads = await _loads(agent, span, await _checkpoints(agent, span) if whole else None, stopped)
+    found = await _checkpoints(agent, span) if whole else None
     near = {name: host for vm, host in hosts.items() for name in volumes_of([span.spec(vm)])}
     async with aclosing(Channel(agent, span, peer, secrets.token_hex(16))) as channel:
-        for load in loads:
-            await VolumeSender(agent, channel, load._replace(host=near.get(load.name, "")), progress).send()
+        while True:
+            try:
+                for load in await _loads(agent, span, found, stopped):
+                    placed = load._replace(host=near.get(load.name, ""))
+                    await VolumeSender(agent, channel, placed, progress).send()
+                return
+            except LucError:  # schedules and backups delete checkpoints meanwhile
+                kept = [it for it in await _checkpoints(agent, span) if it in (found or ())]
+                if len(kept) == len(found or ()):
+                    raise
+                found = kept
 
 
 async def send_stopped(agent: AgentComponents, move: Move, host: str, progress: Progress) -> None:

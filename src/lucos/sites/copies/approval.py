@@ -22,7 +22,8 @@ from lucos.common.plain import listed
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.table import OwnerAccess, operation
-from lucos.environments.backups.contents import as_new, kept_volumes, needed_images
+from lucos.environments.backups.contents import as_new, kept_volumes, needed_images, without_absent_vms
+from lucos.environments.records.spans import SPANS, described_ve
 from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
@@ -67,10 +68,10 @@ def not_approved(origin: str, name: str, why: str) -> str:
 
 
 async def approve_or_warn(
-    context: Context, origin: str, name: str, is_wanted: Callable[[str], bool] = bool
+    context: Context, origin: str, name: str, is_wanted: Callable[[str], bool] = bool, source: str = ""
 ) -> None:
     try:
-        await approve(context, origin, name, is_wanted)
+        await approve(context, origin, name, is_wanted, source)
     except LucError as error:
         await context.warn(name, not_approved(origin, name, error.message))
 
@@ -81,9 +82,17 @@ def standby_after_move(ve: VirtualEnvironment, source: str, target: str) -> Virt
     return with_standby(ve, setting, source) if standby_of(setting).site == target else ve
 
 
-async def approve(context: Context, origin: str, name: str, is_wanted: Callable[[str], bool] = bool) -> None:
-    """A first approval needs a holder that `is_wanted`: the origin alone must not choose it."""
+async def approve(
+    context: Context, origin: str, name: str, is_wanted: Callable[[str], bool] = bool, source: str = ""
+) -> None:
+    """A first approval needs a holder that `is_wanted`: the origin alone must not choose it.
+
+    A VE that is about to migrate to `origin` still has its disks in `source`.
+    """
     offer = await step(context, origin, requests.OfferStandby(name), BRIEF_S)
+    if source:
+        coming = await step(context, source, requests.OfferStandby(name), BRIEF_S)
+        offer = replace(offer, disks_bytes=offer.disks_bytes + coming.disks_bytes)
     site = standby_of(offer.ve.reliability.standby).site
     if offer.ve.name.lower() != name.lower():
         raise Refused(f"{origin} has described another VE than {name}")
@@ -121,6 +130,7 @@ async def offer_standby(context: Context, request: requests.OfferStandby) -> Sta
     if not ve or not (site := standby_of(ve.reliability.standby).site):
         hint = 'write durability = "every 5 min to SITE" in [ve], and apply the file'
         raise Refused(f"this site has no VE {request.ve} that names a standby site", hint=hint)
+    ve = without_absent_vms(described_ve(await SPANS.get(agent, ve.name), ve))
     records = await protected_ves(agent)
     known = (it.id for it in records if (it.ve, it.site) == (ve.name, site) and not it.superseded)
     return StandbyOffer(as_new(ve), next(known, secrets.token_hex(16)), await disk_sizes_bytes(agent, ve))
@@ -144,7 +154,7 @@ async def hold_recovered(agent: AgentComponents, record: Protected, name: str) -
     if is_ve_name(name) and record.site in agent.sites.cells and (ve := await VES.get(agent, record.ve)):
         largest_bytes = max(await disk_sizes_bytes(agent, ve), default=0)
         new = holder.standby_for(
-            agent, record.site, requests.HoldStandby(as_new(ve), record.id, largest_bytes)
+            agent, record.site, requests.HoldStandby(as_new(without_absent_vms(ve)), record.id, largest_bytes)
         )
         new = replace(new, ve=replace(new.ve, name=name))
         old = await STANDBYS.get(agent, new.name)

@@ -290,7 +290,7 @@ async def release(agent: AgentComponents, peer: str, request: Release) -> bool:
     if recovery and not await has_finished(agent, recovery):
         raise messages.unfinished(peer, agent.sites.name, request.ve)
     if standby and standby.id == request.id and not standby.ended_s:
-        await end(agent, standby)
+        await (end if standby.slots else delete)(agent, standby)
     if recovery and recovery.id == request.id:
         await RECOVERIES.delete(agent, name)
     return True

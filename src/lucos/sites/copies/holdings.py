@@ -24,6 +24,8 @@ from lucos.sites.copies.renames import protected_ves
 from lucos.sites.copies.steps import BRIEF_S, step, step_operation
 from lucos.sites.shared.horizon import check_admin
 
+CLOCK_SKEW_S = 3600.0
+
 
 @step_operation(requests.ListCopies, needs=Permission.GOVERN, reads=True)
 async def list_copies(context: Context, request: requests.ListCopies) -> Holdings:
@@ -39,12 +41,16 @@ async def list_copies(context: Context, request: requests.ListCopies) -> Holding
         ):
             copy = copies.get(key) or HeldCopy(int(number), ve, recovery.id, ended_s=recovery.time_s)
             copies[key] = replace(copy, recovered=True, runs_as=_current_name(recovery, ves))
-    running = (
-        vm for ve in ves.values() if ve.reliability.standby for vm in _identities(replace(ve, vms=ve.on))
-    )
     records = await protected_ves(agent)
+    since_s = {it.ve: it.first_copied_s for it in records if it.first_copied_s and not it.superseded}
+    running = {
+        vm: unix_s() if ve.span else since_s.get(ve.name, unix_s())
+        for ve in ves.values()
+        if ve.reliability.standby
+        for vm in _identities(replace(ve, vms=ve.on))
+    }
     sent = (it.ve for it in records if it.site == site and it.ve in ves and not it.superseded)
-    return Holdings((*copies.values(),), (*running,), (*sent,))
+    return Holdings((*copies.values(),), running, (*sent,))
 
 
 def _current_name(recovery: Recovery, ves: Mapping[str, VirtualEnvironment]) -> str:
@@ -103,9 +109,19 @@ def best_copies(copies: Iterable[HeldCopy]) -> list[HeldCopy]:
     return ordered
 
 
+def running_elsewhere(holdings: Mapping[str, Holdings], copy: HeldCopy) -> list[str]:
+    """As `SITE/VM`. A VM that has run beside the copied one is another VM, restored from the same backup."""
+    return [
+        f"{site}/{vm.partition(' ')[0]}"
+        for site, each in holdings.items()
+        for vm in copy.vms
+        if vm in each.running and each.running[vm] > copy.data_s - CLOCK_SKEW_S
+    ]
+
+
 def is_due(holdings: Mapping[str, Holdings], copy: HeldCopy, before_s: float | None) -> bool:
     """Not if the copy has ended, or if a site runs one of its VMs, as after a move just before the loss."""
-    if copy.runs_as or any(not {*copy.vms}.isdisjoint(it.running) for it in holdings.values()):
+    if copy.runs_as or running_elsewhere(holdings, copy):
         return False
     return not copy.ended_s or (before_s is not None and copy.ended_s > before_s and not copy.recovered)
 

@@ -19,7 +19,7 @@ from lucos.control.federation.service import REQUEST_S
 from lucos.control.image_worker import CopyProgress
 from lucos.control.queries.volume_versions import volume_versions
 from lucos.disks.mirrors.transfer import Throttle
-from lucos.environments.backups.contents import IMAGE, as_new, needed_images
+from lucos.environments.backups.contents import IMAGE, as_new, needed_images, without_absent_vms
 from lucos.environments.messages import CheckpointVe, ManageVms, RemoveCheckpoint
 from lucos.environments.records import checkpoints
 from lucos.environments.records.ves import VES
@@ -57,7 +57,7 @@ async def update(context: Context, record: Protected, ve: VirtualEnvironment, th
     agent = context.agent
     checkpoint, time_s = await _checkpoint(context, record, ve)
     await _remove_checkpoints(context, record, {record.checkpoint, checkpoint.number})
-    ve, disks = checkpoint.ve, await volume_versions(context, checkpoint)
+    ve, disks = without_absent_vms(checkpoint.ve), await volume_versions(context, checkpoint)
     for image in needed_images(ve, disks):
         with suppress(UnknownObject):  # the holder refuses the update, unless this is a CD
             await agent.check_image(image)
@@ -75,6 +75,7 @@ async def update(context: Context, record: Protected, ve: VirtualEnvironment, th
         record,
         checkpoint=checkpoint.number,
         copied_s=time_s,
+        first_copied_s=0.0 if ve.span else record.first_copied_s or time_s,
         error="",
         progress="",
         admin_keys=keys,

@@ -45,6 +45,7 @@ class Protected(msgspec.Struct, frozen=True):
     progress: str = ""
     next_name: str = ""
     former_names: tuple[str, ...] = ()
+    first_copied_s: float = 0.0
 
     @property
     def name(self) -> str:

@@ -57,6 +57,7 @@ class Prepared(NamedTuple):
 def copy_of(standby: Standby, before_s: float | None) -> Arrived:
     hint = "luc backup restore may have one"
     if not standby.arrived:
+        hint += "; after a migration, the former site's trash has the disks"
         raise Refused("no complete copy has arrived", hint=hint)
     if before_s is None:
         return standby.arrived
@@ -95,6 +96,9 @@ async def recover_copy(context: Context, request: requests.RecoverCopy) -> float
         if options.name in ("", earlier.name):
             raise AlreadyExists(why, hint=f"luc start {earlier.name}; then {delete} deletes the copy")
     prepared = await prepare(context, options, standby, arrived)
+    if absent := sorted({vm.id for vm in standby.ve.vms} - {vm.id for vm in arrived.ve.vms}):
+        why = "removed, renamed, or in another site at that time"
+        await context.warn(standby.ve.name, f"the copy lacks {listed(absent, 5)}: {why}")
     if request.order:
         await publish_images(agent, prepared, standby.site)
         recovery = recovery_of(request.copy, request.order, prepared.ve.name)

@@ -17,7 +17,14 @@ from lucos.control.federation.summary import State, last_known
 from lucos.control.table import operation
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.sites.copies.approval import approve_or_warn
-from lucos.sites.copies.holdings import best_copies, holdings_of, is_due, order_for, warn_of_unknown_signer
+from lucos.sites.copies.holdings import (
+    best_copies,
+    holdings_of,
+    is_due,
+    order_for,
+    running_elsewhere,
+    warn_of_unknown_signer,
+)
 from lucos.sites.copies.records import PROTECTED
 from lucos.sites.copies.steps import step
 from lucos.sites.liveness import check_silent, is_alive
@@ -74,6 +81,9 @@ async def _chosen(context: Context, request: requests.RecoverSite, state: State)
     if not copies:
         why = f"found no standby copy of {request.ve or 'a VE'} of {site}"
         raise UnknownObject(why, hint="luc site ls names the sites that have such copies")
+    if request.ve and not request.name and (running := running_elsewhere(holdings, copies[0])):
+        hint = f"luc stop {running[0]} first, or add --as NAME for a separate copy"
+        raise Refused(f"{listed(running, 3)} would run twice", hint=hint)
     chosen = [it for it in copies if request.ve or is_due(holdings, it, request.before_s)]
     omitted = [it.ve for it in copies if it not in chosen]
     why = f"recovered already, moved, or no longer copied: {listed(omitted)}"

@@ -31,13 +31,7 @@ from lucos.control.queries.vjobs import vjobs_of
 from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import host_of, resolve_vm, unknown, ve_of
-from lucos.environments.records.spans import (
-    check_divisible,
-    check_movable,
-    described,
-    is_tied_to_site,
-    unfinished,
-)
+from lucos.environments.records.spans import check_divisible, check_movable, is_tied_to_site, unfinished
 from lucos.environments.records.ves import VES
 from lucos.model import Outcome, VirtualEnvironment, VmState
 from lucos.model.ve.departure import Departure
@@ -47,7 +41,7 @@ from lucos.model.vm.near import site_in
 from lucos.model.vm.volume import may_be_volume
 from lucos.sites.copies.approval import approve_or_warn, standby_after_move
 from lucos.sites.handover.arrival import brings_quota
-from lucos.sites.handover.departure import describe
+from lucos.sites.handover.departure import describe, is_as_recorded
 from lucos.sites.shared.quotas import follow_usage
 from lucos.sites.spans.coordinator import (
     SETTLING_S,
@@ -181,9 +175,12 @@ class SiteMigration:
         context = self._context
         departures = await ask_each(context, {s: DescribePart(self._name, own) for s, own in leaving.items()})
         self._former_hosts = {vm.spec.id: vm.node or "" for each in departures.values() for vm in each.vms}
-        whole = standby_after_move(await self._whole(parts, departures), min(leaving), self._target)
+        source = min(leaving)
+        whole = standby_after_move(await self._whole(parts, departures), source, self._target)
         try:
             hosts = await self._prepare(whole, parts, departures)
+            if holder := standby_of(whole.reliability.standby).site:  # the transfer may outlast the login
+                await approve_or_warn(context, self._target, self._name, lambda it: it == holder, source)
             outcome = await self._send(
                 {s: {vm: hosts.get(vm, self._host) for vm in leaving[s]} for s in leaving}
             )
@@ -192,7 +189,10 @@ class SiteMigration:
                 await undo_addition(context, whole, parts, self._target)
         if whole.owner and brings_quota(context):
             await follow_usage(context, whole.owner)
-        return await self._with_standby(outcome, whole) if outcome.ok else outcome
+        if not (outcome.ok and holder):
+            return outcome
+        note = f"its standby copy in {holder} starts anew: see luc info {self._target}/{self._name}"
+        return replace(outcome, note="; ".join(filter(None, (outcome.note, note))))
 
     async def add_site(self) -> list[str]:
         """Only step 2, for a span that lasts. Returns its members."""
@@ -208,15 +208,6 @@ class SiteMigration:
         await copy_images(context, await check_members(context, whole, home), home)
         await self._record(whole, parts, home, {})
         return [*parts]
-
-    async def _with_standby(self, outcome: Outcome, whole: VirtualEnvironment) -> Outcome:
-        if not (holder := standby_of(whole.reliability.standby).site):
-            return outcome
-        await approve_or_warn(self._context, self._target, self._name, lambda site: site == holder)
-        note = (
-            f"its standby copy in {holder} starts anew; luc --site {self._target} doctor shows the progress"
-        )
-        return replace(outcome, note="; ".join(filter(None, (outcome.note, note))))
 
     async def _part_with_vms(self) -> tuple[str, PartState]:
         """An empty part may not know yet that the span has gone on without it."""
@@ -245,8 +236,7 @@ class SiteMigration:
         has_quota = span.ve.owner and await ACCOUNTS.record(context.agent, span.ve.owner)
         if has_quota and await reaches(context, self._name, span.members):
             return False
-        is_same_file = departure.ve.source == span.ve.source or not span.temporary
-        return is_same_file and departure.ve.vms == tuple(map(described, span.ve.vms))
+        return is_as_recorded(span, departure.ve)
 
     async def _settled_parts(self, members: tuple[str, ...]) -> Parts:
         """Waits for a change of the whole VE. After that, the VMs move as the change has left them."""

@@ -126,9 +126,14 @@ async def _send(context: Context, request: SendPart, vm: str) -> Outcome:
         return (await moving).outcomes[0]
 
 
+def is_as_recorded(span: Span, whole: VirtualEnvironment) -> bool:
+    then, now = ((ve.source, ve.owner, ve.tags or ()) for ve in (span.ve, whole))
+    return whole.vms == tuple(map(described, span.ve.vms)) and (then == now or not span.temporary)
+
+
 def _check_recorded(span: Span | None, part: VirtualEnvironment) -> None:
     """The copy may have taken days, and the target builds the VE from its record."""
-    if span and span.temporary and described_ve(span, part).source != span.ve.source:
+    if span and span.temporary and not is_as_recorded(span, described_ve(span, part)):
         hint = "repeat the command, which resumes the copy"
         raise Refused(f"{part.name} has changed since its migration began", hint=hint)
 

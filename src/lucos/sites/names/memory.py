@@ -19,12 +19,14 @@ class Place(msgspec.Struct, frozen=True, array_like=True):
     """A name is in one of `sites`, or was `removed` from the only one. `time_s` is Unix time.
 
     `migrated`: it has left this site, so a VE file or a backup of that name means no new VE.
+    `foreign`: it is known only as `SITE/NAME`, so the bare name in a file or a deletion means this site.
     """
 
     sites: tuple[str, ...]
     time_s: float
     removed: bool = False
     migrated: bool = False
+    foreign: bool = False
 
 
 class Places(msgspec.Struct, frozen=True):
@@ -51,8 +53,9 @@ async def remember(
     *,
     removed: bool = False,
     migrated: bool = False,
+    foreign: bool = False,
 ) -> None:
-    new = dict.fromkeys(map(str.lower, names), Place((*sites,), unix_s(), removed, migrated))
+    new = dict.fromkeys(map(str.lower, names), Place((*sites,), unix_s(), removed, migrated, foreign))
 
     def added(known: Places | None) -> Places:
         places = (known.by_name if known else {}) | new

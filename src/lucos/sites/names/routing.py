@@ -4,7 +4,7 @@
 2. A name of this site stays here, without the WAN. For a spanning VE, the sites with its VMs answer.
 3. A name that a command of this site has removed keeps meaning the site where it was.
 4. Any other name goes to the one site that has it. An unreachable site counts with its last known state.
-5. A deletion or a VE file goes only to a site to which this site has sent that name before. Any site can
+5. A deletion or a VE file goes only to a site to which this site has sent that bare name. Any site can
    claim a name, and shops have VEs of the same names.
 6. A VE file or a backup creates no twin of a VE that has migrated away from this site.
 """
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 from lucos.access import dispatch
@@ -234,6 +235,8 @@ def _to_parts(context: Context, request: r.Request[Any], spread: Spread) -> Rout
 async def _elsewhere(context: Context, request: r.Request[Any], subject: Subject) -> Route:
     sites, is_file = context.agent.sites, isinstance(request, WITH_FILE)
     place = await recall(context.agent, subject.keys, _operator(context))
+    if place and place.foreign and isinstance(request, (*_DELETIONS, *WITH_FILE)):
+        place = None
     if place and place.removed and not is_file:
         await _mention_namesakes(context, subject, place.sites[0])
         return Route(place.sites[0] if place.sites[0] in sites.others else "")
@@ -353,27 +356,29 @@ async def _note(
     context: Context, request: r.Request[Any], subject: Subject | None, site: str, *, is_named: bool
 ) -> None:
     agent, operator, keys = context.agent, _operator(context), subject.keys if subject else ()
+    place = await recall(agent, keys, operator) if keys else None
+    is_own = site == agent.sites.name or (place and not place.foreign and site in place.sites)
+    note = partial(remember, agent, operator=operator, foreign=not is_own)
     match request:
         case r.Delete(confirmed=ves) if ves:
-            await remember(agent, ves, [site], operator, removed=True)
+            await note(ves, [site], removed=True)
         case r.Delete() | r.DeleteDisk() | r.Release() | r.Rename(dry_run=False) if keys:
-            await remember(agent, keys[:1], [site], operator, removed=True)
+            await note(keys[:1], [site], removed=True)
         case r.Migrate(node=node) if (target := node.partition("/")[0].lower()) in agent.sites.cells:
-            place = await recall(agent, keys, operator)
-            await remember(agent, keys, [site, target], operator, migrated=bool(place and place.migrated))
+            await note(keys, [site, target], migrated=bool(is_own and place and place.migrated))
         case _ if keys and is_named:
-            await _note_use(context, keys, site)
+            await _note_use(context, keys, site, foreign=True)
     if isinstance(request, r.Clone | r.Rename | r.RestoreBackup) and is_ve_name(request.name):
-        await _note_use(context, (request.name.lower(),), site)
+        await _note_use(context, (request.name.lower(),), site, foreign=is_named)
 
 
-async def _note_use(context: Context, keys: tuple[str, ...], site: str) -> None:
+async def _note_use(context: Context, keys: tuple[str, ...], site: str, *, foreign: bool = False) -> None:
     if site == context.agent.sites.name:
         return
     place = await recall(context.agent, keys, _operator(context))
-    # A change of a namesake must not redirect a repeated removal.
-    if not place or (site in place.sites if place.removed else site not in place.sites):
-        await remember(context.agent, keys, [site], _operator(context))
+    # A change of a namesake must not redirect a repeated removal, nor the file of a migrated VE.
+    if not place or (site in place.sites if place.removed else place.foreign or not foreign):
+        await remember(context.agent, keys, [site], _operator(context), foreign=foreign)
 
 
 def _operator(context: Context) -> str:
