@@ -118,3 +118,14 @@ def test_a_tag_that_is_added_meanwhile_is_not_lost(monkeypatch):
         assert (await history.only_in("nice")).tags == ("prod",)
 
     play(story, TO_PARIS)
+
+
+def test_the_trash_of_the_source_starts_no_second_vm():
+    async def story(history, luc):
+        await luc(requests.Delete("shop.web"), "lyon")
+        assert (await luc(requests.Migrate("shop", "nice"))).ok
+        with pytest.raises(LucError):
+            await luc(requests.Undo("shop"), "lyon")
+        await history.only_in("nice")
+
+    play(story)

@@ -290,3 +290,17 @@ def test_a_twin_from_the_same_backup_does_not_pass_for_the_lost_ve(office, monke
     office.period("nantes", "paris")
     protect(office)
     assert "lyon will get shop from paris" in lose_lyon(office)
+
+
+def test_the_name_finds_the_recovered_ve(office, monkeypatch):
+    monkeypatch.setattr("lucos.sites.names.search.ANSWER_S", 60.0)
+    monkeypatch.setattr("lucos.sites.exchange.SUMMARY_AGE_S", 0.0)
+    protect(office, TO_NANTES, "nantes")
+    with office.cells.lyon_cut():
+        office.run(office.net.exchange())
+        assert "lyon/shop" in office.luc("ps")
+        office.luc("site recover lyon --yes")
+        office.run(office.net.exchange())
+        assert "lyon/shop" not in office.luc("ps")
+        assert "at the site nantes" in office.luc("pause shop")
+    assert "at the site nantes" in office.luc("resume shop")

@@ -149,7 +149,7 @@ async def contact(agent: AgentContext, sites: Sites, cell: str, query: Query) ->
         faults = confirmed.faults if confirmed and not report.summary else unpack(report.summary).faults
     except LucError as error:
         why = one_line(reason_of(error))[:300]
-        await OUTAGES.update(agent, name, lambda old: Outage(cell, old.failed_s if old else unix_s(), why))
+        await OUTAGES.update(agent, name, lambda old: replace(old or Outage(cell, unix_s(), ""), error=why))
         return False
     heard_s, digest = unix_s() - report.age_s, digest_of(report.summary) if report.summary else query.digest
     if report.summary:

@@ -53,6 +53,10 @@ class Summary(msgspec.Struct, frozen=True):
     accounts: dict[str, float] = {}
     faults: Annotated[tuple[Fault, ...], msgspec.Meta(max_length=FAULTS_MAX)] = ()
 
+    def without_ves(self, names: frozenset[str]) -> Summary:
+        ves = tuple(ve for ve in self.ves if ve.name not in names)
+        return replace(self, ves=ves, vms=tuple(vm for vm in self.vms if vm.ve not in names))
+
     def without_loads(self) -> Summary:
         hosts = (
             NodeRow(host.name, host.site, host.status, host.address, draining=host.draining)
@@ -78,11 +82,12 @@ class Confirmed(msgspec.Struct, frozen=True):
 
 
 class Outage(msgspec.Struct, frozen=True):
-    """Each exchange with `cell` has failed since `failed_s`."""
+    """Each exchange with `cell` has failed since `failed_s`. Other cells run its `recovered` VEs."""
 
     cell: str
     failed_s: float
     error: str
+    recovered: frozenset[str] = frozenset()
 
 
 class State(msgspec.Struct, frozen=True):
@@ -137,8 +142,10 @@ async def last_known(agent: AgentContext, cells: Iterable[str] | None = None) ->
             confirmed = await CONFIRMED.get(agent, name)
             if confirmed and confirmed.digest == digest_of(received.summary):
                 state = replace(state, heard_s=confirmed.heard_s)
-        outage = outages.get(name)
-        return replace(state, failed_s=outage.failed_s, error=outage.error) if outage else state
+        if not (outage := outages.get(name)):
+            return state
+        summary = state.summary and state.summary.without_ves(outage.recovered)
+        return State(summary, state.heard_s, outage.failed_s, outage.error)
 
     names = copy.numbers.keys() & (copy.numbers if cells is None else cells)
     return {name: await state_of(name) for name in sorted(names - {copy.me})}

@@ -14,7 +14,7 @@ from lucos.api.backups import BackupRow
 from lucos.environments.backups.former_names import FORMER_NAMES, FormerName, with_new_names
 from lucos.environments.backups.records import LUC_ID, SCHEDULES, TARGETS, TagSchedule, TargetRecord
 from lucos.environments.backups.retention import boards_of, series_of
-from lucos.environments.backups.schedules import duties, tag_schedules_of
+from lucos.environments.backups.schedules import tag_schedules_of
 from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
 from lucos.registry.client import Caller, delete, put
@@ -104,18 +104,11 @@ async def inherit_schedules(
             schedule = replace(schedule, **{f"keep_{rule}": 0 for rule in schedule.counts})
         record = TagSchedule(each.tag, schedule, boards)
         await put(caller, record.key, record)
-    found = duties([ve], own, await SCHEDULES.values(caller), ())
-    warnings = [
-        f"its scheduled backups fail until its new site has {duty.state.target}: luc backup target add"
-        for duty in found
-        if duty.state.error
-    ]
-    warnings += [
+    return tuple(
         f"its new site lacks the target {name}; luc --site {peer} backup ls {ve.name} lists its backups"
         for name in targets
         if targets[name] not in by_print
-    ]
-    return tuple(warnings)
+    )
 
 
 async def drop_schedules(caller: Caller, ve: VirtualEnvironment) -> None:

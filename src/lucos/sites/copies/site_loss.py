@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.api.answers import RecoveryRow
 from lucos.api.requests.backups import HeldCopy
-from lucos.common.errors import InputError, LucError, Refused, UnknownObject
+from lucos.common.errors import InputError, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
-from lucos.control.federation.summary import State, last_known
+from lucos.control.federation.directory import record_name
+from lucos.control.federation.summary import OUTAGES, State, last_known
 from lucos.control.table import operation
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.sites.copies.approval import approve_or_warn
@@ -28,6 +30,7 @@ from lucos.sites.copies.holdings import (
 from lucos.sites.copies.records import PROTECTED
 from lucos.sites.copies.steps import step
 from lucos.sites.liveness import check_silent, is_alive
+from lucos.sites.names.memory import recall, remember
 
 PROBE_PAUSE_S = 2.0
 
@@ -120,6 +123,9 @@ async def _recover(context: Context, request: requests.RecoverSite, copy: HeldCo
         context, copy.holder, requests.RecoverCopy(copy, replace(request, standby=standby), order)
     )
     name = request.name or copy.ve
+    if order:
+        with suppress(Unreachable):
+            await _redirect_name(context.agent, request.site, copy, name)
     if standby not in ("", request.site):
         if order:
             await approve_or_warn(context, copy.holder, name, lambda site: site == standby)
@@ -127,6 +133,18 @@ async def _recover(context: Context, request: requests.RecoverSite, copy: HeldCo
         why = f"{name} will have no standby copy until {request.site} is back or replaced"
         await context.warn(name, f"{why}; --standby SITE names a site for one")
     return data_s
+
+
+async def _redirect_name(agent: AgentComponents, lost: str, copy: HeldCopy, name: str) -> None:
+    await OUTAGES.update(
+        agent,
+        record_name(copy.cell_number),
+        lambda it: it and replace(it, recovered=it.recovered | {copy.ve}),
+    )
+    if name == copy.ve and (place := await recall(agent, [name.lower()])) and lost in place.sites:
+        await remember(
+            agent, [name], [copy.holder], foreign=place.foreign or place.removed, migrated=place.migrated
+        )
 
 
 async def _next_holder(agent: AgentComponents, request: requests.RecoverSite, copy: HeldCopy) -> str:

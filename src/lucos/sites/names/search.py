@@ -25,6 +25,7 @@ from lucos.environments.records.ves import VES
 from lucos.environments.workflows.parts import LeaveSpan
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.span import MEMBERS_MAX
+from lucos.sites.copies.records import PROTECTED
 from lucos.sites.exchange import CALLS_MAX
 from lucos.sites.names.subjects import Kind, Subject
 from lucos.sites.networks.hooks import spans_changed
@@ -41,6 +42,7 @@ class Match(msgspec.Struct, frozen=True):
     span_id: str = ""
     members: Annotated[tuple[str, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     is_empty: bool = False
+    """Its VMs have migrated to another site, or were recovered there."""
 
 
 Matches = dict[str, list[Match]]
@@ -64,11 +66,15 @@ async def _matching_ves(agent: AgentComponents, subject: Subject) -> list[Match]
     exact = await VES.get(agent, ve_of(subject.name))
     ves = [exact] if exact else await VES.values(agent)
     spans = {ve.name: span for ve in ves if ve.is_part and (span := await SPANS.get(agent, ve.name))}
+    stopped = [ve.name for ve in ves if ve.reliability.standby and not ve.on]
+    recovered = {
+        name for name in stopped for it in await PROTECTED.values(agent, f"{name}/") if it.superseded
+    }
 
     def match(ve: VirtualEnvironment) -> Match:
         if span := spans.get(ve.name):
             return Match(ve.name, ve.owner, span.id, span.members, not (ve.vms or span.moving))
-        return Match(ve.name, ve.owner)
+        return Match(ve.name, ve.owner, is_empty=ve.name in recovered)
 
     def has_vm(ve: VirtualEnvironment) -> bool:
         return subject.is_short_for(vm.id for vm in ve.vms)
