@@ -14,7 +14,13 @@ from lucos.model.vefile import VeFile
 from lucos.simulator.invariants.cluster import InvariantViolated
 from lucos.sites.copies import origin
 from support.history.draws import Command
-from support.history.federated import LONG_CUT_S, LOST_AFTER_S, FederatedBackend, simulate_sites
+from support.history.federated import (
+    LONG_CUT_S,
+    LOST_AFTER_S,
+    FederatedBackend,
+    simulate_shops,
+    simulate_sites,
+)
 from support.history.site_agents import jump_wall_clock
 from support.history.site_checks import CONTACT_S
 
@@ -27,6 +33,10 @@ def test_the_model_and_the_invariants_hold_in_all_sites(site_seed: int, record_p
     history = simulate_sites(site_seed)
     record_property("counts", dict(history.counts))
     print(*history.lines, sep="\n")
+
+
+def test_they_hold_if_most_commands_concern_several_sites(site_seed: int, record_property) -> None:
+    record_property("counts", dict(simulate_shops(site_seed).counts))
 
 
 @pytest.fixture

@@ -477,11 +477,20 @@ class FederatedHistory(History):
         return draw.routed(super()._drawn(operation))
 
 
-def simulate_sites(seed: int, steps: Sequence[Collection[Operation]] = STEPS) -> FederatedBackend:
+def simulate_sites(
+    seed: int, steps: Sequence[Collection[Operation]] = STEPS, sizes: dict[str, int] | None = None
+) -> FederatedBackend:
     """Run the history of a seed. Raises `InvariantViolated`."""
     with ExitStack() as stack:
-        backend = FederatedBackend(seed, stack)
+        backend = FederatedBackend(seed, stack, sizes)
         FederatedHistory(seed, backend).run(steps)
         backend.counts[f"histories with {len(backend.sites)} sites"] += 1
         backend.end()
     return backend
+
+
+def simulate_shops(seed: int) -> FederatedBackend:
+    """Sites of one host, and mostly operations between sites."""
+    between = {*SITE_DRAWS, requests.Apply, requests.Stop, requests.Start, requests.Checkpoint}
+    steps = [{requests.Run}] * 2 + [between] * 10
+    return simulate_sites(seed, steps, dict.fromkeys(SITES[: 2 + seed % 2], 1))
