@@ -88,6 +88,19 @@ def test_a_move_without_the_last_flushed_block_is_found(sites, monkeypatch):
         do(sites, "hq", requests.Migrate("a", "lyon"))
 
 
+def test_a_move_waits_for_a_checkpoint_that_begins_after_its_offer(sites, monkeypatch):
+    def checkpoint_first(crossings, *arguments):
+        monkeypatch.setattr(Crossings, "send", send)
+        domain.uploading = True
+        sites.simulation.schedule(10.0, lambda: setattr(domain, "uploading", False))
+        crossings.send(*arguments)
+
+    do(sites, "hq", requests.Run(file=VeFile(TILL)))
+    (domain,), send = sites.fleet.lives("a.x"), Crossings.send
+    monkeypatch.setattr(Crossings, "send", checkpoint_first)
+    do(sites, "hq", requests.Migrate("a", "lyon"))
+
+
 def test_the_share_of_a_full_quota_follows_its_ve(sites, monkeypatch):
     library = MagicMock()  # simulated hosts have no image library
     library.catalogue.resolve.return_value.version.size_bytes = 0

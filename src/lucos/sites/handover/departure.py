@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
@@ -31,6 +32,7 @@ from lucos.sites.handover.admission import leaving_instance
 from lucos.sites.handover.span_cell import keeping_span, shrink_everywhere
 from lucos.sites.spans.coordinator import HandoverWait
 
+BUSY_POLL_S = 2.0
 SILENCE_S = 30.0
 CANCELLED = "the migration was cancelled"
 
@@ -84,7 +86,7 @@ async def _send_all(context: Context, span: Span, request: SendPart) -> list[Out
     # A live transfer is the likeliest to fail, and a paused part takes no running VM.
     for vm in sorted(states, key=lambda vm: (vm in stopped, states[vm] is VmState.PAUSED)):
         try:
-            outcomes.append(await _send(context, request, vm))
+            outcomes.append(await _send_when_idle(context, request, vm))
         except LucError as error:
             if not outcomes:
                 raise
@@ -103,6 +105,22 @@ async def _copy_ahead(context: Context, request: SendPart, *, is_whole: bool) ->
     async with running(copy) as (copying,):
         if not await until_abort(context, copying):
             await copying
+
+
+async def _send_when_idle(context: Context, request: SendPart, vm: str) -> Outcome:
+    """A scheduled checkpoint may begin just before the transfer. An outcome has only an error's text."""
+    busy = f"{vm} is busy: "
+    while True:
+        try:
+            outcome = await _send(context, request, vm)
+        except LucError as error:
+            if not error.message.startswith(busy):
+                raise
+            outcome = Outcome(vm, False, error=error.message)
+        if not outcome.error.startswith(busy):
+            return outcome
+        await context.progress(vm, f"waiting: {outcome.error}")
+        await asyncio.sleep(BUSY_POLL_S)
 
 
 async def _send(context: Context, request: SendPart, vm: str) -> Outcome:
