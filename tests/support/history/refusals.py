@@ -47,6 +47,7 @@ class Refusal(Enum):
         r"never shrink|only grow",
         r"its network cannot change",
         r"and the file says",
+        r"the disk \S+ is in \w+, and ",
     )
     LOSS = ("The command would lose data that you did not give up.", r"has a fresh disk")
     SITES = ("The VE would span sites with a setting that needs one site.", r"must stay in one site")
