@@ -1,13 +1,15 @@
-"""Background tasks that end with their owner, and blocking calls that may hang."""
+"""Background tasks that end with their owner, concurrent calls, and blocking calls that may hang."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from threading import Thread
 from typing import Any, TypeVar
+
+from lucos.common.errors import LucError
 
 T = TypeVar("T")
 
@@ -59,3 +61,28 @@ async def race(*works: Coroutine[Any, Any, object]) -> None:
     async with running(*works) as tasks:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         next(task for task in tasks if task.done()).result()
+
+
+async def try_all(
+    names: Iterable[str], work: Callable[[str], Awaitable[T]], at_once: int | None = None
+) -> dict[str, T | LucError]:
+    """Run `work` for all names concurrently. Returns each result or error, in the order of `names`."""
+    names = [*names]
+    turns = asyncio.Semaphore(at_once or len(names))
+
+    async def attempt(name: str) -> T | LucError:
+        try:
+            async with turns:
+                return await work(name)
+        except LucError as error:
+            return error
+
+    return dict(zip(names, await asyncio.gather(*map(attempt, names)), strict=True))
+
+
+async def successes(
+    names: Iterable[str], work: Callable[[str], Awaitable[T]], at_once: int | None = None
+) -> dict[str, T]:
+    """As `try_all`, without the names whose work has failed."""
+    results = await try_all(names, work, at_once)
+    return {name: result for name, result in results.items() if not isinstance(result, LucError)}

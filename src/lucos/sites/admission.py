@@ -25,6 +25,7 @@ from lucos.cluster.join.token import Token
 from lucos.cluster.site_entry import describe, publish
 from lucos.common.errors import Busy, Forbidden, InputError, LucError, Refused, Unauthenticated, UnknownObject
 from lucos.common.plain import listed
+from lucos.common.tasks import try_all
 from lucos.control.agent import AgentContext
 from lucos.control.components import AgentComponents
 from lucos.control.context import Caller, Context, drop_event
@@ -148,9 +149,9 @@ async def _publish_forward(agent: AgentContext, sites: Sites, proposal: Proposal
 
 
 async def introduce(sites: Sites, entry: Entry) -> None:
-    await asyncio.gather(
-        *(_introduce(sites, cell, entry) for cell in sites.others if cell != entry.cell.name)
-    )
+    """A cell that misses this gets the entry at its next exchange with the primary."""
+    others = (cell for cell in sites.others if cell != entry.cell.name)
+    await try_all(others, lambda cell: sites.call(cell, INTRODUCE, entry, type(None), INTRODUCE_S))
 
 
 async def _first_directory(agent: AgentContext) -> Directory:
@@ -167,11 +168,6 @@ def _site_names(agent: AgentContext, sites: Sites) -> set[str]:
 
 def _is_same_cell(known: Entry, entry: Entry) -> bool:
     return any(key.public == known.keys[-1].public for key in newest(None, entry).keys)
-
-
-async def _introduce(sites: Sites, cell: str, entry: Entry) -> None:
-    with suppress(LucError):  # the cell gets the entry at its next exchange with the primary
-        await sites.call(cell, INTRODUCE, entry, type(None), INTRODUCE_S)
 
 
 async def join(

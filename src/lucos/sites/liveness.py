@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import suppress
 from functools import partial
 from math import ceil, inf
 
 from lucos.actors import Answer, Ask
 from lucos.common.clock import now_s
-from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.common.errors import Refused, UnknownObject, Unreachable
 from lucos.common.plain import lasted
+from lucos.common.tasks import successes
 from lucos.control.calls import call_each, sending_as, serve
 from lucos.control.components import AgentComponents
 from lucos.control.federation.link import RELAY_LOST
@@ -79,18 +78,12 @@ async def check_silent(
 ) -> bool:
     """Raises `Refused` if any site finds `site` alive. Returns whether a third site confirms the silence."""
     sites, override = agent.sites, override or f"if they are stolen or destroyed: luc site rm {site}"
-
-    async def finds_alive(prober: str) -> bool | None:
-        with suppress(LucError):
-            return await sites.call(prober, PROBE, site, bool, PROBE_S)
-        return None
-
-    probers = [sites.name, *(name for name in sites.others if name != site)]
-    results = await asyncio.gather(*map(finds_alive, probers[1:]))
+    others = [name for name in sites.others if name != site]
+    found = await successes(others, lambda prober: sites.call(prober, PROBE, site, bool, PROBE_S))
     why = await _probe_error(sites, site)  # last, as the site may return while slow sites are asked
-    results.insert(0, not why or await _was_heard(agent, site))
-    if True in results:
-        prober, wait = probers[results.index(True)], lasted(silence_min_s(sites))
+    alive = {sites.name: not why or await _was_heard(agent, site), **found}
+    if prober := next((name for name in alive if alive[name]), ""):
+        wait = lasted(silence_min_s(sites))
         raise Refused(
             f"{site} answers {prober}, or has called it in the last {wait}, so {risk}",
             hint=f"repeat the command when all hosts of {site} have been off for {wait}; {override}",
@@ -98,4 +91,4 @@ async def check_silent(
     if RELAY_LOST in why:
         hint = f"restore the relay, so that the hosts of {site} can answer; {override}"
         raise Refused(f"nothing shows that {site} is off: {why}", hint=hint)
-    return False in results[1:]
+    return bool(found)

@@ -14,6 +14,7 @@ from lucos.actors import address
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError
 from lucos.common.streams import ByteStream
+from lucos.common.tasks import successes
 from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.federation.link import unreachable
@@ -41,20 +42,14 @@ class UsersQuery(msgspec.Struct, frozen=True):
 
 
 async def remote_users(agent: AgentComponents, request: FindRemoteUsers, _sender: str) -> RemoteUsersFound:
-    found: dict[str, SiteUsers] = {}
-    rtt_s: dict[str, float] = {}
-
-    async def ask(site: str, query: UsersQuery) -> None:
-        with suppress(LucError):
-            found[site] = await agent.sites.call(site, USERS, query, SiteUsers)
-
     with suppress(LucError):
         if span := await SPANS.get(agent, request.ve):
             query = UsersQuery(request.ve, span.id)
             others = [site for site in span.members if site != agent.sites.name]
-            asking = asyncio.gather(*(ask(site, query) for site in others))
-            rtt_s, _ = await asyncio.gather(round_trips_s(agent.sites, others), asking)
-    return RemoteUsersFound(request.call_id, found, rtt_s)
+            asking = successes(others, lambda site: agent.sites.call(site, USERS, query, SiteUsers))
+            found, rtt_s = await asyncio.gather(asking, round_trips_s(agent.sites, others))
+            return RemoteUsersFound(request.call_id, found, rtt_s)
+    return RemoteUsersFound(request.call_id, {}, {})
 
 
 async def round_trips_s(sites: Sites, names: Iterable[str]) -> dict[str, float]:

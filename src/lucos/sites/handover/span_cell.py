@@ -12,7 +12,7 @@ from types import NoneType
 from msgspec.structs import replace
 
 from lucos.common.errors import Busy, LucError
-from lucos.common.tasks import running
+from lucos.common.tasks import running, successes
 from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.environments.context import ACTION_TIMEOUT_S
@@ -107,14 +107,9 @@ class SpanCell:
 
     async def peers(self) -> tuple[tuple[str, Standing], ...]:
         sites = self._agent.sites
-
-        async def ask(peer: str) -> tuple[str, Standing]:
-            try:
-                return peer, await sites.call(peer, STANDING, self._query, Standing)
-            except LucError:
-                return peer, Standing.BUSY
-
-        return tuple(await asyncio.gather(*(ask(peer) for peer in self._span.members if peer != sites.name)))
+        peers = [peer for peer in self._span.members if peer != sites.name]
+        found = await successes(peers, lambda peer: sites.call(peer, STANDING, self._query, Standing))
+        return tuple((peer, found.get(peer, Standing.BUSY)) for peer in peers)
 
     async def drop(self, peer: str) -> None:
         def dropped(span: Span | None) -> Span:

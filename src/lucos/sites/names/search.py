@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Annotated
 import msgspec
 
 from lucos.common.errors import LucError
+from lucos.common.tasks import successes
 from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.control.federation.summary import OUTAGES, last_known
@@ -94,16 +94,8 @@ async def ask_sites(agent: AgentComponents, subject: Subject) -> Matches:
 
 
 async def _ask(agent: AgentComponents, subject: Subject, sites: Sequence[str]) -> Matches:
-    turn = asyncio.Semaphore(CALLS_MAX)
-    found: Matches = {}
-
-    async def ask(site: str) -> None:
-        async with turn:
-            with suppress(LucError):
-                found[site] = await agent.sites.call(site, FIND, subject, list[Match], ANSWER_S)
-
-    await asyncio.gather(*map(ask, sites))
-    return found
+    ask = partial(agent.sites.call, service=FIND, request=subject, kind=list[Match], timeout_s=ANSWER_S)
+    return await successes(sites, ask, CALLS_MAX)
 
 
 async def last_matches(agent: AgentComponents, subject: Subject, sites: Iterable[str]) -> Matches:

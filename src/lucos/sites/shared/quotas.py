@@ -18,6 +18,7 @@ from lucos.access.quotas.shares import divided, is_frozen
 from lucos.common.clock import rng, unix_s
 from lucos.common.errors import Busy, Forbidden, LucError, Refused, Stale
 from lucos.common.plain import listed
+from lucos.common.tasks import successes
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context
 from lucos.environments.accounts import Account, Division, Limits
@@ -74,14 +75,11 @@ async def usage_of(
     sites, kind = agent.sites, dict[str, tuple[_Count, _Count, _Count]]
     used = {sites.name: await usage_here(agent, sites.name, request)}
 
-    async def ask(cell: str) -> bool:
-        if cell in cells:
-            answer = await sites.call(cell, USAGE, request, kind, CONFIRM_S if request.head else LIST_S)
-            used[cell] = {owner: Amount(*amount) for owner, amount in answer.items()}
-        return True
+    async def ask(cell: str) -> dict[str, Amount]:
+        answer = await sites.call(cell, USAGE, request, kind, CONFIRM_S if request.head else LIST_S)
+        return {owner: Amount(*amount) for owner, amount in answer.items()}
 
-    await replication.failing_cells(agent, ask)
-    return used
+    return used | await successes((cell for cell in sites.others if cell in cells), ask, replication.AT_ONCE)
 
 
 class Divider:

@@ -15,6 +15,7 @@ from lucos.api.auth.signing import Signer
 from lucos.common.clock import rng, unix_s
 from lucos.common.errors import Busy, LucError, Refused, Stale, Unreachable
 from lucos.common.plain import one_line
+from lucos.common.tasks import try_all
 from lucos.control.components import AgentComponents
 from lucos.model import Event
 from lucos.model.events import EventKind
@@ -271,14 +272,5 @@ async def announce(agent: AgentComponents, signed: Signed) -> list[str]:
 
 async def failing_cells(agent: AgentComponents, work: Callable[[str], Awaitable[bool]]) -> list[str]:
     """Run `work` for each other cell. Returns the cells for which `work` failed or returned False."""
-    cells, turns = sorted(agent.sites.cells.keys() - {agent.sites.name}), asyncio.Semaphore(AT_ONCE)
-
-    async def succeeds(cell: str) -> bool:
-        async with turns:
-            try:
-                return await work(cell)
-            except LucError:
-                return False
-
-    results = await asyncio.gather(*map(succeeds, cells))
-    return [cell for cell, ok in zip(cells, results, strict=True) if not ok]
+    results = await try_all(agent.sites.others, work, AT_ONCE)
+    return [cell for cell, result in results.items() if result is not True]

@@ -28,6 +28,7 @@ from lucos.api.requests import GetPart, RecordPart, Request
 from lucos.common.clock import now_s
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.common.plain import listed
+from lucos.common.tasks import try_all
 from lucos.control.context import Context
 from lucos.control.orders import abort_moves
 from lucos.control.queries.trackers import survey_of
@@ -88,13 +89,7 @@ async def ask(context: Context, site: str, request: Request[T]) -> T:
 
 
 async def try_each(context: Context, requests: Mapping[str, Request[T]]) -> dict[str, T | LucError]:
-    async def one(site: str) -> T | LucError:
-        try:
-            return await ask(context, site, requests[site])
-        except LucError as error:
-            return error
-
-    return dict(zip(requests, await asyncio.gather(*map(one, requests)), strict=True))
+    return await try_all(requests, lambda site: ask(context, site, requests[site]))
 
 
 async def ask_each(context: Context, requests: Mapping[str, Request[T]]) -> dict[str, T]:
