@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Protocol, cast
 
 from lucos.common.errors import Unreachable
@@ -70,6 +70,23 @@ class RawStream:
 
     async def close(self) -> None:
         self._socket.close()
+
+
+@asynccontextmanager
+async def closed_after(stream: ByteStream) -> AsyncIterator[ByteStream]:
+    try:
+        yield stream
+    finally:
+        await stream.close()
+
+
+@asynccontextmanager
+async def closed_on_error(stream: ByteStream) -> AsyncIterator[ByteStream]:
+    try:
+        yield stream
+    except BaseException:
+        await stream.close()
+        raise
 
 
 async def copy_stream(

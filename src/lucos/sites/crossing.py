@@ -9,7 +9,7 @@ import msgspec
 from lucos.actors.crossing import Crossing, SendVm
 from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import UnknownObject
-from lucos.common.streams import ByteStream
+from lucos.common.streams import ByteStream, closed_on_error
 from lucos.control.agent import AgentContext
 from lucos.control.federation.link import LINK_OFFSET, decode, tolerate_outage
 from lucos.control.federation.service import CALL_S, Sites
@@ -35,11 +35,8 @@ def link_crossings(agent: AgentContext, sites: Sites, hypervisor: Hypervisor) ->
         address = request.address or await sites.call(request.cell, LOCATE, request.host, str)
         stream = await sites.open(request.cell, STREAM, address, resumable=True)
         tolerate_outage(stream, OUTAGE_S)
-        try:
+        async with closed_on_error(stream):
             await stream.write(msgspec.json.encode(opening))
-        except BaseException:
-            await stream.close()
-            raise
         return stream
 
     async def accept(peer: str, stream: ByteStream) -> None:

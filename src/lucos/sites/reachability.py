@@ -11,7 +11,7 @@ from lucos.cluster.site_entry import publish
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import listed
 from lucos.common.retries import Attempts
-from lucos.common.streams import ByteStream
+from lucos.common.streams import ByteStream, closed_after
 from lucos.control.agent import AgentContext
 from lucos.control.federation.link import ends_of, read_message
 from lucos.control.federation.relay import answer_within, own_address
@@ -30,14 +30,10 @@ class Probe(msgspec.Struct, frozen=True):
 
 async def probe(agent: AgentContext, sites: Sites, peer: str) -> None:
     """Ask `peer` to dial back. Needs the CA key."""
-    async with answer_within(3 * CALL_S):
-        stream = await sites.open(peer, PROBE)
-        try:
-            await stream.write(msgspec.json.encode(Probe(ends_of(stream).local, own_address(agent))))
-            await stream.finish()
-            reach = await read_message(stream, Reach)
-        finally:
-            await stream.close()
+    async with answer_within(3 * CALL_S), closed_after(await sites.open(peer, PROBE)) as stream:
+        await stream.write(msgspec.json.encode(Probe(ends_of(stream).local, own_address(agent))))
+        await stream.finish()
+        reach = await read_message(stream, Reach)
     own = sites.cells[sites.name]
     if after_probe(own, sites.others, sites.primary, peer, reach) != own:
         await publish(agent, own, lambda cell: after_probe(cell, sites.others, sites.primary, peer, reach))

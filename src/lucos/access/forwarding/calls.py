@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import TypeVar
 
 import msgspec
@@ -13,7 +12,14 @@ from lucos.api.requests import Request
 from lucos.common.errors import Refused
 from lucos.common.jsonlines import Failure
 from lucos.control.context import Context
-from lucos.control.federation.link import MESSAGE_BYTES_MAX, decode, error_of, tolerate_outage, unreachable
+from lucos.control.federation.link import (
+    MESSAGE_BYTES_MAX,
+    decode,
+    error_of,
+    site_timeout,
+    tolerate_outage,
+    unreachable,
+)
 from lucos.model import Event
 
 SILENCE_S = 360.0
@@ -36,11 +42,8 @@ async def call_site(context: Context, site: str, request: Request[T], silence_s:
     async with signed_stream(context, site, Envelope(op, args, heartbeat=silence_s == SILENCE_S)) as stream:
         tolerate_outage(stream, silence_s)
         while len(pending) <= MESSAGE_BYTES_MAX:
-            try:
-                async with asyncio.timeout(silence_s):
-                    data = await stream.read()
-            except TimeoutError:
-                raise unreachable(site, f"no answer within {silence_s:g} s") from None
+            async with site_timeout(site, silence_s):
+                data = await stream.read()
             if not data:
                 raise unreachable(site, "the connection was lost")
             *texts, pending = (pending + data).split(b"\n")

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from hashlib import sha256
 
 import msgspec
@@ -16,9 +15,9 @@ from lucos.api.protocol import OUTAGE_S, Envelope, op_at
 from lucos.api.requests import Request
 from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject
 from lucos.common.jsonlines import encode_line
-from lucos.common.streams import ByteStream, SocketStream, relay
+from lucos.common.streams import ByteStream, SocketStream, closed_after, relay
 from lucos.control.context import Context
-from lucos.control.federation.link import tolerate_outage, unreachable
+from lucos.control.federation.link import site_timeout, tolerate_outage
 from lucos.control.federation.service import Sites
 from lucos.control.table import TABLE
 
@@ -77,14 +76,9 @@ async def signed_stream(context: Context, site: str, envelope: Envelope) -> Asyn
         (caller.address or f"{caller.name}@{agent.node}")[: protocol.CLIENT_CHARS_MAX],
         sha256(line).digest(),
     )
-    async with AsyncExitStack() as held:
-        target = await agent.sites.open(site, protocol.SERVICE, resumable=True)
-        held.push_async_callback(target.close)
-        try:
-            async with asyncio.timeout(protocol.HANDSHAKE_S):
-                nonce = await target.read()
-        except TimeoutError:
-            raise unreachable(site, f"no answer within {protocol.HANDSHAKE_S:g} s") from None
+    async with closed_after(await agent.sites.open(site, protocol.SERVICE, resumable=True)) as target:
+        async with site_timeout(site, protocol.HANDSHAKE_S):
+            nonce = await target.read()
         proof = signer.sign(protocol.PURPOSE, protocol.signed_bytes(agent.sites.name, site, nonce, *claims))
         await target.write(msgspec.json.encode(protocol.Hello(*claims, proof, sign_on)))
         await target.write(line)

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from lucos.common.errors import LucError
 from lucos.common.jsonlines import OPENED
-from lucos.common.streams import READ_BYTES, ByteStream, SocketStream, pump
+from lucos.common.streams import READ_BYTES, ByteStream, SocketStream, closed_on_error, pump
 from lucos.control.components import AgentComponents
 
 BACKLOG_BYTES_MAX = 256 * 1024
@@ -87,12 +87,9 @@ async def serve_line(agent: AgentComponents, kind: str, vm: str, node: str, clie
     line = await (
         open_line(agent, kind, vm) if node == agent.node else agent.transport.tunnel(node, kind, vm)
     )
-    try:
+    async with closed_on_error(line):
         # A VNC server sends first. Wait for that, so a refusal by the other host is raised before `ok`.
         greeting = await line.read() if kind == "screen" else b""
         await client.write(OPENED + greeting)
-    except BaseException:
-        await line.close()
-        raise
     with suppress(LucError, OSError):  # the client would take an error's JSON for the guest's bytes
         await pump(client, line)

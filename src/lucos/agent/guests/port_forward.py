@@ -15,7 +15,7 @@ from functools import partial
 import msgspec
 
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
-from lucos.common.streams import ByteStream, SocketStream, pump
+from lucos.common.streams import ByteStream, SocketStream, closed_on_error, pump
 from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.environments.records.spans import SPANS
@@ -45,12 +45,9 @@ async def call_from(agent: AgentComponents, node: str, called: Called) -> ByteSt
     if node == agent.node:
         return await call_here(agent, called)
     tunnel = await agent.transport.tunnel(node, CALL, msgspec.json.encode(called).decode())
-    try:
+    async with closed_on_error(tunnel):
         if not await tunnel.read():
             raise Unreachable(f"{node} closed the connection", hint="luc events shows what happened there")
-    except BaseException:
-        await tunnel.close()
-        raise
     return tunnel
 
 

@@ -18,7 +18,7 @@ from lucos.api import requests
 from lucos.api.answers import GuestRan, Login, Outcome
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.jsonlines import OPENED
-from lucos.common.streams import pump
+from lucos.common.streams import closed_on_error, pump
 from lucos.control.arguments.selection import selected
 from lucos.control.context import Context, Permission
 from lucos.control.guest_commands import run_in_guests
@@ -126,11 +126,8 @@ async def console(context: Context, request: requests.Console | requests.Screen)
 )
 async def connect(context: Context, request: requests.Connect) -> None:
     vm = await call_from(context.agent, *await _called(context, request))
-    try:
+    async with closed_on_error(vm):
         await context.stream.write(OPENED)
-    except BaseException:
-        await vm.close()
-        raise
     with suppress(LucError):  # the raw stream cannot carry an error message
         await pump(context.stream, vm, SILENCE_S)
 

@@ -16,7 +16,7 @@ from lucos.common.errors import Busy, Forbidden, LucError, Refused, Stale, Unaut
 from lucos.common.frames import FLAGGED, FrameTooLong, Framing
 from lucos.common.jsonlines import Failure
 from lucos.common.plain import plain
-from lucos.common.streams import ByteStream
+from lucos.common.streams import ByteStream, closed_on_error
 from lucos.control.federation.directory import Cell
 from lucos.environments.vefile.options import FileNotSent
 
@@ -129,15 +129,6 @@ def ends_of(stream: ByteStream) -> Ends:
     return getattr(stream._raw, "ends", Ends()) if isinstance(stream, FramedStream) else Ends()
 
 
-@asynccontextmanager
-async def closed_on_error(stream: ByteStream) -> AsyncIterator[ByteStream]:
-    try:
-        yield stream
-    except BaseException:
-        await stream.close()
-        raise
-
-
 async def start_service(peer: str, raw: ByteStream, service: str) -> ByteStream:
     async with closed_on_error(FramedStream(peer, raw)) as stream:
         await stream.write(service.encode())
@@ -180,6 +171,15 @@ def reason_of(error: Exception) -> str:
 
 def unreachable(cell: str, why: str) -> Unreachable:
     return Unreachable(f"the site {cell} is unreachable: {why}", hint="luc site ls shows its last state")
+
+
+@asynccontextmanager
+async def site_timeout(cell: str, limit_s: float, why: str = "") -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(limit_s):
+            yield
+    except TimeoutError:
+        raise unreachable(cell, why or f"no answer within {limit_s:g} s") from None
 
 
 def decode(data: bytes, kind: type[T]) -> T:

@@ -25,18 +25,11 @@ from msgspec.structs import replace
 
 from lucos.common.clock import now_s
 from lucos.common.errors import Busy, LucError, Refused, Unreachable
-from lucos.common.streams import ByteStream, copy_stream
+from lucos.common.streams import ByteStream, closed_after, closed_on_error, copy_stream
 from lucos.common.tasks import race
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import Cell
-from lucos.control.federation.link import (
-    LINK_OFFSET,
-    Handler,
-    Link,
-    closed_on_error,
-    decode,
-    start_service,
-)
+from lucos.control.federation.link import LINK_OFFSET, Handler, Link, decode, start_service
 from lucos.control.federation.routes import Relay
 from lucos.model.host_port import at_port
 
@@ -244,20 +237,20 @@ class RelayServer:
             call = decode(await stream.read(), Call)
         if call == Call(self._sites.name, own_address(self._agent)):
             await stream.write(msgspec.json.encode(Outcome.CONNECTED))
-            return await self._sites.link.accept_over(Carrier(stream))
+            await self._sites.link.accept_over(Carrier(stream))
+            return
         try:
             if peer != self._sites.name and self._is_for_own_host(call):
                 target = await call_through(self._sites, Relay(call.cell, call.address), call)
             else:
                 target = await self.connect(call)
         except NotAttached as error:
-            return await stream.write(msgspec.json.encode(error.outcome))
-        try:
+            await stream.write(msgspec.json.encode(error.outcome))
+            return
+        async with closed_after(target):
             await stream.write(msgspec.json.encode(Outcome.CONNECTED))
             with suppress(LucError, OSError):
                 await race(copy_stream(stream.read, target.write), copy_stream(target.read, stream.write))
-        finally:
-            await target.close()
 
     def _is_for_own_host(self, call: Call) -> bool:
         own = (at_port(host.address, host.transport_port + LINK_OFFSET) for host in self._agent.members())

@@ -20,9 +20,9 @@ import msgspec
 from lucos.common.backoff import Backoff
 from lucos.common.clock import now_s
 from lucos.common.errors import Busy, LucError, Refused, UnknownObject, Unreachable
-from lucos.common.streams import ByteStream
+from lucos.common.streams import ByteStream, closed_on_error
 from lucos.common.tasks import Tasks, cancel_and_wait, race, running
-from lucos.control.federation.link import closed_on_error, decode, unreachable
+from lucos.control.federation.link import decode, unreachable
 from lucos.control.federation.relay import answer_within
 
 RESUME = "resume"

@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from lucos.common.backoff import Backoff
 from lucos.common.clock import now_s, rng
 from lucos.common.errors import LucError, Unreachable
-from lucos.common.streams import ByteStream
+from lucos.common.streams import ByteStream, closed_after, closed_on_error
 from lucos.common.tasks import Tasks, cancel_and_wait, running
 from lucos.control.agent import AgentContext
 from lucos.control.federation import relay as protocol
 from lucos.control.federation import routes
 from lucos.control.federation.directory import Cell
-from lucos.control.federation.link import RELAY_LOST, closed_on_error, first_of, reason_of, unreachable
+from lucos.control.federation.link import RELAY_LOST, first_of, reason_of, unreachable
 from lucos.control.federation.relay import Call, Carrier, Cells, NotAttached, Outcome, RelayServer
 from lucos.control.federation.routes import Relay
 
@@ -178,12 +178,9 @@ class Router:
 
     async def _answer(self, relay: Relay, ticket: bytes) -> None:
         with suppress(LucError):
-            stream = await protocol.dial(self._sites, relay, protocol.ANSWER)
-            try:
+            async with closed_after(await protocol.dial(self._sites, relay, protocol.ANSWER)) as stream:
                 await stream.write(ticket)
                 await self._sites.link.accept_over(Carrier(stream))
-            finally:
-                await stream.close()
 
 
 def _diagnosis(cell: Cell, errors: dict[Relay, Exception]) -> str:

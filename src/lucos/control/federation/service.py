@@ -19,7 +19,7 @@ from lucos.common.clock import now_s
 from lucos.common.errors import Busy, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.jsonlines import defect
 from lucos.common.plain import listed
-from lucos.common.streams import ByteStream
+from lucos.common.streams import ByteStream, closed_after
 from lucos.control.agent import AgentContext
 from lucos.control.controller import Controller
 from lucos.control.federation.directory import (
@@ -39,6 +39,7 @@ from lucos.control.federation.link import (
     Handler,
     Link,
     read_message,
+    site_timeout,
     start_service,
     unreachable,
 )
@@ -301,17 +302,13 @@ class Sites:
         direct: bool = False,
     ) -> T:
         """After `Unreachable`, the request may still have taken effect."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                stream = await self.open(cell, service, address, direct=direct)
-                try:
-                    await stream.write(msgspec.json.encode(request))
-                    await stream.finish()
-                    return await read_message(stream, kind)
-                finally:
-                    await stream.close()
-        except TimeoutError:
-            raise unreachable(cell, f"no answer within {timeout_s:g} s") from None
+        async with (
+            site_timeout(cell, timeout_s),
+            closed_after(await self.open(cell, service, address, direct=direct)) as stream,
+        ):
+            await stream.write(msgspec.json.encode(request))
+            await stream.finish()
+            return await read_message(stream, kind)
 
     async def _accept(self, peer: str, raw: ByteStream) -> None:
         stream, streams = FramedStream(peer, raw), self._streams[peer]

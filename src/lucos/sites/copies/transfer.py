@@ -15,7 +15,7 @@ import msgspec
 
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.jsonlines import encode_line
-from lucos.common.streams import ByteStream, RawStream, copy_stream, feed
+from lucos.common.streams import ByteStream, RawStream, closed_after, copy_stream, feed
 from lucos.common.tasks import running
 from lucos.control.agent import AgentContext
 from lucos.control.federation.link import MESSAGE_BYTES_MAX, decode
@@ -51,14 +51,11 @@ def serve(
 async def connected(
     sites: Sites, cell: str, service: str, request: msgspec.Struct
 ) -> AsyncIterator[ByteStream]:
-    stream = await sites.open(cell, service, resumable=True)
-    try:
+    async with closed_after(await sites.open(cell, service, resumable=True)) as stream:
         await stream.write(encode_line(request))
         yield stream
         with suppress(Unreachable):
             await stream.finish()
-    finally:
-        await stream.close()
 
 
 async def send(

@@ -13,11 +13,11 @@ import msgspec
 from lucos.actors import address
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError
-from lucos.common.streams import ByteStream
+from lucos.common.streams import ByteStream, closed_after
 from lucos.common.tasks import successes
 from lucos.control.calls import call
 from lucos.control.components import AgentComponents
-from lucos.control.federation.link import unreachable
+from lucos.control.federation.link import site_timeout, unreachable
 from lucos.control.federation.service import CALL_S, Sites
 from lucos.control.queries.nearness import follower_of
 from lucos.environments.near.messages import FindRemoteUsers, FindUsers, RemoteUsersFound, SiteUsers
@@ -54,27 +54,17 @@ async def remote_users(agent: AgentComponents, request: FindRemoteUsers, _sender
 
 async def round_trips_s(sites: Sites, names: Iterable[str]) -> dict[str, float]:
     """For each other site that answers."""
-    rtt_s: dict[str, float] = {}
-
-    async def measure(site: str) -> None:
-        with suppress(LucError, TimeoutError):
-            async with asyncio.timeout(CALL_S):
-                rtt_s[site] = await round_trip_s(sites, site)
-
-    await asyncio.gather(*(measure(site) for site in names if site != sites.name))
-    return rtt_s
+    return await successes((site for site in names if site != sites.name), partial(round_trip_s, sites))
 
 
 async def round_trip_s(sites: Sites, site: str) -> float:
-    stream, times_s = await sites.open(site, ECHO), [now_s()]
-    try:
+    async with site_timeout(site, CALL_S), closed_after(await sites.open(site, ECHO)) as stream:
+        times_s = [now_s()]
         for _ in range(ECHOES):
             await stream.write(b".")
             if not await stream.read():
                 raise unreachable(site, "it hung up")
             times_s.append(now_s())
-    finally:
-        await stream.close()
     return min(later - earlier for earlier, later in pairwise(times_s))
 
 
@@ -87,11 +77,10 @@ async def echo(_peer: str, stream: ByteStream) -> None:
 
 async def bandwidth_mibps(sites: Sites, site: str) -> float:
     """The rate from this host to a site. It includes a round trip, so it errs on the low side."""
-    stream = await sites.open(site, PROBE)
-    try:
+    async with closed_after(await sites.open(site, PROBE)) as stream:
         for size_bytes in PROBE_BYTES:
             began_s = now_s()
-            async with asyncio.timeout(CALL_S):
+            async with site_timeout(site, CALL_S, "the link is too slow for a migration"):
                 await stream.write(bytes(size_bytes))
                 if not await stream.read():
                     raise unreachable(site, "it hung up")
@@ -100,10 +89,6 @@ async def bandwidth_mibps(sites: Sites, site: str) -> float:
                 return MOVE_MIBPS
             if took_s >= PROBE_S:
                 break
-    except TimeoutError:
-        raise unreachable(site, "the link is too slow for a migration") from None
-    finally:
-        await stream.close()
     return size_bytes / 2**20 / took_s
 
 

@@ -24,7 +24,7 @@ from lucos.common.backoff import Backoff
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import Busy, LucError, Unreachable
 from lucos.common.frames import Framing
-from lucos.common.streams import ByteStream
+from lucos.common.streams import ByteStream, closed_after
 from lucos.common.tasks import race
 from lucos.control.federation.link import LINK_OFFSET
 from lucos.control.federation.service import CALL_S, Sites
@@ -187,14 +187,11 @@ class Caller:
         """During a cut the endpoint stays, so that UDP can resume without the agents."""
         if await self._udp_resumed():
             return
-        stream = await self._connect()
-        try:
+        async with closed_after(await self._connect()) as stream:
             if not await self._udp_resumed():
                 await stream.write(self._tunnels.keys.public_key)
                 self._choose((LOOPBACK, device.port))
                 await Pipe(stream, device).run(self._probe)
-        finally:
-            await stream.close()
 
     async def _udp_resumed(self) -> bool:
         self._udp_works = bool(self._direct) and not self.carries and await self._connected()
