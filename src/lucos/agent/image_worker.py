@@ -17,7 +17,7 @@ from lucos.api.diskstream import DiskStream, IncomingDisk
 from lucos.backups.control.file_session import FileSession, run_session
 from lucos.cluster.disk_service import UNIT_VARIABLE, member_names, open_images, temporary_store
 from lucos.common.errors import LucError, Refused
-from lucos.common.jsonlines import Failure, encode_line
+from lucos.common.jsonlines import Failure, print_line
 from lucos.common.plain import amount
 from lucos.control.config import AgentConfig
 from lucos.control.image_worker import COPY_JOB, DOWNLOAD, FILE_SESSION, Report, Task
@@ -79,7 +79,7 @@ def _download(operations: ImageOperations, source: ImageSource) -> requests.Fetc
 
 def _work(operations: ImageOperations, task: Task) -> object:
     def progress(done_bytes: int, total_bytes: int) -> None:
-        _report(Report(progress_bytes=(done_bytes, total_bytes)))
+        print_line(Report(progress_bytes=(done_bytes, total_bytes)))
 
     if task.op == DOWNLOAD:
         return _download(operations, msgspec.json.decode(task.args, type=ImageSource))
@@ -91,11 +91,6 @@ def _work(operations: ImageOperations, task: Task) -> object:
     return operations.answer(request)
 
 
-def _report(report: Report) -> None:
-    sys.stdout.buffer.write(encode_line(report))
-    sys.stdout.buffer.flush()
-
-
 def _perform(task: Task) -> object:
     if task.op == FILE_SESSION:
         return run_session(msgspec.json.decode(task.args, type=FileSession), task.connection)
@@ -105,7 +100,7 @@ def _perform(task: Task) -> object:
             hint="luc image works with it; for other programs move it out of /tmp and /var/tmp",
         )
     with closing(operations_of(task.config, task.user)) as operations:
-        operations.emit = lambda event: _report(Report(event=event))
+        operations.emit = lambda event: print_line(Report(event=event))
         return _work(operations, task)
 
 
@@ -115,9 +110,9 @@ def main() -> None:
     try:
         result = _perform(task)
     except LucError as error:
-        _report(Report(error=Failure.of(error)))
+        print_line(Report(error=Failure.of(error)))
     else:
-        _report(Report(result=msgspec.Raw(msgspec.json.encode(result))))
+        print_line(Report(result=msgspec.Raw(msgspec.json.encode(result))))
 
 
 if __name__ == "__main__":

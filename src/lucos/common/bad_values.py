@@ -41,7 +41,7 @@ def explained(error: Exception, kind: Any, data: object) -> str:
         rule = allowed(field_info(kind, (*steps, found[1])))
         return f"{name}.{found[1]} is missing: it must be {rule}".lstrip(".")
     if found := re.fullmatch(r"Object contains unknown field `(.*)`", what, re.DOTALL):
-        known = ", ".join(field.encode_name for it in _forms(info) for field in getattr(it, "fields", ()))
+        known = ", ".join(field.encode_name for it in forms_of(info) for field in getattr(it, "fields", ()))
         # Clients of 0.4.0 recognise an unknown argument by msgspec's words.
         words = f"{name} has no field {_shown(found[1])}" if name else what[:200]
         return f"{words}; there are: {known or 'none'}"
@@ -85,22 +85,22 @@ def field_info(shape: Any, steps: Iterable[str | int] = ()) -> Any:
     return info
 
 
-def _forms(info: Any) -> Iterator[Any]:
+def forms_of(info: Any) -> Iterator[Any]:
     if isinstance(info, inspect.Metadata):
-        yield from _forms(info.type)
+        yield from forms_of(info.type)
     elif isinstance(info, inspect.UnionType):
         for each in info.types:
-            yield from _forms(each)
+            yield from forms_of(each)
     else:
         yield info
 
 
 def takes_fractions(info: Any) -> bool:
-    return any(isinstance(form, inspect.FloatType) for form in _forms(info))
+    return any(isinstance(form, inspect.FloatType) for form in forms_of(info))
 
 
 def _part(info: Any, name: str) -> Any:
-    return next((getattr(form, name) for form in _forms(info) if hasattr(form, name)), None)
+    return next((getattr(form, name) for form in forms_of(info) if hasattr(form, name)), None)
 
 
 def allowed(info: Any) -> str:

@@ -7,6 +7,7 @@ A message is one line, of bounded length. An error is a `Failure`. Raw bytes may
 from __future__ import annotations
 
 import socket
+import sys
 from typing import Self
 
 import msgspec
@@ -51,6 +52,12 @@ OPENED = encode_line({"ok": True, "result": None})
 
 class LineTooLong(ValueError):
     pass
+
+
+def print_line(message: object) -> None:
+    """For a child process that reports to its parent."""
+    sys.stdout.buffer.write(encode_line(message))
+    sys.stdout.buffer.flush()
 
 
 class LineReader:

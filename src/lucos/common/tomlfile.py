@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import inspect
 
-from lucos.common.bad_values import allowed, field_info, takes_fractions
+from lucos.common.bad_values import allowed, field_info, forms_of, takes_fractions
 from lucos.common.errors import InputError
 from lucos.common.texts import parse_toml, read_text
 from lucos.common.typos import did_you_mean
@@ -297,13 +297,7 @@ def _size_value(field: str, mib: float, info: Any) -> float:
 
 def _structs(info: Any) -> Iterator[Any]:
     """The struct types that a value of this type may be."""
-    if isinstance(info, inspect.StructType):
-        yield info
-    elif isinstance(info, inspect.Metadata):
-        yield from _structs(info.type)
-    elif isinstance(info, inspect.UnionType):
-        for part in info.types:
-            yield from _structs(part)
+    return (form for form in forms_of(info) if isinstance(form, inspect.StructType))
 
 
 def _items(info: Any) -> Any:

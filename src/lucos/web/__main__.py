@@ -12,25 +12,20 @@ import msgspec
 
 from lucos.api.web import ServerTask
 from lucos.common.errors import LucError
-from lucos.common.jsonlines import encode_line
+from lucos.common.jsonlines import print_line
 from lucos.web.app import make_app
 from lucos.web.listener import Listener
-
-
-def _tell(trouble: str) -> None:
-    sys.stdout.buffer.write(encode_line(trouble))
-    sys.stdout.buffer.flush()
 
 
 async def _serve(task: ServerTask) -> None:
     try:
         listener = Listener(task, make_app(task))
     except LucError as error:
-        _tell(error.in_full)
+        print_line(error.in_full)
         return
     ended = asyncio.Event()
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), ended.set)
-    _tell("")
+    print_line("")
     await listener.serve(ended)
     os._exit(0)  # uvicorn would log each open request as a defect
 

@@ -55,13 +55,13 @@ def needed_images(ve: VirtualEnvironment, volumes: Collection[str]) -> list[str]
 
 def with_images(ve: VirtualEnvironment, names: Mapping[str, str]) -> VirtualEnvironment:
     """The VE with its images renamed according to `names`."""
+    return replace(ve, vms=tuple(vm_with_images(vm, names) for vm in ve.vms))
 
-    def changed(vm: VmSpec) -> VmSpec:
-        disks = tuple(replace(disk, image=names.get(disk.image, disk.image)) for disk in vm.disks)
-        cdroms = tuple(names.get(cd, cd) for cd in vm.cdroms)
-        return replace(vm, image=names.get(vm.image, vm.image), disks=disks, cdroms=cdroms)
 
-    return replace(ve, vms=tuple(map(changed, ve.vms)))
+def vm_with_images(vm: VmSpec, names: Mapping[str, str]) -> VmSpec:
+    disks = tuple(replace(disk, image=names.get(disk.image, disk.image)) for disk in vm.disks)
+    cdroms = tuple(names.get(cd, cd) for cd in vm.cdroms)
+    return replace(vm, image=names.get(vm.image, vm.image), disks=disks, cdroms=cdroms)
 
 
 def as_new(ve: VirtualEnvironment) -> VirtualEnvironment:

@@ -8,7 +8,6 @@ end: an archive is whole when each cluster of each device has come once.
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 import struct
 import tempfile
@@ -22,6 +21,7 @@ from lucos.common.texts import size_of
 from lucos.images.drive import unreserved_bytes
 from lucos.images.formats.packed import Unpacked, first_bytes, streamed
 from lucos.images.formats.qemu import Progress
+from lucos.images.plain_file import write_all
 
 MAGIC = b"VMA\0"
 HEADER_BYTES_MAX = 32 * 1024 * 1024
@@ -89,16 +89,10 @@ def extract(path: Path, names: Sequence[str], progress: Progress) -> list[Unpack
                     if archive.position >= checked:
                         _check_space(path, min(_SPACE_CHECK_BYTES, device.size_bytes))
                         checked = archive.position + _SPACE_CHECK_BYTES
-                    _write(target.fileno(), data, offset)
+                    write_all(target.fileno(), offset, data)
             return [Unpacked(f"{path}, its disk {name}", files[name]) for name in names]
     except OSError as error:
         raise _cannot_unpack(path, str(error.strerror)) from None
-
-
-def _write(fd: int, data: memoryview, offset: int) -> None:
-    while data:
-        written = os.pwrite(fd, data, offset)
-        data, offset = data[written:], offset + written
 
 
 def _check_space(path: Path, needed_bytes: int) -> None:

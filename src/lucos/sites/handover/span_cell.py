@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -12,7 +11,7 @@ from types import NoneType
 from msgspec.structs import replace
 
 from lucos.common.errors import Busy, LucError
-from lucos.common.tasks import running, successes
+from lucos.common.tasks import successes
 from lucos.control.calls import call
 from lucos.control.components import AgentComponents
 from lucos.environments.context import ACTION_TIMEOUT_S
@@ -24,6 +23,7 @@ from lucos.environments.records.ves import VES
 from lucos.environments.workflows.parts import LeaveSpan, changed_meanwhile
 from lucos.model.events import EventKind
 from lucos.model.ve.span import SpanChange
+from lucos.registry.renewal import renewing
 from lucos.sites.cargo import steps as cargo
 from lucos.sites.handover.ending import Standing, shrink
 from lucos.sites.handover.messages import SHRINK, STANDING, SpanQuery
@@ -39,19 +39,8 @@ LEASE_S = 60.0
 async def keeping_span(agent: AgentComponents, name: str) -> AsyncIterator[bool]:
     """Keep all members in the span, by a lease on its record. Yields False if other work has that lease."""
     lease = SPANS.lease(f"{agent.node}/{secrets.token_hex(4)}", LEASE_S, name)
-
-    async def renew() -> None:
-        while True:
-            await asyncio.sleep(lease.renewal_s)
-            with suppress(LucError):
-                await lease.acquire(agent)
-
-    try:
-        async with running(renew()):
-            yield (await lease.acquire(agent)).ok
-    finally:
-        with suppress(LucError):
-            await lease.release(agent)
+    async with renewing(agent, lease):
+        yield (await lease.acquire(agent)).ok
 
 
 async def standing_of(agent: AgentComponents, peer: str, query: SpanQuery) -> Standing:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from lucos.access.owners.stock import images_in
 from lucos.api.requests import OfferImage, PullImage, RecordPart
 from lucos.common.errors import Refused, UnknownObject
 from lucos.control.context import Context
@@ -16,13 +17,9 @@ Copies = list[tuple[str, str]]
 """Pairs of a site and an image."""
 
 
-def _images_of(ve: VirtualEnvironment) -> set[str]:
-    return {each for vm in ve.vms for each in (vm.image, *vm.cdroms, *(d.image for d in vm.disks)) if each}
-
-
 async def missing_images(context: Context, ve: VirtualEnvironment) -> list[str]:
     missing = []
-    for image in sorted(_images_of(ve)):
+    for image in sorted(images_in(ve.vms)):
         try:
             await context.agent.check_image(image)
         except UnknownObject:
@@ -35,11 +32,11 @@ async def check_members(context: Context, whole: VirtualEnvironment, source: str
     source, sites, copies = source or context.agent.sites.name, whole.sites or {}, []
     missing = await ask_each(context, dict.fromkeys(sites, RecordPart(whole, dry_run=True)))
     for site in sorted(sites.keys() - {source}):
-        for image in sorted(_images_of(whole).intersection(missing[site])):
+        for image in sorted(images_in(whole.vms).intersection(missing[site])):
             # Each site numbers its own versions, and the disk of a VM stays with that VM.
             if not ("@" in image or may_be_volume(image) or image in missing[source]):
                 copies.append((site, image))
-            elif image in _images_of(part_of(whole, sites[site])):
+            elif image in images_in(part_of(whole, sites[site]).vms):
                 hint = "luc image clone makes an image of a version or a disk; name that image"
                 raise Refused(
                     f"{site} lacks the image {image}, which cannot be copied by that name", hint=hint

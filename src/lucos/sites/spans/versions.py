@@ -9,10 +9,12 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from lucos.access.owners.stock import images_in
 from lucos.api.requests import CloneImage, ImageInfo
 from lucos.common.errors import UnknownObject
 from lucos.control.context import Context
-from lucos.model import VirtualEnvironment, VmSpec
+from lucos.environments.backups.contents import vm_with_images
+from lucos.model import VirtualEnvironment
 from lucos.sites.spans.coordinator import ask
 
 
@@ -20,26 +22,16 @@ async def with_plain_images(
     context: Context, ve: VirtualEnvironment, known: VirtualEnvironment | None, elsewhere: Container[str]
 ) -> VirtualEnvironment:
     """An existing VM keeps the image that it got."""
-    had, vms = {vm.id: _references(vm) for vm in (known.vms if known else ())}, []
+    had, vms = {vm.id: images_in([vm]) for vm in (known.vms if known else ())}, []
     for vm in ve.vms:
         plain, own = {}, had.get(vm.id, set())
-        for version in sorted(each for each in _references(vm) - own if "@" in each):
+        for version in sorted(each for each in images_in([vm]) - own if "@" in each):
             if kept := [each for each in own if each.rpartition("-")[0] == _stem(version)]:
                 plain[version] = min(kept)
             elif vm.id in elsewhere:
                 plain[version] = await _image_of(context, version)
-        vms.append(_with_images(vm, plain))
+        vms.append(vm_with_images(vm, plain))
     return replace(ve, vms=(*vms,))
-
-
-def _references(vm: VmSpec) -> set[str]:
-    return {vm.image, *vm.cdroms, *(disk.image for disk in vm.disks)}
-
-
-def _with_images(vm: VmSpec, new: dict[str, str]) -> VmSpec:
-    disks = tuple(replace(disk, image=new.get(disk.image, disk.image)) for disk in vm.disks)
-    cdroms = tuple(new.get(each, each) for each in vm.cdroms)
-    return replace(vm, image=new.get(vm.image, vm.image), disks=disks, cdroms=cdroms)
 
 
 def _stem(version: str) -> str:

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from lucos.common.errors import LucError, OperationFailed
-from lucos.common.jsonlines import Failure, defect, encode_line
+from lucos.common.jsonlines import Failure, defect, print_line
 from lucos.disks.service.control import Request
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.scrub import local_stores, scrub
@@ -161,23 +161,18 @@ def main(text: str) -> None:
             raise OperationFailed("it was cancelled")
         if time.monotonic() > due_s:
             due_s = time.monotonic() + REPORT_S
-            _report(Report(progress=(step, done_bytes, total_bytes)))
+            print_line(Report(progress=(step, done_bytes, total_bytes)))
 
     try:
         with patient_progress(progress, "starting") as report:
             result = perform(settings, msgspec.json.decode(fields, type=_KINDS[op]), report)
-        _report(Report(result=msgspec.Raw(msgspec.json.encode(result))))
+        print_line(Report(result=msgspec.Raw(msgspec.json.encode(result))))
     except LucError as error:
         log.warning("%s failed: %s", op, error.in_full)
-        _report(Report(failure=Failure.of(error)))
+        print_line(Report(failure=Failure.of(error)))
     except Exception as error:
         log.exception("%s failed", op)
-        _report(Report(failure=Failure.of(defect(error, "the disk service's log"))))
-
-
-def _report(report: Report) -> None:
-    sys.stdout.buffer.write(encode_line(report))
-    sys.stdout.buffer.flush()
+        print_line(Report(failure=Failure.of(defect(error, "the disk service's log"))))
 
 
 def _cancel(*_: object) -> NoReturn:
