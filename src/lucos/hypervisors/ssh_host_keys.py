@@ -11,7 +11,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from lucos.model import VirtualEnvironment, VmSpec
+from lucos.model import VirtualEnvironment
 
 
 class HostKey(NamedTuple):
@@ -41,9 +41,3 @@ def with_host_seed(ve: VirtualEnvironment) -> VirtualEnvironment:
         for vm in ve.vms
     )
     return msgspec.structs.replace(ve, vms=tuple(vms))
-
-
-def with_pinned_identity(vm: VmSpec) -> VmSpec:
-    """The VM with an instance id and a host key that no longer depend on its name."""
-    pinned = vm.cloud_init and msgspec.structs.replace(vm.cloud_init, identity=vm.instance_id)
-    return msgspec.structs.replace(vm, cloud_init=pinned)

@@ -52,10 +52,9 @@ def test_files_are_rewritten_one_by_one_and_the_leaders_last() -> None:
 
 
 def test_what_a_cluster_survives_is_said_plainly() -> None:
-    assert survival(["h1"], ["h1", "h2"]) == (
-        "h1 is the registry's only voter: while it is down, VMs on h2 run, "
-        "but nothing can be changed, and leased VMs "
-        "freeze. With a third host any one of them may be lost."
+    assert survival(["h1"]) == (
+        "h1 is the registry's only voter: while it is down, VMs on other hosts run, "
+        "but nothing can be changed, and leased VMs freeze."
     )
     assert survival(["h3", "h1", "h2"]) == "h1, h2 and h3 are the registry's voters: one of them may be down."
 

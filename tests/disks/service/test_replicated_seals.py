@@ -15,7 +15,7 @@ from lucos.actors.disks import BEHIND, ImageTask, TakeDisk, Verb
 from lucos.common.errors import OperationFailed
 from lucos.disks.migration.source import MigrationSource
 from lucos.disks.mirrors import seal_transfer
-from lucos.disks.mirrors.local.chain import read_seals
+from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.replicas.resync import Resync
 from lucos.disks.replicas.seal_copy import SealCopy
 from lucos.disks.service.control import operation
@@ -74,7 +74,7 @@ def test_a_replica_drops_what_its_disk_drops_and_gets_no_temporary_seal(vm: Seal
     assert not vm.host.disks.replication.seal(vm.name, vm.mirror, "backup", temporary=True)
     vm.drop()
     (chain,) = vm.hosts[1].folder.glob("replicas/*/layers.json")
-    assert [seal.id for seal in read_seals(chain.parent)] == [*vm.seals]
+    assert [seal.id for seal in read_chain(chain.parent).seals] == [*vm.seals]
     vm.host.disks.shut(vm.name)
     assert vm.replicated_seals() == vm.seals.keys()
 

@@ -14,7 +14,7 @@ import pytest
 
 from lucos.common.errors import LucError
 from lucos.disks.mirrors.local import merge, merge_pace
-from lucos.disks.mirrors.local.chain import read_seals
+from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.mirrors.seals import Seals
 from lucos.images import plain_file
 from support.images.medium import top_file
@@ -67,7 +67,7 @@ class SealHistory(History):
 
     def check_seals(self) -> None:
         away, self.store.away = self.store.away, False
-        found = [seal.id for seal in read_seals(self.here)]
+        found = [seal.id for seal in read_chain(self.here).seals]
         assert self.live <= {*found}
         for seal in found:
             data = read_seal(self.disk, seal)
@@ -91,7 +91,7 @@ class SealHistory(History):
             self.since = [set(cell) for cell in self.now]
 
     def drop(self) -> None:
-        if seals := read_seals(self.here):
+        if seals := read_chain(self.here).seals:
             self.live.discard(seal := self.chance.choice(seals).id)
             with suppress(LucError):
                 self.disk.seals.drop(seal)

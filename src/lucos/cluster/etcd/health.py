@@ -166,15 +166,12 @@ def judge_seats(seats: Sequence[Seat], hosts: int) -> list[Problem]:
     return []
 
 
-def survival(voters: Sequence[str], hosts: Sequence[str] = ()) -> str:
-    """Describe for users which failures a cluster of `hosts` survives, with `voters` as voters."""
+def survival(voters: Sequence[str]) -> str:
+    """Describe for users which failures a cluster with these voters survives."""
     names = _and(sorted(voters))
-    others = _and(sorted(set(hosts).difference(voters)))
     if len(voters) == 1:
         rest = "but nothing can be changed, and leased VMs freeze."
-        advice = " With a third host any one of them may be lost." if len(hosts) == 2 else ""
-        where = others or "other hosts"
-        return f"{names} is the registry's only voter: while it is down, VMs on {where} run, {rest}{advice}"
+        return f"{names} is the registry's only voter: while it is down, VMs on other hosts run, {rest}"
     spare = len(voters) - majority(len(voters))
     if not spare:
         return f"{names} are the registry's voters: nothing can be changed while one of them is down."

@@ -153,11 +153,6 @@ def write_chain(folder: Path, chain: Chain) -> None:
         file.write(b" " * (len(content) + _SPARE_EXTRA_BYTES - file.tell()))
 
 
-def read_seals(folder: Path) -> list[Seal]:
-    """The seals of an open or closed mirror, oldest first."""
-    return read_chain(folder).seals
-
-
 def allocated_bytes(folder: Path) -> int:
     """The space that the data of all layers takes; 0 without a mirror."""
     blocks = 0
