@@ -223,7 +223,7 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
     scarce = False
     for name, node in configuration.nodes.items():
         if (available_mib := node.drive_room_mib) < total_mib and not node.draining:
-            sizes_mib = (move_cost(configuration.instances[vm], name).drive_mib for vm in needs_mib)
+            sizes_mib = (_needs_on(configuration.instances[vm], name, mib) for vm, mib in needs_mib.items())
             scarce |= sum(mib for mib in sizes_mib if mib <= available_mib) > available_mib
     if scarce:
         offered = {name: min(node.drive_room_mib, total_mib) for name, node in configuration.nodes.items()}
@@ -238,12 +238,19 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
     return replace(problem, cluster=cluster, constraints=(*problem.constraints, *bans))
 
 
+def _needs_on(vm: Instance, host: str, full_mib: int) -> int:
+    """Only a host with some of the VM's data needs less than `full_mib`."""
+    return move_cost(vm, host).drive_mib if host in (vm.node, vm.replica) else full_mib
+
+
 def _drive_bans(configuration: Configuration, needs_mib: Mapping[str, int]) -> Iterator[Constraint]:
     instances, largest_mib = configuration.instances, max(needs_mib.values(), default=0)
     for name, node in configuration.nodes.items():
         if (available_mib := node.drive_room_mib) >= largest_mib or node.draining:
             continue
-        if vms := tuple(vm for vm in needs_mib if move_cost(instances[vm], name).drive_mib > available_mib):
+        if vms := tuple(
+            vm for vm in needs_mib if _needs_on(instances[vm], name, needs_mib[vm]) > available_mib
+        ):
             label = f"{name}{NO_DRIVE}, which takes {amount(available_mib * 2**20)} more"
             yield Constraint("ban", vms, (name,), label=label)
 
