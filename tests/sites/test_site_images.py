@@ -79,6 +79,18 @@ def test_a_forwarded_launch_brings_only_an_image_that_the_caller_may_read(cluste
     assert ("lyon/alpine" in listing, "private" in listing) == (True, False)
 
 
+def test_an_image_that_came_through_another_site_is_a_copy_of_the_original(cluster, luc):
+    cluster.run(cluster.net.create("nantes"))
+    cluster.run(cluster.net.join("nantes"))
+    cluster.run(cluster.net.exchange())
+    add(cluster.paris, "debian")
+    luc("launch paris/debian lyon/till --memory 64m")
+    luc("launch lyon/debian nantes/till --memory 64m")
+    luc("launch paris/debian nantes/scale --memory 64m")
+    luc("launch lyon/debian nantes/kiosk --memory 64m")
+    assert "write debian to use that image" in luc("launch nantes/debian lyon/scale", 2)
+
+
 def test_a_lost_site_delays_no_listing_and_its_copied_images_outlive_it(tmp_path, monkeypatch):
     with served_cells(tmp_path) as served:
         call = partial(served.paris.call, answer_timeout_s=None)

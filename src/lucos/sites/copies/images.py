@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -38,6 +39,8 @@ OFFER_S = 7 * 86_400.0
 OFFERS_PER_USER_MAX = 256
 LEASE_S = 30.0
 PAUSE_S = 1.0
+NOTE_CHARS_MAX = 300
+_ORIGINAL = re.compile(r"from \S+/\S+@\d+ \(\w+\)$")
 
 
 class Fetch(msgspec.Struct, frozen=True):
@@ -59,11 +62,18 @@ async def offer_image(context: Context, request: requests.OfferImage) -> ImageOf
             await OFFERS.delete(agent, ticket)
     ticket, reference = secrets.token_hex(16), f"{image.name}@{image.version}"
     await OFFERS.put(agent, ticket, Offer(site, user, reference, image.blob, unix_s() + OFFER_S))
-    note = f"{origin_prefix(agent.sites.name, image.name)}{image.version} ({image.blob})"
+    note = f"{_origin_prefix(agent.sites.name, image.name)}{image.version} ({image.blob})"
+    if original := _ORIGINAL.search(image.note):
+        note = f"{note}, {original[0]}"[:NOTE_CHARS_MAX]
     return ImageOffer(ticket, image.size_bytes, note)
 
 
-def origin_prefix(site: str, image: str) -> str:
+def is_copy(note: str, site: str, image: str) -> bool:
+    """A copy of a copy names the original too, as when a migration has brought the image."""
+    return any(origin.startswith(_origin_prefix(site, image)) for origin in note.split(", "))
+
+
+def _origin_prefix(site: str, image: str) -> str:
     """The stored prefix of the note that marks a copy of another site's image."""
     return f"from {site}/{image}@"
 

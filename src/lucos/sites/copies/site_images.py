@@ -19,7 +19,7 @@ from lucos.api import requests
 from lucos.common.errors import AlreadyExists, Forbidden, InputError, LucError, UnknownObject, Unreachable
 from lucos.control.context import Context, Permission
 from lucos.control.table import TABLE, OwnerAccess, operation
-from lucos.sites.copies.images import origin_prefix
+from lucos.sites.copies.images import is_copy
 from lucos.sites.health import outages_of
 from lucos.sites.shared.replication import failing_cells
 
@@ -74,7 +74,7 @@ async def _fetch(context: Context, name: str, source: str, target: str) -> None:
     present = None
     with suppress(UnknownObject):
         present = await ask_site(context, target, requests.ImageInfo(name))
-    if present and present.note.startswith(origin_prefix(source, name)):
+    if present and is_copy(present.note, source, name):
         return
     if source not in context.agent.sites.cells:
         hint = "an image is NAME or SITE/NAME, as in luc image ls; luc image import makes one of a file"

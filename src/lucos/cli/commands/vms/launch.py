@@ -79,6 +79,8 @@ def launch(
     try:
         begin(cli, request, name, watch)
     except AlreadyExists as error:
+        if " has an image " in error.message:
+            raise
         hint = f"choose another name; luc info {name} shows that one"
         raise AlreadyExists(error.message, hint=hint) from None
     if not keys:
