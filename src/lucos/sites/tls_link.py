@@ -210,12 +210,18 @@ class TlsLink:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES_MAX)
         # A new reader: bytes that the first reader has buffered are not authenticated.
         loop, secure = asyncio.get_running_loop(), asyncio.StreamReader()
-        protocol = asyncio.StreamReaderProtocol(secure)
+        protocol = _TlsProtocol(secure)
         transport = await loop.start_tls(writer.transport, protocol, context, server_side=server)
         if transport is None:
             raise ConnectionResetError("it hung up")
         protocol.connection_made(transport)
         return _TlsStream(secure, asyncio.StreamWriter(transport, protocol, secure, loop), writer)
+
+
+class _TlsProtocol(asyncio.StreamReaderProtocol):
+    def eof_received(self) -> None:
+        """A peer may close before `connection_made`. The base then asks to stay open, and asyncio warns."""
+        super().eof_received()
 
 
 class _TlsStream(SocketStream):
