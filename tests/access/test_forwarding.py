@@ -88,6 +88,7 @@ def test_root_logs_in_and_pauses_only_the_ve_of_lyon(cluster, luc):
         ("--site= pause shop", 2, "not the name of a site"),
         ("--site paris pause lyon/shop", 2, "two sites"),
         ("--site lyon site logout", 2, "cannot be sent"),
+        ("--site lyon host set-site orly", 2, "on a host of that site"),
         ("--site lyon host stop-agent --yes", 5, "only on a host"),
         ("--site nice user add bob", 2, "no site 'nice'"),
         ("ve show lyon/blog", 2, "luc --site lyon ve ls"),

@@ -21,6 +21,8 @@ from lucos.common.jsonlines import LineReader
 from lucos.control.config import dump_config, load_config
 from lucos.environments.backups.records import TARGETS, TargetRecord
 from lucos.images.formats.writer import export_disk
+from lucos.sites.handover.admission import check_takers
+from lucos.storage.repository.repository import Source
 from support.images.backups import CHUNK, Site, content
 
 
@@ -46,6 +48,13 @@ def test_a_host_gets_another_site_of_its_registry(story, tmp_path):  # noqa: F81
     assert load_config(file).agent.site == "paris"
     set_site(file, "orly", print)
     assert load_config(file).agent.site == "orly"
+
+
+@pytest.mark.parametrize(("lack", "repair"), [("LAN shop", "lan add shop"), ("pool fast", "pool add fast")])
+def test_a_refused_migration_names_the_repair_in_the_target(lack, repair):
+    with pytest.raises(Refused) as refusal:
+        check_takers("paris", "orly", "till.till", {"h1": f"h1 lacks the {lack}"})
+    assert refusal.value.hint.startswith(f"luc --site paris {repair} ")
 
 
 def test_an_export_through_an_agent_has_holes_and_reports_damage(tmp_path):
@@ -79,10 +88,13 @@ def test_an_export_through_an_agent_has_holes_and_reports_damage(tmp_path):
 def test_the_head_office_exports_a_disk_from_a_shops_backup(story, tmp_path):  # noqa: F811
     with closing(open_images(story.net["lyon"].config)) as library:
         site = Site(tmp_path, library.blobs)
-        site.back_up(disk := site.write("monday", [0, 3]))
+        disk = site.write("monday", [0, 3])
+        with site.open("h1") as repository:
+            repository.write("shop", {"shop.db": Source(disk)})
         written = content(disk)
     access = TargetAccess(site.target.address, site.target.key)
     story.run(TARGETS.put(story.net["lyon"], "nas", TargetRecord("nas", access)))
-    story.luc(f"--site lyon backup export db {tmp_path}/db.raw")
+    assert "the site has no target" in story.luc("backup ls", fails=True)
+    story.luc(f"backup export lyon/shop {tmp_path}/db.raw")
     data = (tmp_path / "db.raw").read_bytes()
     assert {offset: data[offset : offset + CHUNK] for offset in (0, 3 * CHUNK)} == written

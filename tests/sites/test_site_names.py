@@ -156,3 +156,11 @@ def test_hints_work_as_printed(chain, luc, namesake):
     luc(f"checkpoint restore {typed} --yes")
     assert [row.state for row in chain.lyon.call(requests.Ps(name))] == ["running"]
     luc(re.search(r"luc (.*?) lists", luc("stop lyon", 2))[1])
+
+
+@pytest.mark.slow
+def test_the_hint_for_the_file_of_two_namesakes_can_be_typed(chain, luc, tmp_path):
+    launch(luc, "oven", "lyon", "nantes")
+    chain.run(remember(chain.net["paris"], ["oven"], ["lyon"]))
+    (file := tmp_path / "oven.luc").write_text(luc("info lyon/oven --file"))
+    assert "--site lyon after luc" in luc(f"plan {file}", 2)

@@ -28,7 +28,8 @@ def set_site(file: Path, site: str, confirm: Callable[[str], None]) -> str:
     node = config.agent.node
     if site != config.agent.site:
         site = _checked(config, site)
-    confirm(f"restart the agent of {node} in the site {site}? Rules that name sites may then migrate VMs.")
+    effects = "Rules that name sites may then migrate VMs. An autonomous site keeps its name."
+    confirm(f"restart the agent of {node} in the site {site}? {effects}")
     document: Any = tomlkit.parse(file.read_text())
     document["agent"]["site"] = site
     write_durably(file.resolve(), tomlkit.dumps(document).encode())

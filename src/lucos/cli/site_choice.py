@@ -60,9 +60,8 @@ def add_site_choice(command: Any, path: str, asking: Callable[[], AbstractContex
             arguments = [each.name for each in command.params if each.param_type_name == "argument"]
             site = _take_site(site, context.params, _qualifiable(path, arguments, context.params))
         elif site is not None:
-            raise InputError(
-                f"luc {path} cannot be sent to a site", hint="leave out the --site before the command"
-            )
+            hint = f"without --site, it acts here; for {site}, type it on a host of that site"
+            raise InputError(f"luc {path} cannot be sent to a site", hint=hint)
         if not asks_agent:
             return invoke(context)
         if site is not None and not re.fullmatch(_SITE, site):
@@ -116,6 +115,8 @@ def _qualifiable(path: str, arguments: list[str], values: dict[str, Any]) -> lis
         return with_colon if len(with_colon) == 1 else []
     if path in ("image show", "image rm", "image export", "image tag"):
         return ["reference"]
+    if path in ("backup export", "backup files"):
+        return ["disk"]
     if path.startswith("network "):  # 192.0.2.0/24
         return []
     names = ("name", "vm", "saved") if path.startswith(_NAMED) else ("ve", "vm", "target", "there")

@@ -16,6 +16,7 @@ from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.common.retries import Attempts
 from lucos.control.agent import AgentContext
+from lucos.control.federation.directory import DIRECTORY
 from lucos.environments.backups.records import (
     LUC_ID,
     SCHEDULES,
@@ -131,9 +132,10 @@ async def find_target(agent: AgentContext, name: str) -> Known:
     """Look up a target by name. The name may be empty if there is only one target."""
     known = {each.record.name: each for each in await targets(agent)}
     if not known:
-        raise InputError(
-            "the cluster has no target for backups", hint="luc backup target add nas /mnt/nas/luc"
-        )
+        where, hint = "the cluster", "luc backup target add nas /mnt/nas/luc"
+        if await DIRECTORY.get(agent):
+            where, hint = "the site", f"{hint}; luc --site SITE uses another site's"
+        raise InputError(f"{where} has no target for backups", hint=hint)
     if not name and len(known) > 1:
         raise InputError(f"the cluster has the targets {listed(known)}", hint="name one with --target")
     if name and name.lower() not in known:

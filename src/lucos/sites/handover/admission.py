@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -204,7 +205,8 @@ async def hosts_for(agent: AgentComponents, peer: str, offer: Offer, *, dry_run:
     hosts = candidates(survey, here, offer.site, offer.host)
     objections = {name: _objection(survey, host, spec, offer) for name, host in hosts.items()}
     urgent = offer.overbook or offer.by_user
-    takers = [n for n in check_takers(offer.site, spec.id, objections) if urgent or hosts[n].busy < BUSY_MAX]
+    able = check_takers(here, offer.site, spec.id, objections)
+    takers = [n for n in able if urgent or hosts[n].busy < BUSY_MAX]
     if not takers:
         raise Busy(f"the hosts of {offer.site} are busy with other migrations")
     awake = [name for name in takers if name not in survey.asleep]
@@ -232,11 +234,15 @@ def candidates(survey: Surveyed, cell: str, site: str, host: str) -> dict[str, S
     return {host: survey.snapshots[host]}
 
 
-def check_takers(site: str, vm: str, objections: dict[str, str]) -> list[str]:
+def check_takers(cell: str, site: str, vm: str, objections: dict[str, str]) -> list[str]:
     if takers := [host for host, why in objections.items() if not why]:
         return takers
     why = "; ".join([*objections.values()][:HOSTS_TRIED_MAX]) or "none answers"
-    raise Refused(f"no host of {site} takes {vm}: {why}", hint="luc host ls shows the hosts")
+    hint = "host ls shows the hosts"
+    if lacking := re.search(r"lacks the (LAN|pool) ([\w.-]+)", why):
+        kind, name = lacking.groups()
+        hint = f"lan add {name} --interface NIC" if kind == "LAN" else f"pool add {name} PATH"
+    raise Refused(f"no host of {site} takes {vm}: {why}", hint=f"luc --site {cell} {hint}")
 
 
 async def leftovers_of(agent: AgentComponents, spec: VmSpec, span_id: str) -> dict[str, dict[str, str]]:

@@ -64,7 +64,8 @@ def _placed(survey: Surveyed, here: str, request: CheckPart) -> dict[str, str]:
         return why or ("" if request.host or not vm.node else overload(hosts[name], vm.demand.cpu_pct))
 
     for vm in sorted(request.vms, key=lambda vm: -vm.demand.memory_mib):
-        takers = check_takers(request.site, vm.spec.id, {name: objection_to(vm, name) for name in hosts})
+        objections = {name: objection_to(vm, name) for name in hosts}
+        takers = check_takers(here, request.site, vm.spec.id, objections)
         name = max(takers, key=lambda name: free_of(hosts[name]).memory_mib)
         copied_mib[name] += vm.disk_mib
         if vm.node:

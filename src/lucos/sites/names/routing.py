@@ -265,7 +265,7 @@ async def _search(context: Context, request: r.Request[Any], subject: Subject, p
         if silent:
             await context.warn(name, f"{listed(silent, 3)} did not answer the search for {name}")
         return Route()
-    site, match = _only(name, found, silent)
+    site, match = _only(request, name, found, silent)
     guarded = (*_DELETIONS, *WITH_FILE, *(_DESTRUCTIVE if known else ()))
     if isinstance(request, guarded) and found.keys().isdisjoint(known):
         how = f"add --site {site} after luc" if isinstance(request, WITH_FILE) else f"write {site}/{name}"
@@ -291,7 +291,9 @@ def _best(context: Context, subject: Subject, matches: Matches) -> dict[str, Mat
     return {site: each for site, each in seen.items() if subject.is_in(each.ve)} or seen
 
 
-def _only(name: str, found: dict[str, Match], silent: list[str]) -> tuple[str, Match]:
+def _only(
+    request: r.Request[Any], name: str, found: dict[str, Match], silent: list[str]
+) -> tuple[str, Match]:
     """Raises unless all sites have parts of one VE."""
     found = {site: each for site, each in found.items() if not each.is_empty} or found
     site = min(found, key=lambda each: each in silent)
@@ -301,7 +303,8 @@ def _only(name: str, found: dict[str, Match], silent: list[str]) -> tuple[str, M
     }
     if found.keys() - parts - {site}:
         names = [f"{each}/{name}" for each in found]
-        raise UnknownObject(f"{name} is ambiguous: {listed(names, 5)}", hint=f"name one, such as {names[0]}")
+        how = f"--site {site} after luc" if isinstance(request, WITH_FILE) else names[0]
+        raise UnknownObject(f"{name} is ambiguous: {listed(names, 5)}", hint=f"name one, such as {how}")
     return site, match
 
 

@@ -162,7 +162,8 @@ class _Takeover:
         targets = {it.name for it in await step(context, site, requests.Targets())}
         if missing := sorted({*profile.targets} - targets):
             why = f"no other site has the keys of the backup targets {listed(missing)}"
-            await context.warn(site, f"{why}: luc --site {site} backup target add, then repeat this command")
+            command = f"luc --site {site} backup target add {missing[0]} ADDRESS"
+            await context.warn(site, f"{why}: {command}, then repeat this command")
         for text, request in profile.settings().items():
             try:
                 if not (isinstance(request, requests.AddLan) and request.name in lans):

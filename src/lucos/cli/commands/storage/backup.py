@@ -128,7 +128,9 @@ def _with_disk(
     rows = _rows(repository) if repository and is_address(target) else cli.act(request, "listing backups")
     rows = [_chosen(rows, "", backup_id)] if backup_id else rows
     known = sorted({name for row in rows for name in row.disks})
-    if not (name := next((each for each in (disk, disk + OF_DISK) if each in known), "")):
+    of_ve = [each for each in known if each.startswith(f"{disk}.")]
+    only_vm = of_ve[0] if len(of_ve) == 1 else ""
+    if not (name := next((each for each in (disk, disk + OF_DISK) if each in known), only_vm)):
         names = [each.removesuffix(OF_DISK) for each in known]
         hint = f"there are: {listed(names, 20)}" if known else "luc backup ls lists the backups"
         raise InputError(f"{'that backup has no' if backup_id else 'no backup has a'} disk {disk}", hint=hint)
