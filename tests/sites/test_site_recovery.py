@@ -194,7 +194,6 @@ def test_a_third_site_vetoes_and_a_taken_name_needs_another(story):
     assert "lyon could not start shop now" in story.luc(f"run {story.file()}")
     story.period()
     story.net.one_way = {("lyon", "paris"), ("paris", "lyon")}
-    story.net["lyon"].sites.heard_s.clear()
     assert "paris answers nantes" in story.luc("site recover paris --yes", at="lyon", fails=True)
     with story.cells.lyon_cut():
         assert "exists already" in story.luc("site recover paris --yes", at="lyon", fails=True)
@@ -307,7 +306,6 @@ def test_a_site_that_only_calls_out_is_not_lost(story):
     story.period()
     story.run(story.net.exchange())
     for hears, deaf in (("lyon", "nantes"), ("nantes", "lyon")):
-        story.net[deaf].sites.heard_s.clear()
         story.net.one_way = {("lyon", "paris"), ("nantes", "paris"), ("paris", deaf)}
         story.run(story.net.exchange())
         for command in ("site recover paris --yes", "site promote --yes"):

@@ -14,6 +14,16 @@ from lucos.sites import admission
 from support.cells.agent import CellAgent
 
 
+class _Heard(dict):
+    """A cut is minutes old at once, even if a call was under way when it began."""
+
+    def __init__(self, is_cut_from):
+        self._is_cut_from = is_cut_from
+
+    def get(self, caller, default=None):
+        return default if self._is_cut_from(caller) else super().get(caller, default)
+
+
 class Cells(dict):
     """The agents by site."""
 
@@ -32,6 +42,7 @@ class Cells(dict):
         agent = self[site] = CellAgent(self._folder / str(self._made), site, address, self._hosts)
         agent.sites.link.connect = partial(self._connect, site, agent.sites.link.connect)
         agent.sites.open = partial(self._open, site, agent.sites.open)
+        agent.sites.heard_s = _Heard(lambda it: self._cut & {it, site} or (it, site) in self.one_way)
         self._stack.push_async_callback(agent.sites.close)
         await agent.api.start()
         self._stack.push_async_callback(agent.api.close)
@@ -65,14 +76,8 @@ class Cells(dict):
             await controllers["site-exchange"].settle()
 
     def cut(self, site):
-        """Refuse new connections from and to the site, and reset its open connections.
-
-        The cut is minutes old at once: no site has heard across it recently.
-        """
+        """Refuse new connections from and to the site, and reset its open connections."""
         self._cut.add(site)
-        self[site].sites.heard_s.clear()
-        for agent in self.values():
-            agent.sites.heard_s.pop(site, None)
         for ends, stream in self._streams:
             if site in ends:
                 stream._plain.transport.abort()
