@@ -247,7 +247,7 @@ def test_a_new_server_replaces_the_lost_one(luc):
             said = replace.communicate(timeout=900.0)[0]
         finally:
             replace.kill()
-    assert replace.returncode == 0, said
+    assert (replace.returncode, "left out" in said) == (0, False), said
     assert luc.host_of("stock", SPARE) == SPARE
     luc.check("stock", luc.stock)
 

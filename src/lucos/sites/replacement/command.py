@@ -116,9 +116,7 @@ class _Takeover:
             state = (await last_known(context.agent, [site])).get(site, State())
             await warn_of_uncopied(context, site, state, [it for it in self._every if it.data_s])
             await warn_of_unknown_signer(context, site, copies)
-            for other in sorted({it.holder for it in self._every} - self._partners(profile)):
-                why = f"{other} reports copies that {site} has not announced"
-                await context.warn(site, f"{why}; --from {other} uses them")
+            await self._warn_of_unannounced(profile)
         return Replacement((*profile.settings(),), (*map(_row, copies),))
 
     async def run(self) -> Replacement:
@@ -132,11 +130,19 @@ class _Takeover:
         for origin in sorted(self._partners(profile) & self._holdings.keys()):
             for name in (it for it in self._holdings[origin].sent if (origin, it) not in moved):
                 await approve_or_warn(context, origin, name, lambda holder: holder == site)
+        await self._warn_of_unannounced(profile)
         if not any(row.error for row in rows):
             await PROFILES.update(
                 context.agent, self._profile_name, lambda it: it and replace(it, is_replaced=True)
             )
         return Replacement((*settings,), (*rows,), has_joined=True)
+
+    async def _warn_of_unannounced(self, profile: Profile) -> None:
+        for other in sorted({it.holder for it in self._every} - self._partners(profile)):
+            why = f"the copies in {other} are left out, because {self._site} has not announced them"
+            await self._context.warn(
+                self._site, f"{why}; luc site replace {self._site} --from {other} uses them"
+            )
 
     async def _profile(self) -> Profile:
         return await PROFILES.get(self._context.agent, self._profile_name) or Profile()

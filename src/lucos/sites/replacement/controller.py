@@ -22,7 +22,7 @@ from lucos.sites.replacement import fence, profile, takeover
 from lucos.sites.replacement.profile import PROFILE_BYTES_MAX, PROFILES, Profile
 from lucos.sites.shared.log import Position
 
-PROFILE_AGE_S = 300.0
+PROFILE_AGE_S = 30.0
 
 
 class SiteReplacement(Controller):
