@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from copy import copy
+from hashlib import sha256
 
 import msgspec
 
@@ -23,7 +24,6 @@ from lucos.common.errors import Refused, Stale, UnknownObject
 from lucos.hypervisors.simulated.disks import SIZE_BYTES, Disks, HostDisk
 from lucos.hypervisors.simulated.host import Disk, Host
 from lucos.hypervisors.simulated.store import IN_POOL, Instant, Store, Version
-from lucos.images.blobs.chunks import digest
 
 
 class CargoDisks:
@@ -44,7 +44,7 @@ class CargoDisks:
                 self._piece(name, content)
                 return CargoResult(call_id, size_bytes=SIZE_BYTES, chunk_bytes=PIECE_BYTES), 0.0
             case Hash(content, first=first):
-                return CargoResult(call_id, {} if first else {0: digest(self._piece(name, content))}), 0.0
+                return CargoResult(call_id, {} if first else {0: _digest(self._piece(name, content))}), 0.0
             case Read(content):
                 return CargoResult(call_id, pieces={0: self._piece(name, content)}), 0.0
             case _:
@@ -61,11 +61,11 @@ class CargoDisks:
         elif isinstance(step, Fill):
             if self._host.name in self._disks.full:
                 raise Refused("the drive of the target host is nearly full")
-            if digest(piece := step.pieces.get(0, b"")) == step.hashes[0]:
+            if _digest(piece := step.pieces.get(0, b"")) == step.hashes[0]:
                 disk.data = Disk(
                     disk.data.image, *msgspec.json.decode(piece, type=tuple[int, frozenset[int]])
                 )
-            return {} if digest(self._piece(disk.name, Content())) == step.hashes[0] else step.hashes
+            return {} if _digest(self._piece(disk.name, Content())) == step.hashes[0] else step.hashes
         elif step.seal:
             disk.seals.setdefault(step.seal, Version(0, copy(disk.data), 0.0, Instant(0.0, 0.0)))
         return {}
@@ -85,3 +85,7 @@ class CargoDisks:
                 raise UnknownObject(f"the disk {name} has no seal {content.seal}")
             data = disk.seals[content.seal].data if content.seal else disk.data
         return msgspec.json.encode((data.written, sorted(data.writes)))
+
+
+def _digest(piece: bytes) -> bytes:
+    return sha256(piece).digest()
