@@ -1,4 +1,4 @@
-"""Two autonomous sites of one stock server each: a VM migrates across, and their link is cut and healed."""
+"""Two sites of one stock server each, one behind a router: a VM migrates there, and the line is cut."""
 
 from loaded_servers import booted
 
@@ -14,6 +14,7 @@ def wait_reaches(luc, host, *sites):
 
 
 def test_a_vm_migrates_to_another_site_and_outlasts_a_cut(bed, pytestconfig):
+    bed.hide("lyon", "h2")
     with booted(bed, 2, pytestconfig) as luc:
         luc.create(options="--site paris")
         luc.add_site("h2", "lyon")
@@ -25,13 +26,13 @@ def test_a_vm_migrates_to_another_site_and_outlasts_a_cut(bed, pytestconfig):
         assert luc.host_of("shop", "h2") == "h2"
         luc.check("shop", data, "h2")
 
-        bed.partition(["h2"])
+        bed.router("lyon").plug(False)
         wait_reaches(luc, "h1", "paris")
         assert "lyon" in luc.refused("h1", "stop shop")
         data = luc.fill("shop", 4, on="h2")
         luc.luc("h2", "checkpoint create shop")
 
-        bed.heal()
+        bed.router("lyon").plug(True)
         wait_reaches(luc, "h1", "paris", "lyon")
         luc.check("shop.db", data, "h1")
         assert luc.boot_id("shop.db", "h1") == boot
