@@ -66,7 +66,7 @@ def test_a_member_refuses_every_option_that_it_would_ignore(tmp_path: Path, serv
     init_and_join.begin(tmp_path / "luc", options(tmp_path), print)
     other = {
         "node": ("h9", "luc cluster leave"),
-        "site": ("lyon", "luc cluster leave"),
+        "site": ("lyon", "luc host set-site lyon"),
         "nat": (True, "luc cluster leave"),
         "program": ("/bin/true", "luc cluster leave"),
         "listen": ("192.0.2.9", "luc host readdress 192.0.2.9"),

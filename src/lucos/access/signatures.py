@@ -8,7 +8,7 @@ from lucos.access.records import Access, digest
 from lucos.api.auth.signing import Proof, Signer, seed_of
 from lucos.common.errors import Unauthenticated
 
-_NEW_TOKEN = "an admin can create another: luc token create"
+_NEW_TOKEN = "log in with another one, on a host by luc site login; luc token create makes one"
 
 
 class Signatory(NamedTuple):

@@ -208,7 +208,7 @@ class ConfirmStandby(Request[None], frozen=True):
     """A step of `protectve`: start to send the disks of `ve` to `site`."""
 
     ve: VeName
-    site: Annotated[str, Meta(pattern=r"^[a-z0-9_.-]{1,63}\Z")]
+    site: Annotated[str, Meta(pattern=r"^[a-z0-9_.-]{1,63}\Z", description="a site's name in lower case")]
     standby_id: _StandbyId
 
 

@@ -105,7 +105,7 @@ async def inherit_schedules(
         record = TagSchedule(each.tag, schedule, boards)
         await put(caller, record.key, record)
     return tuple(
-        f"its new site lacks the target {name}; luc --site {peer} backup ls {ve.name} lists its backups"
+        f"its new site cannot read the target {name}; luc --site {peer} backup ls {ve.name} lists its backups"
         for name in targets
         if targets[name] not in by_print
     )
