@@ -9,7 +9,7 @@ from msgspec import UNSET
 
 from lucos.actors import Calls, address, perform
 from lucos.actors.attribution import By
-from lucos.model import Allocate, Boot, Migrate, Pause, Plan, PlannedAction, Resume, Unpause, VmSpec
+from lucos.model import Allocate, Boot, Migrate, Pause, Plan, PlannedAction, Resume, Suspend, Unpause, VmSpec
 from lucos.resources.messages import HOST, Execute, Executed
 
 PER_NODE_MAX = 2
@@ -32,9 +32,13 @@ def nodes_of(step: PlannedAction) -> tuple[str, ...]:
 
 def beyond_hosts(plan: Plan) -> str:
     """Describe the first action that hosts cannot carry out; "" if there is none."""
+    suspended = {step.action.vm for step in plan.actions if isinstance(step.action, Suspend)}
     for step in plan.actions:
         match step.action:
             case Resume(vm=vm, node=node, source=source) if source not in ("", node):
+                if vm in suspended:
+                    cause = "a lack of capacity, or a rule such as a gather that is not relocatable"
+                    return f"{vm} cannot migrate live from {source} to {node}, because of {cause}"
                 return f"{vm} would be resumed on {node}, and its memory is saved on {source}"
             case Allocate(vm=vm):
                 return f"{vm} would be given another share, and hosts give each VM what it wants"

@@ -20,11 +20,13 @@ from lucos.api.protocol import REQUEST_BYTES_MAX, Envelope, op_at
 from lucos.common.errors import Unreachable
 from lucos.common.jsonlines import Failure, encode_line
 from lucos.control.context import Caller
+from lucos.control.event_log import EVENTS, EventsPushed
 from lucos.control.federation.link import error_of, read_message
 from lucos.control.journal import JOURNAL
 from lucos.environments.tracker import Environments
 from lucos.hypervisors.simulated.host import Disk
-from lucos.model.events import EventKind
+from lucos.model import Event
+from lucos.model.events import PROGRESS_KINDS, EventKind
 from lucos.simulator import federation, runtime
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.served.agent import add_host_ports
@@ -117,6 +119,11 @@ def federated(cluster: SimulatedCluster, hidden: Sequence[str]) -> Iterator[fede
 
         return Environments(world, settings, hold)
 
+    def push(event: Event) -> None:
+        for agent in sites.agents.values() if event.kind not in PROGRESS_KINDS else ():
+            if event.node in agent.cell.names:
+                agent.events.receive(EventsPushed((event,)), EVENTS)
+
     with ExitStack() as stack:
         for change in (
             patch.object(runtime._Loop, "epoch_s", runtime.EPOCH_S),
@@ -131,6 +138,7 @@ def federated(cluster: SimulatedCluster, hidden: Sequence[str]) -> Iterator[fede
             stack.enter_context(change)
         sites = stack.enter_context(closing(federation.Federation(cluster, hidden)))
         stack.callback(cluster.simulation.after_each.clear)
+        cluster.simulation.listeners.append(push)
         yield sites
 
 
