@@ -9,6 +9,7 @@ import pytest
 
 from lucos.api import requests
 from lucos.api.web import Role
+from lucos.common.errors import UnknownObject
 from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.model.vefile import VeFile
 from lucos.simulator.invariants.cluster import InvariantViolated
@@ -17,6 +18,7 @@ from support.history.draws import Command
 from support.history.federated import (
     LONG_CUT_S,
     LOST_AFTER_S,
+    PATIENCE_S,
     FederatedBackend,
     simulate_shops,
     simulate_sites,
@@ -27,6 +29,7 @@ from support.history.site_checks import CONTACT_S
 pytestmark = pytest.mark.slow
 
 TILL = '[ve]\nname = "a"\nimage = "mini"\n[[vm]]\nname = "x"\ncpu = 2\n'
+SPANNING = TILL.replace("[[vm]]", 'sites = ["hq", "lyon"]\n[[vm]]') + '[[vm]]\nname = "y"\nsite = "lyon"\n'
 
 
 def test_the_model_and_the_invariants_hold_in_all_sites(site_seed: int, record_property) -> None:
@@ -124,3 +127,53 @@ def test_a_site_of_one_host_detaches_a_replicated_disk(sites):
     for request in (requests.DetachDisk("d"), requests.AttachDisk("d", "a.x"), requests.Stop("a")):
         do(sites, "lyon", request)
     do(sites, "lyon", requests.DetachDisk("d"))
+
+
+@pytest.mark.parametrize(("hosts", "cause"), [(1, "no other host"), (2, "gather")])
+def test_a_drain_that_cannot_succeed_ends_with_the_cause(hosts, cause, monkeypatch):
+    monkeypatch.setattr("lucos.agent.operations.nodes.IDLE_S", 2 * PATIENCE_S)
+    text = TILL + '[[vm]]\nname = "y"\n[constraints]\nplasma = "gather({x, y});"'
+    with ExitStack() as stack:
+        sites = FederatedBackend(0, stack, {"hq": hosts})
+        do(sites, "hq", requests.Run(file=VeFile(text)))
+        (host,) = sites.fleet.running()["a.x"]
+        (answer,) = sites.perform([Command(requests.Drain(host), site="hq", typed_in="hq")], 0.0)
+        assert cause in answer.error
+
+
+@pytest.mark.parametrize("typed_in", ["hq", "lyon"])
+def test_checkpoints_are_found_in_a_site_that_the_vms_have_left(sites, typed_in):
+    def listed():
+        return [(row.ve, row.note) for row in sites.ask(requests.Checkpoints("a"), typed_in)]
+
+    do(sites, "hq", requests.Run(file=VeFile(SPANNING)))
+    do(sites, "hq", requests.Checkpoint("a", "both"))
+    do(sites, "hq", requests.Migrate("a.y", "hq"))
+    do(sites, "hq", requests.Checkpoint("a", "hq only"))
+    do(sites, "hq", requests.Migrate("a", "lyon"))
+    assert sorted(listed()) == [("a", "both"), ("hq/a", "both"), ("hq/a", "hq only")]
+    sites.ask(requests.Forget("a", 1), typed_in)
+    with pytest.raises(UnknownObject) as refusal:
+        sites.ask(requests.Forget("a", 2), typed_in)
+    assert "luc checkpoint rm hq/a 2" in refusal.value.hint
+    sites.ask(requests.Forget("hq/a", 2), typed_in)
+    assert not listed()
+
+
+def test_a_spanning_ve_ends_when_its_last_vm_has_left_the_trash():
+    def parts_after(site, *commands):
+        for request in commands:
+            do(sites, site, request)
+        sites.pass_time(150.0)
+        sites.observe()
+        return sites.layout.places.get("a", [])
+
+    with ExitStack() as stack:
+        sites = FederatedBackend(0, stack, {"hq": 1, "lyon": 1, "nice": 1})
+        do(sites, "hq", requests.Run(file=VeFile(SPANNING)))
+        do(sites, "hq", requests.AddSite("a", "nice"))
+        assert parts_after("hq", requests.Delete("a.x"), requests.Discard("")) == sites.sites
+        assert parts_after("lyon", requests.Delete("a.y")) == sites.sites
+        do(sites, "lyon", requests.Undo("a"), ["a.y"])
+        assert parts_after("lyon", requests.Delete("a.y"), requests.Discard("")) == []
+        do(sites, "hq", requests.Run(file=VeFile(SPANNING)), ["a.x", "a.y"])

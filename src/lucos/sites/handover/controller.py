@@ -130,7 +130,7 @@ class SiteHandover(Controller):
 
     async def _shrink_spans(self) -> None:
         """Waits first: the command that has recorded a span needs a moment to take its lease."""
-        spans = [span for span in await SPANS.values(self._agent) if span.temporary]
+        spans = [span for span in await SPANS.values(self._agent) if span.temporary or span.deleted]
         await asyncio.sleep(SHRINK_S)
         for span in spans:
             self._once((SHRINK, span.ve.name), partial(shrink_span, self._agent, span.ve.name, span.revision))

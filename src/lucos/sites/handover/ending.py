@@ -59,3 +59,11 @@ async def shrink(member: Member) -> None:
         if heirs := [peer for peer, standing in peers if standing is Standing.OWNER]:
             await member.hand_history(heirs[0])
         await member.leave()
+
+
+async def leave_if_all_empty(member: Member) -> None:
+    """A permanent span ends when no member has a VM, or can restore one. The abandoned peers follow."""
+    if await member.standing() is not Standing.EMPTY:
+        return
+    if {standing for _, standing in await member.peers()} == {Standing.EMPTY}:
+        await member.leave()

@@ -25,7 +25,7 @@ from lucos.model.events import EventKind
 from lucos.model.ve.span import SpanChange
 from lucos.registry.renewal import renewing
 from lucos.sites.cargo import steps as cargo
-from lucos.sites.handover.ending import Standing, shrink
+from lucos.sites.handover.ending import Standing, leave_if_all_empty, shrink
 from lucos.sites.handover.messages import SHRINK, STANDING, SpanQuery
 from lucos.sites.names.memory import remember
 from lucos.sites.networks.hooks import spans_changed
@@ -63,8 +63,12 @@ async def standing_of(agent: AgentComponents, peer: str, query: SpanQuery) -> St
 
 
 async def shrink_span(agent: AgentComponents, name: str, revision: str = "") -> None:
-    if (span := await SPANS.get(agent, name)) and span.temporary and revision in ("", span.revision):
+    if not (span := await SPANS.get(agent, name)) or revision not in ("", span.revision):
+        return
+    if span.temporary:
         await shrink(SpanCell(agent, span))
+    elif span.deleted and not span.pending:
+        await leave_if_all_empty(SpanCell(agent, span))
 
 
 async def shrink_everywhere(agent: AgentComponents, span: Span) -> None:

@@ -40,7 +40,7 @@ from lucos.sites.names.disks import apart, attach_in
 from lucos.sites.names.memory import Place, recall, remember
 from lucos.sites.names.search import Match, Matches, ask_sites, last_matches, matches_here
 from lucos.sites.names.subjects import NAME_CHARS_MAX, WITH_FILE, Kind, Subject, subject_of, with_name
-from lucos.sites.spans.coordinator import SpanChanged, ask, is_local, span_of
+from lucos.sites.spans.coordinator import SpanChanged, ask, is_alone, is_local, span_of
 from lucos.sites.spans.spread import ACROSS, Spread, read_spread, vms_meant, with_tagged_parts
 
 T = TypeVar("T")
@@ -53,6 +53,8 @@ _DESTRUCTIVE = (r.Kill, r.Restore, r.Forget, r.RevertDisk, r.Undo, r.Rename)
 """These are refused if the name was last in another site: its VE may have been removed there."""
 _OF_BACKUPS = (r.Backups, r.VerifyBackups, r.RestoreBackup)
 """This site's target may have backups of a VE whose site is lost."""
+_OF_CHECKPOINTS = (r.Checkpoints, r.Forget)
+"""These also concern the members that have no VM."""
 _BY_HANDLER = (*WITH_FILE, r.AddSite, r.DropSite, r.Give, r.TagVe, r.Ps, r.Info, r.Delete, r.Migrate)
 """Given a whole spanning VE, their handlers deal with the other members."""
 _OF_FILE = (r.Edit, r.GetSettings, r.Rename)
@@ -195,7 +197,7 @@ async def _among_members(context: Context, request: r.Request[Any], subject: Sub
         return Route(site)
     if (
         not (span and part)
-        or await is_local(context, span)
+        or await _needs_no_other_part(context, request, span)
         or (is_whole and isinstance(request, _BY_HANDLER))
     ):
         return Route()
@@ -207,6 +209,12 @@ async def _among_members(context: Context, request: r.Request[Any], subject: Sub
     if is_own_trash or isinstance(request, _OF_FILE):
         return Route(spread=spread)
     return _to_parts(context, request, spread)
+
+
+async def _needs_no_other_part(context: Context, request: r.Request[Any], span: Span) -> bool:
+    if isinstance(request, _OF_CHECKPOINTS) and not span.temporary:
+        return await is_alone(context, span)
+    return await is_local(context, span)
 
 
 async def _site_that_left(context: Context, span: Span) -> str:
@@ -223,6 +231,8 @@ def _to_parts(context: Context, request: r.Request[Any], spread: Spread) -> Rout
         error = spread.missing[min(spread.missing)]
         raise type(error)(f"{spread.target} is not in this site: {error.message}", hint=error.hint)
     if type(request) in ACROSS and (len(spread.sites) > 1 or spread.moving):
+        return Route(spread=spread)
+    if isinstance(request, _OF_CHECKPOINTS) and spread.vacated and spread.target.lower() == ve.lower():
         return Route(spread=spread)
     if len(spread.sites) <= 1 or isinstance(request, r.Migrate | r.DropSite):
         return Route(holders[0] if holders and here not in holders else "")

@@ -40,12 +40,14 @@ async def create(context: Context, request: r.Checkpoint, spread: Spread) -> lis
 async def listing(context: Context, request: r.Checkpoints, spread: Spread) -> list[CheckpointRow]:
     """A checkpoint that lacks a part appears as SITE/VE."""
     found, rows = await read_each(context, request, spread), []
+    left_behind = await _rows_left_behind(context, spread)
     wholes = _wholes(found, spread).values()
     for whole in wholes:
         images = {disk: image for row in whole.values() for disk, image in row.images.items()}
         rows.append(replace(whole[spread.holders[0]], images=images))
     for site, own in found.items():
         rows += [replace(it, ve=f"{site}/{it.ve}") for it in own if all(it != each[site] for each in wholes)]
+    rows += [replace(it, ve=f"{site}/{it.ve}") for site, own in left_behind.items() for it in own]
     return sorted(rows, key=lambda row: row.time_s)
 
 
@@ -63,9 +65,14 @@ async def restore(context: Context, request: r.Restore, spread: Spread) -> list[
 
 @across(r.Forget)
 async def forget(context: Context, request: r.Forget, spread: Spread) -> None:
-    found = await _all_rows(context, spread)
-    if not (group := _groups(found).get(request.checkpoint)):
-        raise _unknown(spread, request.checkpoint)
+    number, found = request.checkpoint, await _all_rows(context, spread)
+    found = {**found, **await _rows_left_behind(context, spread)}
+    if not (spread.holders and (group := _groups(found).get(number))):
+        # Falling back on another site's number would let a repeated command delete a second checkpoint.
+        for site in (site for site, rows in found.items() if any(it.number == number for it in rows)):
+            hint = f"luc checkpoint rm {site}/{spread.ve} {number} deletes the one in {site}"
+            raise UnknownObject(_unknown(spread, number).message, hint=hint)
+        raise _unknown(spread, number)
     for site in reversed(group):  # the number stays valid until the end, for a repeated command
         await ask(context, site, r.Forget(spread.ve, group[site].number))
 
@@ -81,6 +88,10 @@ async def numbers_of(context: Context, spread: Spread, number: int) -> dict[str,
 async def _all_rows(context: Context, spread: Spread) -> Rows:
     spread.require(spread.missing)
     return await ask_each(context, dict.fromkeys(spread.holders, r.Checkpoints(spread.ve)))
+
+
+async def _rows_left_behind(context: Context, spread: Spread) -> Rows:
+    return await ask_each(context, dict.fromkeys(spread.vacated, r.Checkpoints(spread.ve)))
 
 
 def _groups(found: Rows) -> dict[int, dict[str, CheckpointRow]]:

@@ -43,6 +43,11 @@ class Spread(NamedTuple):
         return [site for site, part in self.parts.items() if vms_meant(self.target, part.vms)]
 
     @property
+    def vacated(self) -> list[str]:
+        """The permanent members without VMs. They keep their checkpoints."""
+        return [site for site, it in self.parts.items() if it.span and not (it.vms or it.span.temporary)]
+
+    @property
     def sites(self) -> list[str]:
         return [*self.holders, *self.missing]
 
