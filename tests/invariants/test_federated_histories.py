@@ -177,3 +177,10 @@ def test_a_spanning_ve_ends_when_its_last_vm_has_left_the_trash():
         do(sites, "lyon", requests.Undo("a"), ["a.y"])
         assert parts_after("lyon", requests.Delete("a.y"), requests.Discard("")) == []
         do(sites, "hq", requests.Run(file=VeFile(SPANNING)), ["a.x", "a.y"])
+
+
+def test_a_migration_that_waits_for_the_same_migration_succeeds(sites, monkeypatch):
+    monkeypatch.setattr("lucos.resources.vm_orders.Wait.pause_s", lambda *_: 600.0)  # outlasts the span
+    do(sites, "hq", requests.Run(file=VeFile(TILL)))
+    command = Command(requests.Migrate("a", "lyon"), site="hq", typed_in="hq")
+    assert [answer.error for answer in sites.perform([command, command], 2.0)] == ["", ""]

@@ -46,6 +46,7 @@ from lucos.sites.shared.quotas import follow_usage
 from lucos.sites.spans.coordinator import (
     SETTLING_S,
     Parts,
+    SpanChanged,
     ask,
     ask_each,
     next_revision,
@@ -156,7 +157,12 @@ class SiteMigration:
             return await ask(context, self._home, self._request)
         if context.one_site and subject == self._name and part.vms:  # SITE/VE names one part
             only_from = only_from or [self._home]
-        parts = await self._settled_parts((*(part.members or [self._home]), self._target))
+        try:
+            parts = await self._settled_parts((*(part.members or [self._home]), self._target))
+        except SpanChanged:
+            if self._home == self._target or not await self._has_arrived(part):
+                raise
+            return await SiteMigration(context, self._target, self._request).run(only_from)
         owners = owners_of(parts)
         if not (vms := [vm for vm in owners if subject in (vm, self._name)]):
             raise unknown("VM", subject, owners)
@@ -170,6 +176,11 @@ class SiteMigration:
             return Outcome(subject, True, node=self._target, note=f"it is in {self._target} already")
         leaving = {site: tuple(vm for vm in vms if owners[vm] == site) for site in sorted(sources)}
         return await self._move(parts, leaving)
+
+    async def _has_arrived(self, part: PartState) -> bool:
+        """Whether another command has moved these VMs to the target. A namesake has other UUIDs."""
+        there = (await ask(self._context, self._target, GetPart(self._name))).vms
+        return bool(part.vms) and all(it.uuid and there.get(vm) == it for vm, it in part.vms.items())
 
     async def _move(self, parts: Parts, leaving: dict[str, tuple[str, ...]]) -> Outcome:
         context = self._context
