@@ -295,7 +295,7 @@ def test_the_former_site_finds_the_backups_on_its_own_target(real_targets, tmp_p
         assert (
             "site paris" in (await luc(requests.RestoreBackup("shop", backup=old.image, name="old")))[0].note
         )
-        with pytest.raises(LucError, match="exists already in nice"):
+        with pytest.raises(LucError, match="has migrated, and may run in nice"):
             await luc(requests.RestoreBackup("shop", backup=old.image))
         await luc(requests.Delete("shop"), "nice")
         assert "site paris" in (await luc(requests.RestoreBackup("shop", backup=old.image)))[0].note

@@ -222,6 +222,10 @@ class Site:
         await self.hazard()
         return reply
 
+    @property
+    def others(self):
+        return sorted(self.cells.keys() - {self.name})
+
     def answer(self, service, kind, handler):
         self.handlers[service] = kind, handler
 
