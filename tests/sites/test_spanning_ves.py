@@ -183,7 +183,7 @@ def test_each_part_keeps_its_vms_stopped_or_their_changes_pending(story):
     assert story.vms("memory_mib") == {"paris/web": 64, "lyon/db": 128}
     assert "nothing to do" in story.luc(f"plan {file} --keep-stopped")
     with pytest.raises(Refused, match="has changed since"):
-        story.run(offer_for(story.net["paris"], Mock(vm="shop.web"), "lyon"))
+        story.run(offer_for(story.net["paris"], Mock(vm="shop.web", along=()), "lyon"))
     story.luc("reboot shop.web")
     assert story.vms("memory_mib")["paris/web"] == 128
 
