@@ -583,6 +583,7 @@ def test_a_ve_with_only_local_vms_needs_neither_link_nor_login(story):
             "clone shop copy",
         ):
             assert "lyon" not in story.luc(line)
+        assert "checkpoints in lyon are left out" in story.luc("checkpoint ls shop")
         assert "paris/old" not in story.vms()
         assert "shop leaves lyon" in story.luc(f"apply {story.file(web='', api='')} --yes")
         for line in (

@@ -212,9 +212,15 @@ async def _among_members(context: Context, request: r.Request[Any], subject: Sub
 
 
 async def _needs_no_other_part(context: Context, request: r.Request[Any], span: Span) -> bool:
-    if isinstance(request, _OF_CHECKPOINTS) and not span.temporary:
-        return await is_alone(context, span)
-    return await is_local(context, span)
+    if span.temporary or not isinstance(request, _OF_CHECKPOINTS):
+        return await is_local(context, span)
+    if not await is_alone(context, span):
+        return False
+    if others := [site for site in span.members if site != context.agent.sites.name]:
+        await context.warn(
+            span.ve.name, f"checkpoints in {listed(others)} are left out: no login, or no link"
+        )
+    return True
 
 
 async def _site_that_left(context: Context, span: Span) -> str:
