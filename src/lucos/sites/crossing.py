@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import msgspec
 
 from lucos.actors.crossing import Crossing, SendVm
 from lucos.actors.ports import HYPERVISOR
-from lucos.common.errors import UnknownObject
+from lucos.common.errors import UnknownObject, Unreachable
+from lucos.common.retries import Attempts
 from lucos.common.streams import ByteStream, closed_on_error
 from lucos.control.agent import AgentContext
 from lucos.control.federation.link import LINK_OFFSET, decode, tolerate_outage
@@ -23,6 +25,7 @@ from lucos.resources.messages import HANDOVER
 from lucos.sites.handover.messages import ArrivalBroken
 
 STREAM, LOCATE = "crossing.stream", "crossing.locate"
+REDIAL_PAUSE_S, REDIAL_S = 1.0, 15.0
 
 
 def link_crossings(agent: AgentContext, sites: Sites, hypervisor: Hypervisor) -> None:
@@ -31,9 +34,19 @@ def link_crossings(agent: AgentContext, sites: Sites, hypervisor: Hypervisor) ->
             raise UnknownObject(f"the site {sites.name} has no host {host!r}")
         return at_port(member.address, member.transport_port + LINK_OFFSET)
 
-    async def connect(request: SendVm, opening: Opening) -> ByteStream:
+    async def dial(request: SendVm) -> ByteStream:
         address = request.address or await sites.call(request.cell, LOCATE, request.host, str)
-        stream = await sites.open(request.cell, STREAM, address, resumable=True)
+        return await sites.open(request.cell, STREAM, address, resumable=True)
+
+    async def redial(request: SendVm) -> ByteStream:
+        """A stream survives a router's reconnect only once it is open."""
+        async for _ in Attempts(REDIAL_PAUSE_S, REDIAL_S):
+            with suppress(Unreachable):
+                return await dial(request)
+        return await dial(request)
+
+    async def connect(request: SendVm, opening: Opening) -> ByteStream:
+        stream = await redial(request)
         tolerate_outage(stream, OUTAGE_S)
         async with closed_on_error(stream):
             await stream.write(msgspec.json.encode(opening))

@@ -159,7 +159,7 @@ def test_it_moves_between_shops_running_and_stopped(luc):
     boot = luc.boot_id("till")
     with timed("a running VE moved between two shops, with a reconnect"), ThreadPoolExecutor() as threads:
         move = threads.submit(office, luc, f"migrate till shop1/{SECOND_OF_SHOP1}")
-        wait("the transfer", lambda: luc.ps(SITES["shop2"])["till.db"].migrating_to)
+        wait("the transfer", lambda: "h4 -> shop1" in luc.luc(SITES["shop2"], "events"))
         luc.bed.router("shop2").readdress(next(_public_addresses))
         move.result()
     assert (homes(luc, "till"), luc.boot_id("till")) == (["shop1"], boot)
