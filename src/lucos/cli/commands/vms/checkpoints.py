@@ -45,7 +45,7 @@ def checkpoint(
     kept = cli.act(requests.Checkpoint(vms.target, note, memory, vms.tags), f"keeping {vms}", watch)
     cli.report(kept)
     if cli.for_people and kept and kept[0].vm.startswith(f"{vms.target}."):
-        rows = cli.call(requests.Checkpoints(vms.target))
+        rows = cli.call(requests.Checkpoints(vms.target), lambda _: None)  # its warnings concern older ones
         if number := max(
             (row.number for row in rows if "/" not in row.ve and kept[0].image in row.images.values()),
             default=0,
