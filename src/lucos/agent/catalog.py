@@ -39,6 +39,7 @@ from lucos.sites.copies import site_images as site_images
 from lucos.sites.names.routing import answer as answer
 from lucos.sites.replacement import command as site_replacement  # noqa: F401
 from lucos.sites.replacement import takeover as takeover
+from lucos.sites.rollouts import operations as rollouts  # noqa: F401
 from lucos.sites.shared import operations as shared_settings  # noqa: F401
 from lucos.sites.spans import checkpoints as spanning_checkpoints  # noqa: F401
 from lucos.sites.split import operations as split  # noqa: F401

@@ -52,6 +52,7 @@ NO_TRANSFER = """
     DeleteImage DenyNetwork DetachPart DisableOidc DisableWeb Discard DismissLostChanges DivideQuotas Doctor
     DropSite EnableOidc EnableWeb ExamineHost FollowSite Forget Give HoldStandby HostPowerOn
     OfferStandby ConfirmStandby ReturnCopy ClonePart RenamePart
+    ApplyRollout PauseRollout ResumeRollout UndoRollout RemoveRollout
     InstallPackage Invite Kill Leave Load Login Pause Prioritize PromoteSite Purge RecordPart Release
     ReleaseOrphans Remove RemoveBmc RemoveDevices RemoveGroup RemoveLan RemovePool RemoveQuota
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser

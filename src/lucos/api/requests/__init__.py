@@ -19,6 +19,7 @@ from lucos.api.requests.metrics import *
 from lucos.api.requests.nodes import *
 from lucos.api.requests.operations import *
 from lucos.api.requests.owners import *
+from lucos.api.requests.rollouts import *
 from lucos.api.requests.rules import *
 from lucos.api.requests.upgrades import *
 from lucos.api.requests.ves import *

@@ -1,0 +1,1 @@
+"""One VE file on many sites, changed in waves."""
