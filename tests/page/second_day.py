@@ -269,7 +269,7 @@ def test_one_file_from_the_backup(day, page):
 
 def test_a_snapshot(day, page):
     day.guest("echo Wednesday >/srv/diary")
-    follow(page, "Snapshots")
+    follow(page, "Checkpoints")
     done(page, "Take a checkpoint", fields={"Note": "before the upgrade"})
     day.guest("rm /srv/diary; sync")
     done(page.get_by_role("row", name="before the upgrade"), "Restore", confirm=day.wiki)
@@ -278,7 +278,7 @@ def test_a_snapshot(day, page):
 
 def test_a_deleted_vm_from_the_trash(day, page):
     day.guest("echo Thursday >/srv/diary; sync")
-    done(more(page), "Delete", confirm=f"{day.wiki}.{day.wiki}")
+    done(more(page), "Delete", confirm=day.wiki)
     go(page, "#/storage?tab=trash")
     done(page.get_by_role("table", name="Deleted VMs").get_by_role("row", name=day.wiki), "Restore")
     assert day.guest("cat /srv/diary") == "Thursday"

@@ -129,7 +129,7 @@ def test_a_new_name_in_the_file_makes_the_plan_ask(simulated: WebLuc, visit: Vis
     expect(button(page, "Apply")).to_be_enabled()
     button(page, "Plan").click()
     done(page, "Yes, rename it")
-    expect(page.get_by_role("row", name="disk_gib")).to_contain_text("cannot be undone")
+    expect(page.get_by_role("row", name="Boot disk")).to_contain_text("cannot be undone")
     done(page, "Apply", confirm="shop")
     spec = simulated.root.call(requests.Info("shop.front")).spec
     assert (spec.uuid, spec.disk_gib) == (uuid, 2)

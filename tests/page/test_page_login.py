@@ -62,7 +62,7 @@ def test_single_sign_on_comes_back_to_the_view(simulated: WebLuc, visit: Visitor
         provider.documents["/token_endpoint"] = {"id_token": jwt.encode({"alg": "ES256"}, claims, KEY)}
         back = f"{asked['redirect_uri']}?code=code&state={asked['state']}"
         page.goto(back)
-        expect(page.get_by_role("heading")).to_have_text("Environments")
+        expect(page.get_by_role("heading")).to_have_text("VEs")
         assert page.url == f"{simulated.url}/#/ves"
         page.goto(back)
         expect(page.get_by_role("alert")).to_contain_text("not started in this tab")

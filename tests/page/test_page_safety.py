@@ -80,7 +80,7 @@ def test_power_refusal_deletion_and_undo(simulated: WebLuc, visit: Visitor) -> N
     page.keyboard.type("wik\n")
     button(page, "Cancel").click()
     assert done(more(page), "Delete", confirm="wiki") == "luc rm wiki"
-    expect(page.get_by_text("No environment yet")).to_be_visible()
+    expect(page.get_by_text("No VE yet")).to_be_visible()
     page.get_by_role("link", name="Restore a deleted one").click()
     done(page.get_by_role("table", name="Deleted VMs"), "Restore")
     go(page, "#/ves")

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 from playwright.sync_api import expect
-from visitor import button, check, done, fill, go, more, outcome
+from visitor import button, check, done, fill, follow, go, more, outcome
 
 from lucos.agent.catalog import TABLE
 from lucos.api import requests
@@ -29,6 +29,27 @@ def call(simulated):
     return lambda request: simulated.root.call(request, answer_timeout_s=None)
 
 
+def test_a_short_menu_leads_to_all_views_and_old_addresses_work(simulated, call, visit):
+    page = visit(simulated, "#/vms/wiki.wiki?tab=snapshots")
+    expect(button(page, "Take a checkpoint")).to_be_visible()
+    expect(page.locator(".page h1")).to_have_text("wiki")
+    menu = page.get_by_role("navigation", name="Views", exact=True)
+    expect(menu.get_by_role("link")).to_have_count(7)
+    menu.get_by_role("link", name="VMs").click()
+    follow(page, "VEs")
+    expect(page.get_by_role("table", name="VEs")).to_contain_text("wiki")
+    expect(menu.locator("[aria-current]")).to_contain_text("VMs")
+    check(page, "menu")
+
+    readable = (
+        "async (text) => (await import(new URL('kit.js', document.querySelector('[type=module]').src)))"
+    )
+    message = "memory_mib of a.a: 96 -> 2048; a.a2 has 10.10.1.1 and the image a.a; luc rm a.a"
+    assert page.evaluate(f"{readable}.readable(text)", message) == (
+        "Memory of a: 96 MiB → 2 GiB; a.a2 has 10.10.1.1 and the image a.a; luc rm a.a"
+    )
+
+
 def test_only_the_plan_that_was_shown_is_applied(simulated, call, visit):
     page = visit(simulated, SETTINGS)
     dialog = page.get_by_role("dialog")
@@ -38,8 +59,8 @@ def test_only_the_plan_that_was_shown_is_applied(simulated, call, visit):
     dialog.get_by_label("Memory in GiB").fill("0.25")
     dialog.get_by_label("Boot disk in GiB").fill("5")
     button(dialog, "Plan").click()
-    expect(dialog.get_by_role("row", name="96 256")).to_contain_text("needs a reboot")
-    expect(dialog.get_by_role("row", name="disk_gib")).to_contain_text("cannot be undone")
+    expect(dialog.get_by_role("row", name="96 MiB 256 MiB")).to_contain_text("needs a reboot")
+    expect(dialog.get_by_role("row", name="Boot disk")).to_contain_text("cannot be undone")
     expect(dialog.locator("code")).to_have_text("luc set wiki.wiki --memory 256m --disk 5g")
     check(page, "vm-resize")
 
@@ -50,7 +71,7 @@ def test_only_the_plan_that_was_shown_is_applied(simulated, call, visit):
     button(dialog, "Plan").click()
     button(dialog, "Apply").click()
     pending = page.get_by_role("table", name="Pending changes")
-    expect(pending).to_contain_text("memory_mib")
+    expect(pending).to_contain_text("Memory")
     check(page, "vm-pending")
     done(page, "Reboot to apply")
     expect(pending).to_be_hidden()
@@ -84,7 +105,7 @@ def test_each_setting_is_made_and_taken_back(simulated, call, visit, tmp_path):
     expect(page.locator(".facts").get_by_text(MARKUP)).to_be_visible()
     check(page, "vm-settings")
     with pytest.raises(AssertionError, match="protected"):
-        done(more(page), "Delete", confirm="wiki.wiki")
+        done(more(page), "Delete", confirm="wiki")
     page.keyboard.press("Escape")
 
     for label in ("Unprotect", "Detach", "Unpublish"):
@@ -143,7 +164,7 @@ def test_clone_and_rename(simulated, call, visit):
     outcome(page)
     expect(page.locator(".page h1")).to_contain_text("wiki-copy")
     done(more(page), "Rename", fields={"New name": "staging"})
-    expect(page.locator(".page h1")).to_have_text("staging.staging")
+    expect(page.locator(".page h1")).to_have_text("staging")
     assert [row.id for row in call(requests.Ps())] == ["staging.staging", "wiki.wiki"]
 
 
@@ -169,7 +190,7 @@ def test_viewers_and_owners_get_only_their_part(simulated, call, visit):
     expect(page.get_by_label("LAN", exact=True)).to_have_value("office")
     expect(page.get_by_label("Filter its packets")).to_have_count(0)
     page.keyboard.press("Escape")
-    done(more(page), "Delete", confirm="wiki.wiki")
+    done(more(page), "Delete", confirm="wiki")
     go(page, "#/storage?tab=trash")
     done(page.get_by_role("table", name="Deleted VMs"), "Restore")
     assert [row.owner for row in call(requests.Ps())] == [owner]

@@ -32,7 +32,7 @@ def test_views_switch_to_another_site(visit, tmp_path_factory):
             check(page, "sites")
             go(page, "#/overview")
             page.reload()
-            expect(page.get_by_role("table", name="Last known VMs")).to_contain_text("shop.shop")
+            expect(page.get_by_role("table", name="Last known VMs")).to_contain_text("shop")
             check(page, "site-unreachable")
             page.get_by_role("link", name="Back to paris").click()
             expect(page.get_by_role("list", name="Other sites")).to_contain_text("unreachable")

@@ -101,7 +101,7 @@ def test_the_rules_disks_and_backups_of_a_ve(lab: PageLab, visit: Visitor, tmp_p
     done(disk, "Enlarge", fields={"Size in GiB": "2"})
     expect(disk).to_contain_text("2 GiB")
     check(page, "ve-disks")
-    done(disk, "Snapshot")
+    done(disk, "Save a version")
     done(disk, "Detach")
     done(disk, "Delete", confirm="orders")
     expect(disk).to_have_count(0)

@@ -7,6 +7,7 @@ export * from "./core/queries.js";
 export * from "./core/router.js";
 export * from "./core/site.js";
 export * from "./core/store.js";
+export * from "./core/words.js";
 export { ApiError } from "./core/http.js";
 export { chosenOwner, host, identity, logIn, may, replaceSession, seesAll } from "./core/session.js";
 export { perform } from "./core/tasks.js";

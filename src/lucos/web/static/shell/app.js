@@ -27,7 +27,7 @@ import {
 } from "../kit.js";
 import { ConnectionNote } from "./connection.js";
 import { Login, LoginForm, resumeLogin } from "./login.js";
-import { Navigation } from "./navigation.js";
+import { MenuTabs, Navigation } from "./navigation.js";
 import { allowedRoutes, loadView, preloadViews, ROUTES } from "./routes.js";
 import { Tray } from "./tray.js";
 
@@ -70,6 +70,7 @@ function Shell({ me }) {
           </div><//
         >`
       }
+      ${!name && html`<${MenuTabs} view=${view} />`}
       <${Outlet} key="${view}/${name}" view=${view} name=${name} query=${query} />
     </main>
     <${OverviewPoll} /><${OpenedAction} /><${Tray} />

@@ -16,24 +16,31 @@ import {
 import { Connection } from "./connection.js";
 import { logOut } from "./login.js";
 import { Preferences } from "./preferences.js";
-import { allowedRoutes } from "./routes.js";
+import { allowedMenu, ROUTES } from "./routes.js";
+
+/** The views that share an entry of the menu. @param {{view: string}} props */
+export function MenuTabs({ view }) {
+  const entry = allowedMenu().find(({ views }) => views.includes(view));
+  if (!entry || entry.views.length < 2) return null;
+  return html`<nav class="tabs" aria-label="Related views">
+    ${entry.views.map((name) => html`<a href=${href(name)} aria-current=${name === view}>${ROUTES[name].label}</a>`)}
+  </nav>`;
+}
 
 /** @param {{view: string, me: Luc.Identity}} props */
 export function Navigation({ view, me }) {
   const [open, setOpen] = useState(false);
   const { data } = useStore(overview);
   useEffect(() => setOpen(false), [location.hash]);
-  const listed = allowedRoutes().filter(([, { group }]) => group !== undefined);
-  const amounts = { vms: data?.totals.vms, ves: data?.ves, hosts: data?.totals.hosts };
+  const amounts = { vms: data?.totals.vms, hosts: data?.totals.hosts };
   const site = otherSite || me.sites?.[0];
   const concerns = data?.concerns_total ?? 0;
-  const links = listed.map(
-    ([name, { label, group }], index) =>
-      html` ${group && group !== listed[index - 1][1].group && html`<small class="nav-group">${group}</small>`}
-        <a href=${href(name)} aria-current=${name === view ? "page" : undefined}>
-          ${label} ${amounts[name] > 0 && html`<small aria-hidden="true">${number(amounts[name])}</small>`}
-          ${name === "overview" && concerns > 0 && html`<${Badge} tone="warn">${number(concerns)}<//>`}
-        </a>`,
+  const links = allowedMenu().map(
+    ({ label, views, views: [name] }) =>
+      html`<a href=${href(name)} aria-current=${views.includes(view) ? "page" : undefined}>
+        ${label} ${amounts[name] > 0 && html`<small aria-hidden="true">${number(amounts[name])}</small>`}
+        ${name === "overview" && concerns > 0 && html`<${Badge} tone="warn">${number(concerns)}<//>`}
+      </a>`,
   );
   return html`<header class="side ${open ? "open" : ""}">
     <div class="row between">

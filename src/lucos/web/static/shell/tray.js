@@ -1,7 +1,7 @@
 /** Work under way, and how it has ended. A failure stays until it is dismissed. */
 
 import { dismiss, tasks } from "../core/tasks.js";
-import { Action, ErrorNote, html, luc, post, State, useStore } from "../kit.js";
+import { Action, ErrorNote, html, luc, post, readable, State, useStore } from "../kit.js";
 
 export function Tray() {
   return html`<aside class="tray" aria-label="Your actions" aria-live="polite">
@@ -30,8 +30,8 @@ function Task({ task }) {
       }
       ${!running && html`<button class="small quiet" aria-label="Dismiss" onClick=${() => dismiss(task)}>×</button>`}
     </div>
-    ${running && task.progress && html`<small>${task.progress}</small>`}
-    ${task.notes.map((note) => html`<small>${note}</small>`)}
+    ${running && task.progress && html`<small>${readable(task.progress)}</small>`}
+    ${task.notes.map((note) => html`<small>${readable(note)}</small>`)}
     <${ErrorNote} error=${task.error} />
   </div>`;
 }

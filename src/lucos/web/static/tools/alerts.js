@@ -1,6 +1,6 @@
 // What is wrong or was, and who is told.
 
-import { Action, Badge, Note, Page, dateTime, html, luc, may, post, useQuery } from "../kit.js";
+import { Action, Badge, dateTime, html, luc, may, Note, Page, post, shortNames, useQuery } from "../kit.js";
 import { withFix } from "./doctor.js";
 import { option, words } from "./forms.js";
 import { Listing, rowActions } from "./listing.js";
@@ -12,7 +12,7 @@ const TONES = { firing: "bad", pending: "warn", over: "ok" };
 /** @type {Tools.Column<Luc.AlertRow>[]} */
 const ALERT_COLUMNS = [
   { title: "State", cell: ({ state }) => html`<${Badge} tone=${TONES[state]}>${state}<//>` },
-  { title: "About", cell: (alert) => alert.subject },
+  { title: "About", cell: (alert) => shortNames(alert.subject) },
   { title: "Problem and fix", cell: withFix },
   { title: "Since", cell: (alert) => dateTime(alert.since_s), wide: true },
   { title: "Until", cell: (alert) => (alert.over_s ? dateTime(alert.over_s) : ""), wide: true },

@@ -1,6 +1,7 @@
 /** Feedback components: notes, errors, waits and commands. */
 
 import { html, useState } from "../core/preact.js";
+import { readable } from "../core/words.js";
 
 /** @param {{tone?: string, children: unknown}} props */
 export const Note = ({ tone = "", children }) => html`<div class="note ${tone}">${children}</div>`;
@@ -14,14 +15,14 @@ export const Waiting = () => html`<div class="empty waiting" aria-busy="true">Lo
 export function ErrorNote({ error }) {
   if (!error) return null;
   return html`<div class="note bad" role="alert">
-    <strong>${error.message}</strong>${error.hint && html`<p>${error.hint}</p>`}
+    <strong>${readable(error.message)}</strong>${error.hint && html`<p>${error.hint}</p>`}
   </div>`;
 }
 
 /** @param {{query: import("../core/queries.js").Query<any>, children: (data: any) => unknown}} props */
 export function Loaded({ query: { data, error, warnings }, children }) {
   return html`<${ErrorNote} error=${error} />
-    ${warnings.map((text) => html`<${Note} tone="warn">${text}<//>`)}
+    ${warnings.map((text) => html`<${Note} tone="warn">${readable(text)}<//>`)}
     ${data !== undefined ? children(data) : !error && html`<${Waiting} />`}`;
 }
 

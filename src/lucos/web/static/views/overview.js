@@ -16,6 +16,7 @@ import {
   overview,
   Page,
   percent,
+  readable,
   seesAll,
   useQuery,
   useStore,
@@ -84,7 +85,7 @@ function Totals({ data: { totals, states, sites_total, ves } }) {
     [
       "VMs running",
       `${number(states.running ?? 0)} of ${number(totals.vms)}`,
-      `in ${count(ves, "environment")}`,
+      `in ${count(ves, "VE")}`,
       "#/vms",
     ],
     [
@@ -119,7 +120,7 @@ function Concerns({ data: { concerns, concerns_total } }) {
             >${{ risk: "degraded", vm: "VM" }[kind] ?? kind}<//
           >
         </div>
-        <p>${text}</p>
+        <p>${readable(text)}</p>
       </li>`,
   );
   return html`<${Card} title="Needs attention">

@@ -27,13 +27,13 @@ import { Tabs } from "./parts/tabs.js";
 import { VmTable } from "./parts/vm-table.js";
 import { cloning, renaming } from "./settings/identity.js";
 
-const CRUMB = ["Environments", "#/ves"];
+const CRUMB = ["VEs", "#/ves"];
 
 /** @param {import("../kit.js").ViewProps} props */
 export default function Ve({ name, query }) {
   const info = useQuery("info", { name });
   if (info.data && !["ve", "vjob"].includes(info.data.kind))
-    return html`<${Page} title="There is no environment ${name}" crumb=${CRUMB} />`;
+    return html`<${Page} title="There is no VE ${name}" crumb=${CRUMB} />`;
   const ve = info.data?.kind === "ve" && /** @type {Luc.VeRow} */ (info.data.row);
   /** @param {Luc.Info} data */
   const tabs = (data) => ({

@@ -23,13 +23,13 @@ export default function Ves({ query }) {
   /** @param {Luc.VeRow} ve */
   const matches = (ve) => [ve.name, ve.owner, ...ve.tags].some((text) => text.toLowerCase().includes(search));
   return html`<${Page}
-    title="Environments"
+    title="VEs"
     subtitle="A virtual environment (VE) is a group of VMs with their network, disks and rules."
     actions=${may("operate") && html`<a class="button" href="#/storage?tab=trash">Restore a deleted one</a><a class="button" href="#/editor">New from a file</a>`}
   >
-    <div class="row"><${Search} label="Search environments" query=${query} /></div>
+    <div class="row"><${Search} label="Search VEs" query=${query} /></div>
     <${Loaded} query=${ves}
-      >${(all) => html`<${Table} label="Environments" rows=${all.filter(matches)} rowKey=${(ve) => ve.name} columns=${COLUMNS} empty=${search ? "No environment matches." : "No environment yet."} />`}<//
+      >${(all) => html`<${Table} label="VEs" rows=${all.filter(matches)} rowKey=${(ve) => ve.name} columns=${COLUMNS} empty=${search ? "No VE matches." : "No VE yet."} />`}<//
     >
   <//>`;
 }

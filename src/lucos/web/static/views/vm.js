@@ -16,7 +16,9 @@ import {
   overview,
   Page,
   post,
+  readable,
   route,
+  shortNames,
   Tags,
   useQuery,
 } from "../kit.js";
@@ -52,10 +54,10 @@ export default function Vm({ name, query }) {
       <${LoadPlots} of=${{ vm: data.name }} span=${query.span} />`,
     Settings: vm && html`<${Settings} vm=${vm} />`,
     Disks: html`<${Disks} vms=${[data.name]} />`,
-    Snapshots:
+    Checkpoints:
       vm &&
       html`<p class="muted">
-          A checkpoint is a snapshot of all VMs of the environment ${vm.ve}. They are restored together.
+          A checkpoint holds the disks of all VMs of the VE ${vm.ve}. They are restored together.
         </p>
         <${Checkpoints} ve=${vm.ve} />`,
     Backups: vm && html`<${Backups} ve=${vm.ve} target=${query.target} />`,
@@ -63,12 +65,12 @@ export default function Vm({ name, query }) {
     Events: html`<${EventTable} query=${query} about=${(event) => event.subject === data.name} />`,
   });
   return html`<${Page}
-    title=${name}
+    title=${shortNames(name)}
     crumb=${["VMs", "#/vms"]}
     subtitle=${vm && html`${vmState(vm)}${info.data?.spec?.protected && html`<${Badge}>protected<//>`}<${Tags} tags=${vm.tags} />`}
     actions=${vm && may("operate") && html`<${Actions} vm=${vm} drives=${info.data?.spec?.cdroms ?? []} />`}
   >
-    ${vm && vmTroubles(vm).map((text) => html`<${Note} tone="warn">${text}<//>`)}
+    ${vm && vmTroubles(vm).map((text) => html`<${Note} tone="warn">${readable(text)}<//>`)}
     ${vm && html`<${Pending} vm=${vm} /><${Drops} info=${info.data} />`}
     <${Loaded} query=${info}>${(data) => html`<${Tabs} tabs=${tabs(data)} />`}<//>
   <//>`;
@@ -76,7 +78,7 @@ export default function Vm({ name, query }) {
 
 /** @param {Luc.VmRow} vm @param {Luc.Info["spec"]} spec */
 const ownRows = (vm, spec) => [
-  ["Environment", link("ves", vm.ve)],
+  ["VE", link("ves", vm.ve)],
   ["Host", vmPlace(vm)],
   ["Size", `${count(vm.cpu, "CPU")}, ${mib(vm.memory_mib)}`],
   ["CPU", vm.node && `wants ${number(vm.cpu_demand_pct)}% of a core, gets ${number(vm.cpu_used_pct)}%`],
@@ -116,7 +118,7 @@ function Move({ vm }) {
     <${Action}
       needs="govern"
       label="Migrate"
-      title="Migrate ${vm.id}"
+      title="Migrate ${shortNames(vm.id)}"
       text="The VM keeps running while it leaves ${vm.node}."
       fields=${[{ name: "node", label: "To host", list: "destinations", hint: "If you name none, the cluster chooses." }]}
       command=${({ node }) => luc("migrate", vm.id, node)}

@@ -1,6 +1,18 @@
 // What surrounds both consoles.
 
-import { Badge, Command, ErrorNote, Page, href, html, luc, useEffect, useQuery, useRef } from "../../kit.js";
+import {
+  Badge,
+  Command,
+  ErrorNote,
+  href,
+  html,
+  luc,
+  Page,
+  shortNames,
+  useEffect,
+  useQuery,
+  useRef,
+} from "../../kit.js";
 
 const TONES = { connecting: "busy", connected: "ok", disconnected: "bad" };
 const KINDS = { console: "Serial console", screen: "Graphical console" };
@@ -32,7 +44,7 @@ export function ConsoleFrame({ op, vm, connection, hint, tools, children }) {
   }
 
   return html`<${Page}
-    title=${vm}
+    title=${shortNames(vm)}
     subtitle=${row ? placeOf(row) : KINDS[op]}
     crumb=${["This VM", href("vms", vm)]}
   >

@@ -1,6 +1,6 @@
 // Shows a plan: what changes, what moves, when and why.
 
-import { Badge, Note, count, duration, html, mib, useState } from "../../kit.js";
+import { Badge, count, duration, html, mib, Note, readable, shortNames, useState } from "../../kit.js";
 
 const SHOWN_AT_ONCE = 50;
 /** @type {Record<string, string>} */
@@ -28,7 +28,7 @@ export function PlanSteps({ proposal, warnings }) {
     const copied_mib = proposal.disk_mib[action.vm ?? ""];
     return html`<div class="row">
         <${Badge} tone=${TONES[action["type"]]}>${action["type"]}<//>
-        <strong>${action.vm}</strong>
+        <strong>${shortNames(action.vm)}</strong>
         <span
           >${"destination" in action ? `${action.source} → ${action.destination}` : "node" in action && `on ${action.node}`}</span
         >
@@ -41,7 +41,7 @@ export function PlanSteps({ proposal, warnings }) {
       </div>`;
   }
 
-  return html`${warnings.map((warning) => html`<${Note} tone="warn">${warning}<//>`)}
+  return html`${warnings.map((warning) => html`<${Note} tone="warn">${readable(warning)}<//>`)}
     <${LongList} label="Steps" kind="plan-steps" items=${steps} show=${show} />
     <p class="muted">
       ${steps.length ? `${count(steps.length, "step")} in about ${duration(whole_s)}` : "Nothing has to move."}

@@ -14,7 +14,7 @@ const COLUMNS = [
 export function Addresses({ spec: { ve, interface: own, lan, cards, leases } }) {
   const leased = Object.fromEntries(leases);
   const rows = [
-    ...(own ? [{ ...own, network: `environment ${ve}`, mac: own.own_mac || own.mac }] : []),
+    ...(own ? [{ ...own, network: `VE ${ve}`, mac: own.own_mac || own.mac }] : []),
     ...(lan ? [lan, ...cards] : cards).map((nic) => ({
       ...nic,
       network: nic.lan ? `LAN ${nic.lan}` : "disconnected",

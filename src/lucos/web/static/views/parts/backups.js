@@ -59,7 +59,7 @@ function OfTarget({ ve, target, names }) {
       ? []
       : [
           {
-            title: "Environment",
+            title: "VE",
             cell: (row) => row.name && html`${row.name} ${isDeleted(row) && html`<${Badge}>deleted<//>`}`,
           },
         ]),
@@ -136,7 +136,7 @@ function rowActions(ve, target, backup, deleted) {
       small
       label="Restore"
       title="Restore a backup of ${ve}"
-      text="This makes a new environment, and overwrites nothing."
+      text="This makes a new VE, and overwrites nothing."
       fields=${fields}
       command=${({ name, network }) => luc("backup", "restore", ...which, ...(name === ve ? [] : ["--as", name]), !network && "--no-network")}
       run=${({ name, network }, options) => post("restorebackup", { ve, target, backup, name: name === ve ? "" : name, network }, options)}

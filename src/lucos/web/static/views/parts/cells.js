@@ -1,9 +1,22 @@
 /** How VMs and hosts look wherever they are listed. */
 
-import { Badge, Command, href, html, Meter, mib, number, seesAll, State, Tags } from "../../kit.js";
+import {
+  Badge,
+  Command,
+  href,
+  html,
+  Meter,
+  mib,
+  number,
+  seesAll,
+  shortNames,
+  State,
+  Tags,
+} from "../../kit.js";
 
 /** @type {(view: string, name: string) => unknown} */
-export const link = (view, name) => name && html`<a href=${href(view, name)} title=${name}>${name}</a>`;
+export const link = (view, name) =>
+  name && html`<a href=${href(view, name)} title=${name}>${view === "vms" ? shortNames(name) : name}</a>`;
 
 /** @param {string} name */
 export const hostLink = (name) => (seesAll() ? link("hosts", name) : name);

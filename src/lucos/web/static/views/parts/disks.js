@@ -1,6 +1,6 @@
 /** The disks of some VMs, and the data disks that they could get. */
 
-import { Action, Card, html, Loaded, luc, mib, post, Table, useQuery } from "../../kit.js";
+import { Action, Card, html, Loaded, luc, mib, post, shortNames, Table, useQuery } from "../../kit.js";
 import { link } from "./cells.js";
 
 const SIZE = { name: "size", label: "Size in GiB", type: "number", min: 1, required: true };
@@ -10,7 +10,7 @@ export function Disks({ vms }) {
   const disks = useQuery("disks", { volumes: true }, { everyMs: 10_000 });
   /** @type {import("../../kit.js").Column<Luc.DiskRow>[]} */
   const columns = [
-    { title: "Disk", cell: (disk) => disk.name },
+    { title: "Disk", cell: (disk) => shortNames(disk.name) },
     { title: "VM", wide: true, cell: (disk) => link("vms", disk.vm) },
     { title: "Size", numeric: true, cell: (disk) => mib(disk.size_mib || disk.size_gib * 1024) },
     { title: "Newest data", cell: (disk) => (disk.why ? `in the trash: ${disk.why}` : disk.safety) },
@@ -67,8 +67,8 @@ function attachedActions({ name: disk, size_gib }) {
     />
     <${Action}
       small
-      label="Snapshot"
-      title="Snapshot ${disk}"
+      label="Save a version"
+      title="Save a version of ${disk}"
       text="luc disk restore goes back to it."
       command=${() => luc("disk", "snapshot", disk)}
       run=${(_, options) => post("snapshotdisk", { disk }, options)}
@@ -100,7 +100,7 @@ function freeActions(disk, vms) {
       label="Delete"
       title="Delete the disk ${disk}"
       confirm=${disk}
-      text="It is deleted with its snapshots. It stays in the trash for a day."
+      text="It is deleted with its versions. It stays in the trash for a day."
       command=${() => luc("disk", "rm", disk)}
       run=${(_, options) => post("deletedisk", { disk }, options)}
     />`;

@@ -9,6 +9,7 @@ import {
   Loaded,
   overview,
   poll,
+  readable,
   Table,
   useEffect,
   useState,
@@ -35,7 +36,7 @@ const COLUMNS = [
   {
     title: "What happened",
     cell: ({ subject, text }) =>
-      html`<span class="event">${!text.includes(subject) && `${subject}: `}${text}</span>`,
+      html`<span class="event">${readable(text.includes(subject) ? text : `${subject}: ${text}`)}</span>`,
   },
   { title: "By", wide: true, cell: (event) => event.data.by },
 ];

@@ -8,6 +8,7 @@ import {
   identity,
   otherSite,
   seesAll,
+  shortNames,
   siteHref,
   State,
   Table,
@@ -60,7 +61,7 @@ export function OtherSites({ rows }) {
 
 /** @type {import("../../kit.js").Column<Luc.SiteVmRow>[]} */
 const VM_COLUMNS = [
-  { title: "VM", cell: (vm) => vm.id },
+  { title: "VM", cell: (vm) => shortNames(vm.id) },
   { title: "State", cell: (vm) => vm.state },
   { title: "Host", cell: (vm) => vm.node },
   { title: "Last seen", cell: (vm) => `${duration(vm.age_s)} ago` },

@@ -1,6 +1,6 @@
 /** The actions that VMs and VEs share, on one or on many. */
 
-import { Action, ApiError, count, html, luc, post } from "../../kit.js";
+import { Action, ApiError, count, html, luc, post, shortNames } from "../../kit.js";
 
 const AT_ONCE = 8;
 export const UP = ["running", "stuck", "paused"];
@@ -21,7 +21,7 @@ const VERBS = [
     label: "Stop",
     op: "stop",
     states: UP,
-    text: 'Guests shut down, as by their power button. One that takes longer than its shutdown_timeout_s loses its power. Disks stay, unless the VE file says disk = "fresh".',
+    text: 'Guests shut down, as by their power button. One that takes longer than its shutdown timeout loses its power. Disks stay, unless the VE file says disk = "fresh".',
   },
   {
     label: "Reboot",
@@ -92,7 +92,7 @@ async function onEach(targets, run, options) {
  * @param {{targets: string[], states?: string[], onDeleted: () => void, children?: unknown}} props
  */
 export function PowerActions({ targets, states, onDeleted, children }) {
-  const subject = targets.length === 1 ? targets[0] : count(targets.length, "VM");
+  const subject = targets.length === 1 ? shortNames(targets[0]) : count(targets.length, "VM");
   const offered = VERBS.filter(
     (verb) => !states || (verb.states?.some((state) => states.includes(state)) ?? true),
   );
@@ -140,8 +140,8 @@ export function TagAction({ ves }) {
     luc("ve", "tag", ve, ...words(add), ...words(remove).flatMap((tag) => ["--remove", tag]));
   return html`<${Action}
     label="Tag"
-    title="Tag ${ves.length === 1 ? ves[0] : count(ves.length, "environment")}"
-    text="A tag belongs to an environment, so all its VMs have it."
+    title="Tag ${ves.length === 1 ? ves[0] : count(ves.length, "VE")}"
+    text="A tag belongs to a VE, so all its VMs have it."
     fields=${[
       { name: "add", label: "Add", hint: "Such as: prod team=web" },
       { name: "remove", label: "Remove" },

@@ -1,6 +1,6 @@
 /** Sites, their hosts, and the VMs on each. */
 
-import { Badge, Card, count, href, html, number, State, toneOf } from "../../kit.js";
+import { Badge, Card, count, href, html, number, shortNames, State, toneOf } from "../../kit.js";
 import { cpuMeter, hostState, isAsleep, link, memoryMeter, witnessLabel } from "./cells.js";
 
 /** VM names are shown only up to this number of VMs. */
@@ -48,7 +48,7 @@ function HostTile({ host, data }) {
   // The keyboard and screen readers reach these VMs through their host.
   const mark = (id, look, text) =>
     html`<a key=${id} tabindex="-1" href=${href("vms", id)} title="${id}: ${text}"
-      ><i class="mark ${look}"></i><span>${id}</span></a
+      ><i class="mark ${look}"></i><span>${shortNames(id)}</span></a
     >`;
   return html`<div class="host-tile ${isAsleep(host) ? "asleep" : toneOf(state)}">
     <div class="row between">

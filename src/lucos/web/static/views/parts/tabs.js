@@ -4,7 +4,8 @@ import { href, html, route } from "../../kit.js";
 export function Tabs({ tabs }) {
   const { view, name, query } = route.value;
   const labels = Object.keys(tabs).filter((label) => tabs[label]);
-  const shown = labels.find((label) => label.toLowerCase() === query.tab) ?? labels[0];
+  const wanted = query.tab === "snapshots" ? "checkpoints" : query.tab; // bookmarks from 0.4.0
+  const shown = labels.find((label) => label.toLowerCase() === wanted) ?? labels[0];
   return html`<nav class="tabs" aria-label="Parts of ${name || view}">
       ${labels.map((label) => html`<a href=${href(view, name, { tab: label.toLowerCase() })} aria-current=${label === shown}>${label}</a>`)}
     </nav>

@@ -9,6 +9,7 @@ import {
   may,
   number,
   overview,
+  shortNames,
   useState,
   useStore,
 } from "../../kit.js";
@@ -113,7 +114,7 @@ function useSelection(filter, total) {
     cell: (vm) =>
       html`<input
         type="checkbox"
-        aria-label="Select ${vm.id}"
+        aria-label="Select ${shortNames(vm.id)}"
         checked=${selected.has(vm.id)}
         onChange=${() => toggle(vm)}
       />`,

@@ -1,6 +1,6 @@
 /** The dialog of a setting. The cluster edits the VE file, and its plan comes before any change. */
 
-import { html, luc, Note, post } from "../../kit.js";
+import { html, luc, Note, post, readable, shortNames } from "../../kit.js";
 import { overloadsOf } from "../../tools/editor/planning.js";
 import { PlanSteps } from "../../tools/editor/proposal.js";
 import { Changes } from "../parts/changes.js";
@@ -15,7 +15,7 @@ import { Changes } from "../parts/changes.js";
 
 /** @param {string} target @param {Form} form @returns {Tools.Action} */
 export const editing = (target, { edits, options, revision = "", ...action }) => ({
-  title: `${action.label}: ${target}`,
+  title: `${action.label}: ${shortNames(target)}`,
   ...action,
   command: (values) => luc("set", target, ...options(values)),
   async review(values, task) {
@@ -31,7 +31,7 @@ export const editing = (target, { edits, options, revision = "", ...action }) =>
       empty: !proposal.diff.length,
       danger: proposal.diff.some((change) => change.irreversible),
       content: html`<${Changes} changes=${proposal.diff} about=${target} />
-        ${[...warnings, ...overloadsOf(proposal)].map((text) => html`<${Note} tone="warn">${text}<//>`)}
+        ${[...warnings, ...overloadsOf(proposal)].map((text) => html`<${Note} tone="warn">${readable(text)}<//>`)}
         ${proposal.plan.actions.length > 0 && html`<${PlanSteps} proposal=${proposal} warnings=${[]} />`}`,
     };
   },

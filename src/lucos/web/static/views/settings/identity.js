@@ -1,31 +1,31 @@
 /** Rename, clone and template. */
 
-import { go, href, html, luc, Note, post, route } from "../../kit.js";
+import { go, href, html, luc, Note, post, route, shortNames } from "../../kit.js";
 import { LongList } from "../../tools/editor/proposal.js";
 import { option } from "../../tools/forms.js";
 import { Changes } from "../parts/changes.js";
 
 /** @param {string} target */
-const shortName = (target) => target.split(".").at(-1);
+const ownName = (target) => target.split(".").at(-1);
 
 /** Without `to`, it asks for the name. @param {string} target @param {string} [to] @returns {Tools.Action} */
 export const renaming = (target, to) => ({
   label: "Rename",
-  title: `Rename ${target}`,
+  title: `Rename ${shortNames(target)}`,
   text: "Its disks, checkpoints, backups, addresses and ssh host keys stay with it.",
-  fields: to ? [] : [{ name: "name", label: "New name", value: shortName(target), required: true }],
+  fields: to ? [] : [{ name: "name", label: "New name", value: ownName(target), required: true }],
   command: ({ name = to }) => luc("rename", target, name || "NAME"),
   async review({ name = to }, options) {
     const found = await post("rename", { target, name, dry_run: true }, options);
     const changes = Object.entries({ [found.old]: found.new, ...found.vms }).map(([old, name]) => ({
-      field: old.includes(".") ? "VM" : "environment",
-      old,
-      new: name,
+      field: old.includes(".") ? "VM" : "VE",
+      old: shortNames(old),
+      new: shortNames(name),
     }));
     return {
       value: found.restarts.length > 0,
       content: html`<${Changes} changes=${changes} />
-        ${found.restarts.length > 0 && html`<${Note} tone="warn">These VMs shut down now, and start again: <${LongList} label="Restarts" items=${found.restarts} /><//>`}
+        ${found.restarts.length > 0 && html`<${Note} tone="warn">These VMs shut down now, and start again: <${LongList} label="Restarts" items=${found.restarts} show=${shortNames} /><//>`}
         ${found.references.length > 0 && html`<p>References to it change in ${found.references.join(", ")}.</p>`}`,
     };
   },
@@ -43,10 +43,10 @@ export function cloning(target) {
   let notes = [];
   return {
     label: "Clone",
-    title: `Clone ${target}`,
-    text: "The clone is a new environment with its own identity. The original keeps running.",
+    title: `Clone ${shortNames(target)}`,
+    text: "The clone is a new VE with its own identity. The original keeps running.",
     fields: [
-      { name: "name", label: "Name of the clone", value: `${shortName(target)}-copy`, required: true },
+      { name: "name", label: "Name of the clone", value: `${ownName(target)}-copy`, required: true },
       {
         name: "address",
         label: "LAN address",
@@ -74,7 +74,7 @@ export function cloning(target) {
       return cloned.vms;
     },
     outcome: (_, { name }) =>
-      html`<p>${name} is a clone of ${target}.</p>
+      html`<p>${name} is a clone of ${shortNames(target)}.</p>
         <${LongList} label="Notes" items=${notes} />`,
   };
 }
@@ -82,9 +82,9 @@ export function cloning(target) {
 /** @param {string} vm @returns {Tools.Action} */
 export const templating = (vm) => ({
   label: "Make a template",
-  title: `Make a template of ${vm}`,
+  title: `Make a template of ${shortNames(vm)}`,
   text: "A template is an image with this VM's boot disk, hardware and size. The VM stays as it is.",
-  fields: [{ name: "image", label: "Name of the template", value: `${shortName(vm)}-base`, required: true }],
+  fields: [{ name: "image", label: "Name of the template", value: `${ownName(vm)}-base`, required: true }],
   command: ({ image }) => luc("template", vm, image || "NAME"),
   run: ({ image }, options) => post("createtemplate", { vm, image }, options),
   outcome: ({ image, notes }) =>

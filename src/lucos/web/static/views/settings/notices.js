@@ -1,6 +1,6 @@
 /** What a VM's user should act on: pending changes, and packets that the LAN filter drops. */
 
-import { Action, Card, Command, href, html, luc, may, Note, post } from "../../kit.js";
+import { Action, Card, Command, href, html, luc, may, Note, post, shortNames } from "../../kit.js";
 import { Changes } from "../parts/changes.js";
 
 /** @param {{vm: Luc.VmRow}} props */
@@ -9,7 +9,7 @@ export function Pending({ vm: { id, state, pending = [] } }) {
     primary
     small
     label="Reboot to apply"
-    title="Reboot ${id}"
+    title="Reboot ${shortNames(id)}"
     text="The guest shuts down cleanly, and boots with the new settings. A reboot from inside the guest does not apply them."
     command=${() => luc("reboot", id)}
     run=${(_, options) => post("reboot", { target: id }, options)}

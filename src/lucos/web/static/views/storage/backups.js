@@ -36,7 +36,7 @@ function Schedules() {
   /** @type {Tools.Column<Luc.ScheduleRow>[]} */
   const columns = [
     {
-      title: "Environment",
+      title: "VE",
       cell: ({ ve }) => (ve === OF_CLUSTER ? "(the cluster)" : link("ves", ve) || "none has the tag"),
     },
     { title: "Tag", cell: (row) => row.tag },
@@ -56,7 +56,7 @@ function Schedules() {
   ];
   return html`<div class="row">
       <${Action} disabled=${!targets} ...${scheduling(targets ?? [])} />
-      <span class="muted">The schedule of a single environment is in the settings of its VMs.</span>
+      <span class="muted">The schedule of a single VE is in the settings of its VMs.</span>
     </div>
     <${Listing}
       label="Schedules"
@@ -73,7 +73,7 @@ const scheduling = (targets, row) => ({
   needs: "govern",
   label: row ? "Edit" : "Add a schedule",
   title: "Back up by tag",
-  text: `All environments with the tag are backed up, now and in future. ${KEEP_TEXT}`,
+  text: `All VEs with the tag are backed up, now and in future. ${KEEP_TEXT}`,
   fields: [
     { name: "tag", label: "Tag", required: true, value: row?.tag },
     ...scheduleFields(targets, row?.schedule),
@@ -87,7 +87,7 @@ const unscheduling = ({ tag, schedule: { target } }) => ({
   needs: "govern",
   label: "Remove",
   title: `Remove ${target ? `the schedule to ${target}` : "all schedules"} of the tag ${tag}`,
-  text: "This concerns all environments with the tag. Their backups stay.",
+  text: "This concerns all VEs with the tag. Their backups stay.",
   danger: true,
   command: () => luc("backup", "schedule", "rm", tag, ...option("--target", target ?? "")),
   run: (_, options) => post("removeschedule", { tag, target: target ?? "" }, options),

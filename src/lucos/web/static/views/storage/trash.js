@@ -1,13 +1,28 @@
 /** Deleted VMs and disks. */
 
-import { Card, count, duration, html, Loaded, luc, mib, post, Table, useQuery } from "../../kit.js";
+import {
+  Card,
+  count,
+  duration,
+  html,
+  Loaded,
+  luc,
+  mib,
+  post,
+  shortNames,
+  Table,
+  useQuery,
+} from "../../kit.js";
 import { option } from "../../tools/forms.js";
 import { Listing, rowActions } from "../../tools/listing.js";
 
 /** @type {Tools.Column<Luc.DeletionRow>[]} */
 const VM_COLUMNS = [
-  { title: "Environment", cell: (row) => row.ve },
-  { title: "VMs", cell: ({ vms }) => (vms.length > 4 ? count(vms.length, "VM") : vms.join(", ")) },
+  { title: "VE", cell: (row) => row.ve },
+  {
+    title: "VMs",
+    cell: ({ vms }) => (vms.length > 4 ? count(vms.length, "VM") : vms.map(shortNames).join(", ")),
+  },
   { title: "Kept for", wide: true, cell: (row) => duration(row.expires_s) },
   {
     title: "",
@@ -17,7 +32,7 @@ const VM_COLUMNS = [
 
 /** @type {Tools.Column<Luc.DiskRow>[]} */
 const DISK_COLUMNS = [
-  { title: "Disk", cell: (disk) => disk.name },
+  { title: "Disk", cell: (disk) => shortNames(disk.name) },
   { title: "Size", numeric: true, wide: true, cell: (disk) => mib(disk.size_mib) },
   { title: "Why", cell: (disk) => disk.why },
   { title: "Data", wide: true, cell: (disk) => disk.safety },
@@ -61,13 +76,13 @@ const undo = ({ ve }) => ({
 /** @param {Luc.DiskRow} row @returns {Tools.Action} */
 const recovery = ({ id, name }) => ({
   label: "Restore",
-  title: `Restore the disk ${name}`,
+  title: `Restore the disk ${shortNames(name)}`,
   fields: [
     {
       name: "disk",
       label: "As the data disk",
       value: `${name.replace(".", "-")}-restored`,
-      hint: `If you name none, it becomes ${name} again, and a present disk of that name goes to the trash. Stop its VM first.`,
+      hint: `If you name none, it becomes ${shortNames(name)} again, and a present disk of that name goes to the trash. Stop its VM first.`,
     },
   ],
   command: ({ disk }) => luc("trash", "restore", "disk", id, ...option("--as", disk)),
@@ -77,10 +92,10 @@ const recovery = ({ id, name }) => ({
 /** @param {Luc.DiskRow} row @returns {Tools.Action} */
 const discarding = ({ id, name }) => ({
   label: "Delete",
-  title: `Permanently delete ${name} from the trash`,
+  title: `Permanently delete ${shortNames(name)} from the trash`,
   text: "This cannot be undone.",
   danger: true,
-  confirm: name,
+  confirm: shortNames(name),
   command: () => luc("trash", "rm", id),
   run: (_, options) => post("discard", { id }, options),
 });
