@@ -39,7 +39,7 @@ sites/confirmed/ sites/directory sites/exchanger
     sites/names/ sites/offer/
     sites/outage/ sites/profile/
 sites/protected/ sites/pull/ sites/recovery/
-sites/standby-sender sites/standby/ sites/summary/ sites/verdicts/
+sites/standby-sender sites/standby/ sites/summary/ sites/trial/ sites/verdicts/
 span/
 split/current split/host/ totp-uses
 undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
@@ -62,7 +62,7 @@ FATES = {
     sites/names/ sites/offer/
     sites/outage/ sites/profile/
         sites/protected/ sites/pull/ sites/recovery/ sites/standby-sender sites/standby/ sites/summary/ span/
-        split/current upgrade usage-meter usage/ web/sessions""",
+        sites/trial/ split/current upgrade usage-meter usage/ web/sessions""",
 }
 ADVICE = {
     "backup/target/": "backup targets",
@@ -71,6 +71,7 @@ ADVICE = {
     "web/access": "OIDC client secret",
     "shared/copy": "OIDC client secret",
     "sites/standby/": "all user_data",
+    "sites/trial/": "all user_data",
     "web/sessions": "passwords of users",
     **dict.fromkeys(
         ("ve/", "checkpoint/", "span/", "undo/", "undo-checkpoint/", "queue/vjob/"), "all user_data"

@@ -21,6 +21,7 @@ from lucos.common.tomlfile import Document, Places
 from lucos.environments.vefile.cloud_init import CloudInitTable, read_cloud_init
 from lucos.environments.vefile.job import JobTable, read_job
 from lucos.environments.vefile.network import (
+    PORT_MAX,
     NetworkTable,
     PublishTable,
     read_network,
@@ -49,9 +50,11 @@ from lucos.model.safe_strings import LanName, Uuid
 from lucos.model.tags import Tags, checked_tags
 from lucos.model.ve.allow_rules import Allow
 from lucos.model.ve.backup import Schedule
+from lucos.model.ve.calendar import window_of
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.ve.network import TCP, UDP, of_protocol
 from lucos.model.ve.span import MEMBERS_MAX
+from lucos.model.ve.update import CheckText, HealthCheck, Update
 from lucos.model.vefile import VeFile
 from lucos.model.vm.data_disk import DISKS_MAX, DiskGib, DiskName
 from lucos.model.vm.durability import HOST, OTHER_SITE, REPLICATED, TO_SITE, Replica, VeDurability
@@ -150,6 +153,7 @@ class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     card: list[CardTable] = []
     limits: _Limits = _Limits()
     site: str = ""
+    check: CheckText | None = None
 
     def cards(self) -> list[CardTable]:
         return [CardTable(*(getattr(self, key) for key in CardTable.__struct_fields__)), *self.card]
@@ -183,6 +187,7 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
     constraints: _Constraints = msgspec.field(default_factory=_Constraints)
     reliability: _Reliability = _Reliability()
     backup: Schedule | None = None
+    update: Update = Update()
     job: JobTable = msgspec.field(default_factory=JobTable)
     fleet: Rollout = Rollout()
     network: NetworkTable | None = None
@@ -321,6 +326,7 @@ def _described(
             part.check()
         except InputError as error:
             raise places.error(error.message, "backup", 0, key, hint=error.hint) from None
+    _check_update(content, places)
     vms = _vm_names(content.vm, places)
     content.vm = [replace(group, near=_near(content, n, places)) for n, group in enumerate(content.vm)]
     ids = {f"{content.ve.name}.{vm}": number for vm, number in vms.items()}
@@ -413,6 +419,21 @@ def _described(
         after=tuple(content.ve.after) or msgspec.UNSET,
         sites=_sites(content, places) or msgspec.UNSET,
     )
+
+
+def _check_update(content: _File, places: Places) -> None:
+    try:
+        window_of(content.update.window)
+    except InputError as error:
+        raise places.error(error.message, "update", 0, "window", hint=error.hint) from None
+    for number, group in enumerate(content.vm):
+        port = HealthCheck.parse(group.check).port if group.check else 0
+        if port > PORT_MAX:
+            raise places.error(f"{port} is not a port", "vm", number, "check")
+        if port and not (content.network or content.publish):
+            why = f"hosts reach the ports of {group.name} only through a VE network"
+            hint = 'add [network], or check inside the guest with "exec:COMMAND"'
+            raise places.error(why, "vm", number, "check", hint=hint)
 
 
 def _sites(content: _File, places: Places) -> dict[str, tuple[str, ...]]:

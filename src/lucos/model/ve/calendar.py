@@ -27,8 +27,10 @@ _UNITS = {
 }
 _UNITS_S = {"min": 60.0, "h": HOUR_S, "day": DAY_S, "month": 30 * DAY_S}
 _WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
-_START = re.compile(r"(?:([A-Za-z,+. -]+) )?([01]?\d|2[0-3]):([0-5]\d)(?: ([\w+/-]+))?", re.ASCII)
+_DAYS, _TIME, _ZONE = r"(?:([A-Za-z,+. -]+) )?", r"([01]?\d|2[0-3]):([0-5]\d)", r"(?: ([\w+/-]+))?"
+_START = re.compile(_DAYS + _TIME + _ZONE, re.ASCII)
 _START_HINT = 'write "02:30 UTC", "Sun 02:30 Europe/Paris" or "Mon-Fri 22:00 America/New_York"'
+_WINDOW = re.compile(rf"{_DAYS}{_TIME} ?- ?{_TIME}{_ZONE}", re.ASCII)
 
 
 class Period(NamedTuple):
@@ -50,6 +52,33 @@ class Start(NamedTuple):
     time_s: int = 0
     zone: tzinfo = UTC
     weekdays: frozenset[int] = frozenset()
+
+
+class Window(NamedTuple):
+    """A time of day that starts on `weekdays`, and may end on the next day. No `zone` means local time."""
+
+    start_s: int = 0
+    length_s: float = DAY_S
+    zone: tzinfo | None = None
+    weekdays: frozenset[int] = frozenset()
+
+    def is_open(self, unix_s: float) -> bool:
+        shifted = datetime.fromtimestamp(unix_s, self.zone) - timedelta(seconds=self.start_s)
+        open_s = 3600 * shifted.hour + 60 * shifted.minute
+        return open_s < self.length_s and (not self.weekdays or shifted.weekday() in self.weekdays)
+
+
+def window_of(text: str) -> Window:
+    """An empty text is always open. Raises `InputError`."""
+    if not text:
+        return Window()
+    if not (found := _WINDOW.fullmatch(re.sub(r"- ?24:00", "-00:00", " ".join(text.split())))):
+        hint = 'write "02:00-04:00", or "Mon-Fri 22:00-05:00 Europe/Paris"'
+        raise InputError(f"{text!r} is not a time window", hint=hint)
+    days, zone = found[1], found[6]
+    start_s, end_s = (3600 * int(found[at]) + 60 * int(found[at + 1]) for at in (2, 4))
+    weekdays = _weekdays(days) if days else frozenset()
+    return Window(start_s, (end_s - start_s) % DAY_S or DAY_S, _zone(zone) if zone else None, weekdays)
 
 
 @lru_cache(maxsize=256)
@@ -88,7 +117,7 @@ def _weekdays(text: str) -> frozenset[int]:
         for index, name in enumerate(_WEEKDAYS):
             if len(word) >= 3 and f"{name}s".startswith(word):
                 return index
-        raise InputError(f"{word!r} is not a weekday", hint=_START_HINT)
+        raise InputError(f"{word!r} is not a weekday", hint='write "Sun", "Sat,Sun" or "Mon-Fri"')
 
     days: set[int] = set()
     for part in re.split(r"[,+ ]+", re.sub(r" ?(-|\.\.) ?", "-", text.lower().strip(", "))):
