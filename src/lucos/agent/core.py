@@ -32,6 +32,8 @@ from lucos.power.saving.controller import PowerSaver
 from lucos.power.service import PowerService
 from lucos.power.upkeep_waker import UpkeepWaker
 from lucos.sites.copies.controller import SiteCopies
+from lucos.sites.copies.distribution import ImageDistribution
+from lucos.sites.copies.pin_store import PinStore, WorkerPinStore
 from lucos.sites.exchange import SiteExchange
 from lucos.sites.handover.controller import SiteHandover
 from lucos.sites.replacement.controller import SiteReplacement
@@ -65,6 +67,7 @@ class Agent(AgentComponents):
         self.backups = BackupRunner(self)
         self.web = WebService(self)
         self.services = Services()
+        self.services.add(WorkerPinStore(self), PinStore)
         self.registry_supervisor = self.services.add(RegistrySupervisor(self, self.note))
         self.power = self.services.add(PowerService(self, switches, machine), PowerControl)
         self.overview = self.services.add(OverviewService(self, simulated=simulated))
@@ -80,6 +83,7 @@ class Agent(AgentComponents):
             UpkeepWaker(self),
             SiteGateway(self),
             SiteCopies(self),
+            ImageDistribution(self),
             SiteReplacement(self),
             DirectoryWatcher(self, self.sites),
             SiteExchange(self, self.sites, alerter.faults, troubles_of),

@@ -20,11 +20,11 @@ from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import Failure, print_line
 from lucos.common.plain import amount
 from lucos.control.config import AgentConfig
-from lucos.control.image_worker import COPY_JOB, DOWNLOAD, FILE_SESSION, Report, Task
+from lucos.control.image_worker import COPY_JOB, DOWNLOAD, FILE_SESSION, PIN_JOB, Report, Task
 from lucos.images.formats.writer import blocks_of
 from lucos.images.stores.outages import patiently
 from lucos.model.image_source import ImageSource
-from lucos.storage.copies.jobs import Job, run_job
+from lucos.storage.copies.jobs import Job, PinJob, run_job, run_pin_job
 from lucos.storage.image_operations import ImageOperations, StreamedSource
 from lucos.storage.source_fetch import fetch_source
 
@@ -83,6 +83,8 @@ def _work(operations: ImageOperations, task: Task) -> object:
 
     if task.op == DOWNLOAD:
         return _download(operations, msgspec.json.decode(task.args, type=ImageSource))
+    if task.op == PIN_JOB:
+        return run_pin_job(operations.images, msgspec.json.decode(task.args, type=PinJob))
     if task.op == COPY_JOB:
         return run_job(operations.images, msgspec.json.decode(task.args, type=Job), task.connection, progress)
     request = msgspec.json.decode(task.args, type=requests.REQUESTS[task.op])

@@ -26,7 +26,7 @@ from lucos.control.context import Context
 from lucos.model import Event
 from lucos.model.image_source import ImageSource
 from lucos.model.ready import ready
-from lucos.storage.copies.jobs import Job
+from lucos.storage.copies.jobs import Job, PinJob
 from lucos.storage.copies.protocol import Copy
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 STOP_S = 10.0
 """Grace period between SIGTERM and SIGKILL. A kill harms the store no more than a power cut."""
-COPY_JOB, DOWNLOAD = "copy job", "download"
+COPY_JOB, PIN_JOB, DOWNLOAD = "copy job", "pin job", "download"
 FILE_SESSION = "backup files"
 
 T = TypeVar("T")
@@ -88,6 +88,10 @@ async def run_copy_job(
 ) -> list[Copy]:
     task = Task(config, "", COPY_JOB, msgspec.json.encode(job), connection)
     return await run_task(task, list[Copy], None, progress)
+
+
+async def run_pin_job(config: AgentConfig, job: PinJob, kind: type[T]) -> T:
+    return await run_task(Task(config, "", PIN_JOB, msgspec.json.encode(job)), kind, None, None)
 
 
 async def run_fetch(

@@ -30,8 +30,10 @@ from lucos.overlay import Member
 from lucos.simulator.adapters import NoGuests, NoKeys, SimulatedDiskService
 from lucos.simulator.cells import MEMBERSHIP_PORT
 from lucos.simulator.cluster import SimulatedCluster
+from lucos.simulator.pin_store import SimulatedPinStore
 from lucos.simulator.runtime import SimulatedRuntime
 from lucos.simulator.sleep.bmcs import SimulatedBmcs, SimulatedMachine
+from lucos.sites.copies.pin_store import PinStore
 
 T = TypeVar("T")
 
@@ -87,6 +89,7 @@ class SimulatedAgent(Agent):
         self.services.add(SimulatedDiskService(self.cell.storage.store.forget_host), DiskService)
         self.services.add(NoKeys(), Exclusion)
         self.services.add(NoKeys(), Renewer)
+        self.services.add(SimulatedPinStore(self.cell.pins, self.sites), PinStore)
 
     def _on_event(self, event: Event) -> None:
         self.events.record(event)

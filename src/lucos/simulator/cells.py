@@ -15,6 +15,7 @@ from lucos.hypervisors.simulated.fleet import SimulatedFleet
 from lucos.overlay import MEMBERSHIP, Coordinate, Member
 from lucos.overlay.detection_time import draw_detection_s
 from lucos.simulator.oracle import OraclePlatform
+from lucos.simulator.pin_store import Pins
 from lucos.simulator.platform import HostPlan, Platform
 
 MEMBERSHIP_PORT = 7411
@@ -30,6 +31,7 @@ class SimulatedCell:
         self.names = [host.name for host in hosts]
         self.storage = fleet.storage_of(self.names[0])
         self.registry = self.storage.store.registry
+        self.pins = Pins()
         self.oracle: OraclePlatform | None = None
         self.seeds = tuple(f"{host}:{MEMBERSHIP_PORT}" for host in self.names[:2])
         self._simulation = fleet.simulation

@@ -45,6 +45,8 @@ DOWNLOADS = "downloads"
 SENDING = "sending"
 PULL, STANDBY = "pull", "standby"
 """Name prefixes of the hidden images that receive data from other sites."""
+PIN = "pin"
+"""Marks the hidden images of `copies.pinned`."""
 PULL_KEPT_S = 86_400.0
 WATCH_S = 1.0
 _FETCHED_AT_ONCE_BYTES = 16 * 1024 * 1024
@@ -221,6 +223,9 @@ class Library:
     def _check_no_vm_has(self, name: str) -> None:
         """Raise `Refused` if a VM holds the image: after a new version, its writes could not be committed."""
         _check_not_in_trash(name)
+        if self.catalogue.has(name) and self.catalogue.get(name).about.get("of") == PIN:
+            hint = f"luc image clone {name} NAME makes a copy that can change"
+            raise Refused(f"{name} is pinned: it has the same content in all sites", hint=hint)
         if Generations(self.blobs).is_open(name):
             hint = f"luc stop {name} first; luc checkpoint restore goes back to a checkpoint"
             raise Refused(f"{name} is the disk of a VM, and its latest data is on that VM's host", hint=hint)

@@ -106,13 +106,17 @@ class Stock:
 
     def users_of(self, image: str) -> set[str]:
         """The VEs, jobs and data disks that would read this image at a later start."""
+        return {name for name, reference in self.image_uses if reference.partition("@")[0] == image}
+
+    @property
+    def image_uses(self) -> list[tuple[str, str]]:
+        """Pairs of a VE, job or data disk, and a reference to an image."""
         vms = [vm for ve in self.records for vm in ve.vms] + [
             vm for j in self.live.jobs.values() for vm in j.vms
         ]
         vms += [vm for span in self.spans for vm in span.ve.vms]
         uses = [(vm.ve, each) for vm in vms for each in images_in([vm])]
-        uses += [(name, record.disk.image) for name, record in self.live.disks.items()]
-        return {name for name, reference in uses if reference.partition("@")[0] == image}
+        return uses + [(name, record.disk.image) for name, record in self.live.disks.items()]
 
     def images_of(self, account: Account) -> set[str]:
         """The images that the owner has created, and those of the owner's VMs and data disks."""

@@ -31,6 +31,7 @@ from lucos.registry.renewal import renewing
 from lucos.sites.copies import transfer
 from lucos.sites.copies.records import OFFERS, PULLS, Offer
 from lucos.storage.copies.jobs import Publish
+from lucos.storage.copies.pinned import origin_prefix
 from lucos.storage.copies.protocol import Copy, Slot, Source, slot_name
 from lucos.storage.library import PULL
 
@@ -62,20 +63,10 @@ async def offer_image(context: Context, request: requests.OfferImage) -> ImageOf
             await OFFERS.delete(agent, ticket)
     ticket, reference = secrets.token_hex(16), f"{image.name}@{image.version}"
     await OFFERS.put(agent, ticket, Offer(site, user, reference, image.blob, unix_s() + OFFER_S))
-    note = f"{_origin_prefix(agent.sites.name, image.name)}{image.version} ({image.blob})"
+    note = f"{origin_prefix(agent.sites.name, image.name)}{image.version} ({image.blob})"
     if original := _ORIGINAL.search(image.note):
         note = f"{note}, {original[0]}"[:NOTE_CHARS_MAX]
     return ImageOffer(ticket, image.size_bytes, note)
-
-
-def is_copy(note: str, site: str, image: str) -> bool:
-    """A copy of a copy names the original too, as when a migration has brought the image."""
-    return any(origin.startswith(_origin_prefix(site, image)) for origin in note.split(", "))
-
-
-def _origin_prefix(site: str, image: str) -> str:
-    """The stored prefix of the note that marks a copy of another site's image."""
-    return f"from {site}/{image}@"
 
 
 async def send_offered(agent: AgentComponents, peer: str, request: Fetch, stream: ByteStream) -> None:

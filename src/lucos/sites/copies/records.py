@@ -24,6 +24,21 @@ PULLS = Table("sites/pull/", str)
 """By the local name of the image. The pull in progress holds the record's lease."""
 
 
+class Pinned(msgspec.Struct, frozen=True):
+    """This site's copy of a pin. `state` says what is under way or has `failed`. It serves `receivers`."""
+
+    stored: bool = False
+    aliased: bool = False
+    state: str = ""
+    failed: bool = False
+    receivers: tuple[str, ...] = ()
+
+
+PINNED = Table("sites/pinned/", Pinned)
+"""By the pin's image."""
+FETCHER = Table("sites/pin-fetcher", bytes)
+
+
 class Protected(msgspec.Struct, frozen=True):
     """A VE of this cell has a standby copy in `site`. Times are Unix times.
 

@@ -19,9 +19,9 @@ from lucos.api import requests
 from lucos.common.errors import AlreadyExists, Forbidden, InputError, LucError, UnknownObject, Unreachable
 from lucos.control.context import Context, Permission
 from lucos.control.table import TABLE, OwnerAccess, operation
-from lucos.sites.copies.images import is_copy
 from lucos.sites.health import outages_of
 from lucos.sites.shared.replication import failing_cells
+from lucos.storage.copies.pinned import is_copy
 
 LIST_S = 20.0
 

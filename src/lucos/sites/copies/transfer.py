@@ -66,14 +66,14 @@ async def send(
     progress: CopyProgress | None = None,
 ) -> list[Copy]:
     """Returns once the receiver has finished the stream, as a handler does by returning."""
-    return await _relay(agent, stream, jobs.Send(sources), progress, throttle)
+    return await relay(agent, stream, jobs.Send(sources), progress, throttle)
 
 
 async def receive(
     agent: AgentContext, stream: ByteStream, slots: Sequence[Slot], progress: CopyProgress | None = None
 ) -> list[Copy]:
     """One slot for each source. Clone the copies, and then `discard` the slots."""
-    return await _relay(agent, stream, jobs.Receive(slots), progress)
+    return await relay(agent, stream, jobs.Receive(slots), progress)
 
 
 async def clone(agent: AgentContext, references: Mapping[str, str]) -> list[Copy]:
@@ -85,7 +85,7 @@ async def discard(agent: AgentContext, slots: Collection[str]) -> None:
         await run_copy_job(agent.config, jobs.Discard([*slots]))
 
 
-async def _relay(
+async def relay(
     agent: AgentContext,
     stream: ByteStream,
     job: jobs.Job,

@@ -14,11 +14,23 @@ import msgspec
 from lucos.common.errors import LucError, UnknownObject
 from lucos.common.jsonlines import Failure
 from lucos.disks.guest.nvram import Nvram
+from lucos.images.stores.base import StoreFull
 from lucos.images.stores.outages import patiently
-from lucos.storage.copies.protocol import SLOT_SUFFIX, Channel, Copy, Progress, Slot, Source
+from lucos.storage.copies import pinned
+from lucos.storage.copies.protocol import (
+    SLOT_SUFFIX,
+    Channel,
+    Copy,
+    Pin,
+    Progress,
+    Slot,
+    Source,
+    malformed,
+    slot_name,
+)
 from lucos.storage.copies.receiver import receive
 from lucos.storage.copies.sender import send
-from lucos.storage.library import Library
+from lucos.storage.library import PULL, Library
 
 SILENCE_S = 900.0
 PROGRESS_S = 1.0
@@ -54,7 +66,46 @@ class Publish(msgspec.Struct, frozen=True, tag=True):
     as_version: bool = False
 
 
-Job = Send | Receive | Discard | Clone | Publish
+class ReceivePin(msgspec.Struct, frozen=True, tag=True):
+    """Yields no copy if this store is full. An error could be the sender's."""
+
+    pin: Pin
+
+
+class Describe(msgspec.Struct, frozen=True, tag=True):
+    reference: str
+    site: str
+
+
+class Keep(msgspec.Struct, frozen=True, tag=True):
+    pin: Pin
+
+
+class SetAlias(msgspec.Struct, frozen=True, tag=True):
+    pin: Pin
+    tags: tuple[str, ...]
+    owners: Sequence[str]
+
+
+class Prune(msgspec.Struct, frozen=True, tag=True):
+    needed: Sequence[str]
+
+
+Job = Send | Receive | ReceivePin | Discard | Clone | Publish
+PinJob = Describe | Keep | SetAlias | Prune
+
+
+def run_pin_job(images: Library, job: PinJob) -> Pin | bool | None:
+    match job:
+        case Describe():
+            return pinned.describe(images, job.reference, job.site)
+        case Keep(pin):
+            return pinned.keep(images, pin, pin.name) or pinned.keep(images, pin, f"{pin.name}@{pin.version}")
+        case SetAlias():
+            pinned.set_alias(images, job.pin, job.tags, job.owners)
+        case Prune():
+            pinned.prune(images, {*job.needed})
+    return None
 
 
 def run_job(images: Library, job: Job, descriptor: int, progress: Progress) -> list[Copy]:
@@ -63,17 +114,38 @@ def run_job(images: Library, job: Job, descriptor: int, progress: Progress) -> l
             return _converse(images, send, job.sources, descriptor, progress)
         case Receive():
             return _converse(images, receive, job.slots, descriptor, progress)
+        case ReceivePin():
+            return _receive_pin(images, job.pin, descriptor, progress)
         case Discard():
             for slot in job.slots:
-                assert slot.endswith(SLOT_SUFFIX)
-                with suppress(UnknownObject):
-                    images.catalogue.remove(slot)
+                _discard(images, slot)
             return []
         case Clone():
             clones = (Publish(reference, slot, "", "") for slot, reference in job.references.items())
             return [_publish(images, each, as_slot=True) for each in clones]
         case Publish():
             return [_publish(images, job)]
+
+
+def _discard(images: Library, slot: str) -> None:
+    assert slot.endswith(SLOT_SUFFIX)
+    with suppress(UnknownObject):
+        images.catalogue.remove(slot)
+
+
+def _receive_pin(images: Library, pin: Pin, descriptor: int, progress: Progress) -> list[Copy]:
+    slot = Slot(slot_name(PULL, pin.image), pin.size_bytes, pin=pin)
+    try:
+        (copy,) = _converse(images, receive, [slot], descriptor, progress)
+    except StoreFull:  # the site's VMs need the space more
+        with suppress(LucError):
+            _discard(images, slot.image)
+            images.collect()
+        return []
+    if not pinned.keep(images, pin, copy.reference):
+        raise malformed(f"a part of {pin.name} is missing")
+    _discard(images, slot.image)
+    return [copy]
 
 
 def _converse(

@@ -4,10 +4,14 @@
 2. If the sender lacks that origin, the receiver sends a digest of each leaf of its tree.
 3. The sender offers the hashes of the differing chunks in batches, and sends the chunks that are wanted.
 4. After an empty batch, the receiver answers with its `Copy`.
+
+For a `Pin`, the sender adds the digests of its leaves to step 1, and offers whole leaves. The receiver thus
+verifies each hash before it looks up or stores the chunk.
 """
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
@@ -46,12 +50,30 @@ _FRAMES = Framing(FLAGGED, CHUNK_BYTES_MAX + 1024)  # the flag marks a `Failure`
 ready(Failure)
 
 
+class Pin(msgspec.Struct, frozen=True):
+    """The content of `name@version` in the site `origin`. `digest` covers data, `about` and NVRAM."""
+
+    name: str
+    digest: str
+    size_bytes: int
+    data_bytes: int
+    about: dict[str, str]
+    origin: str
+    version: int = 0
+
+    @property
+    def image(self) -> str:
+        """Its name in every site. Without . and +, it cannot be taken for the disk of a VM."""
+        return f"{re.sub('[.+]', '-', self.name)[:100]}-{self.digest[:12]}"
+
+
 class Source(msgspec.Struct, frozen=True):
     """A `reference` such as `NAME@7`, or else the version `number` of a `blob`. Both must agree."""
 
     reference: str = ""
     blob: str = ""
     number: int = 0
+    pinned: bool = False
 
 
 class Slot(msgspec.Struct, frozen=True):
@@ -62,6 +84,7 @@ class Slot(msgspec.Struct, frozen=True):
     keep: int = 0
     hint: str = "repeat the command"
     """What to do about a disk that is too large."""
+    pin: Pin | None = None
 
 
 class Copy(msgspec.Struct, frozen=True):
@@ -135,7 +158,17 @@ def leaf_digests(snapshot: Snapshot) -> Iterator[tuple[int, bytes]]:
     """The index and digest of each leaf with data. Digests do not depend on codecs or providers."""
     for leaf, _ in groupby(first // FANOUT for first, _ in snapshot.tree.runs()):
         refs = snapshot.refs(leaf * FANOUT, FANOUT)
-        yield leaf, digest(b"".join(ref.hash if ref else bytes(32) for ref in refs))
+        yield leaf, leaf_digest(ref.hash if ref else None for ref in refs)
+
+
+def leaf_digest(hashes: Iterable[bytes | None]) -> bytes:
+    return digest(b"".join(each or bytes(32) for each in hashes))
+
+
+def write_leaves(channel: Channel, snapshot: Snapshot) -> None:
+    for batch in batches(leaf_digests(snapshot), OFFER_CHUNKS):
+        channel.write(Hashes(dict(batch)))
+    channel.write(Hashes())
 
 
 def batches(items: Iterable[T], size: int) -> Iterator[list[T]]:

@@ -5,25 +5,35 @@ from __future__ import annotations
 import time
 import zlib
 from collections import defaultdict, deque
-from contextlib import suppress
 from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
-from lucos.common.errors import Busy, Refused, UnknownObject, Unreachable
+from lucos.common.errors import Busy, Refused, Unreachable
 from lucos.common.plain import amount
 from lucos.disks.guest.nvram import Nvram
 from lucos.images.blobs import Blobs, ChunkRef, Version
 from lucos.images.blobs.blobs import DRAFT_CHUNKS, DRAFT_LEAVES, Chunks
-from lucos.images.blobs.chunks import CODECS, check_codec, digest, pack, unpack
+from lucos.images.blobs.chunks import CHUNK_BYTES_MIN, CODECS, check_codec, digest, pack, unpack
 from lucos.images.blobs.tree import FANOUT
 from lucos.images.boot_detection import BOTH, CD
 from lucos.images.stores.base import Data
 from lucos.images.stores.outages import Started, ride_out
 from lucos.model.vm.hardware import FIELDS, Hardware
 from lucos.storage.copies import protocol
-from lucos.storage.copies.protocol import Channel, Copy, Description, Hashes, Origin, Slot, batches, malformed
+from lucos.storage.copies.pinned import content_digest, drop_version
+from lucos.storage.copies.protocol import (
+    Channel,
+    Copy,
+    Description,
+    Hashes,
+    Origin,
+    Pin,
+    Slot,
+    batches,
+    malformed,
+)
 from lucos.storage.library import Library
 
 PUBLISH_S = 300.0
@@ -32,20 +42,22 @@ VERSIONS_KEPT = 3
 NVRAM_BYTES_MAX = 2**26
 _BOOT_KEYS = {*FIELDS, *BOTH, CD, "ready", "memory_min_mib"}
 
+Leaves = dict[int, bytes | None]
+
 
 def receive(images: Library, channel: Channel, slot: Slot, progress: protocol.Progress) -> Copy:
     blobs, wanted = images.blobs, channel.read(Description)
     _check(wanted, slot)
+    leaves = _pinned_leaves(channel, wanted, slot.pin) if slot.pin else None
     version = _open_slot(images, slot, wanted)
-    origin = msgspec.json.decode(version.note, type=Origin) if version.note.startswith("{") else None
+    has_origin = version.note.startswith("{") and not slot.pin  # another sender may have lied
+    origin = msgspec.json.decode(version.note, type=Origin) if has_origin else None
     channel.write((origin,))
     if not channel.read(bool):
-        for batch in batches(protocol.leaf_digests(blobs.snapshot(version)), protocol.OFFER_CHUNKS):
-            channel.write(Hashes(dict(batch)))
-        channel.write(Hashes())
+        protocol.write_leaves(channel, blobs.snapshot(version))
     receiver = _Receiver(blobs, channel, version, wanted, progress)
     if receiver.total or origin != wanted.origin:
-        while not receiver.receive_part():
+        while not receiver.receive_part(leaves):
             pass
     else:
         channel.read(Hashes)
@@ -72,6 +84,23 @@ def _check(wanted: Description, slot: Slot) -> None:
         raise malformed(str(error)) from None
 
 
+def _pinned_leaves(channel: Channel, wanted: Description, pin: Pin) -> Leaves:
+    leaves: Leaves = {}
+    leaves_max = pin.size_bytes // (FANOUT * CHUNK_BYTES_MIN) + 1
+    while len(leaves) <= leaves_max and (batch := channel.read(Hashes).by_index):
+        leaves |= batch
+    if content_digest(wanted, leaves, pin.about, wanted.nvram) != pin.digest:
+        raise malformed(f"it is not the pinned version of {pin.name}")
+    return leaves
+
+
+def _check_offer(offer: dict[int, bytes | None], pinned: Leaves) -> None:
+    for leaf in {index // FANOUT for index in offer}:
+        hashes = (offer.get(leaf * FANOUT + at) for at in range(FANOUT))
+        if protocol.leaf_digest(hashes) != pinned.get(leaf):
+            raise malformed("a chunk is not of the pinned version")
+
+
 def _open_slot(images: Library, slot: Slot, wanted: Description) -> Version:
     """The slot's latest version, which has the wanted chunk size and at most the wanted size."""
     blobs, catalogue = images.blobs, images.catalogue
@@ -86,16 +115,10 @@ def _open_slot(images: Library, slot: Slot, wanted: Description) -> Version:
         latest, *older = blobs.log(catalogue.get(slot.image).blob)
         for age, version in enumerate(older, 1):
             if version.number < slot.keep or (age >= VERSIONS_KEPT and version.number != slot.keep):
-                _drop(blobs, version)
+                drop_version(blobs, version)
         if latest.chunk_bytes != wanted.chunk_bytes or latest.size_bytes > wanted.size_bytes:
             return blobs.succeed(latest.blob, blobs.latest(empty()))
     return latest
-
-
-def _drop(blobs: Blobs, version: Version) -> None:
-    with suppress(Refused, UnknownObject):  # pinned, or dropped meanwhile
-        blobs.drop(version.blob, version.number)
-        Nvram(blobs).forget(version.blob, version.number)
 
 
 class _Receiver:
@@ -107,7 +130,7 @@ class _Receiver:
         self.version, self.total = base, channel.read(int)
         self.sent_bytes = self._done = self._next_index = 0
 
-    def receive_part(self) -> bool:
+    def receive_part(self, pinned: Leaves | None) -> bool:
         """Receive batches, and publish them as one version. Returns whether that version is complete."""
         chunks: Chunks = {}
         leaves: set[int] = set()
@@ -115,6 +138,8 @@ class _Receiver:
         with self._blobs.protecting():
             try:
                 while offer := self._channel.read(Hashes).by_index:
+                    if pinned is not None:
+                        _check_offer(offer, pinned)
                     self._receive_batch(offer, chunks)
                     leaves.update(index // FANOUT for index in offer)
                     if len(chunks) >= DRAFT_CHUNKS or len(leaves) >= DRAFT_LEAVES or time.monotonic() > end_s:
@@ -136,7 +161,7 @@ class _Receiver:
             raise Busy("another copy of this disk is under way", hint="try again")
         self.version = version
         if not before.note:
-            _drop(self._blobs, before)
+            drop_version(self._blobs, before)
 
     def _receive_batch(self, offer: dict[int, bytes | None], chunks: Chunks) -> None:
         places, tree = defaultdict[bytes, list[int]](list), self._blobs.versions.tree(self.version)

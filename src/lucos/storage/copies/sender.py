@@ -37,8 +37,13 @@ def send(images: Library, channel: Channel, source: Source, progress: protocol.P
         channel.write(
             Description(origin, version.size_bytes, version.chunk_bytes, version.codec, about, nvram)
         )
+        if source.pinned:
+            protocol.write_leaves(channel, snapshot)
         masks = _differences(blobs, channel, snapshot)
+        if source.pinned:
+            masks = {leaf: _whole_leaf(version, leaf) for leaf, mask in masks.items() if mask}
         done, total = 0, sum(mask.bit_count() for mask in masks.values())
+        channel.write(total)
         for offer in map(dict, batches(_refs(snapshot, masks), protocol.OFFER_CHUNKS)):
             channel.write(Hashes({index: ref.hash if ref else None for index, ref in offer.items()}))
             wanted = channel.read(set[int])
@@ -80,11 +85,15 @@ def _differences(blobs: Blobs, channel: Channel, snapshot: Snapshot) -> dict[int
     while not base and (theirs := channel.read(Hashes).by_index):
         ours = ours or dict(protocol.leaf_digests(snapshot))
         for leaf, found in theirs.items():
-            if (count := min(FANOUT, snapshot.version.chunks - leaf * FANOUT)) <= 0:
-                raise protocol.malformed("a leaf lies outside the disk")
-            masks[leaf] = 0 if found == ours.get(leaf) else 2**count - 1
-    channel.write(sum(mask.bit_count() for mask in masks.values()))
+            whole = _whole_leaf(snapshot.version, leaf)
+            masks[leaf] = 0 if found == ours.get(leaf) else whole
     return masks
+
+
+def _whole_leaf(version: Version, leaf: int) -> int:
+    if (count := min(FANOUT, version.chunks - leaf * FANOUT)) <= 0:
+        raise protocol.malformed("a leaf lies outside the disk")
+    return (1 << count) - 1
 
 
 def _base(blobs: Blobs, snapshot: Snapshot, origin: Origin | None) -> Snapshot | None:
