@@ -18,6 +18,7 @@ from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import REMOTE_IMAGE, local_image, remote_images
 from lucos.model.image_source import image_of
+from lucos.model.ve.edits import Edits
 from lucos.sites.copies.site_images import ask_site, copy_images
 
 _MAY_BE_REMOTE = re.compile(r"image['\" \t]*=[^=]*[/:]")
@@ -48,6 +49,8 @@ async def _references(request: requests.Request[object]) -> dict[str, str]:
             return {image: name}
         case requests.Run() | requests.Deploy() | requests.Plan() | requests.Apply() if request.file:
             files = [request.file]
+        case requests.Edit(edits=Edits(image=str(image)), target=target) if re.fullmatch(REMOTE_IMAGE, image):
+            return {image: target.partition(".")[0]}
         case requests.Submit():
             files = [job.file for job in request.files]
         case _:

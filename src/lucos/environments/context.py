@@ -155,7 +155,7 @@ class TrackerContext:
         ve: str,
         *,
         new: VirtualEnvironment | None = None,
-        renaming: bool = False,
+        finishing: bool = False,
         patience_s: float = 0.0,
     ) -> Lock:
         """The VE's lock, for `async with`. Entering raises `Occupied` if it stays taken.
@@ -163,7 +163,7 @@ class TrackerContext:
         A workflow that has changed something already cannot be repeated, and so gives a `patience_s`.
         """
         patience_s = patience_s or (QUEUE_S if self.ticket else PATIENCE_S)
-        return Lock(self.locks, self.calls, ve, patience_s, new, renaming=renaming)
+        return Lock(self.locks, self.calls, ve, patience_s, new, finishing=finishing)
 
     async def check_unlocked(self, ve: str) -> None:
         """Make a request that needs no lock wait for the holder of the VE's lock."""

@@ -266,6 +266,12 @@ class FinishRename(Reminder, Ask["Managed"], frozen=True):
     ve: str
 
 
+class FinishBootSwaps(Reminder, Ask["Managed"], frozen=True):
+    """Continue an interrupted replacement of boot disks."""
+
+    ve: str
+
+
 class UndoVe(Ask["Managed"], frozen=True):
     """Take back the last removal or restore of a VE or of its VMs."""
 
@@ -299,11 +305,12 @@ class ListLosses(Ask["Managed"], frozen=True):
 class PlanVe(Ask["Planned"], frozen=True, omit_defaults=True):
     """Plan the changes that make `ve` match its file (None: end all violations).
 
-    With `keep_stopped`, stopped VMs do not start.
+    With `keep_stopped`, stopped VMs do not start. The VMs in `reimage` get new boot disks.
     """
 
     ve: VirtualEnvironment | None
     keep_stopped: bool = False
+    reimage: tuple[str, ...] = ()
 
 
 class Planned(Fallible, frozen=True):
@@ -322,6 +329,7 @@ class ApplyVe(Ask["Managed"], frozen=True):
     plan: Plan
     revision: str = ""
     keep_stopped: bool = False
+    reimage: tuple[str, ...] = ()
 
 
 class RebootVms(Reminder, Ask["Managed"], frozen=True):

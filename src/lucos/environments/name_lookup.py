@@ -18,7 +18,7 @@ from lucos.common.errors import (
     Unreachable,
 )
 from lucos.environments.messages import Surveyed
-from lucos.environments.records.ves import check_not_renaming
+from lucos.environments.records.ves import check_not_midway
 from lucos.environments.sleepers import as_awake
 from lucos.model import Instance, Node, Platform, VirtualEnvironment, VmSpec, VmState
 from lucos.model.migration_cost import pool_obstacle, pool_shortage
@@ -114,7 +114,7 @@ def resolve_target(survey: Surveyed, name: str, tags: Sequence[str] = ()) -> lis
         raise UnknownObject(f"{name} has {'lost its tag' if ve else 'been deleted'} since it was selected")
     if ve is not None:
         if not ve.vms:
-            check_not_renaming(ve)
+            check_not_midway(ve)
         return [vm.id for vm in ve.vms]
     try:
         return [resolve_vm(survey, name)]

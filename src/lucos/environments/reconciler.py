@@ -39,6 +39,7 @@ from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
     CheckpointVe,
+    FinishBootSwaps,
     FinishRename,
     Managed,
     ManageVms,
@@ -352,6 +353,9 @@ class Reconciler(Actor):
             self._poll_in(POLL_S)
             if ve.renaming == ve.name:
                 self._request(ve, partial(FinishRename, ve=ve.name))
+            return
+        if ve.boot_swaps:
+            self._request(ve, partial(FinishBootSwaps, ve=ve.name))
             return
         if ve.state is VeState.TERMINATED:
             # An adopted VM's disks are the originals, so never delete them.

@@ -48,6 +48,7 @@ from lucos.environments.messages import (
     DeployFleet,
     EmptyHost,
     Evacuate,
+    FinishBootSwaps,
     FinishRename,
     ForgetHost,
     ForUser,
@@ -89,6 +90,7 @@ from lucos.environments.workflows.checkpoint import (
     remove_checkpoint,
     snapshot_vms,
 )
+from lucos.environments.workflows.disks.boot_swap import finish_boot_swaps
 from lucos.environments.workflows.disks.cdroms import change_cd
 from lucos.environments.workflows.disks.data_disks import manage_disk
 from lucos.environments.workflows.disks.expiry import Expiry
@@ -127,6 +129,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     DeployFleet: deploy,
     EmptyHost: empty_host,
     Evacuate: evacuate,
+    FinishBootSwaps: finish_boot_swaps,
     FinishRename: finish_rename,
     FollowRules: follow,
     ForgetHost: forget_host,

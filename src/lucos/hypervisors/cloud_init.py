@@ -26,7 +26,7 @@ def seed_files(spec: VmSpec) -> dict[str, str]:
     if settings is None:
         return {}
     # The id is stable, so cloud-init does not set the VM up again at each start.
-    meta = {"instance-id": spec.instance_id, "local-hostname": host_name(spec.id.partition(".")[2])}
+    meta = {"instance-id": spec.cloud_instance_id, "local-hostname": host_name(spec.id.partition(".")[2])}
     config: dict[str, Any] = {"user": settings.user} if settings.user else {}
     if settings.user == "root":  # otherwise a root login only prints a request to use another account
         config["disable_root"] = False

@@ -16,6 +16,7 @@ from lucos.model.safe_strings import Address, MacAddress, Uuid, VmId
 from lucos.model.ve.allow_rules import Allow
 from lucos.model.ve.network import Interface, LanLink, Network, Publish
 from lucos.model.ve.span import SpanRef
+from lucos.model.vm.boot_disk import BootSwap
 from lucos.model.vm.counted import NO_COUNTS, Counts, Devices, device_resource, total
 from lucos.model.vm.data_disk import DataDisk
 from lucos.model.vm.durability import HOST, REPLICATED, Standby
@@ -87,6 +88,7 @@ class CloudInit(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `lucos.hypervisors.ssh_host_keys` derives the VMs' ssh host keys from `host_seed`.
     `identity`: the instance id, which also selects the host key; "" means the VM's id. It survives a rename.
+    `generation`: differs for each new boot disk. It extends the instance id, and leaves the host key alone.
     `copied`: the disk comes from another VM, so the guest needs a new machine id.
     `clone_of`: the instances whose once-only user data does not run again in this guest.
     `nic_numbers`: the N of each NIC's name ethN, unless it is the NIC's position. See `lucos.model.vm.nics`.
@@ -100,6 +102,7 @@ class CloudInit(msgspec.Struct, frozen=True, omit_defaults=True):
     copied: bool = False
     clone_of: tuple[str, ...] = ()
     nic_numbers: tuple[tuple[str, int], ...] = ()
+    generation: str = ""
 
     @property
     def as_in_file(self) -> CloudInit:
@@ -225,6 +228,12 @@ class VmSpec(msgspec.Struct, frozen=True):
     @property
     def instance_id(self) -> str:
         return (self.cloud_init.identity if self.cloud_init else "") or self.id
+
+    @property
+    def cloud_instance_id(self) -> str:
+        """The instance id that cloud-init sees."""
+        generation = self.cloud_init and self.cloud_init.generation
+        return f"{self.instance_id}.{generation}" if generation else self.instance_id
 
     @property
     def links(self) -> tuple[LanLink, ...]:
@@ -418,6 +427,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `after`: the VEs that start before this VE after a power cut.
     `sites`: the autonomous sites that the VE file names, each with the VMs that first start there.
     `renaming`: the VE's old name, while `luc rename` is changing the VE or one of its VMs.
+    `boot_swaps`: by VM, the replacement of its boot disk that is decided, and not yet done.
     `span`: set if the record is, or was, one site's part of a VE that spans autonomous sites.
     """
 
@@ -446,6 +456,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     rebooting: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     booted_mib: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
     renaming: str | msgspec.UnsetType = msgspec.UNSET
+    boot_swaps: dict[str, BootSwap] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_part(self) -> bool:

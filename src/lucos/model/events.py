@@ -85,6 +85,7 @@ class EventKind(StrEnum):
     VOLUME_DAMAGED = "volume.damaged"
     VOLUME_SET_ASIDE = "volume.set-aside"
     VOLUME_RECOVERED = "volume.recovered"
+    VOLUME_REPLACED = "volume.replaced"
     VOLUME_EXPIRING = "volume.expiring"
     VOLUME_DELETED = "volume.deleted"
     VOLUME_TAGGED = "volume.tagged"

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from lucos.actors.cargo import Cargo
 from lucos.actors.disks import BEHIND, ImageTask, LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState, after_volume_event
+from lucos.model.vm.boot_disk import BootSettings
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX, Token, memory_seal, seal_image, sealed
 from lucos.volumes.handover import Handover, check_not_given
@@ -104,6 +105,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `span`: the id of the spanning VE whose next migration to this site may reuse the volume's blocks.
     `cargo`: it is being copied from another site, and neither a VM nor a checkpoint here has it yet.
     `exchanged_with`: `SITE/VE` of its last migration. That site's transfers may reuse its blocks.
+    `boot`: it was a boot disk until its VM got another one, and the VM had these settings.
     `twin_of`: the id of the volume whose seals it keeps a second copy of.
     `twin_disk`: the name under which its replica becomes such a twin.
     `moving`: the name that its disk gets on another host; see `volumes.moves`.
@@ -157,6 +159,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     uncopied: tuple[str, ...] = ()
     cargo: Cargo | None = None
     exchanged_with: str = ""
+    boot: BootSettings | None = None
 
     @property
     def image(self) -> str:
@@ -170,7 +173,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def is_unexpected(self) -> bool:
         """Whether users should hear that the volume is in the trash."""
-        return not (self.undoable or self.departed or self.cargo)
+        return not (self.undoable or self.departed or self.cargo or self.boot)
 
     @property
     def awaits_vm(self) -> bool:
@@ -539,14 +542,18 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Invalidate cached copies before the image changes, so that none is used during a store outage."""
         return self.put(replace(self.current, version=0, spare="")) if self.current else self
 
-    def retire(self, why: Why, undo: str = "", held: Container[str] = ()) -> Lineage:
+    def retire(
+        self, why: Why, undo: str = "", held: Container[str] = (), boot: BootSettings | None = None
+    ) -> Lineage:
         """Move the volume and its versions to the trash, which frees the name. No VM may be using it."""
         if (volume := self.current) is None:
             return self
         if volume.fresh:
             volume = volume.off_hosts("revert")
         undo = "" if any(it.undo == undo for it in self.trash) else undo  # that disk is newer
-        volume = volume.after("set aside", why=why, undo=undo, kept_s=0.0, warned=False, wanted=False)
+        volume = volume.after(
+            "set aside", why=why, undo=undo, kept_s=0.0, warned=False, wanted=False, boot=boot
+        )
         lineage = replace(self, current=None, trash=(*self.trash, volume))._with_twin(held)
         return lineage.queue(Verb.RENAME, volume.image, self.name, held=volume.is_among(held))
 
@@ -565,6 +572,8 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether one host has all of a volume in the trash, and nothing needs its data in the store."""
         if not volume.is_trashed_whole or volume.span or self.handover:
             return False
+        if volume.boot:  # it returns with its own image
+            return True
         if self.current is None:
             return volume.why is Why.RM or (volume.why is Why.ORPHAN and bool(volume.undo))
         # A failover from the store would bring the replaced data back.

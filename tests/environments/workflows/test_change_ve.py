@@ -330,7 +330,7 @@ def test_every_field_of_a_ve_is_in_the_plan(story: Story) -> None:
         "source": "# a comment",
     }
     not_settings = {"name", "rebooting", "state", "settled", "leaving", "life", "restored", "sleep", "off"}
-    not_settings |= {"booted_mib", "stopping", "deleting", "owner", "renaming"}
+    not_settings |= {"booted_mib", "stopping", "deleting", "owner", "renaming", "boot_swaps"}
     across_sites = ("sites", "span")  # see test_spanning_ves.py
     assert {*live, *not_settings, *across_sites} == set(VirtualEnvironment.__struct_fields__)
     for field, value in live.items():

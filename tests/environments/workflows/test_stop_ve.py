@@ -64,7 +64,7 @@ def test_luc_run_with_its_file_starts_it_again(shop: Story) -> None:
     without = VirtualEnvironment("shop", larger[:1])
     assert shop.run(without).error == "shop has the VM shop.db, which the file does not describe"
     other = VirtualEnvironment("shop", tuple(msgspec.structs.replace(vm, image="other") for vm in larger))
-    assert "has a disk, which began with mini; the file says other" in shop.run(other).error
+    assert "which replaces its boot disk" in shop.run(other).error
     assert shop.is_stopped()
     assert not shop.run(described).error
     assert written(shop) == {"web": 3, "db": 5}

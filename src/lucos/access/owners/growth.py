@@ -43,6 +43,7 @@ from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.checkpoints import choose
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import UNDO
+from lucos.environments.vefile.new_image import gets_new_disk
 from lucos.model import Boot, DataDisk, Migrate, Plan, Shutdown, VirtualEnvironment, VjobRow, VmSpec
 from lucos.model.entities import pools_of
 from lucos.model.vm.data_disk import OF_DISK
@@ -131,7 +132,12 @@ async def _make_ve(
 
 
 async def within_quota(
-    scope: Scope, request: requests.Request[Any], ve: VirtualEnvironment, *, dry_run: bool = False
+    scope: Scope,
+    request: requests.Request[Any],
+    ve: VirtualEnvironment,
+    *,
+    dry_run: bool = False,
+    reimage: Collection[str] = (),
 ) -> Any:
     known = _record_of(scope, ve.name)
     had = {vm.id: vm.memory_mib for vm in known.vms} if known else {}
@@ -141,9 +147,24 @@ async def within_quota(
     ]
     amounts = await _amounts(scope, await with_memory(scope.context.agent, vms))
     if known:
-        wanted = {vm.id for vm in ve.vms}
+        wanted, forced = {vm.id: vm for vm in ve.vms}, getattr(request, "reimage", ()) or reimage
+        reimaged = [vm for vm in known.vms if vm.id in wanted and gets_new_disk(vm, wanted[vm.id], forced)]
+        amounts = {**amounts, **await _trashed_disks(scope, reimaged)}
         amounts = {**amounts, **await _kept_disks(scope, [vm for vm in known.vms if vm.id not in wanted])}
     return await scope.make(request, _new_names(ve, known), amounts, dry_run=dry_run)
+
+
+async def _trashed_disks(scope: Scope, vms: Sequence[VmSpec]) -> Amounts:
+    """Quota for these VMs' boot disks in the trash, beside their new ones."""
+    if not vms:
+        return {}
+    stock, ids = await scope.stock(), {vm.id for vm in vms}
+    had = await amounts_of(scope.context.whole_agent, stock, scope.view.account)
+    pools, found = pools_of(vms), dict[str, Amount]()
+    for name, volume in ((of.name, it) for of, it in stock.volumes if of.name in ids and not it.why):
+        found[volume.image] = Amount(disk_bytes=had.get(name, Amount()).disk_bytes)
+        found |= in_pool(volume.image, pools[name])
+    return found
 
 
 async def delete(scope: Scope, request: requests.Delete) -> Any:

@@ -80,7 +80,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         **_closed("state settled leaving life restored sleep off stopping deleting owner sites span"),
         **_closed("rebooting booted_mib"),
         "after": _own,
-        **_closed("renaming"),
+        **_closed("renaming boot_swaps"),
     },
     VmSpec: {
         **_of_settings(VmSpec),
@@ -122,7 +122,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
     Hardware: _of_settings(Hardware),
     CloudInit: {
         **_free("user_data ssh_keys user"),
-        **_closed("host_seed identity copied clone_of nic_numbers"),
+        **_closed("host_seed identity copied clone_of nic_numbers generation"),
     },
     Reliability: {
         **_free("restart restart_from heartbeat_s standby"),

@@ -88,7 +88,7 @@ def _with_identity(original: VmSpec, copy: VmSpec, request: Clone, random: Rando
             cloud_init,
             identity=f"{copy.id}.{random.randrange(2**32):08x}",
             copied=True,
-            clone_of=(original.instance_id, *cloud_init.clone_of)[:_ANCESTORS_MAX],
+            clone_of=(original.cloud_instance_id, *cloud_init.clone_of)[:_ANCESTORS_MAX],
             nic_numbers=tuple((macs.get(key, key), number) for key, number in cloud_init.nic_numbers),
         )
     on_lan = any(link.lan for link in links)

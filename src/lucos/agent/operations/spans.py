@@ -90,10 +90,15 @@ async def get_part(context: Context, request: requests.GetPart) -> PartState:
     return replace(state, disks=tuple([disk for disk in request.disks if await DISKS.record(agent, disk)]))
 
 
-@_step(requests.PlanPart, owners=rule("ve keep_stopped", owned.plan), reads=True)
+@_step(requests.PlanPart, owners=rule("ve keep_stopped reimage", owned.plan), reads=True)
 async def plan_part(context: Context, request: requests.PlanPart) -> Proposal:
     _span_in(context, request.ve)
-    return await proposal_for(context, _own_part(context, request.ve), keep_stopped=request.keep_stopped)
+    return await proposal_for(
+        context,
+        _own_part(context, request.ve),
+        keep_stopped=request.keep_stopped,
+        reimage=request.reimage or (),
+    )
 
 
 @_step(
@@ -127,7 +132,7 @@ async def record_part(context: Context, request: requests.RecordPart) -> list[st
     return []
 
 
-@_step(requests.ApplyPart, owners=rule("ve plan timeout_s revision keep_stopped", owned.apply))
+@_step(requests.ApplyPart, owners=rule("ve plan timeout_s revision keep_stopped reimage", owned.apply))
 async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outcome]:
     name, wanted = request.ve.name, _span_in(context, request.ve)
     if (span := await SPANS.get(context.agent, name)) is None or span.revision != wanted.revision:
@@ -142,7 +147,12 @@ async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outc
             name, f"{here}/{name} gets no backups: {why}; see luc --site {here} backup target ls"
         )
     question = partial(
-        ApplyVe, ve=part, plan=request.plan, revision=request.revision, keep_stopped=request.keep_stopped
+        ApplyVe,
+        ve=part,
+        plan=request.plan,
+        revision=request.revision,
+        keep_stopped=request.keep_stopped,
+        reimage=request.reimage or (),
     )
     return await placed(context, question, {name, f"{name}.*"}, request.timeout_s)
 

@@ -144,25 +144,32 @@ async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
     requests.Plan,
     needs=Permission.OPERATE,
     reads=True,
-    owners=rule("file keep_stopped", growth.plan, ve=None),
+    owners=rule("file keep_stopped reimage", growth.plan, ve=None),
 )
 async def plan(context: Context, request: requests.Plan) -> Proposal:
     ve = (
         await ve_from(context, request.ve, request.file, dry_run=True) if request.ve or request.file else None
     )
-    return await plan_checked(context, ve and await checked(context, ve), keep_stopped=request.keep_stopped)
+    ve = ve and await checked(context, ve)
+    return await plan_checked(context, ve, keep_stopped=request.keep_stopped, reimage=request.reimage or ())
 
 
-async def plan_checked(context: Context, ve: VirtualEnvironment | None, *, keep_stopped: bool) -> Proposal:
+async def plan_checked(
+    context: Context, ve: VirtualEnvironment | None, *, keep_stopped: bool, reimage: tuple[str, ...] = ()
+) -> Proposal:
     if ve and await spanning.spans_sites(context, ve):
-        return await spanning.plan(context, ve, keep_stopped=keep_stopped)
-    return await proposal_for(context, ve, keep_stopped=keep_stopped)
+        return await spanning.plan(context, ve, keep_stopped=keep_stopped, reimage=reimage)
+    return await proposal_for(context, ve, keep_stopped=keep_stopped, reimage=reimage)
 
 
 async def proposal_for(
-    context: Context, ve: VirtualEnvironment | None, *, keep_stopped: bool = False
+    context: Context,
+    ve: VirtualEnvironment | None,
+    *,
+    keep_stopped: bool = False,
+    reimage: tuple[str, ...] = (),
 ) -> Proposal:
-    question = partial(PlanVe, ve=ve, keep_stopped=keep_stopped)
+    question = partial(PlanVe, ve=ve, keep_stopped=keep_stopped, reimage=reimage)
     answer = await ask_tracker(context, question, {ve.name} if ve else set())
     assert answer.proposal
     return answer.proposal
@@ -171,7 +178,7 @@ async def proposal_for(
 @operation(
     requests.Apply,
     needs=Permission.OPERATE,
-    owners=rule("file plan timeout_s revision keep_stopped", growth.apply, ve=None),
+    owners=rule("file plan timeout_s revision keep_stopped reimage", growth.apply, ve=None),
 )
 async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
     if (plan := request.plan) is None:
@@ -187,16 +194,14 @@ async def apply_checked(
     context: Context, ve: VirtualEnvironment, plan: Plan, request: requests.Apply
 ) -> list[Outcome]:
     if await spanning.spans_sites(context, ve):
-        return await spanning.apply(
-            context, ve, plan, request.revision, request.timeout_s, keep_stopped=request.keep_stopped
-        )
+        return await spanning.apply(context, ve, plan, request)
     about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
     if any(isinstance(step.action, Boot) for step in plan.actions):
         for likely in likely_renames(await VES.get(context.agent, ve.name), ve):
             await context.warn(ve.name, f"{likely}; luc trash restore ve {ve.name} brings {likely.old} back")
     outcomes = await placed(
         context,
-        lambda c: ApplyVe(c, ve, plan, request.revision, request.keep_stopped),
+        lambda c: ApplyVe(c, ve, plan, request.revision, request.keep_stopped, request.reimage or ()),
         about,
         request.timeout_s,
     )
@@ -278,13 +283,17 @@ async def checked(
             await context.warn(ve.name, f"{ve.name} gets no backups: {why}; luc backup target add adds one")
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")
-    if is_edit:  # it names no new image or VE, and the old ones may be gone
+    if is_edit:  # the images and VEs that it leaves unchanged may be gone
         return ve
     if ve.after:
         ve = replace(ve, after=checked_after(ve, await documents_of(context.agent, VES)))
+    await check_name(context, ve.name)
+    return await fitted_to_images(context, ve, warn=warn)
+
+
+async def fitted_to_images(context: Context, ve: VirtualEnvironment, *, warn: bool) -> VirtualEnvironment:
     checking = check_images(context.agent, ve.vms)
     known = await (with_progress(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
-    await check_name(context, ve.name)
     if warn:
         await warn_of_firmware(context.agent, ve.vms, context.emit)
     vms = await with_memory(context.agent, ve.vms, known)

@@ -78,15 +78,20 @@ class Plan(Request[answers.Proposal], frozen=True):
     """Without a VE: a plan that fixes all violations.
 
     `keep_stopped`: change stopped VMs without starting them. `apply` needs the same value.
+    `reimage`: VMs that get a new boot disk even if their `image` is unchanged, from its newest version.
     """
 
     ve: VirtualEnvironment | None = None
     file: VeFile | None = None
     keep_stopped: bool = False
+    reimage: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Apply(Request[list[Outcome]], frozen=True):
-    """`plan`, `revision`: those of a `Proposal`. It is refused if the VE has another revision by now."""
+    """`plan`, `revision`: those of a `Proposal`. It is refused if the VE has another revision by now.
+
+    `reimage`: the proposal's `reimaged`. No other boot disk is replaced.
+    """
 
     ve: VirtualEnvironment | None = None
     plan: PlanToApply | None = None
@@ -94,6 +99,7 @@ class Apply(Request[list[Outcome]], frozen=True):
     file: VeFile | None = None
     revision: str = ""
     keep_stopped: bool = False
+    reimage: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class GetSettings(Request[VeSettings], frozen=True):
@@ -185,6 +191,7 @@ class PlanPart(Request[answers.Proposal], frozen=True):
 
     ve: VirtualEnvironment
     keep_stopped: bool = False
+    reimage: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RecordPart(Request[list[str]], frozen=True):
@@ -254,6 +261,7 @@ class ApplyPart(Request[list[Outcome]], frozen=True):
     timeout_s: float | None = None
     revision: str = ""
     keep_stopped: bool = False
+    reimage: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class DetachPart(Request[None], frozen=True):

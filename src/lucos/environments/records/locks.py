@@ -6,6 +6,7 @@ finishes the copy before it takes the lock, or awaits it through `Lock.during_co
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
@@ -13,7 +14,7 @@ from typing import Self, TypeVar
 
 from lucos.actors import Calls, Reminder, Reply, World, perform
 from lucos.common.errors import LucError, RegistryFailed
-from lucos.environments.records.ves import VES, check_not_renaming, create, name_taken
+from lucos.environments.records.ves import VES, check_not_midway, create, name_taken
 from lucos.environments.waiting.queue import Occupied
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry.encoding import failure
@@ -28,6 +29,7 @@ BEAT_S = 0.25
 QUEUE_S = 1.0
 # Well below `PATIENCE_S`, so that a failover that waits for the lock gets it.
 COPY_S = 3.0
+_MIDWAY = re.compile(b'"renaming"|"boot_swaps"')
 
 T = TypeVar("T")
 
@@ -50,14 +52,14 @@ class Locks:
         self._waiting: list[Callable[[None], None]] = []
         self._beating = False
 
-    async def take(self, ve: str, patience_s: float = inf, *, renaming: bool = False) -> None:
+    async def take(self, ve: str, patience_s: float = inf, *, finishing: bool = False) -> None:
         """Wait for the lock. Raises `Occupied` when another holder keeps it for too long.
 
-        A VE that is not on record has no lock, so any host gets through. During a rename, only the
-        `renaming` workflow gets the lock.
+        A VE that is not on record has no lock, so any host gets through. During a rename or a swap of
+        boot disks, only the `finishing` workflow gets the lock.
         """
         until_s = self._world.now_s() + patience_s
-        while (holder := await self._holder(ve, renaming)) is not None:
+        while (holder := await self._holder(ve, finishing)) is not None:
             if self._world.now_s() >= until_s:
                 raise locked(ve, holder)
             await Reply(self._wait)
@@ -86,16 +88,16 @@ class Locks:
         if self._held or self._waiting:
             self._schedule_beat()
 
-    async def _holder(self, ve: str, renaming: bool) -> str | None:
+    async def _holder(self, ve: str, finishing: bool) -> str | None:
         """Try to take the lock: None on success, else its holder."""
         if (lease := self._lease(ve)) in self._held:
             return self._world.node
         self._schedule_beat()
         reply = await Reply(partial(self._held.acquire, lease))
         if reply is not None and (reply.ok or not (reply.error or reply.records)):
-            for record in (each for each in reply.records if not renaming and b'"renaming"' in each.value):
+            for record in (each for each in reply.records if not finishing and _MIDWAY.search(each.value)):
                 try:
-                    check_not_renaming(VES.value(record))
+                    check_not_midway(VES.value(record))
                 except LucError:
                     self.release(ve)
                     raise
@@ -129,12 +131,12 @@ class Lock:
         patience_s: float,
         new: VirtualEnvironment | None = None,
         *,
-        renaming: bool = False,
+        finishing: bool = False,
     ) -> None:
         """Entering creates the record `new`, if one is given."""
         self._new = new
         self._patience_s = patience_s
-        self._renaming = renaming
+        self._finishing = finishing
         self._locks = locks
         self._calls = calls
         self._ve = ve
@@ -144,7 +146,7 @@ class Lock:
         if self._new:
             await self._locks.create(self._new)
         else:
-            await self._locks.take(self._ve, self._patience_s, renaming=self._renaming)
+            await self._locks.take(self._ve, self._patience_s, finishing=self._finishing)
         self._held = True
         return self
 

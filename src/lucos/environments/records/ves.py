@@ -50,16 +50,22 @@ async def create(calls: Calls, ve: VirtualEnvironment) -> None:
         raise name_taken(ve.name)
 
 
-def check_not_renaming(ve: VirtualEnvironment) -> None:
+def check_not_midway(ve: VirtualEnvironment) -> None:
     if ve.renaming:
         raise Occupied(ve.name, f"luc rename is changing {ve.name}", hint="luc events shows its progress")
+    if ve.boot_swaps:
+        raise Occupied(ve.name, f"the boot disk of {min(ve.boot_swaps)} is being replaced", hint="luc events")
 
 
 async def check_same_vms(calls: Calls, known: VirtualEnvironment) -> None:
-    """Raise `Stale` if VMs were added or renamed while the caller waited for the VE's lock."""
+    """Raise `Stale` if VMs were added, renamed or reimaged while the caller waited for the VE's lock."""
     now = await VES.get(calls, known.name)
-    if now is None or not {vm.id for vm in now.vms} <= {vm.id for vm in known.vms}:
+    if now is None or not _instances(now) <= _instances(known):
         raise Stale(f"another command has changed the VMs of {known.name}", hint="repeat the command")
+
+
+def _instances(ve: VirtualEnvironment) -> set[tuple[str, str, str]]:
+    return {(vm.id, vm.image, vm.cloud_instance_id) for vm in ve.vms}
 
 
 def name_taken(name: str) -> AlreadyExists:

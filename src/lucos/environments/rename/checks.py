@@ -23,7 +23,7 @@ from lucos.environments.name_lookup import (
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import read_disks
 from lucos.environments.records.spans import SPANS, check_not_moving
-from lucos.environments.records.ves import check_not_renaming
+from lucos.environments.records.ves import check_not_midway
 from lucos.environments.rename.intent import RENAMES
 from lucos.environments.rename.specs import renamed
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
@@ -69,7 +69,7 @@ def new_ids(ve: VirtualEnvironment, names: NameChange) -> dict[str, str]:
 async def check_rename(
     ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, names: NameChange
 ) -> None:
-    check_not_renaming(ve)
+    check_not_midway(ve)
     for other in await RENAMES.values(ctx.calls):
         if {ve.name, names.new_ve} & {other.names.old_ve, other.names.new_ve}:
             raise Refused(f"a rename to or from {names.old} or {names.new} is in progress", hint=_LATER)

@@ -78,7 +78,7 @@ async def rename(ctx: TrackerContext, request: RenameVe) -> tuple[Outcome, ...]:
 
 async def finish_rename(ctx: TrackerContext, request: FinishRename) -> tuple[Outcome, ...]:
     obstacle = None
-    async with ctx.lock(request.ve, renaming=True):
+    async with ctx.lock(request.ve, finishing=True):
         if (intent := await RENAMES.get(ctx.calls, request.ve)) and intent.phase is not Phase.REFERENCES:
             obstacle = await _continue(ctx, intent)
     if intent and obstacle is not None:

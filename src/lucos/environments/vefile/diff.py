@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Collection, Container, Iterator, Mapping
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -21,6 +21,7 @@ from lucos.environments.name_lookup import (
     locations,
 )
 from lucos.environments.records.disk_claims import check_usable
+from lucos.environments.vefile.new_image import image_change, reimaged_vms
 from lucos.environments.vefile.pending import (
     MAY_BE_PENDING,
     live_spec,
@@ -29,7 +30,7 @@ from lucos.environments.vefile.pending import (
     why_not_live,
 )
 from lucos.environments.vefile.spec_diff import Settings, allowed, changes_between, digest_of, spec_changes
-from lucos.model import Constraint, DataDisk, Instance, Platform, VirtualEnvironment, VmSpec, VmState
+from lucos.model import Constraint, DataDisk, Instance, Platform, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.caveats import Caveat
 from lucos.model.rules.script import WITH_NAMES, uses_names
 from lucos.model.ve.allow_rules import callers
@@ -40,7 +41,7 @@ from lucos.model.vm.fields import VM_FIELDS, Changes
 # The fields of a VE that are state, or that plans show in another form.
 _UNLISTED = {
     *("name", "state", "settled", "life", "restored", "sleep", "owner", "sites", "span"),
-    *("off", "stopping", "deleting", "leaving", "rebooting", "renaming", "booted_mib"),
+    *("off", "stopping", "deleting", "leaving", "rebooting", "renaming", "booted_mib", "boot_swaps"),
     *("vms", "constraints", "source", "reliability", "network", "publish", "publish_udp"),
 }
 # The fields of a VM that its host need not know.
@@ -52,6 +53,7 @@ class Difference(msgspec.Struct, frozen=True):
 
     `added` VMs boot, and `off` VMs stay stopped. `live` has the new specs for the hosts, and `workloads` the
     new workloads of running VMs. `pending` has the changes that were pending before, and stay so.
+    `reimaged` VMs get new boot disks. They shut down first, so the other fields treat them as not running.
     """
 
     before: dict[str, VmSpec]
@@ -65,6 +67,7 @@ class Difference(msgspec.Struct, frozen=True):
     workloads: dict[str, str]
     changes: tuple[Change, ...]
     pending: tuple[Change, ...]
+    reimaged: tuple[str, ...]
 
 
 def difference(
@@ -73,23 +76,28 @@ def difference(
     disks: Mapping[str, DataDisk] = {},
     *,
     keep_stopped: bool = False,
+    reimage: Collection[str] = (),
 ) -> Difference:
     """Compare `ve` with the survey and the recorded data `disks`. Raises `Refused`."""
-    here, where = instances_of(survey, ve.name), locations(survey)
+    present, where = instances_of(survey, ve.name), locations(survey)
+    record = find_ve(survey, ve.name) or VirtualEnvironment(ve.name, ())
+    reimaged = reimaged_vms(record, ve, present, reimage)
+    here = {vm: instance for vm, instance in present.items() if vm not in reimaged}
     before = {vm: instance.spec for vm, instance in here.items()}
     wanted = {vm.id: vm for vm in ve.vms}
-    record = find_ve(survey, ve.name) or VirtualEnvironment(ve.name, ())
     recorded = before | {vm.id: cold(vm) for vm in record.vms}
-    stopped = {*record.off} - here.keys()
-    check_seen(survey.silent, recorded.keys() - here.keys() - stopped)
+    stopped = {*record.off} - present.keys()
+    check_seen(survey.silent, recorded.keys() - present.keys() - stopped)
     known = {vm.near for vm in record.vms}
     check_sites(survey, (vm for vm in ve.vms if vm.near not in known and not ve.is_part))
-    check_disks(record, ve, here)
+    check_sizes(record, ve, {*here, *reimaged})
     for spec in (vm for vm in ve.vms if vm.id not in recorded or vm.pools != recorded[vm.id].pools):
         check_pools(survey, spec, here.get(spec.id))
     off = stopped if keep_stopped else set()
+    if record.state in (VeState.SLEEPING, VeState.PAUSED):
+        off = off.union(reimaged)
     if keep_stopped:
-        _check_states(record, here.keys() | stopped | (recorded.keys() - wanted.keys()))
+        _check_states(record, {*here, *stopped, *reimaged} | (recorded.keys() - wanted.keys()))
     rules_added, rules_removed = _rules(record, before, ve)
     changes = [*_of_ve(record, ve)]
     changes += [Change(ve.name, "rule", "", str(rule)) for rule in rules_added]
@@ -100,10 +108,13 @@ def difference(
     for vm, spec in wanted.items():
         if vm not in recorded:
             changes.append(Change(vm, "vm", "", _summary(spec)))
-        elif vm not in here and vm not in off:
+        elif vm not in present and vm not in off:
             changes.append(Change(vm, "state", "stopped" if vm in stopped else "lost", "running"))
         edits = _edits(recorded.get(vm) or replace(spec, disks=()), spec, disks)
-        if vm in here:
+        if vm in reimaged:
+            changes.append(image_change(recorded[vm], spec, present.get(vm), starts=vm not in off))
+            changes += [_on_new_disk(change) for key, (_, change) in edits.items() if key != "image"]
+        elif vm in here:
             platform = survey.snapshots[where[vm]].node.platform
             _check_running(here[vm], recorded[vm], spec, platform)
             live[vm] = live_spec(here[vm], spec, platform)
@@ -126,7 +137,12 @@ def difference(
         {vm: wanted[vm].workload for vm in live if wanted[vm].workload != recorded[vm].workload},
         tuple(changes),
         tuple(pending),
+        reimaged,
     )
+
+
+def _on_new_disk(change: Change) -> Change:
+    return replace(change, when=When.NOW, irreversible=change.irreversible and change.field != "disk_gib")
 
 
 def _check_states(record: VirtualEnvironment, accounted: Container[str]) -> None:
@@ -274,20 +290,12 @@ def _of_running(
         yield replace(now[key], when=When.NOW, irreversible=grows)
 
 
-def check_disks(known: VirtualEnvironment, ve: VirtualEnvironment, running: Container[str] = ()) -> None:
-    """Raise `Refused` if the file shrinks the kept disk of a stopped VM, or changes its image."""
+def check_sizes(known: VirtualEnvironment, ve: VirtualEnvironment, exempt: Container[str] = ()) -> None:
+    """Raise `Refused` if the file shrinks a kept disk."""
     wanted = {vm.id: vm for vm in ve.vms}
     for vm in known.vms:
-        if vm.id in wanted and vm.id not in running:
+        if vm.id in wanted and vm.id not in exempt:
             _same_size(vm, wanted[vm.id])
-        if vm.id in running or vm.id not in wanted or vm.fresh or wanted[vm.id].fresh:
-            continue
-        if wanted[vm.id].image not in (vm.image, vm.id):
-            raise Refused(
-                f"{vm.id} has a disk, which began with {vm.image or 'no image'}; "
-                f"the file says {wanted[vm.id].image or 'no image'}",
-                hint=f"luc rm {vm.id} deletes it, and luc apply then starts from the other image",
-            )
 
 
 def _same_size(old: VmSpec, new: VmSpec) -> None:
@@ -307,9 +315,6 @@ def _check_running(running: Instance, recorded: VmSpec, new: VmSpec, platform: P
         raise Refused(f'{vm} runs with disk "fresh", and the file says "kept"', hint=hint)
     if new.fresh and not old.fresh:
         raise Refused(f'{vm} runs with disk "kept", and the file says "fresh"', hint=f"luc stop {vm} first")
-    if new.image not in ("", old.image, recorded.image) and not old.fresh:
-        hint = f"luc rm {vm} deletes it with its disk, and luc apply then starts from the other image"
-        raise Refused(f"{vm} runs with image {old.image}, and the file says {new.image}", hint=hint)
     # A pending detachment would let another VM claim the disk.
     detached = {disk.name for disk in old.disks} - {disk.name for disk in new.disks}
     if detached and (why := why_not_live("disks", running, new, platform)):

@@ -24,7 +24,7 @@ from lucos.model.vm.fields import WITH_OPTION
 
 S = TypeVar("S", bound=msgspec.Struct)
 _STATE = ("state", "settled", "leaving", "life", "restored", "sleep", "off", "stopping", "deleting", "span")
-_UNDER_WAY = ("rebooting", "renaming", "booted_mib")
+_UNDER_WAY = ("rebooting", "renaming", "booted_mib", "boot_swaps")
 
 
 class Draft(NamedTuple):
@@ -45,6 +45,7 @@ def settings_of(ve: VirtualEnvironment, vms: Sequence[VmSpec], revision: str) ->
             protected=bool(vm.protected),
             pool=vm.pool_of(),
             devices=dict(vm.devices or ()) or UNSET,
+            image=vm.image,
             **{key: value for key, row in WITH_OPTION.items() if (value := row.value_in(vm))},
         )
         for vm in vms
@@ -104,7 +105,7 @@ def _merged_vm(record: VmSpec, before: VmSpec, after: VmSpec, nics: Sequence[Nic
 
 
 def _edit_vms(text: VeText, ve: VirtualEnvironment, vms: Sequence[VmSpec], edits: Edits) -> None:
-    if replace(edits, disks=(), ports=(), restart=UNSET, backup=UNSET) == Edits():
+    if replace(edits, disks=(), ports=(), restart=UNSET, backup=UNSET, reimage=False) == Edits():
         return
     specs, given = {short(vm.id): vm for vm in vms}, plain(edits)
     options = {key: given[key] or None for key in WITH_OPTION if key in given}
@@ -120,7 +121,7 @@ def _edit_vms(text: VeText, ve: VirtualEnvironment, vms: Sequence[VmSpec], edits
             table["cpu_model"] = table["cpu"]
         put(table, {key: given[key] for key in ("cpu", "memory_mib", "disk_gib", "pool") if key in given})
         put(table, {key: given[key] or None for key in ("notes",) if key in given})
-        put(table, {key: given[key] for key in ("protected", "allow") if key in given})
+        put(table, {key: given[key] for key in ("image", "protected", "allow") if key in given})
         for key, maximum in (("cpu", "cpu_max"), ("memory_mib", "memory_max_mib")):
             most = table.get(maximum, table.get(without_unit(maximum)))
             if key in given and most and given[key] > (size_mib(most) or most):

@@ -33,13 +33,16 @@ from lucos.environments.placement import (
     with_rules,
 )
 from lucos.environments.protection import check_same_protection
+from lucos.environments.publishing.ports import publish
 from lucos.environments.records.disk_claims import has_disks, let_go, read_disks
 from lucos.environments.records.undo_log import Undo, note_undo
 from lucos.environments.records.ves import VES, amend, check_same_vms, create, overwrite, revision_of
 from lucos.environments.rename.specs import likely_renames
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.vefile.diff import Difference, difference
+from lucos.environments.vefile.new_image import as_new_instance, check_confirmed
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still
+from lucos.environments.workflows.disks.boot_swap import prepare_swaps, shut_down, swap_disks
 from lucos.environments.workflows.disks.origins import origins_of, store_new_disks, store_origins
 from lucos.environments.workflows.disks.sealing import upload_for_unreplicated
 from lucos.environments.workflows.power import end_moves, moves_of
@@ -70,6 +73,7 @@ from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
 from lucos.placement.problem import UNNAMED, Problem
 from lucos.placement.verification.checker import check
+from lucos.registry.releases import UPGRADED, hosts_before
 from lucos.resources.messages import Executed
 from lucos.resources.plan_execution import beyond_hosts, nodes_of
 from lucos.resources.repair_problem import drain_problem, evacuees, repair_problem
@@ -114,7 +118,7 @@ async def _propose(
     else:
         ve = await planned_addresses(ctx, survey, with_durability(survey, keep_sizes(survey, with_rules(ve))))
         change = await _checked_difference(ctx, survey, ve, request)
-        ve = _to_place(ve, change)
+        ve, survey = _to_place(ve, change), without(survey, change.reimaged)
         pose, what = partial(change_problem, ve=ve, removed=change.removed), f"{ve.name} cannot be placed"
         overload = partial(change_problem, ve=ve, removed=change.removed, overload=True)
         starting = sorted(vm for vm in change.added if near.get(vm) in survey.snapshots)
@@ -155,6 +159,7 @@ async def _propose(
         pending=change.pending,
         renames=likely_renames(find_ve(survey, proposal.ve), ve) if ve else (),
         revision=revision_of(find_ve(survey, proposal.ve)),
+        reimaged=change.reimaged,
     )
 
 
@@ -207,15 +212,17 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
         request = replace(request, plan=_on_present_hosts(request.plan, locations(survey)))
     known = find_ve(survey, request.ve.name)
     _check_revision(request, known)
-    if request.keep_stopped:  # a VM that stops from now on must not start again
+    if request.keep_stopped or request.reimage:  # a VM that stops from now on must not start again
         request = replace(request, revision=revision_of(known))
     ve = await give_addresses(
         ctx, survey, with_durability(survey, keep_sizes(survey, with_rules(request.ve)))
     )
     await check_range(ctx, survey, ve)
     change = await _checked_difference(ctx, survey, ve, request)
+    check_confirmed(change.reimaged, request.reimage)
     # Loads change from moment to moment, and make no plan invalid.
-    _check_plan(request.plan, change_problem(survey, _to_place(ve, change), change.removed, overload=True))
+    remaining = without(survey, change.reimaged)
+    _check_plan(request.plan, change_problem(remaining, _to_place(ve, change), change.removed, overload=True))
     ve = with_owner(ctx, ve, known)
     if ctx.confined:
         await _check_moves(ctx, request)
@@ -224,6 +231,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
     life = known.life if known else ctx.calls.number()
     restored, sleep = (known.restored, known.sleep) if known else (0, 0)
     ve = with_boards(survey, replace(ve, life=life, restored=restored, sleep=sleep), ctx.calls.number())
+    ve = _with_new_instances(ctx, ve, request.ve, change.reimaged)
     # During the change the record lists both old and new VMs, so every running VM is on record.
     wanted = {vm.id for vm in ve.vms}
     had = ({vm.id: vm for vm in known.vms} if known else {}) | change.before
@@ -234,7 +242,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
     both = replace(both, booted_mib={vm: change.live[vm].memory_mib for vm in growing} or UNSET)
     goal = replace(both, state=_state(known), settled=False)
     if _all_off(both) and not change.before:
-        goal = replace(both, state=VeState.STOPPED)
+        goal = both = replace(both, state=VeState.STOPPED, sleep=0)
     submitted = counted(len(request.plan.actions), "action")
     if known is None:
         ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
@@ -248,6 +256,8 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
         elif known:
             check_same_protection(known, await VES.get(ctx.calls, ve.name))
             await check_same_vms(ctx.calls, known)
+        if known and change.reimaged:
+            goal = await _with_boot_swaps(ctx, known, goal, change)
         try:
             await reserve(ctx, ve, known)
         except LucError as error:
@@ -260,14 +270,15 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
             if dropped and not ve.is_part:
                 await note_undo(ctx.calls, Undo(Why.RM, known, dropped, by_apply=True))
             await overwrite(ctx.calls, goal)
+        notes = await swap_disks(ctx, goal)
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
         if known or change.before:
             long = {vm for vm, mib in copied_mib(survey, request.plan).items() if mib >= LARGE_MIB}
             if long:
-                leased = {vm.id for vm in ve.vms if vm.leased} & locations(survey).keys()
+                leased = {vm.id for vm in ve.vms if vm.leased} & locations(remaining).keys()
                 perform(_yield_to_restarts(ctx, ve.name, leased, long))
             try:
-                outcomes = await _change(ctx, ve, change, request.plan, survey, own)
+                outcomes = await _change(ctx, ve, change, request.plan, remaining, own)
             finally:
                 long.clear()
         else:
@@ -284,7 +295,31 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
                     await lock.during_copy(gather_disks(ctx, uploading, inf))
                     removals = await finish_endings(ctx, ve.name)
                 outcomes = _with_removals(outcomes, removals)
-        return outcomes
+        return _with_notes(outcomes, notes)
+
+
+def _with_new_instances(
+    ctx: TrackerContext, ve: VirtualEnvironment, asked: VirtualEnvironment, reimaged: Container[str]
+) -> VirtualEnvironment:
+    specs = {vm.id: vm for vm in asked.vms if vm.id in reimaged}
+    vms = (as_new_instance(vm, specs[vm.id], ctx.calls.number()) if vm.id in specs else vm for vm in ve.vms)
+    return replace(ve, vms=tuple(vms))
+
+
+async def _with_boot_swaps(
+    ctx: TrackerContext, known: VirtualEnvironment, goal: VirtualEnvironment, change: Difference
+) -> VirtualEnvironment:
+    """Shut the reimaged VMs down. Returns the record that commits their new disks."""
+    await publish(ctx, goal, dry_run=True)
+    booting = tuple(vm for vm in change.reimaged if vm in change.added)
+    await shut_down(ctx, known, change.reimaged, start_again=bool(booting))
+    swaps = await prepare_swaps(ctx, known, dict.fromkeys(change.reimaged, ""))
+    return replace(goal, boot_swaps=swaps, rebooting=booting or UNSET)
+
+
+def _with_notes(outcomes: tuple[Outcome, ...], notes: Mapping[str, str]) -> tuple[Outcome, ...]:
+    stopped = (Outcome(vm, True, VmState.READY) for vm in sorted(notes.keys() - {it.vm for it in outcomes}))
+    return tuple(replace(it, note=notes.get(it.vm, it.note)) for it in (*outcomes, *stopped))
 
 
 def _on_present_hosts(plan: Plan, where: Mapping[str, str]) -> Plan:
@@ -352,7 +387,7 @@ async def _check_moves(ctx: TrackerContext, request: ApplyVe) -> None:
     def moves(of: Plan) -> int:
         return sum(isinstance(it.action, Migrate | Shutdown) and it.action.vm in staying for it in of.actions)
 
-    asked, question = moves(request.plan), PlanVe(0, request.ve, request.keep_stopped)
+    asked, question = moves(request.plan), PlanVe(0, request.ve, request.keep_stopped, request.reimage)
     if asked and asked > moves((await plan(ctx, question)).plan):
         raise Refused(
             f"this plan has migrations that the file of {request.ve.name} does not need",
@@ -451,10 +486,13 @@ async def _checked_difference(
     if known := find_ve(survey, ve.name):
         check_not_ending(known)
     disks = {name: each.disk for name, each in (await read_disks(ctx)).items()} if has_disks(ve) else {}
-    change = difference(survey, ve, disks, keep_stopped=request.keep_stopped)
+    change = difference(survey, ve, disks, keep_stopped=request.keep_stopped, reimage=request.reimage)
+    if change.reimaged and (hosts := await hosts_before(ctx.calls, UPGRADED)):
+        why = f"{change.reimaged[0]} cannot get a new boot disk while {hosts[0]} runs an earlier release"
+        raise Refused(why, hint="luc cluster upgrade")
     added = tuple(vm for vm in ve.vms if vm.id in change.added)
     if added:
-        check_placeable(survey, replace(ve, vms=added))
+        check_placeable(without(survey, change.reimaged), replace(ve, vms=added))
     pending = [each for each in change.changes if each.when is When.REBOOT]
     stopped = {each.subject for each in change.changes}.intersection(change.off)
     if later := {each.subject for each in pending} | stopped:

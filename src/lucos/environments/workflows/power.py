@@ -31,7 +31,7 @@ from lucos.environments.name_lookup import (
 from lucos.environments.ownership import check_own
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
-from lucos.environments.records.ves import VES, Gone, amend, check_not_renaming
+from lucos.environments.records.ves import VES, Gone, amend, check_not_midway
 from lucos.environments.sleepers import as_awake, check_awake
 from lucos.environments.waiting.obstacles import check_arrived, check_no_checkpoint, check_still, hosts_return
 from lucos.environments.waiting.queue import Occupied
@@ -87,7 +87,7 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
         raise InputError(f"no such action: {verb}", hint=f"there are: {', '.join(_VERBS)}")
     survey = await ctx.survey(ve_of(target))
     if request.keep and (ve := find_ve(survey, ve_of(target))):
-        check_not_renaming(ve)
+        check_not_midway(ve)
     vms = resolve_target(survey, target, request.tags)
     name = ve_of(vms[0]) if vms else target
     check_own(ctx, find_ve(survey, name), target)

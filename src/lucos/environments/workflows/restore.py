@@ -44,6 +44,7 @@ from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import VES, amend, create, overwrite
 from lucos.environments.waiting.obstacles import check_disks_arrived, check_still
 from lucos.environments.waiting.queue import Occupied
+from lucos.environments.workflows.disks.boot_swap import retire_for_restore, swapped_since
 from lucos.environments.workflows.disks.memory_space import check_memory_fits
 from lucos.environments.workflows.disks.sealing import (
     copy_reverted,
@@ -124,7 +125,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         versions = await _versions(ctx, checkpoint, before) | {n: checkpoint.disks[n] for n in trashed}
         disks = await read_disks(ctx) if has_disks(checkpoint.ve) else {}
         ve = owned_as(before, _as_it_was(checkpoint, versions, disks, joined, life=ctx.calls.number()))
-        ve = _with_sizes(ve, before or ve, local)
+        swapped = await swapped_since(ctx, checkpoint, before)
+        ve = _with_sizes(ve, before or ve, local.keys() - swapped)
         # Saved memory can resume only with the volume that it was saved with.
         same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
         woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same
@@ -192,6 +194,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         await rescue_seals(ctx, dict.fromkeys((*versions, *dropped), undo))
         for volume in stale.keys() - await revertible(ctx, seals_of({n: checkpoint.disks[n] for n in stale})):
             del local[volume]
+        await retire_for_restore(ctx, swapped, versions, undo)
         for volume in sorted(trashed.keys() & versions.keys()):
             await recover_seal(ctx.calls, versions[volume], trashed[volume], undo, ctx.gone, ctx.progress)
         reverted = await _revert_in_place(ctx, {n: versions[n] for n in local if n in versions}, undo)

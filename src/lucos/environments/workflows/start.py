@@ -30,8 +30,9 @@ from lucos.environments.placement import solution_of, solve_or_wake, start_probl
 from lucos.environments.protection import check_same_protection
 from lucos.environments.publishing.ports import publish, unpublish
 from lucos.environments.records.disk_claims import claim, has_disks, let_go
-from lucos.environments.records.ves import VES, amend, check_not_renaming, check_same_vms, overwrite
-from lucos.environments.vefile.diff import check_disks
+from lucos.environments.records.ves import VES, amend, check_not_midway, check_same_vms, overwrite
+from lucos.environments.vefile.diff import check_sizes
+from lucos.environments.vefile.new_image import check_confirmed, reimaged_vms
 from lucos.environments.workflows.disks.origins import origins_of, store_new_disks, store_origins
 from lucos.environments.workflows.make_space import make_space
 from lucos.environments.workflows.remove import only, retire
@@ -83,7 +84,7 @@ async def run(ctx: TrackerContext, request: RunVe) -> tuple[Outcome, ...]:
 
 def check_not_ending(ve: VirtualEnvironment) -> None:
     """Raise `Refused` while VMs of the VE wait to be deleted, or the whole VE to stop."""
-    check_not_renaming(ve)
+    check_not_midway(ve)
     if ve.state is VeState.TERMINATED or ve.deleting or (ve.state is VeState.STOPPED and not ve.settled):
         what = "stopped" if ve.state is VeState.STOPPED and not ve.deleting else "deleted"
         hint = "luc doctor names that host: wait for it, or remove it if it is off permanently"
@@ -141,7 +142,8 @@ async def _start_again(
     if left := {vm.id for vm in known.vms} - {vm.id for vm in ve.vms}:
         hint = f"luc apply removes it, and keeps its disk as an image; luc start {ve.name} starts all VMs"
         raise Refused(f"{ve.name} has the VM {min(left)}, which the file does not describe", hint=hint)
-    check_disks(known, ve)
+    check_confirmed(reimaged_vms(known, ve, {}, ()), ())
+    check_sizes(known, ve)
     check_placeable(survey, ve)
     ve = await give_addresses(ctx, survey, ve)
     await check_range(ctx, survey, ve)

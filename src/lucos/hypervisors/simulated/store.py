@@ -303,7 +303,10 @@ class Store:
                 self._forget_writer(name)
             return
         if task.verb is Verb.REVERT:
-            self.commit(name, self.get(task.source).data)
+            # Simulated base images exist without being stored.
+            is_base = name not in self.images and task.source.partition("@")[0] not in self.images
+            is_base = is_base and not {".", "+"} & {*task.source}
+            self.commit(name, Disk(task.source) if is_base else self.get(task.source).data)
         elif task.verb is Verb.RENAME:
             if name == task.source and task.image in self.images and self.writer(name) == task.fence:
                 return  # it was done, and the name may be another image's by now

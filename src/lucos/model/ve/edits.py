@@ -73,6 +73,8 @@ class Edits(_Edit, frozen=True):
     `allow`: replaces the firewall rules; null removes the VM's own rules.
     `backup`: replaces the schedule; null removes it.
     `devices`: sets the counts of these classes; 0 removes a class.
+    `image`: another image replaces the boot disk, which goes to the trash.
+    `reimage`: replace the boot disk even if the image is unchanged, from its newest version.
     `huge_pages`: null turns them off.
     `numa_nodes`: null turns NUMA placement off.
     """
@@ -92,6 +94,8 @@ class Edits(_Edit, frozen=True):
     protected: bool | UnsetType = UNSET
     pool: PoolName | UnsetType = UNSET
     devices: DeviceTable | UnsetType = UNSET
+    image: Annotated[str, msgspec.Meta(min_length=1)] | UnsetType = UNSET
+    reimage: bool = False
 
 
 @with_settings(WITH_OPTION, lambda row: (row.bare_kind | UnsetType, UNSET))
@@ -110,6 +114,7 @@ class VmSettings(msgspec.Struct, frozen=True):
     protected: bool
     pool: str = DEFAULT_POOL
     devices: dict[str, int] | UnsetType = UNSET
+    image: str = ""
 
 
 class VeSettings(msgspec.Struct, frozen=True):

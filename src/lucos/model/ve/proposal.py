@@ -30,6 +30,7 @@ class Proposal(msgspec.Struct, frozen=True):
     `diff`: every change, with its old and new value.
     `pending`: earlier changes that still wait for a reboot.
     `renames`: dropped and added VMs that may be one VM. To keep its disk, send `rename` and plan again.
+    `reimaged`: VMs whose boot disks are replaced. `apply` needs them in `reimage`.
     """
 
     ve: str
@@ -51,6 +52,7 @@ class Proposal(msgspec.Struct, frozen=True):
     diff: tuple[Change, ...] = ()
     pending: tuple[Change, ...] = ()
     renames: tuple[LikelyRename, ...] = ()
+    reimaged: tuple[str, ...] = ()
 
     @property
     def changes(self) -> bool:

@@ -58,6 +58,7 @@ def template_of(vm: VmSpec) -> Template:
 
 def with_own_identity(vm: VmSpec, about: Mapping[str, str]) -> VmSpec:
     """A VM from a template is a new instance, even if it has the name of the template's VM."""
-    if not vm.cloud_init or vm.cloud_init.identity or _ID not in about:
+    if not vm.cloud_init or _ID not in about:
         return vm
-    return replace(vm, cloud_init=replace(vm.cloud_init, identity=f"{vm.id}.{about[_ID]}", copied=True))
+    identity = vm.cloud_init.identity or f"{vm.id}.{about[_ID]}"
+    return replace(vm, cloud_init=replace(vm.cloud_init, identity=identity, copied=True))

@@ -20,7 +20,7 @@ from lucos.environments.messages import MigrateToSite
 from lucos.environments.name_lookup import locations, resolve_ve
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS, Span, check_movable, described, described_ve
-from lucos.environments.records.ves import check_not_renaming
+from lucos.environments.records.ves import check_not_midway
 from lucos.environments.vefile.pending import as_booted, pending_changes
 from lucos.environments.workflows.power import moves_of
 from lucos.model import Outcome, VirtualEnvironment, VmState
@@ -44,7 +44,7 @@ async def describe(context: Context, name: str, vms: Collection[str]) -> Departu
         await _wait_for(context, name, vm)
     survey, span = await survey_of(agent, name), await SPANS.get(agent, name)
     part = resolve_ve(survey, name)
-    check_not_renaming(part)
+    check_not_midway(part)
     await check_standby(context, part)
     specs, instances, booted = {vm.id: vm for vm in part.vms}, [], []
     for vm in vms:

@@ -7,10 +7,11 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.api.answers import VeRow
-from lucos.api.requests import ApplyPart, PlanPart
+from lucos.api.requests import Apply, ApplyPart, PlanPart
 from lucos.common.clock import now_s
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Stale
 from lucos.control.calls import call
@@ -19,6 +20,7 @@ from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, ForUser
 from lucos.environments.records.spans import Span, check_divisible, unfinished
 from lucos.environments.records.ves import VES
+from lucos.environments.vefile.new_image import check_confirmed
 from lucos.environments.vefile.spec_diff import digest_of
 from lucos.environments.workflows.parts import LaidOut, LayOut
 from lucos.model import Interface, Outcome, Plan, PlannedAction, VirtualEnvironment, VmSpec
@@ -63,23 +65,18 @@ async def spans_sites(context: Context, ve: VirtualEnvironment) -> bool:
     return bool(ve.sites or context.by_parts or await span_of(context, ve.name))
 
 
-async def plan(context: Context, ve: VirtualEnvironment, *, keep_stopped: bool = False) -> Proposal:
-    return (await _draft(context, ve, dry_run=True, keep_stopped=keep_stopped)).proposal
+async def plan(
+    context: Context, ve: VirtualEnvironment, *, keep_stopped: bool = False, reimage: tuple[str, ...] = ()
+) -> Proposal:
+    return (await _draft(context, ve, dry_run=True, keep_stopped=keep_stopped, reimage=reimage)).proposal
 
 
-async def apply(
-    context: Context,
-    ve: VirtualEnvironment,
-    plan: Plan,
-    revision: str,
-    timeout_s: float | None,
-    *,
-    keep_stopped: bool = False,
-) -> list[Outcome]:
-    draft = await _draft(context, ve, keep_stopped=keep_stopped)
-    if revision not in ("", draft.proposal.revision):
+async def apply(context: Context, ve: VirtualEnvironment, plan: Plan, request: Apply) -> list[Outcome]:
+    draft = await _draft(context, ve, keep_stopped=request.keep_stopped, reimage=request.reimage or ())
+    if request.revision not in ("", draft.proposal.revision):
         raise Stale(f"{ve.name} has changed since the plan was made", hint="run luc plan again")
-    return await _carry_out(context, draft, plan, timeout_s)
+    check_confirmed(draft.proposal.reimaged, request.reimage or ())
+    return await _carry_out(context, draft, plan, request.timeout_s)
 
 
 async def run(context: Context, ve: VirtualEnvironment, timeout_s: float | None) -> VeRow:
@@ -88,6 +85,7 @@ async def run(context: Context, ve: VirtualEnvironment, timeout_s: float | None)
     if not all(part.stopped and wanted.issuperset(part.vms) for part in draft.parts.values()):
         hint = "luc apply makes it what the file says; or choose another name"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
+    check_confirmed(draft.proposal.reimaged, ())
     outcomes = await _carry_out(context, draft, draft.proposal.plan, timeout_s)
     for failed in (each for each in outcomes if not each.ok):
         hint = f"luc apply continues from here, and luc rm {ve.name} removes the VE from all sites"
@@ -115,6 +113,7 @@ def merged(name: str, proposals: Mapping[str, Proposal], changes: Sequence[Chang
         diff=(*changes, *joined("diff")),
         pending=joined("pending"),
         renames=joined("renames"),
+        reimaged=joined("reimaged"),
         overloads=tuple(
             replace(it, node=f"{site}/{it.node}") for site, each in proposals.items() for it in each.overloads
         ),
@@ -155,7 +154,12 @@ async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: flo
     whole = draft.whole
     requests = {
         site: ApplyPart(
-            whole, own, timeout_s, draft.proposals[site].revision if draft.local else "", draft.keep_stopped
+            whole,
+            own,
+            timeout_s,
+            draft.proposals[site].revision if draft.local else "",
+            draft.keep_stopped,
+            draft.proposals[site].reimaged or UNSET,
         )
         for site, own in divided(plan, draft.parts).items()
     }
@@ -186,7 +190,12 @@ async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: flo
 
 
 async def _draft(
-    context: Context, ve: VirtualEnvironment, *, dry_run: bool = False, keep_stopped: bool = False
+    context: Context,
+    ve: VirtualEnvironment,
+    *,
+    dry_run: bool = False,
+    keep_stopped: bool = False,
+    reimage: tuple[str, ...] = (),
 ) -> _Draft:
     named = {await site_named(context, site): vms for site, vms in (ve.sites or {}).items()}
     here, span = context.agent.sites.name, await span_of(context, ve.name)
@@ -225,7 +234,8 @@ async def _draft(
     whole = next_revision(await laid_out(context, layout), parts, owners)
     whole = replace(whole, span=parts[here].span) if local else whole
     copies = await check_members(context, whole)
-    proposals = await ask_each(context, dict.fromkeys(parts, PlanPart(whole, keep_stopped)))
+    forced = {site: tuple(vm for vm in reimage if owners.get(vm) == site) or UNSET for site in parts}
+    proposals = await ask_each(context, {site: PlanPart(whole, keep_stopped, forced[site]) for site in parts})
     settings = [] if local else [*_settings(span, ve, parts)]
     settings += [
         Change(ve.name, f"image in {site}", "", image, note="the image is copied") for site, image in copies

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress
 from typing import Any
 
@@ -23,6 +23,7 @@ from lucos.control.context import Context, Permission
 from lucos.control.table import operation
 from lucos.environments.records.spans import unfinished
 from lucos.environments.vefile.edit import settings_of
+from lucos.model import VirtualEnvironment
 from lucos.model.ve.edits import Edited, Edits, VeSettings
 from lucos.model.ve.span import SpanChange
 from lucos.sites.copies.approval import approve_standby
@@ -69,7 +70,8 @@ async def _as_owner(scope: Scope, request: requests.Edit) -> Any:
         pinned = replace(request, revision=subject.revision)
         if subject.ve.is_part:
             return await scope.handler(dataclasses.replace(scope.context, by_parts=True), pinned)
-        return await growth.within_quota(scope, pinned, draft.ve, dry_run=request.dry_run)
+        forced = [vm.id for vm in subject.vms if request.edits.reimage]
+        return await growth.within_quota(scope, pinned, draft.ve, dry_run=request.dry_run, reimage=forced)
 
     result = await _on_latest(scope.context, request, attempt)
     return replace(result, proposal=scope.view.masked(result.proposal))
@@ -93,8 +95,12 @@ async def edit(context: Context, request: requests.Edit) -> Edited:
         if names_target and (why := await ves.missing_backup_target(context, draft.ve)):
             raise UnknownObject(why, hint="luc backup target ls lists the targets")
         ve = draft.ve if only_unprotects else await ves.checked(context, draft.ve, warn=warn, is_edit=True)
+        targets = tuple(vm.id for vm in subject.vms)
+        if request.edits.image or request.edits.reimage:
+            ve = await _with_new_images(context, ve, targets, warn=warn)
+        forced = targets if request.edits.reimage else ()
         try:
-            proposal = await ves.plan_checked(context, ve, keep_stopped=True)
+            proposal = await ves.plan_checked(context, ve, keep_stopped=True, reimage=forced)
         except Refused:  # perhaps only because the draft is outdated
             await _unchanged(context, request.target, subject.revision)
             raise
@@ -105,12 +111,22 @@ async def edit(context: Context, request: requests.Edit) -> Edited:
         if request.dry_run or not proposal.changes:
             return result
         order = requests.Apply(timeout_s=request.timeout_s, revision=proposal.revision, keep_stopped=True)
+        if request.edits.image or request.edits.reimage:
+            order = replace(order, reimage=tuple(vm for vm in proposal.reimaged if vm in targets))
         outcomes = await ves.apply_checked(context, ve, proposal.plan, order)
         if not only_unprotects:
             await approve_standby(context, ve)
         return replace(result, outcomes=tuple(outcomes))
 
     return await _on_latest(context, request, attempt)
+
+
+async def _with_new_images(
+    context: Context, ve: VirtualEnvironment, vms: Container[str], *, warn: bool
+) -> VirtualEnvironment:
+    chosen = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id in vms))
+    fitted = {vm.id: vm for vm in (await ves.fitted_to_images(context, chosen, warn=warn)).vms}
+    return replace(ve, vms=tuple(fitted.get(vm.id, vm) for vm in ve.vms))
 
 
 async def _in_all_sites(context: Context, subject: Subject) -> Subject:

@@ -65,6 +65,7 @@ def apply(
     yes: Yes = False,
     revision: Annotated[str, "Refuse unless the VE is as luc plan saw it."] = "",
     renames: Renames = None,
+    replace_disks: Annotated[bool, "With --yes: let a changed image replace boot disks."] = False,
     keep_stopped: KeepStopped = False,
     watch: Watch = False,
     timeout_s: WaitS = None,
@@ -88,11 +89,12 @@ def apply(
             _show(proposal, cli.output, svg)
         if not proposal.changes:
             break
-        confirm(f"do this to {name}?", yes)
+        _confirm(proposal, yes=yes, replace_disks=replace_disks)
         try:
             request = requests.Apply(
                 None, proposal.plan, timeout_s, described.file, proposal.revision, keep_stopped
             )
+            request = msgspec.structs.replace(request, reimage=proposal.reimaged or msgspec.UNSET)
             outcomes = cli.act(request, f"changing {name}", watch)
         except Refused as refusal:
             if attempt + 1 == PLANS_MAX:
@@ -108,6 +110,17 @@ def apply(
         return
     if not cli.for_people:
         cli.show([])
+
+
+def _confirm(proposal: Proposal, *, yes: bool, replace_disks: bool) -> None:
+    """A script with --yes may rely on a changed image being refused, as it was up to 0.4.0."""
+    if not proposal.reimaged:
+        confirm(f"do this to {proposal.ve}?", yes)
+        return
+    what = f"this replaces the boot disk of {listed(proposal.reimaged, 3)}"
+    if not replace_disks and (yes or not sys.stdin.isatty()):
+        raise Refused(what, hint="add --yes --replace-disks to continue without asking")
+    confirm(f"{what}; do this to {proposal.ve}?", yes)
 
 
 def _proposed(client: Client, described: Packed | None, keep_stopped: bool) -> Proposal:

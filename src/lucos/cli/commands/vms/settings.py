@@ -49,6 +49,7 @@ def _option(metavar: str, text: str, *names: str) -> Any:
     "luc set wiki --memory 8g --cpus 4 --disk 100g --reboot",
     "luc set wiki --disk data=500g --publish 443:8443",
     "luc set wiki --add-nic office,address=192.0.2.50/24,gateway=192.0.2.1",
+    "luc set wiki --image wiki@2",
     "luc set wiki --backup every=6h,keep_daily=7 --protect",
     name="set",
     cls=RestartCommand,
@@ -62,6 +63,10 @@ def set_(
     pool: Annotated[Many, _option("[NAME=]POOL", "Move the VM's disks, or a data disk, to a pool.")] = None,
     device: Annotated[Many, device_option("Set the number of host devices of a class; 0 for none.")] = None,
     *,
+    image: Annotated[str | None, _option("NAME[@VERSION]", "Replace the boot disk with this image.")] = None,
+    reimage: Annotated[
+        bool, "Replace the boot disk even if the image is the same: with its newest version."
+    ] = False,
     options: SettingOptions,
     attach_disk: Annotated[Many, _option("NAME", "Attach an existing data disk.")] = None,
     detach_disk: Annotated[Many, _option("NAME", "Detach a data disk, and keep its data.")] = None,
@@ -117,6 +122,8 @@ def set_(
         "allow_remove": disallow,
         "restart": restart,
         "notes": notes,
+        "image": image,
+        "reimage": reimage or None,
         "protected": protect,
     }
     given = {key: value for key, value in given.items() if value not in (None, [])}
@@ -159,10 +166,13 @@ def _edit(cli: Cli, request: requests.Edit, yes: bool) -> Edited:
         draft = cli.call(replace(request, dry_run=True), on_event=tell)
     if cli.for_people:
         print("\n".join(proposal_lines(draft.proposal)))
+    if request.edits.image and not draft.proposal.changes:
+        say(f"{request.target} has that image; --reimage replaces its boot disk with the newest version")
     if request.dry_run or not draft.proposal.changes:
         return draft
     diff, steps = draft.proposal.diff, draft.proposal.plan.actions
     risks = {
+        "moves a boot disk to the trash": bool(draft.proposal.reimaged),
         "cannot be undone": any(change.irreversible for change in diff),
         "may lock users out": any(caveat_of(it.caveat, it.note) is Caveat.LOCKOUT for it in diff),
         "removes a NIC with its MAC address": any(nic.remove for nic in request.edits.nics),
@@ -179,6 +189,8 @@ def _finish(cli: Cli, result: Edited, settings: VeSettings, reboot: bool) -> Edi
     for declined in (it for it in outcomes if caveat_of(it.caveat, it.note) is Caveat.NICS_PENDING):
         say(f"{declined.vm}: {declined.note}")
         pending.add(declined.vm)
+    for replaced in (it for it in outcomes if it.vm in proposal.reimaged):
+        say(f"{replaced.vm}: {replaced.note}")
     vms = [row.vm for row in settings.vms if row.vm in pending]
     for vm in vms if reboot else ():
         if all(outcome.ok for outcome in outcomes):
@@ -243,6 +255,7 @@ def _lines(client: Client, settings: VeSettings) -> list[str]:
     for vm in settings.vms:
         sizes = {"disk": vm.disk_gib, **{f"disk {disk.name}": disk.size_gib for disk in vm.disks}}
         rows = [
+            *([("image", vm.image)] if vm.image else []),
             ("cpus", str(vm.cpu)),
             ("memory", f"{vm.memory_mib} MiB"),
             *((name, f"{gib} GiB" if gib else "its original size") for name, gib in sizes.items()),

@@ -21,6 +21,7 @@ from lucos.environments.protection import check_unprotected
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, create, mark_busy, read_disks, undone
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
+from lucos.environments.workflows.disks.boot_swap import return_boot_disk
 from lucos.environments.workflows.disks.sealing import rescue_seals, revertible, upload_before_trash
 from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
@@ -153,6 +154,11 @@ async def _recover_for_vm(ctx: TrackerContext, vm: str, name: str, volume: Volum
 
     await is_off(must=not restart)
     await fetch(ctx, {name: volume}, in_place=True)  # the VM keeps running meanwhile
+    if volume.boot:
+        async with ctx.lock(ve_of(vm)):
+            ran = not await is_off(must=not restart)
+            await return_boot_disk(ctx, vm, volume.id)
+        return await _start(ctx, vm) if ran else ""
     if ran := not await is_off(must=not restart):
         for outcome in await manage(ctx, ManageVms(0, "finish", vm)):
             if not outcome.ok:
@@ -160,8 +166,10 @@ async def _recover_for_vm(ctx: TrackerContext, vm: str, name: str, volume: Volum
     async with ctx.lock(ve_of(vm), patience_s=inf if ran else 0.0):
         await is_off(must=True)
         await recover_volume(ctx, name, volume.id, replaces=True)
-    if not ran:
-        return ""
+    return await _start(ctx, vm) if ran else ""
+
+
+async def _start(ctx: TrackerContext, vm: str) -> str:
     try:
         outcomes = await switch(ctx, SwitchVe(0, ve_of(vm), "start", restart=(vm,)))
         why = next((outcome.error for outcome in outcomes if outcome.vm == vm and not outcome.ok), "")
@@ -309,6 +317,9 @@ async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, repl
             raise Refused(
                 f"there is {display_name(name)} again", hint=f"luc trash restore disk {volume_id} replaces it"
             )
+        if (volume := lineage.find(volume_id)) and volume.boot and lineage.current:
+            # The image of the current volume has the metadata of another system.
+            lineage = lineage.retire(Why.REPLACED, held=held, boot=lineage.current.boot)
         if in_pool and (volume := lineage.find(volume_id)) and lineage.can_recover_in_place(volume):
             if volume_id in needed:  # checkpoints name it by its id
                 lineage = lineage.retire(Why.REPLACED, held=held)
