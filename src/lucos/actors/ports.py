@@ -231,7 +231,7 @@ class Checkpoint(Ask[Performed], frozen=True, tag="TakeCheckpoint"):
 
     `seals` has a seal's id by volume. Such a disk is sealed instead, if its replica confirms the seal or that
     is `temporary`. `images` then has its reference, and `version` is 0 for a sealed boot disk.
-    With `degraded` it needs no replica, and the sender has the seal copied.
+    With `degraded` it needs no replica, and the sender has the seal copied. `boot_only` omits data disks.
     """
 
     vm: str
@@ -245,6 +245,7 @@ class Checkpoint(Ask[Performed], frozen=True, tag="TakeCheckpoint"):
     volumes: dict[str, Attachment] = {}
     temporary: bool = False
     degraded: bool = False
+    boot_only: bool = False
 
 
 class Sample(Ask["Sampled"], frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from lucos.agent.guests.health_checks import probe_guest
 from lucos.agent.operations.rules import enforce_script
 from lucos.agent.tables import TABLES
 from lucos.agent.web.service import DeviceGranter, UsageMeter, WebService
@@ -39,6 +40,7 @@ from lucos.sites.handover.controller import SiteHandover
 from lucos.sites.replacement.controller import SiteReplacement
 from lucos.sites.shared.controller import SettingsSync
 from lucos.sites.tls_link import TlsLink
+from lucos.sites.trials.controller import Trials
 from lucos.sites.verdicts import Verdicts
 
 
@@ -90,6 +92,7 @@ class Agent(AgentComponents):
             verdicts := Verdicts(self),
             SettingsSync(self, enforce_script, verdicts.exchange),
             SiteHandover(self),
+            Trials(self, probe_guest),
             PowerSaver(self),
         ]
 

@@ -152,6 +152,7 @@ class CheckpointVe(Ask["Managed"], frozen=True):
     `memory` saves their memory too. A checkpoint with a `note` stays until a user removes it. The hosts
     normally supply the timestamp. If the Unix time `time_s` is given, no VM needs to be running.
     With `seal`, replicated disks are sealed on their hosts instead of uploaded.
+    With `boot_disks`, it saves only the boot disks of these VMs.
     """
 
     ve: str
@@ -160,6 +161,7 @@ class CheckpointVe(Ask["Managed"], frozen=True):
     time_s: float = 0.0
     seal: bool = False
     group: str = ""
+    boot_disks: tuple[str, ...] | None = None
 
 
 class RemoveCheckpoint(Ask["Managed"], frozen=True):
@@ -173,11 +175,13 @@ class RestoreVe(Ask["Managed"], frozen=True):
     """Stop a VE if it exists, and start it from a checkpoint (0: the newest).
 
     `finish_only` does nothing unless the restore of that checkpoint has begun and not ended.
+    Guests get `shutdown_s` to shut down before their power is cut.
     """
 
     ve: str
     number: int = 0
     finish_only: bool = False
+    shutdown_s: float = 0.0
 
 
 class Evacuate(Ask["Managed"], frozen=True):

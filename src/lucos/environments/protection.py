@@ -8,7 +8,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.common.errors import Refused
-from lucos.model import RestartFrom, VeState, VirtualEnvironment
+from lucos.model import RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
 
 
 def check_unprotected(ve: VirtualEnvironment | None, vms: Container[str] | None, what: str) -> None:
@@ -18,6 +18,12 @@ def check_unprotected(ve: VirtualEnvironment | None, vms: Container[str] | None,
     for vm in ve.vms:
         if vm.protected and (vms is None or vm.id in vms):
             raise refusal(vm.id, what)
+
+
+def check_restorable(ve: VirtualEnvironment | None, checkpoint: VeCheckpoint) -> None:
+    """A checkpoint of boot disks leaves the disks of its other VMs alone."""
+    spared = {vm.id for vm in checkpoint.ve.vms if checkpoint.boot_only and vm.id not in checkpoint.disks}
+    check_unprotected(ve, {vm.id for vm in ve.vms} - spared if ve else None, "be rolled back")
 
 
 def refusal(vm: str, what: str) -> Refused:

@@ -35,6 +35,14 @@ async def connect(
         raise
 
 
+def http_request(address: str, path: str) -> bytes:
+    return f"GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n".encode()
+
+
+def is_http_success(status_line: bytes) -> bool:
+    return re.fullmatch(rb"HTTP/1\.[01] [23]\d\d( .*)?", status_line) is not None
+
+
 async def answers(device: str, address: str, port: int, path: str = "") -> bool:
     """Whether the port accepts connections and, with a `path`, answers a GET with 2xx or 3xx."""
     try:
@@ -44,10 +52,10 @@ async def answers(device: str, address: str, port: int, path: str = "") -> bool:
     try:
         if not path:
             return True
-        writer.write(f"GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n".encode())
+        writer.write(http_request(address, path))
         async with asyncio.timeout(CONNECT_S):
             status = (await reader.read(_LINE_BYTES_MAX)).partition(b"\r\n")[0]
-        return re.fullmatch(rb"HTTP/1\.[01] [23]\d\d( .*)?", status) is not None
+        return is_http_success(status)
     except OSError:
         return False
     finally:

@@ -493,6 +493,7 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     `booted` has the running specs of the VMs that had pending changes.
     `superseded`: a user or a program has since requested a backup of the VE.
     `group`: the same in all parts of one checkpoint of a spanning VE.
+    `boot_only`: it has only some boot disks. A restore leaves all other disks as they are.
     """
 
     number: int
@@ -506,6 +507,7 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     booted: tuple[VmSpec, ...] | msgspec.UnsetType = msgspec.UNSET
     superseded: bool | msgspec.UnsetType = msgspec.UNSET
     group: str | msgspec.UnsetType = msgspec.UNSET
+    boot_only: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def as_they_ran(self) -> dict[str, VmSpec]:

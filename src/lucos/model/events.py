@@ -26,6 +26,8 @@ class EventKind(StrEnum):
     VE_RENAMED = "ve.renamed"
     VE_TAGGED = "ve.tagged"
     VE_UNDONE = "ve.undone"
+    VE_UPDATE = "ve.update"
+    VE_UPDATE_FAILED = "ve.update-failed"
     VE_REFUSED = "ve.refused"
     VE_UNFINISHED = "ve.unfinished"
     VE_WAITS = "ve.waits"

@@ -23,7 +23,7 @@ from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
-from lucos.environments.protection import check_unprotected
+from lucos.environments.protection import check_restorable
 from lucos.environments.records.checkpoints import CHECKPOINTS, FOR_BACKUP, choose, locate
 from lucos.environments.records.partial_checkpoints import for_present_vms
 from lucos.environments.records.spans import check_rollback
@@ -115,7 +115,7 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
             raise Refused(why, hint=f"luc checkpoint ls {ve} shows the others") from None
     if request.dry_run:
         record = await VES.get(context.agent, ve)
-        check_unprotected(record, None, "be rolled back")
+        check_restorable(record, chosen)
         await check_rollback(context.agent, record, for_present_vms(chosen, record).ve)
         return []
     question = partial(RestoreVe, ve=ve, number=chosen.number)

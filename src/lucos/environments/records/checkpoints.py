@@ -27,6 +27,8 @@ CHECKPOINTS = Table("checkpoint/", VeCheckpoint, owner=Owner.VE, secrets=(Secret
 FORGET_TIMEOUT_S = 60.0
 FOR_BACKUP = "for the backup to "
 """Stored prefix of the note of a checkpoint made by a backup. The backup target's name follows."""
+_BOOT_ONLY_KEPT = 2
+"""The checkpoint of a rollout's latest change, and that of a change which may still be withdrawn."""
 _CLONES_MAX = 8
 """So many later checkpoints delete the checkpoint of an interrupted clone."""
 
@@ -54,7 +56,7 @@ def choose(found: Sequence[VeCheckpoint], ve: str, number: int = 0) -> VeCheckpo
             hint=f"luc checkpoint create {ve} makes one; luc backup ls lists its backups",
         )
     # Prefer a checkpoint that the user made before a change to the one made by last night's backup.
-    own = [n for n, checkpoint in counted.items() if not checkpoint.note.startswith(FOR_BACKUP)]
+    own = [n for n, it in counted.items() if not (it.note.startswith(FOR_BACKUP) or it.boot_only)]
     number = number or max(own or counted)
     if number not in counted:
         raise UnknownObject(
@@ -160,6 +162,7 @@ def last_with_each(
     A suspended VM has not restarted: its size differs by a pending change.
     """
     counted = [c for c in found if not c.void and (c.ve.life == ve.life or c.number == ve.restored)]
+    counted = [c for c in counted if not c.boot_only or c.number == ve.restored]
     now = _machines(ve)
     return {
         vm: checkpoint
@@ -262,7 +265,8 @@ def surplus(
     plain = [checkpoint for checkpoint in found if not checkpoint.void and not checkpoint.note]
     safe = [it for it in plain if not any(seal in uncopied for seal in seals_of(it.disks).values())]
     kept = {it.number for some in (plain, safe) for it in some[::-1][: ve.reliability.checkpoints_kept]}
-    old = {it.number for it in plain} - {*kept, ve.restored}
+    of_rollouts = [it for it in found if it.boot_only and not it.void]
+    old = {it.number for it in (*plain, *of_rollouts[:-_BOOT_ONLY_KEPT])} - {*kept, ve.restored}
     recent = next_number(tuple(found)) - _CLONES_MAX
     cloning = {c.number for c in found if c.note.startswith(FOR_CLONE) and c.number >= recent}
     # Keep the last record, so that its number is not reused.

@@ -1,4 +1,4 @@
-"""A checkpoint of a VE that spans or spanned sites has only the VMs that one site had then."""
+"""Checkpoints that have only boot disks, or only the VMs that one site of a spanning VE had then."""
 
 from __future__ import annotations
 
@@ -22,8 +22,25 @@ def left_since(checkpoint: VeCheckpoint, now: VirtualEnvironment | None) -> set[
     return {vm.id for vm in checkpoint.ve.vms} - {vm.id for vm in now.vms} if now and now.span else set()
 
 
+def _with_earlier_file(now: VirtualEnvironment, then: VirtualEnvironment) -> VirtualEnvironment:
+    """Stopped VMs stay stopped, disks stay in their pools, and protected VMs keep all their disks."""
+    present = {vm.id: vm for vm in now.vms}
+
+    def earlier(vm: VmSpec) -> VmSpec:
+        later = present.get(vm.id, vm)
+        if later.protected:
+            vm = replace(vm, protected=True, disks=later.disks)
+        return replace(vm, pool=later.pool)
+
+    off = tuple(vm.id for vm in then.vms if vm.id in (now.off if vm.id in present else then.off))
+    reliability = replace(then.reliability, standby=now.reliability.standby)
+    return replace(then, vms=tuple(map(earlier, then.vms)), off=off, owner=now.owner, reliability=reliability)
+
+
 def for_present_vms(checkpoint: VeCheckpoint, now: VirtualEnvironment | None) -> VeCheckpoint:
     """The checkpoint as it applies now. With other VMs than then, the VE keeps its network and rules."""
+    if now and checkpoint.boot_only:
+        checkpoint = replace(checkpoint, ve=_with_earlier_file(now, checkpoint.ve))
     then, joined, left = checkpoint.ve, joined_since(checkpoint, now), left_since(checkpoint, now)
     if now is None or not (joined or left):
         return replace(checkpoint, ve=replace(then, span=now.span)) if now else checkpoint

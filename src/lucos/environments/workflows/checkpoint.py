@@ -135,14 +135,14 @@ async def _make(
         while (ve := await ves.VES.get(ctx.calls, name)) and (ve.on or request.time_s):
             if (wanted := {vm for vm in (*ve.off, *ve.stopping) if not only or vm in only}) <= stored:
                 break
-            uploads = [vm for vm in ve.vms if vm.id in wanted and not stays_local(ve, vm)]
+            uploads = [vm for vm in _saved(request, ve).vms if vm.id in wanted and not stays_local(ve, vm)]
             await lock.during_copy(unstored(ctx, uploads))
             stored = wanted
         # Choose the number first. A restart of VMs takes the same number, which fails this checkpoint.
         found = await read(ctx.calls, name)
         number, hold = next_number(found), ctx.calls.number()
         survey = await ctx.survey(name)
-        if waiting := _pending_disks(survey, resolve_ve(survey, name)):
+        if waiting := _pending_disks(survey, _saved(request, resolve_ve(survey, name))):
             await lock.during_copy(wait_stored(ctx.calls, waiting, ctx.progress, ctx.gone))
             survey = await ctx.survey(name)
         ve = resolve_ve(survey, name)
@@ -170,6 +170,8 @@ async def _make(
             check_memory_fits(survey, running.vms, where)
         vms = tuple(vm for vm in ve.vms if vm in running.vms or vm in off)
         ve = replace(running, vms=vms, off=tuple(vm.id for vm in off))
+        vms, running = _saved(request, ve).vms, _saved(request, running)
+        off = tuple(vm for vm in vms if vm.id in ve.off)
         # Before the upload, during which stopped VMs may start and names may pass to other volumes.
         lineages = await read_named(ctx.calls, volumes_of(vms))
         if ve.state is not VeState.SLEEPING:
@@ -193,8 +195,9 @@ async def _make(
         time_s = max(times_s) or request.time_s + (ctx.ticket.waited_s if ctx.ticket else 0.0)
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
         here, pending = instances_of(survey, name), pending_in(survey, name)
-        booted = tuple(as_booted(here[vm.id].spec, vm) for vm in running.vms if vm.id in pending)
+        booted = tuple(as_booted(here[vm.id].spec, vm) for vm in ve.on if vm.id in pending)
         checkpoint = replace(checkpoint, booted=booted or UNSET, void=void, group=request.group or UNSET)
+        checkpoint = replace(checkpoint, boot_only=request.boot_disks is not None or UNSET)
         checkpoint = await with_ids(ctx.calls, checkpoint)
         current = await ves.VES.get(ctx.calls, name)
         if current is None or await located(ctx.calls, checkpoint) != disks:
@@ -224,6 +227,13 @@ async def _make(
         note = "stopped" if vm.id in disks or vm.fresh else _NOT_KEPT
         outcomes.append(Outcome(vm.id, True, image=shown.get(vm.id, ""), note=note))
     return tuple(outcomes)
+
+
+def _saved(request: CheckpointVe, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The VE with only the VMs and disks that the checkpoint saves."""
+    if request.boot_disks is None:
+        return ve
+    return replace(ve, vms=tuple(replace(vm, disks=()) for vm in ve.vms if vm.id in request.boot_disks))
 
 
 def _pending_disks(survey: Surveyed, ve: VirtualEnvironment) -> list[str]:
@@ -275,6 +285,7 @@ async def _keep(
     def take(call_id: int, vm: str) -> Checkpoint:
         volume = sealing.memories.get(vm, "")
         order = Checkpoint(call_id, vm, request.note, hold, request.memory, by=ctx.by, memory_volume=volume)
+        order = replace(order, boot_only=request.boot_disks is not None)
         return replace(
             order, seals=sealing.ready.get(vm, {}), temporary=sealing.temporary, degraded=sealing.upgraded
         )

@@ -14,6 +14,7 @@ from itertools import compress
 from msgspec.structs import replace
 
 from lucos.actors.conversation import together
+from lucos.actors.ports import LEFT
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.environments.addresses.lans import check_still_free
 from lucos.environments.addresses.ve_networks import check_range
@@ -25,7 +26,7 @@ from lucos.environments.messages import RestoreVe, Surveyed
 from lucos.environments.name_lookup import doing, find_ve, locations, ve_of, without
 from lucos.environments.ownership import owned_as
 from lucos.environments.placement import Posed, solution_of
-from lucos.environments.protection import check_unprotected
+from lucos.environments.protection import check_restorable
 from lucos.environments.publishing.ports import publish
 from lucos.environments.records.checkpoints import (
     can_resume,
@@ -66,6 +67,7 @@ from lucos.environments.workflows.terminate import check_ended
 from lucos.model import (
     Constraint,
     Outcome,
+    Shutdown,
     VeCheckpoint,
     VeState,
     VirtualEnvironment,
@@ -79,6 +81,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import memory_volume, seal_of
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.registry.releases import all_upgraded
+from lucos.resources import ownership
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import DiskChanged, copy_seal
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named, with_replicas
@@ -119,14 +122,16 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             vm: node for vm, node in locations(survey).items() if ve_of(vm) == name and vm not in joined
         }
         if before and before.state is not VeState.RESTORING:
-            check_unprotected(before, None, "be rolled back")
+            check_restorable(before, checkpoint)
         check_still(survey, name)
         await check_rollback(ctx.calls, before, checkpoint.ve)
         versions = await _versions(ctx, checkpoint, before) | {n: checkpoint.disks[n] for n in trashed}
         disks = await read_disks(ctx) if has_disks(checkpoint.ve) else {}
-        ve = owned_as(before, _as_it_was(checkpoint, versions, disks, joined, life=ctx.calls.number()))
+        ve = _as_it_was(checkpoint, versions, disks, joined, life=ctx.calls.number())
+        ve = ve if checkpoint.boot_only else owned_as(before, ve)
+        untouched = {*volumes_of(ve.vms)} - checkpoint.disks.keys() if checkpoint.boot_only else set()
         swapped = await swapped_since(ctx, checkpoint, before)
-        ve = _with_sizes(ve, before or ve, local.keys() - swapped)
+        ve = _with_sizes(ve, before or ve, {*local, *untouched} - swapped.keys())
         # Saved memory can resume only with the volume that it was saved with.
         same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
         woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same
@@ -141,7 +146,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         placed = on_any_driver(
             replace(ve, vms=with_hardware_of(booted, starting)), {vm.id for vm in starting} - woken
         )
-        posed = await _place(ctx, without(survey, ending), placed, local)
+        posed = await _place(ctx, without(survey, ending), placed, local | await _hosts_of(ctx, untouched))
         starts = starts_of(solution_of(*posed, f"{name} cannot be placed").plan, woken)
         hosts = {each.vm: each.node for each in starts}
         if not (before and before.state is VeState.RESTORING):
@@ -189,7 +194,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         else:
             await amend(ctx.calls, name, lambda _: goal)
         ctx.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
-        await kill_vms(ctx, ending, "its VE is restored")
+        await _end_vms(ctx, ending, request.shutdown_s)
         undo = max((await undo_key_of(ctx.calls, name, versions, Why.RESTORE)).values(), default="")
         await rescue_seals(ctx, dict.fromkeys((*versions, *dropped), undo))
         for volume in stale.keys() - await revertible(ctx, seals_of({n: checkpoint.disks[n] for n in stale})):
@@ -209,7 +214,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         outcomes: tuple[Outcome, ...] = ()
         if ve.on:
             plan = resume_plan({}, starts)
-            outcomes, _ = await execute_plan(ctx, ve, plan, versions, whole=True, booted=booted)
+            images = versions | {vm.id: LEFT for vm in ve.on if vm.id in untouched and not vm.fresh}
+            outcomes, _ = await execute_plan(ctx, ve, plan, images, whole=True, booted=booted)
         else:
             ctx.world.emit(EventKind.VE_STOPPED, name, f"as in checkpoint {checkpoint.number}")
         if has_disks(before):
@@ -221,6 +227,23 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         )
         ctx.world.emit(EventKind.WARNING, name, text)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
+
+
+async def _end_vms(ctx: TrackerContext, where: Mapping[str, str], shutdown_s: float) -> None:
+    cause = "its VE is restored"
+    if shutdown_s:
+        actions = {vm: Shutdown(vm, node) for vm, node in where.items()}
+        answers = await ctx.act(actions, where, cause, shutdown_s=shutdown_s)
+        ended = [vm for vm, answer in answers.items() if answer and answer.ok]
+        for vm in ended:
+            await ownership.give_up(ctx.calls, vm, where[vm])
+        where = {vm: node for vm, node in where.items() if vm not in ended}
+    await kill_vms(ctx, where, cause)
+
+
+async def _hosts_of(ctx: TrackerContext, volumes: set[str]) -> dict[str, str]:
+    lineages = await read_named(ctx.calls, sorted(volumes))
+    return {name: it.current.hosts[-1] for name, it in lineages.items() if it.current and it.current.hosts}
 
 
 def _is_obsolete(request: RestoreVe, ve: VirtualEnvironment | None) -> bool:
@@ -291,7 +314,7 @@ async def _in_place(
     """The host that will revert each sealed disk: its replica's, if its own host or pool is lost."""
     seals, begun = seals_of(chosen.disks), ve and ve.state is VeState.RESTORING
     if ve and not begun:
-        check_unprotected(ve, None, "be rolled back")
+        check_restorable(ve, chosen)
     if not await all_upgraded(ctx.calls):
         return await revertible(ctx, seals)
     lineages = (await read_named(ctx.calls, seals)).values()
@@ -382,7 +405,7 @@ async def _upload(ctx: TrackerContext, chosen: VeCheckpoint, volumes: set[str]) 
     """Upload the seals of these volumes, which are not restored in place."""
     ve = await VES.get(ctx.calls, chosen.ve.name)
     if ve and ve.state is not VeState.RESTORING:
-        check_unprotected(ve, None, "be rolled back")
+        check_restorable(ve, chosen)
     detached = {name for name in volumes if name.endswith(OF_DISK)} - chosen.disks.keys()
     missing = await upload_before_trash(ctx, volumes - detached, [*seals_of(chosen.disks).values()])
     for why in filter(None, map(missing.get, seals_of(chosen.disks).values())):
@@ -437,7 +460,7 @@ def _as_it_was(
     was = checkpoint.ve
     # Stopped VMs' disks and pending disks that were not in the store at the checkpoint stay as they are now.
     ran = (vm for vm in checkpoint.as_they_ran.values() if vm.id not in (*was.off, *joined))
-    used = {disk.kept for vm in ran for disk in vm.disks}
+    used = {disk.kept for vm in ran for disk in vm.disks if not checkpoint.boot_only}
     unkept = {d.kept for vm in was.vms for d in vm.disks} - used - checkpoint.disks.keys()
     disks = {name: each.disk for name, each in known.items() if each.disk.kept in (*versions, *unkept)}
     return replace(

@@ -234,6 +234,8 @@ class Checkpoints:
         spec, disks = await self._call(
             vm, lambda d: (d.spec_of(vm), _disks_of(d, vm, request.disk)), self._quick
         )
+        if request.boot_only:
+            disks = {disk: image for disk, image in disks.items() if not image.endswith(OF_DISK)}
         if not request.hold:
             await self._hold(Hold(0, vm, number, inf))
             if len(disks) > 1:  # snapshot all disks at the same instant

@@ -372,6 +372,7 @@ class SimulatedHypervisor(Actor):
                 kept,
                 memory=request.memory,
                 only=request.disk,
+                boot_only=request.boot_only,
                 volumes=request.volumes,
                 seals=request.seals,
                 temporary=request.temporary,

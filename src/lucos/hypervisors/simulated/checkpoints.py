@@ -87,6 +87,7 @@ class Checkpoints:
         *,
         memory: bool = False,
         only: str = "",
+        boot_only: bool = False,
         seals: Mapping[str, str] | None = None,
         temporary: bool = False,
         volumes: Mapping[str, Attachment] = {},
@@ -105,7 +106,7 @@ class Checkpoints:
             if held is None or held.number != number or held.since_s < 0.0:
                 raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
             instant = Instant(held.since_s, now_s)
-        names = [disk.kept for disk in domain.spec.disks if only in ("", disk.name)]
+        names = [disk.kept for disk in domain.spec.disks if only in ("", disk.name) and not boot_only]
         if only and not names:
             raise UnknownObject(f"{vm} has no disk {only}")
         names = names if only else [vm, *names]

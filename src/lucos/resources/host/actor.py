@@ -26,6 +26,7 @@ from lucos.actors.ports import (
     LetGo,
     Perform,
     Performed,
+    Ping,
     RenewHold,
     Sample,
     Sampled,
@@ -254,6 +255,8 @@ class Host(Actor):
                 self._boots.offer_turn(call_id, sender)
             case CheckBoots(vms=vms):
                 self._boots.check(vms)
+            case Ping():
+                self._heartbeats.forward(message, sender)
             case Pulse(vm=vm):
                 self._heartbeats.beat(vm)
             case TakeSnapshot(call_id=call_id):

@@ -116,6 +116,15 @@ class Heartbeats:
         self._hung.discard(vm)
         return "crashed"
 
+    def forward(self, ping: Ping, sender: str) -> None:
+        """Ping a guest for a health check."""
+
+        def answered(answer: Pinged | None) -> None:
+            if answer:
+                self._world.send(sender, msgspec.structs.replace(answer, call_id=ping.call_id))
+
+        self._calls.ask(HYPERVISOR, partial(Ping, vm=ping.vm), _ANSWER_S, answered)
+
     def beat(self, vm: str) -> None:
         sample, guest = self._inventory.get(vm), self._guests.get(vm)
         if sample is None or guest is None or not sample.spec.heartbeat_s:

@@ -41,6 +41,7 @@ class Trial(msgspec.Struct, frozen=True, omit_defaults=True):
     """A revision that creates its VE gets no `baseline`.
 
     `note` explains the phase, and `error` says why its step has to be repeated.
+    `passed`: the revision has been `HEALTHY`.
     `previous` is the VE's last trial, until this one changes something.
     """
 
@@ -51,6 +52,7 @@ class Trial(msgspec.Struct, frozen=True, omit_defaults=True):
     phase: Phase = Phase.WAITING
     note: str = ""
     error: str = ""
+    passed: bool = False
     baseline: Baseline | None = None
     previous: Trial | None = None
 
