@@ -37,6 +37,7 @@ from lucos.agent.standby_images import StandbyImages
 from lucos.agent.status import StatusPort
 from lucos.api.answers import Finding
 from lucos.backups.control.messages import BACKUPS
+from lucos.backups.control.site_targets import SiteTargets
 from lucos.cluster.disk_service import LEAVES_TAG, DiskService, hypervisor_settings, open_images
 from lucos.cluster.etcd.connection import open_registry
 from lucos.cluster.file_permissions import keep_private
@@ -293,7 +294,9 @@ class Daemon(Agent):
         self.note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self.note, EventKind.POLICY_FAILED))
         self.join_server.start()
-        self.controllers.start(*self.cluster_controllers(self.web.serves), ReleaseWatcher(self))
+        self.controllers.start(
+            *self.cluster_controllers(self.web.serves), ReleaseWatcher(self), SiteTargets(self)
+        )
         if self._installer.enabled:
             self.controllers.start(self._installer)
 

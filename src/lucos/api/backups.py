@@ -70,10 +70,12 @@ class BackupRow(msgspec.Struct, frozen=True):
 class TargetRow(msgspec.Struct, frozen=True):
     """A backup target, without its secrets.
 
-    `address`: a folder, or `s3://BUCKET/PREFIX`. Empty for operators.
+    `address`: a folder, `s3://BUCKET/PREFIX` or `site://SITE/TARGET`. Empty for operators.
     `append_only`: the cluster deletes nothing there by itself.
     `scrub_days`: the length of a scrub cycle; 0 if the target is not scrubbed.
     `runner`: the host that makes the scheduled backups now.
+    `for_sites`: the selector of the sites to which it is offered. `site_limit_gib`: see `offertarget`.
+    `schedule`: for the VEs of these sites whose files have none.
     """
 
     name: str
@@ -81,6 +83,9 @@ class TargetRow(msgspec.Struct, frozen=True):
     append_only: bool = False
     runner: str = ""
     scrub_days: int = 0
+    schedule: Schedule | None = None
+    for_sites: str = ""
+    site_limit_gib: int = 0
 
 
 class TargetAccess(msgspec.Struct, frozen=True):
@@ -94,7 +99,7 @@ class TargetAccess(msgspec.Struct, frozen=True):
 class ScheduleRow(msgspec.Struct, frozen=True):
     """A schedule, for one VE and one target. Without a `ve`, no VE has its `tag`.
 
-    `tag`: the tag that selects the VE; empty if the schedule is in the VE file.
+    `tag`: the tag that selects the VE; empty if the schedule is in the VE file, or is the target's.
     `last_s`, `due_s`: Unix times of the newest backup and of the next; 0 for none.
     `trouble`: why the backup is old, or has failed.
     """

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from lucos.api.backups import BackupRow, BackupsPruned, BackupVerification, TargetAccess
 from lucos.environments.backups.retention import in_order
+from lucos.model.ve.backup import REMOTE
 from lucos.storage.repository import Backup, Pruned, Repository, Target, Verified
+from lucos.storage.repository.target import site_in
 
 LUC, NOTE, NUMBER, BOARDS, HOST = "luc", "note", "number", "boards", "host"
 OWNER, ACCOUNT, CHARGE = "owner", "account", "charge"
@@ -20,7 +22,8 @@ def rows_of(repository: Repository, luc: str = "", known: dict[str, Backup] | No
     """List backups, oldest first. Those of clusters other than `luc` are `foreign`. `known` is a cache."""
     damaged, found = repository.damaged(), repository.manifests(known)
     whole = [each for each in found.values() if isinstance(each, Backup)]
-    lucs = {each.labels.get(LUC, "") for each in whole}
+    origins = _origins(repository.address, whole, luc)
+    lucs = {*origins.values()}
     own = {luc} if luc else lucs if len(lucs) == 1 else set()
     rows = [BackupRow(name, "", 0.0, damaged=True) for name in sorted(found.keys() - {it.id for it in whole})]
     rows += [
@@ -28,8 +31,8 @@ def rows_of(repository: Repository, luc: str = "", known: dict[str, Backup] | No
             backup.id,
             backup.name,
             backup.time_s,
-            luc=backup.labels.get(LUC, ""),
-            foreign=backup.labels.get(LUC, "") not in own,
+            luc=origins[backup.id],
+            foreign=origins[backup.id] not in own,
             note=backup.labels.get(NOTE, ""),
             disks={name: disk.size_bytes for name, disk in backup.disks.items()},
             data_bytes=backup.data_bytes,
@@ -47,6 +50,15 @@ def rows_of(repository: Repository, luc: str = "", known: dict[str, Backup] | No
         for backup in whole
     ]
     return in_order(rows)
+
+
+def _origins(address: str, backups: list[Backup], luc: str) -> dict[str, str]:
+    """The cluster of each backup. In a site's own repository, the site and its replacements count as one."""
+    origins = {each.id: each.labels.get(LUC, "") for each in backups}
+    if address.startswith(REMOTE) or (site_in(address) and not luc):
+        of_site = sorted((each.time_s, each.id) for each in backups if SITE in each.labels)
+        origins |= {backup: luc or origins[of_site[-1][1]] for _, backup in of_site}
+    return origins
 
 
 def _time_s(label: str) -> float:

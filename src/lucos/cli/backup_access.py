@@ -14,7 +14,7 @@ from urllib.parse import parse_qs, quote
 import typer
 
 from lucos.api.backups import TargetAccess
-from lucos.common.errors import InputError
+from lucos.common.errors import InputError, Refused
 from lucos.common.texts import read_text
 
 KEY_VARIABLE = "LUC_BACKUP_KEY"
@@ -32,7 +32,7 @@ KeyFile = Annotated[
 
 def is_address(target: str) -> bool:
     """Whether `target` is a path or URL, rather than the name of a configured target."""
-    return any(mark in target for mark in "/\\:.")
+    return any(mark in target for mark in "/\\:") or "." in target.partition("@")[0]
 
 
 def full_address(address: str) -> str:
@@ -72,5 +72,14 @@ def credentials_for(address: str) -> dict[str, str]:
 
 
 def access_to(address: str, key_file: Path | None) -> TargetAccess:
-    credentials = credentials_for(address)
-    return TargetAccess(full_address(address), key_from(key_file), credentials)
+    """A site's repository opens with its own key, or with the key of the whole target."""
+    from lucos.storage.repository.keys import Keys
+    from lucos.storage.repository.target import Objects, Target, site_in
+
+    credentials, address, key = credentials_for(address), full_address(address), key_from(key_file)
+    if site := site_in(address):
+        try:
+            Objects(Target(address, key, credentials)).close()
+        except Refused:
+            key = Keys(key).of_site(site)
+    return TargetAccess(address, key, credentials)

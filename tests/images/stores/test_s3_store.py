@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import count
-from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
@@ -20,10 +17,10 @@ from lucos.images.stores import ChunkStore, StoreFailed, open_store, open_stores
 from lucos.images.stores.s3 import S3Settings, S3Store
 from lucos.storage.repository import Repository, Target, new_key
 from lucos.storage.repository.target import CONFIG, Objects
+from support.images.s3_endpoint import DUMMY
+from support.images.s3_endpoint import endpoint as endpoint
 
-SERVER = Path(__file__).parents[2] / "support" / "images" / "s3_server.py"
 SETTINGS = S3Settings(tries=4, pause_s=0.01, timeout_s=5)
-DUMMY = {"AWS_ACCESS_KEY_ID": "someone", "AWS_SECRET_ACCESS_KEY": "secret"}
 UNCONDITIONAL = ["unconditional=1", "like=b2"]
 
 
@@ -48,22 +45,6 @@ class S3Driver:
     def close(self) -> None:
         for store in self._connected:
             store.close()
-
-
-@pytest.fixture(scope="module")
-def endpoint() -> Iterator[str]:
-    with subprocess.Popen(
-        [sys.executable, str(SERVER)],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
-    ) as server:
-        assert server.stdout is not None
-        address = f"http://127.0.0.1:{int(server.stdout.readline())}"
-        urlopen(Request(f"{address}/images", method="PUT"), timeout=600).close()
-        yield address
-        server.kill()
 
 
 @pytest.fixture

@@ -55,6 +55,7 @@ NO_TRANSFER = """
     ApplyRollout PauseRollout ResumeRollout UndoRollout RemoveRollout
     InstallPackage Invite Kill Leave Load Login Pause Prioritize PromoteSite Purge RecordPart Release
     ReleaseOrphans Remove RemoveBmc RemoveDevices RemoveGroup RemoveLan RemovePool RemoveQuota
+    OfferTarget
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser
     RenewKeys ResetSiteAdmin ResizeDisk RevokeInSite Screen SetBmc SetGroup SetPassword AdmitSite
     SetPowerSaving SetQuota SetRole SetSubnetPool ShowTargetKey SiteJoin SiteLogin SiteLogout TagDisk

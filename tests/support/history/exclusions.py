@@ -39,7 +39,7 @@ EXCLUDED = _by_name(
             Doctor ExamineHost LeadUpgrade SendPackage StagePackage PassPackage InstallPackage ShowPackage
             RebootHost RestartHost Evacuate Leave""",
         "sets up the cluster, which a backend does once": """
-            Invite RenewKeys RestoreLuc AddTarget ShowTargetKey RemoveTarget AddLan RemoveLan""",
+            Invite RenewKeys RestoreLuc AddTarget OfferTarget ShowTargetKey RemoveTarget AddLan RemoveLan""",
         "needs a VM that libvirt manages": "Adopt Release",
         "needs the id of another operation": "ShowOperation WaitOperation",
         "is the earlier form of operations that are drawn": "Disk",

@@ -25,6 +25,8 @@ async def disk_service(following, _agent, request, _silence_s=None):
         return following
     if isinstance(request, protocol.RestoreRoom):
         return SPACE_BYTES
+    if isinstance(request, protocol.BackupJobs):
+        return {}
     with Repository.open(request.target) as repository:
         match request:
             case protocol.BackUp():

@@ -37,6 +37,21 @@ class AddTarget(Request[str], frozen=True):
     scrub_days: Annotated[int, msgspec.Meta(ge=0, le=3650)] | None = None
 
 
+class OfferTarget(Request[list[str]], frozen=True):
+    """Let the `sites` of a selector back up to a target; "" withdraws the offer. Answers these sites.
+
+    `schedule` is for their VEs whose files have none. `site_limit_gib` is the space for each site; 0 means
+    as much as stays free on a drive, and 1 TiB on S3. By default, both are unchanged.
+    `dry_run` checks the login and the arguments, but not the target.
+    """
+
+    name: TargetName
+    sites: str
+    schedule: Schedule | None = None
+    site_limit_gib: Annotated[int, Meta(ge=0, le=2**30)] | None = None
+    dry_run: bool = False
+
+
 class Targets(Request[list[TargetRow]], frozen=True):
     pass
 

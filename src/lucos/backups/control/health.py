@@ -121,7 +121,7 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
         if not (why := duty.trouble(now_s)):
             continue
         status = Status.ERROR if duty.state.error or duty.state.done_s else Status.WARNING
-        if target not in names:
+        if target not in names and name != DAMAGE:
             yield status, f"{name}: {why}", "luc backup target add makes one"
         elif name == DAMAGE:
             fix = f"luc backup create makes intact ones; luc backup rm --target {target} deletes these"

@@ -23,7 +23,7 @@ from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control.health import overview
 from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold, ProbeTarget
 from lucos.backups.control.service import hand_over
-from lucos.backups.control.targets import in_repository, note, probe
+from lucos.backups.control.targets import find_repository, in_repository, note, probe
 from lucos.backups.operations.boot_test import discard_test
 from lucos.backups.operations.relay import RELAYED, UNDER_WAY_S
 from lucos.backups.operations.run import SCHEDULER
@@ -239,7 +239,7 @@ class BackupRunner(Controller):
 
     async def _probe(self, message: ProbeTarget, _sender: str) -> BackupsTold:
         with _defects_as_errors():
-            await probe((await registry.find_target(self._agent, message.target)).record.access)
+            await probe((await find_repository(self._agent, message.target)).record.access)
             await self._hand_over(await registry.targets(self._agent))
         return BackupsTold(message.call_id)
 

@@ -6,6 +6,7 @@ Long jobs run in the disk service.
 from __future__ import annotations
 
 import asyncio
+import re
 import secrets
 from collections import Counter
 from collections.abc import Callable
@@ -13,17 +14,22 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from lucos.api.backups import TargetAccess
 from lucos.backups.control import service
 from lucos.backups.control.messages import BACKUPS, ProbeTarget
 from lucos.backups.rows import target_of
 from lucos.common.clock import unix_s
-from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused, Unreachable
 from lucos.common.plain import amount
+from lucos.control.backup_targets import Known, find_target
 from lucos.control.calls import call_each
 from lucos.control.components import AgentComponents
+from lucos.control.federation.directory import NAME
 from lucos.control.queries.trackers import all_hosts
 from lucos.disks.service import control
+from lucos.environments.backups.records import TargetRecord
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.storage import protocol
@@ -58,6 +64,26 @@ async def in_repository(access: TargetAccess, work: Callable[[Repository], T]) -
             return work(repository)
 
     return await at_address(access.address, opened)
+
+
+def site_repository(target: TargetRecord, site: str) -> TargetRecord:
+    inner = target_of(target.access).of_site(site)
+    access = TargetAccess(inner.address, inner.key, inner.credentials)
+    return replace(target, name=f"{target.name}@{site}", access=access)
+
+
+async def find_repository(agent: AgentComponents, name: str) -> Known:
+    """A target, or with `TARGET@SITE` a site's repository in it. The site may no longer exist."""
+    name, mark, site = name.lower().partition("@")
+    target, runner = known = await find_target(agent, name)
+    if not mark:
+        return known
+    if not re.match(NAME, site):
+        raise InputError(f"{site!r} is not the name of a site", hint="write TARGET@SITE")
+    if target.is_remote:
+        why = f"{target.name} is {target.access.address}, where this site reads only its own backups"
+        raise Refused(why, hint="run the command in the site that has the target")
+    return Known(site_repository(target, site), runner)
 
 
 async def probe(access: TargetAccess) -> None:

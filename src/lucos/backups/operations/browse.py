@@ -5,13 +5,12 @@ from __future__ import annotations
 from lucos.access.owners.rules import rule
 from lucos.api import requests
 from lucos.backups.control.file_session import FileSession, run_file_session
-from lucos.backups.control.targets import probe
+from lucos.backups.control.targets import find_repository, probe
 from lucos.backups.operations import owners
 from lucos.backups.operations.relay import rows_at
 from lucos.common.errors import InputError, LucError, OperationFailed
 from lucos.common.plain import listed
 from lucos.common.streams import SocketStream
-from lucos.control import backup_targets as registry
 from lucos.control.context import Context, Permission
 from lucos.control.image_worker import worker_slot
 from lucos.control.table import operation
@@ -37,7 +36,7 @@ async def read_backup(context: Context, request: requests.ReadBackup) -> tuple[i
 async def _serve(
     context: Context, request: requests.BrowseBackup | requests.ReadBackup, volume: str | None
 ) -> tuple[int, int]:
-    target = (await registry.find_target(context.agent, request.target)).record
+    target = (await find_repository(context.agent, request.target)).record
     try:
         await probe(target.access)
     except LucError as error:

@@ -16,9 +16,10 @@ from lucos.api import requests
 from lucos.api.backups import BackupRow
 from lucos.api.protocol import op_at
 from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups
-from lucos.backups.control.targets import hosts_without, in_repository, probe
+from lucos.backups.control.offer_server import offer_of
+from lucos.backups.control.targets import find_repository, hosts_without, in_repository, probe
 from lucos.backups.rows import rows_of
-from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.control import backup_targets as registry
 from lucos.control.calls import call
 from lucos.control.context import Context
@@ -51,7 +52,7 @@ async def at_target(context: Context, request: requests.Request[T], target: str,
     The work may take hours, so it continues if the client disconnects. `luc operation cancel` stops it.
     """
     agent = context.agent
-    record, runner = await registry.find_target(agent, target)
+    record, runner = await find_repository(agent, target)
     own = replace(context, cancellation=Cancellation())
     try:
         if agent.config.agent.witness:
@@ -72,7 +73,14 @@ async def at_target(context: Context, request: requests.Request[T], target: str,
         working = relay(own, request, runner)
     else:
         working = work(own, record)
-    return await cancellable(context, working, {request.subject, record.name, *_ve_of(request)})
+    try:
+        return await cancellable(context, working, {request.subject, record.name, *_ve_of(request)})
+    except UnknownObject as error:
+        reads = isinstance(request, requests.Backups | requests.RestoreBackup | requests.VerifyBackups)
+        if reads and not context.caller.confined_to and await offer_of(agent, record):
+            hint = f"luc backup ls lists this site's; for another site's, add --target {record.name}@SITE"
+            raise UnknownObject(error.message, hint=hint) from None
+        raise
 
 
 def _ve_of(request: requests.Request[Any]) -> tuple[str, ...]:
@@ -110,6 +118,8 @@ async def relay(context: Context, request: requests.Request[T], node: str) -> T:
 
 
 async def rows_at(context: Context, target: TargetRecord) -> list[BackupRow]:
+    if target.site:
+        return await in_repository(target.access, rows_of)
     luc = await registry.luc_id(context.agent)
     log = await FORMER_NAMES.values(context.agent)
     heritages = await HERITAGES.values(context.whole_agent)

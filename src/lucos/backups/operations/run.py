@@ -91,6 +91,9 @@ async def run_backup(context: Context, request: requests.RunBackup) -> list[Outc
             raise OperationFailed(why, hint="try again; what has arrived at the target is not sent twice")
 
     async def work(context: Context, target: TargetRecord) -> list[Outcome]:
+        if target.site:
+            why = f"only {target.site} backs up to {target.name}, as that site can read all of it"
+            raise Refused(why, hint=f"luc --site {target.site} backup create VE")
         return await for_each(context, request.ve, request.tags, partial(one, context, target))
 
     return await at_target(context, request, request.target, work)

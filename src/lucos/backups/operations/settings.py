@@ -8,19 +8,34 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import unquote
 
-from lucos.access.orders import managed
+from msgspec.structs import replace
+
 from lucos.access.owners.rules import rule
 from lucos.api import requests
 from lucos.api.backups import ScheduleRow, TargetAccess, TargetRow
 from lucos.backups.control.health import overview
+from lucos.backups.control.offer_server import offer_of
 from lucos.backups.control.service import restores
-from lucos.backups.control.targets import at_address, hosts_without, note, probe
+from lucos.backups.control.targets import (
+    at_address,
+    find_repository,
+    hosts_without,
+    probe,
+    site_repository,
+)
 from lucos.backups.operations import owners
+from lucos.backups.operations.offers import (
+    adopt_offers,
+    forget_states,
+    forget_target,
+    note_change,
+    offer_target,
+)
 from lucos.backups.rows import target_of
 from lucos.cluster.disk_service import TEMPORARY, UNIT_VARIABLE
 from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
-from lucos.common.plain import listed
+from lucos.common.plain import counted, listed
 from lucos.control import backup_targets as registry
 from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import documents_of
@@ -29,30 +44,22 @@ from lucos.environments.backups.records import (
     PRUNE,
     SCRUB,
     SCRUB_DAYS,
-    STATES,
     TARGETS,
     TARGETS_MAX,
     TagSchedule,
     TargetRecord,
 )
-from lucos.environments.messages import RemoveCheckpoint
-from lucos.environments.records import checkpoints
 from lucos.environments.records.ves import VES
 from lucos.images.stores.addresses import S3
-from lucos.model.actions import BY
-from lucos.model.events import EventKind
 from lucos.registry.client import delete, update
 from lucos.registry.lease import Lease
 from lucos.sites.spans.schedules import warn_of_tagged
 from lucos.storage.repository import Repository, check_key, new_key
+from lucos.storage.repository.target import site_in
 
 SCHEDULES_MAX = 256
 # The units of the agent and of the disk service hide these.
 _UNSEEN = (*TEMPORARY, Path("/home"), Path("/root"), Path("/run/user"))
-
-
-def _changed(context: Context, subject: str, text: str) -> None:
-    note(context.agent, EventKind.BACKUP_SETTINGS, subject, text, **{BY: context.caller.name})
 
 
 # Not recorded: the journal would keep the key.
@@ -60,8 +67,14 @@ def _changed(context: Context, subject: str, text: str) -> None:
 async def add_target(context: Context, request: requests.AddTarget) -> str:
     agent, name, where = context.agent, request.name, _checked_address(request.address)
     given = request.key and check_key(request.key)
-    known = {each.record.name: each.record for each in await registry.targets(agent)}
+    known = {
+        each.record.name: each.record for each in await registry.targets(agent) if not each.record.is_remote
+    }
     for other in known.values():
+        if (site := site_in(where)) and where == site_repository(other, site).access.address:
+            raise Refused(
+                f"{where} belongs to the site {site}", hint=f"--target {other.name}@{site} reads it"
+            )
         if (other.name == name) != (other.access.address == where):
             hint = f"luc backup target rm {other.name} forgets it, and deletes no backup"
             raise AlreadyExists(f"the target {other.name} is {other.access.address} already", hint=hint)
@@ -78,10 +91,17 @@ async def add_target(context: Context, request: requests.AddTarget) -> str:
         name, TargetAccess(where, key or new_key(), request.credentials or {}), append_only, scrub_days
     )
     await registry.luc_id(agent)
+    offered = await TARGETS.get(agent, name) if name not in known else None
+    # A site that has got the drive of a lost site takes over its target.
+    if offered and offered.access.key != target_of(record.access).of_site(agent.sites.name).key:
+        raise AlreadyExists(f"the target {name} is {offered.access.address} already", hint="use another name")
     await (_take(context, record) if exists else _create(context, record))
-    _changed(context, name, f"is a target at {where}")
+    if offered:
+        await forget_states(agent, name)
+    note_change(context, name, f"is a target at {where}")
     with suppress(LucError):  # the operation itself has succeeded
         await Lease(record.key, agent.node, registry.LEASE_S).acquire(agent)
+        await adopt_offers(context)
         await _warn_of_place(context, record)
     return "" if key else record.access.key
 
@@ -138,15 +158,20 @@ async def _warn_of_place(context: Context, record: TargetRecord) -> None:
 
 @operation(requests.Targets, needs=Permission.LOOK, owners=rule(work=owners.targets))
 async def targets(context: Context, _: requests.Targets) -> list[TargetRow]:
-    found = await registry.targets(context.agent)
-    return [
-        TargetRow(it.name, it.access.address, it.append_only, runner, it.scrub_days) for it, runner in found
-    ]
+    rows = []
+    for it, runner in await registry.targets(context.agent):
+        row = TargetRow(it.name, it.access.address, it.append_only, runner, it.scrub_days, it.schedule)
+        if offer := await offer_of(context.whole_agent, it):
+            row = replace(
+                row, schedule=offer.schedule, for_sites=offer.for_sites, site_limit_gib=offer.site_limit_gib
+            )
+        rows.append(row)
+    return rows
 
 
 @operation(requests.ShowTargetKey, needs=Permission.GOVERN, recorded=False)
 async def show_target_key(context: Context, request: requests.ShowTargetKey) -> TargetAccess:
-    return (await registry.find_target(context.agent, request.target)).record.access
+    return (await find_repository(context.agent, request.target)).record.access
 
 
 @operation(requests.RemoveTarget, needs=Permission.GOVERN)
@@ -154,33 +179,36 @@ async def remove_target(context: Context, request: requests.RemoveTarget) -> Non
     if not request.name:
         raise InputError("no target is named", hint="luc backup target ls lists them")
     record = (await registry.find_target(context.agent, request.name)).record
+    if record.is_remote and context.agent.sites.federated:
+        hint = (
+            f"luc backup target withdraw {record.access.address.rpartition('/')[2]} ends that for all sites"
+        )
+        raise Refused(f"another site offers {record.name} to this one", hint=hint)
     following = []
     with suppress(LucError):  # hosts keep the key for running restores anyway
-        following = [it for it in await restores(context.agent) if it.address == record.access.address]
+        following = [
+            it for it in await restores(context.agent) if target_of(record.access).contains(it.address)
+        ]
     coming = {it.ve for it in following if it.done_bytes < it.total_bytes and not (it.error or it.trashed)}
     if ves := sorted(coming & {ve.name for ve in await documents_of(context.agent, VES)}):
         why = f"the data of {listed(ves)} is still coming from {record.name}"
         raise Refused(why, hint="luc ps shows how much is left")
-    await TARGETS.delete(context.agent, record.name)
+    if await offer_of(context.agent, record):
+        sites = await offer_target(context, requests.OfferTarget(record.name, ""))
+        await context.warn(
+            record.name, f"{counted(len(sites), 'site')} can no longer back up to it, or restore"
+        )
+    await forget_target(context, record)
     for name in sorted({it.ve for it in following}):
         text = f"keep {record.access.address}: restored disks, checkpoints or the trash still read from there"
         await context.warn(name, text)
-    for state in await STATES.records(context.agent, f"{record.name}/"):
-        await delete(context.agent, state.key)
-    for each in await documents_of(context.agent, checkpoints.CHECKPOINTS):
-        if each.note == checkpoints.FOR_BACKUP + record.name and not each.void:
-            remove = partial(RemoveCheckpoint, ve=each.ve.name, number=each.number)
-            try:
-                await managed(context, remove, {each.ve.name})
-            except LucError as error:
-                await context.warn(each.ve.name, f"its checkpoint {each.number} stays: {error.message}")
-    _changed(context, record.name, f"is no target any more; its backups stay at {record.access.address}")
 
 
 @operation(requests.AddSchedule, needs=Permission.GOVERN)
 async def add_schedule(context: Context, request: requests.AddSchedule) -> None:
     record = TagSchedule(request.tag, request.schedule)
     request.schedule.check()
+    await adopt_offers(context)  # a server that replaces a site gets its schedules right after its join
     if request.schedule.target or not await registry.targets(context.agent):
         await registry.find_target(context.agent, request.schedule.target or "")
     own = (each.key for each in await registry.tag_schedules(context.agent) if not each.boards)
@@ -189,7 +217,7 @@ async def add_schedule(context: Context, request: requests.AddSchedule) -> None:
             f"a cluster has at most {SCHEDULES_MAX} schedules by tag", hint="luc backup schedule rm"
         )
     await update(context.agent, record.key, TagSchedule, lambda _: record)
-    _changed(context, request.tag, f"VEs with this tag get a backup {request.schedule}")
+    note_change(context, request.tag, f"VEs with this tag get a backup {request.schedule}")
     await warn_of_tagged(context, request.tag)
 
 
@@ -201,7 +229,7 @@ async def remove_schedule(context: Context, request: requests.RemoveSchedule) ->
         raise UnknownObject(f"the tag {request.tag} has no schedule{to}", hint="luc backup schedule ls")
     for each in going:
         await delete(context.agent, each.key)
-        _changed(context, each.tag, f"this tag no longer asks for a backup {each.schedule}")
+        note_change(context, each.tag, f"this tag no longer asks for a backup {each.schedule}")
     await warn_of_tagged(context, request.tag)
 
 

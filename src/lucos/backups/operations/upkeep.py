@@ -12,7 +12,7 @@ from lucos.access.owners.rules import rule
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER, BackupRow, BackupsPruned, BackupVerification
 from lucos.backups.control.health import overview
-from lucos.backups.control.targets import in_repository, job, note
+from lucos.backups.control.targets import at_address, in_repository, job, note, site_repository
 from lucos.backups.operations import owners
 from lucos.backups.operations.boot_test import boot_test
 from lucos.backups.operations.relay import at_target, cancellable, rows_at
@@ -23,7 +23,7 @@ from lucos.control import backup_targets as registry
 from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import documents_of
 from lucos.control.table import operation
-from lucos.environments.backups.records import DAMAGE, PRUNE, SCRUB, SCRUB_DAYS, State, TargetRecord
+from lucos.environments.backups.records import DAMAGE, PRUNE, SCRUB, SCRUB_DAYS, STATES, State, TargetRecord
 from lucos.environments.backups.retention import choose, is_of, of_name, plan_prune
 from lucos.environments.records.ves import VES
 from lucos.model.actions import BY
@@ -77,26 +77,45 @@ async def scrub_target(context: Context, state: State) -> BackupVerification:
     agent = context.agent
     target = (await registry.find_target(agent, state.target)).record
 
-    def asked(name: str) -> protocol.ScrubTarget:
-        return protocol.ScrubTarget(
-            name, target_of(target.access), target.scrub_days or SCRUB_DAYS, state.cursor
-        )
-
     async def work() -> BackupVerification:
         what, tell = f"another scrub of {target.name}", partial(context.progress, target.name)
         async with (
             registry.turn(agent, target.name, SCRUB, what, tell),
             registry.attempt(agent, target.name, SCRUB),
         ):
-            done = await job(agent, target.name, asked)
-            await update(agent, state.key, State, lambda now: now and replace(now, cursor=done.cursor))
-            if done.timed_out:
-                text = f"is too slow to be scrubbed in {counted(target.scrub_days, 'day')}"
-                note(agent, EventKind.WARNING, target.name, f"{text}: read {amount(done.size_bytes)} today")
-            await _report(context, target, found := verification_of(done))
+            found = await _scrub(context, target)
+            await _scrub_sites(context, target)
             return found
 
     return await cancellable(context, work(), {target.name})
+
+
+async def _scrub(context: Context, target: TargetRecord) -> BackupVerification:
+    agent, new, days = context.agent, State(target.name, SCRUB), target.scrub_days or SCRUB_DAYS
+    cursor = (await STATES.get(agent, STATES.name(new.key)) or new).cursor
+    done = await job(
+        agent, target.name, lambda it: protocol.ScrubTarget(it, target_of(target.access), days, cursor)
+    )
+    await update(agent, new.key, State, lambda now: replace(now or new, cursor=done.cursor))
+    if done.timed_out:
+        text = f"is too slow to be scrubbed in {counted(days, 'day')}"
+        note(agent, EventKind.WARNING, target.name, f"{text}: read {amount(done.size_bytes)} today")
+    await _report(context, target, found := verification_of(done))
+    return found
+
+
+async def _scrub_sites(context: Context, target: TargetRecord) -> None:
+    """Other sites would have to download their backups for a scrub."""
+    sites = context.agent.sites
+    removed = (name.partition("#")[0] for name in sites.directory.removed.values())
+    for site in sorted({*sites.cells, *removed}):
+        inner = site_repository(target, site)
+        where = inner.access.address
+        try:
+            if await at_address(where, partial(Repository.exists, where, inner.access.credentials)):
+                await _scrub(context, inner)
+        except LucError as error:  # a retry would scrub all other sites again
+            note(context.agent, EventKind.WARNING, inner.name, f"its scrub failed: {error.message}")
 
 
 async def _report(context: Context, target: TargetRecord, found: BackupVerification) -> None:

@@ -1,4 +1,4 @@
-"""The backups and schedules of a VE that came from another site. No target's key ever leaves its site."""
+"""The backups and schedules of a VE that came from another site. No target's key comes with it."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.api.backups import TargetAccess
-from lucos.model.ve.backup import Schedule
+from lucos.model.ve.backup import REMOTE, Schedule
 from lucos.registry.table import OnSplit, Owner, Secret, Table
 
 LUC_ID = Table("backup/luc", str)
@@ -19,10 +19,23 @@ SCRUB_DAYS = 30
 
 
 class TargetRecord(msgspec.Struct, frozen=True):
+    """An offer sets the default `schedule` of all VEs, and the `key_id` that changes with the key."""
+
     name: str
     access: TargetAccess
     append_only: bool = False
     scrub_days: int = SCRUB_DAYS
+    schedule: Schedule | None = None
+    key_id: str = ""
+
+    @property
+    def is_remote(self) -> bool:
+        return self.access.address.startswith(REMOTE)
+
+    @property
+    def site(self) -> str:
+        """Set for `TARGET@SITE`: another site's repository in a target of this site. No table has it."""
+        return self.name.partition("@")[2]
 
     @property
     def key(self) -> str:

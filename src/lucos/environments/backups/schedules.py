@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.api.backups import OF_CLUSTER
 from lucos.common.errors import InputError
@@ -21,6 +23,7 @@ from lucos.model.ve.backup import Schedule
 OF_THE_CLUSTER = Schedule(keep_last=3, keep_daily=14, keep_monthly=12)
 RETRY_FIRST_S, RETRY_MAX_S = 60.0, 3600.0
 CLOCKS_APART_S = 300.0
+_BOOT_TEST = re.compile(r".+-verify-[0-9a-f]{8}")
 
 
 @dataclass(frozen=True)
@@ -101,11 +104,12 @@ def duties(
     A schedule whose target does not exist is included, with an error in its state.
     """
     names = [target.name for target in targets]
+    defaults = [replace(it.schedule, target=it.name) for it in targets if it.schedule]
     asked: dict[tuple[str, str], list[tuple[str, Schedule]]] = {}
     existing = {OF_CLUSTER, *UPKEEP}
     for ve in ves:
         existing.add(ve.name)
-        for tag, schedule in _schedules_of(ve, tagged):
+        for tag, schedule in _schedules_of(ve, tagged, defaults):
             for name in [schedule.target] if schedule.target else names or [""]:
                 asked.setdefault((name, ve.name), []).append((tag, schedule))
     for target in targets:
@@ -114,7 +118,11 @@ def duties(
             asked[target.name, SCRUB] = [("", Schedule())]
         if not target.append_only:
             asked[target.name, PRUNE] = [("", Schedule())]
-    known = {(s.target, s.name): (s, runs) for s, runs in states if s.target in names and s.name in existing}
+    known = {
+        (s.target, s.name): (s, runs)
+        for s, runs in states
+        if s.name in existing and (s.target.partition("@")[0] if s.name == DAMAGE else s.target) in names
+    }
     found = []
     for to, name in sorted({*asked, *(key for key in known if key[1] != SCRUB)}):
         error = "" if to in names else "there is no such target" if to else "the cluster has no target"
@@ -123,11 +131,15 @@ def duties(
     return found
 
 
-def _schedules_of(ve: VirtualEnvironment, tagged: Sequence[TagSchedule]) -> Iterator[tuple[str, Schedule]]:
+def _schedules_of(
+    ve: VirtualEnvironment, tagged: Sequence[TagSchedule], defaults: Sequence[Schedule]
+) -> Iterator[tuple[str, Schedule]]:
     if ve.state is VeState.TERMINATED or (ve.is_part and not ve.vms):
         return
     if own := schedule_in(ve.source):
         yield "", own
+    elif not (_BOOT_TEST.fullmatch(ve.name) or any(vm.adopted for vm in ve.vms)):
+        yield from (("", each) for each in defaults)
     yield from ((each.tag, each.schedule) for each in tag_schedules_of(ve, tagged))
 
 

@@ -14,6 +14,8 @@ from lucos.common.errors import InputError
 from lucos.model.ve.calendar import DAY_S, Start, fits, next_s, period_of, start_of
 
 OVERLAP = "Keep rules overlap: one backup can count as the last, the daily and the weekly one."
+REMOTE = "site://"
+"""Starts the address of a target that another site offers: `site://SITE/TARGET`."""
 _RULES = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 
 TargetName = Annotated[

@@ -145,6 +145,8 @@ def _is_for_this_site(request: r.Request[Any]) -> bool:
             return True
         case r.ProtectVe():
             return request.undo or bool(request.site)
+        case r.Backups() | r.VerifyBackups() | r.RestoreBackup():
+            return "@" in request.target
         case _:
             return False
 

@@ -61,7 +61,7 @@ async def own_profile(agent: AgentComponents, _peer: str, _request: None) -> Pro
     }
     return Profile(
         tuple(sorted(partners)),
-        tuple(it.name for it in await TARGETS.values(agent)),
+        tuple(it.name for it in await TARGETS.values(agent) if not it.is_remote),
         (*lans.values(),),
         network.pool,
         tuple(it for it in network.denied if it not in NetworkSettings().denied),

@@ -12,7 +12,7 @@ from lucos.common.atomic_files import write_durably
 from lucos.images.stores.base import StoreUnusable
 from lucos.model.ready import ready
 from lucos.storage.repository.keys import Keys
-from lucos.storage.repository.target import Target
+from lucos.storage.repository.target import Target, site_in
 
 INDEXES = "backup-indexes"
 
@@ -26,6 +26,13 @@ class Place(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, target: Target) -> Place:
         return cls(target.address, Keys(target.key).check)
+
+    def opened_by(self, targets: Iterable[Target]) -> list[Target]:
+        """Those of `targets`, and of the sites' repositories in them, that have this place's key."""
+        found = [*targets]
+        if site := site_in(self.address):
+            found = [*(each.of_site(site) for each in found), *found]
+        return [each for each in found if Keys(each.key).check == self.check]
 
 
 @ready
@@ -49,7 +56,7 @@ class KnownTargets:
 
     def find(self, place: Place) -> Target:
         """The target for `place`, with current credentials. A target that has moved is found by its key."""
-        found = [each.target for each in self._read() if each.place.check == place.check]
+        found = place.opened_by(each.target for each in self._read())
         if not found:
             hint = f"if luc backup target ls lacks it: luc backup target add NAME {place.address} --key"
             raise StoreUnusable(f"this host does not have the key of the target {place.address}", hint=hint)
@@ -68,10 +75,11 @@ class KnownTargets:
         self.add(targets)
         if all(each.target in targets for each in self._read()):
             return
-        checks = {place.check for place in needed()} - {Place.of(each).check for each in targets}
+        orphans = {place for place in needed() if not place.opened_by(targets)}
         with self._lock:
             known = self._read()
-            if (kept := [it for it in known if it.target in targets or it.place.check in checks]) != known:
+            spared = [it for it in known if any(place.opened_by([it.target]) for place in orphans)]
+            if (kept := [it for it in known if it.target in targets or it in spared]) != known:
                 self._write(kept)
 
     def _read(self) -> list[_Known]:

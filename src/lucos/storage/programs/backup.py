@@ -40,6 +40,7 @@ from lucos.storage.protocol import (
     VerifyBackups,
 )
 from lucos.storage.repository import Backup, Repository
+from lucos.storage.repository.target import Target, site_in
 from lucos.storage.repository.verify import Scrub
 
 NICE = 5
@@ -85,10 +86,16 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
                     if restore.blob == asked.blob:
                         Follower(blobs, restore, settings.targets, progress).run()
         case VerifyBackups():
-            with Repository.open(asked.target, cache) as repository, _good_copies(settings) as fetch:
+            with (
+                Repository.open(asked.target, cache) as repository,
+                _good_copies(settings, asked.target) as fetch,
+            ):
                 return repository.verify(asked.backups, progress, fetch=fetch)
         case ScrubTarget():
-            with Repository.open(asked.target, cache) as repository, _good_copies(settings) as fetch:
+            with (
+                Repository.open(asked.target, cache) as repository,
+                _good_copies(settings, asked.target) as fetch,
+            ):
                 return repository.verify((), progress, fetch=fetch, scrub=Scrub(asked.parts, asked.cursor))
         case ScrubStore():
             with (
@@ -136,8 +143,11 @@ def _back_up(settings: ServiceSettings, asked: BackUp, progress: Progress) -> Ba
 
 
 @contextmanager
-def _good_copies(settings: ServiceSettings) -> Iterator[Callable[[bytes], bytes | None]]:
+def _good_copies(settings: ServiceSettings, target: Target) -> Iterator[Callable[[bytes], bytes | None]]:
     """Opens the image store at the first use: backups must be verifiable while it is unreachable."""
+    if site_in(target.address):  # that site could get any chunk of this one by naming its hash
+        yield lambda _: None
+        return
     with ExitStack() as stack:
 
         @functools.cache

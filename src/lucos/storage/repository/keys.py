@@ -100,5 +100,9 @@ class Keys:
         """Each object has a key of its own, so none can pass for another."""
         return Cipher(self._derive(f"object {name}"))
 
+    def of_site(self, site: str) -> str:
+        """The key of a site's repository. It reveals neither this key, nor that of another site."""
+        return _printed(self._derive(f"site {site}"))
+
     def _derive(self, purpose: str) -> bytes:
         return HKDFExpand(SHA256(), 32, f"luc backups 1 {purpose}".encode()).derive(self._secret)

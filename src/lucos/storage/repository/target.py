@@ -1,4 +1,4 @@
-"""The objects of a repository, in a folder or on S3."""
+"""The objects of a repository, in a folder, on S3 or in another site."""
 
 from __future__ import annotations
 
@@ -21,14 +21,19 @@ from lucos.images.stores.base import ChunkStore, Data, NoObject, StoreAway, Stor
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.media_errors import media_error
 from lucos.images.stores.outages import TransferThreads, attempt, patiently, retried
+from lucos.images.stores.packindex import sync_folders
 from lucos.images.stores.packs import is_local
 from lucos.images.stores.s3 import S3Settings, S3Store
 from lucos.model.ready import ready
+from lucos.model.ve.backup import REMOTE
 from lucos.storage.repository.keys import Keys
+from lucos.storage.repository.site_store import SOCKET, SiteStore
 
 FORMAT = 1
 CONFIG = "luc-backups.json"
 CLAIMS = "claims/"
+SITES = "luc-sites"
+"""The folder with the repositories of other sites."""
 SPARE_BYTES = 32 << 20
 """Free space that a backup leaves in a folder, as a prune has to write before it can delete."""
 READS = 16
@@ -36,11 +41,12 @@ READS = 16
 
 _S3 = S3Settings(tries=6, timeout_s=300.0, give_up_s=600.0)
 """Several packs share a link that may be slow."""
-_NO_FILES = re.compile(r"[.@#].*|lost\+found|data|backups|sessions|damage|claims")
+_NO_FILES = re.compile(r"[.@#].*|lost\+found|data|backups|sessions|damage|claims|luc-sites")
 """Names allowed in a new target: file system artefacts, and a repository that lost its `CONFIG`."""
 _LOST_SERVER = (errno.EIO, errno.ETIMEDOUT, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EAGAIN)
 
 Record = TypeVar("Record")
+_Store = ChunkStore | SiteStore
 
 
 class Damaged(StoreFailed):
@@ -56,6 +62,25 @@ class Target(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"Target({self.address!r})"
+
+    def of_site(self, site: str) -> Target:
+        path, mark, options = _split(self.address)
+        address = f"{path.rstrip('/')}/{SITES}/{site}{mark}{options}"
+        return Target(address, Keys(self.key).of_site(site), self.credentials)
+
+    def contains(self, address: str) -> bool:
+        """Whether `address` is this repository, or that of a site in it."""
+        return address in (self.address, self.of_site(site_in(address)).address)
+
+
+def site_in(address: str) -> str:
+    """The site in an address from `Target.of_site`, or ""."""
+    path = Path(_split(address)[0])
+    return path.name if path.parent.name == SITES else ""
+
+
+def _split(address: str) -> tuple[str, str, str]:
+    return address.partition("?") if address.startswith(S3) else (address, "", "")
 
 
 @ready
@@ -126,6 +151,11 @@ class Objects:
         self.check_there()
         return found
 
+    def free_bytes(self) -> int | None:
+        self.check_there()
+        with self._failures():
+            return self._store.free_bytes()
+
     @retried
     def add(self, name: str, data: Data, *, spare: bool = False) -> None:
         """Write a new object. With `spare`, fail unless a folder keeps `SPARE_BYTES` free."""
@@ -140,10 +170,7 @@ class Objects:
             self._writing_bytes += len(data)
             needed_bytes = self._writing_bytes + SPARE_BYTES
         try:
-            self.check_there()
-            with self._failures():
-                full = spare and (self._store.free_bytes() or 0) < needed_bytes
-            if full:
+            if spare and (self.free_bytes() or 0) < needed_bytes:
                 raise self._full("luc backup prune, or free other space on its drive")
             self.replace(name, data)
         finally:
@@ -231,6 +258,8 @@ class Objects:
         try:
             yield
         except StoreFailed as error:
+            if isinstance(self._store, SiteStore):  # the other site has explained it
+                raise
             if isinstance(cause := error.__cause__, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
                 cure = f"free {SPARE_BYTES >> 20} MiB on its drive, which luc backup prune needs"
                 raise self._full(cure) from error
@@ -268,11 +297,21 @@ def create(target: Target) -> None:
             raise taken
 
 
-def _is_unconditional(store: ChunkStore) -> bool:
+def create_for_site(target: Target, site: str) -> None:
+    Objects(target).close()  # fails if the drive is not mounted
+    if folder := _folder(target.address):
+        with suppress(OSError):  # `create` reports it
+            (folder / SITES).mkdir(0o700)
+    create(target.of_site(site))
+    if folder:
+        sync_folders({str(folder), str(folder / SITES)})
+
+
+def _is_unconditional(store: _Store) -> bool:
     return isinstance(store, S3Store) and not store.has_conditional_writes()
 
 
-def _add_to_bucket(store: ChunkStore, name: str, data: Data) -> bool:
+def _add_to_bucket(store: _Store, name: str, data: Data) -> bool:
     """Returns False if the object exists. All names but `CONFIG` are random, so writers do not race."""
     if not _is_unconditional(store):
         return store.create(name, data)  # servers that forbid overwriting know a new object by the condition
@@ -282,7 +321,7 @@ def _add_to_bucket(store: ChunkStore, name: str, data: Data) -> bool:
     return True
 
 
-def _claim(store: ChunkStore, target: Target) -> None:
+def _claim(store: _Store, target: Target) -> None:
     """Each creator writes its claim before it lists, so at most one key gets to write `CONFIG`."""
     own = CLAIMS + Keys(target.key).check
     store.put([(own, b"")])
@@ -308,7 +347,7 @@ def _check_new(folder: Path) -> None:
 
 
 def _folder(address: str) -> Path | None:
-    if address.startswith(S3):
+    if address.startswith((S3, REMOTE)):
         return None
     if re.match(r"(?!file:)[\w.@+-]+:", address) or not (folder := folder_of(address)):
         hint = "a target is a folder or s3://BUCKET[/PREFIX][?endpoint=URL&region=NAME]; mount a share first"
@@ -326,7 +365,9 @@ def _has_config(folder: Path) -> bool:
     return True
 
 
-def _open(address: str, credentials: Mapping[str, str]) -> ChunkStore:
+def _open(address: str, credentials: Mapping[str, str]) -> _Store:
+    if address.startswith(REMOTE):
+        return SiteStore(address, credentials.get(SOCKET, ""))
     folder = _folder(address)
     # A local drive may also hold the disks of guests.
     return FileStore(folder, reserve=is_local(folder)) if folder else open_bucket(address, credentials, _S3)
@@ -339,11 +380,13 @@ def _absent(address: str) -> UnknownObject:
             f"there are no backups in {address}: nothing is mounted at {point}", hint=f"mount {point}"
         )
     hint = "is it mounted on this host?" if folder else "check the bucket and the prefix"
+    if site := site_in(address):
+        hint = f"{site} may never have used this target; otherwise, {hint}"
     return UnknownObject(f"there are no backups in {address}: {CONFIG} is missing", hint=hint)
 
 
 @contextmanager
-def _opened(address: str, credentials: Mapping[str, str]) -> Iterator[ChunkStore]:
+def _opened(address: str, credentials: Mapping[str, str]) -> Iterator[_Store]:
     with closing(_open(address, credentials)) as store:
         try:
             yield store
@@ -358,7 +401,7 @@ def _kind(error: Exception) -> type[StoreAway]:
     return StoreAway if lost or isinstance(error, StoreAway) else StoreUnusable
 
 
-def _failed(address: str, store: ChunkStore, error: StoreFailed) -> StoreAway:
+def _failed(address: str, store: _Store, error: StoreFailed) -> StoreAway:
     why = error.message.removeprefix(f"store {store.name}: ")
     hint = "backups need the rights to list, read and create; a prune also to replace and delete"
     if re.search("AccessDenied|403 Forbidden|401 Unauthorized", why):

@@ -11,6 +11,7 @@ from lucos.api.client import Client
 from lucos.cli.output.render import say
 from lucos.common.errors import LucError
 from lucos.common.plain import one_line
+from lucos.model.ve.backup import REMOTE
 from lucos.registry.table import Secret
 
 _HTTPS_KEY = "key of your own HTTPS certificate"
@@ -51,6 +52,8 @@ def _backup_targets(client: Client) -> Iterator[str]:
     for target in targets:
         if target.address.startswith("s3://"):
             how = "revoke its S3 credentials, and repeat luc backup target add with new ones"
+        elif target.address.startswith(REMOTE):
+            how = "the host loses its access when the other site learns of the new CA"
         else:
             how = f"close {target.address} to the host, and change the password of the share"
         yield f"backup target {target.name}: {how}"

@@ -35,9 +35,17 @@ backup = group("Backups of VEs and of the cluster, in a folder or on S3.", "luc 
 app.add_typer(backup, name="backup")
 
 Ve = Annotated[str, typer.Argument(help="The VE.", show_default=False)]
-Named = Annotated[str, typer.Option("--target", help="The target's name.", show_default="the only one")]
+Named = Annotated[
+    str,
+    typer.Option(
+        "--target", help="The target's name, or NAME@SITE for a site's backups.", show_default="the only one"
+    ),
+]
 Target = Annotated[
-    str, typer.Option("--target", help="The target's name, or its address.", show_default="the only one")
+    str,
+    typer.Option(
+        "--target", help="The target's name, NAME@SITE, or its address.", show_default="the only one"
+    ),
 ]
 Id = Annotated[str, typer.Option("--backup", metavar="ID", help="This backup, from luc backup ls.")]
 Disk = Annotated[str, typer.Argument(help="A VM, such as shop.db, or a data disk.")]

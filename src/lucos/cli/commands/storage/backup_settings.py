@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from lucos.api import requests
-from lucos.api.backups import OF_CLUSTER, ScheduleRow
+from lucos.api.backups import OF_CLUSTER, ScheduleRow, TargetRow
 from lucos.cli.backup_access import KeyFile, credentials_for, full_address, key_from
 from lucos.cli.invocation import Cli, PlainCli
 from lucos.cli.options import Yes, confirm, group, tags_of
@@ -18,8 +18,8 @@ from lucos.cli.output.columns import moment
 from lucos.cli.output.render import Column, say
 from lucos.cli.signatures import command
 from lucos.common.errors import InputError, UnknownObject
-from lucos.common.plain import one_line
-from lucos.model.ve.backup import OVERLAP, At, Every, Schedule, TargetName
+from lucos.common.plain import listed, one_line
+from lucos.model.ve.backup import OVERLAP, At, Every, Keep, Schedule, TargetName
 
 target = group("Targets: the folders and buckets to which backups go.", "luc backup target ls")
 schedule = group("Backup schedules, from VE files and by tag.", "luc backup schedule ls")
@@ -39,12 +39,23 @@ KeepWeekly = Annotated[int, _keep("Keep the last N weekly backups.")]
 KeepMonthly = Annotated[int, _keep("Keep the last N monthly backups.")]
 KeepYearly = Annotated[int, _keep("Keep the last N yearly backups.")]
 
+
+def _target_note(row: TargetRow) -> str:
+    notes = (
+        "append-only" if row.append_only else "",
+        f"for {row.for_sites}" if row.for_sites else "",
+        f"{row.site_limit_gib} GiB for each site" if row.site_limit_gib else "",
+        f"by default {row.schedule.when}, keeps {row.schedule.keeps}" if row.schedule else "",
+    )
+    return "; ".join(filter(None, notes))
+
+
 _TARGETS = (
     Column("TARGET", lambda r: r.name, keep=True),
     Column("ADDRESS", lambda r: r.address),
     Column("RUNNER", lambda r: r.runner or "none", lambda r: "" if r.runner else "red"),
     Column("SCRUB", lambda r: f"{r.scrub_days} d" if r.scrub_days else "off"),
-    Column("NOTE", lambda r: "append-only" if r.append_only else ""),
+    Column("NOTE", _target_note),
 )
 
 
@@ -80,10 +91,22 @@ def _checked(value: str, kind: Any, what: str) -> str:
     return value
 
 
+def _schedule(keep: Keep, every: str, at: str, to: str = "") -> Schedule:
+    asked = Schedule(
+        **msgspec.structs.asdict(keep),
+        target=_checked(to.lower(), TargetName, "--target") if to else None,
+        every=_checked(every, Every, "--every"),
+        at=_checked(at, At, "--at") if at else None,
+    )
+    asked.check()
+    return asked
+
+
 @command(
     target,
     "luc backup target add nas /mnt/nas/luc",
     "luc backup target add far s3://bucket/luc --key",
+    'luc backup target add office /srv/backups --for-sites tag:shop --at "02:00 UTC" --keep-daily 7',
     name="add",
 )
 def target_add(
@@ -99,13 +122,39 @@ def target_add(
             min=0, max=3650, help="Length of a scrub cycle in days; 0 disables it.", show_default="30"
         ),
     ] = None,
+    for_sites: Annotated[str, "Let these sites back up to it: all, tag:TAG, or names with commas."] = "",
+    site_limit_gib: Annotated[
+        int | None,
+        typer.Option(min=0, help="The space for each site.", show_default="what stays free; 1024 on S3"),
+    ] = None,
+    every: Annotated[str, "The interval of the sites' default schedule, such as 6h or daily."] = "",
+    at: Annotated[str, 'Its start, such as "02:30 Europe/Paris".'] = "",
+    keep_last: KeepLast = 0,
+    keep_hourly: KeepHourly = 0,
+    keep_daily: KeepDaily = 0,
+    keep_weekly: KeepWeekly = 0,
+    keep_monthly: KeepMonthly = 0,
+    keep_yearly: KeepYearly = 0,
 ) -> None:
     """Add a place for backups, and print its key.
 
     For S3 it takes AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Repeat the command to change these.
     AWS_REGION and AWS_ENDPOINT_URL become part of a new address.
+
+    With --for-sites, --every, --at and --keep-* schedule each VE of those sites whose file has no schedule.
     """
     name, credentials = _checked(name.lower(), TargetName, "the name"), credentials_for(address)
+    keep = Keep(keep_last, keep_daily, keep_weekly, keep_monthly, keep_yearly, keep_hourly=keep_hourly)
+    default = _schedule(keep, every or "1 day", at) if every or at or keep.counts else None
+    needs_sites = default is not None or site_limit_gib is not None
+    if not for_sites and (needs_sites or append_only):
+        for_sites = next((it.for_sites for it in cli.call(requests.Targets()) if it.name == name), "")
+    offer = requests.OfferTarget(name, for_sites, default, site_limit_gib)
+    if for_sites:
+        cli.call(msgspec.structs.replace(offer, dry_run=True))
+    elif needs_sites:
+        hint = "add --for-sites; luc backup schedule add schedules the VEs of this site"
+        raise InputError("a default schedule and a limit apply to sites, and none is named", hint=hint)
     given = key_from(key_file) if key or key_file else ""
     request = requests.AddTarget(
         name, _target_address(cli, name, address), given, credentials, append_only, scrub_days
@@ -115,6 +164,9 @@ def target_add(
     if new_key:
         say("This is its key. Keep it away from these hosts: without it, nobody can read the backups.")
         print(new_key)
+    if for_sites:
+        sites = cli.act(offer, f"offering {name}")
+        say(f"offered to {listed(sites, 10)}; luc backup ls --target {name}@SITE lists a site's backups")
 
 
 def _target_address(cli: PlainCli, name: str, typed: str) -> str:
@@ -137,6 +189,14 @@ def target_ls(cli: Cli) -> None:
 def target_key(cli: PlainCli, name: Name) -> None:
     """Print the key of a target again."""
     print(cli.call(requests.ShowTargetKey(name)).key)
+
+
+@command(target, "luc backup target withdraw office", name="withdraw")
+def target_withdraw(cli: PlainCli, name: Name) -> None:
+    """Stop offering a target to other sites. The target and all backups stay."""
+    name = _checked(name.lower(), TargetName, "the name")
+    cli.act(requests.OfferTarget(name, ""), f"withdrawing {name}")
+    say(f"other sites no longer back up to {name}; luc backup ls --target {name}@SITE lists their backups")
 
 
 @command(target, "luc backup target rm nas", name="rm")
@@ -170,14 +230,8 @@ def schedule_add(
 
     Keep rules overlap: one backup can count as the last, the daily and the weekly one.
     """
-    asked = Schedule(
-        *(keep_last, keep_daily, keep_weekly, keep_monthly, keep_yearly),
-        keep_hourly=keep_hourly,
-        target=_checked(to.lower(), TargetName, "--target") if to else None,
-        every=_checked(every, Every, "--every"),
-        at=_checked(at, At, "--at") if at else None,
-    )
-    asked.check()
+    keep = Keep(keep_last, keep_daily, keep_weekly, keep_monthly, keep_yearly, keep_hourly=keep_hourly)
+    asked = _schedule(keep, every, at, to)
     cli.call(requests.AddSchedule(tags_of([tag])[0], asked))
     say(f"VEs with the tag {tag} get a backup {asked}")
     if len(asked.counts) > 1:
