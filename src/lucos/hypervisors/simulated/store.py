@@ -304,7 +304,8 @@ class Store:
             return
         if task.verb is Verb.REVERT:
             # Simulated base images exist without being stored.
-            is_base = name not in self.images and task.source.partition("@")[0] not in self.images
+            is_new = name not in self.images or self.writer(name) == task.fence  # a task may be repeated
+            is_base = is_new and task.source.partition("@")[0] not in self.images
             is_base = is_base and not {".", "+"} & {*task.source}
             self.commit(name, Disk(task.source) if is_base else self.get(task.source).data)
         elif task.verb is Verb.RENAME:
