@@ -52,7 +52,9 @@ def test_a_group_is_shared_and_a_lost_removal_stays_in_force(cells, luc):
         luc("paris", f"quota set {owner}")
     assert "anna" in luc("lyon", "group ls")
     assert "cannot act for group:ops" in luc("laptop", "ps --owner group:ops", code=5)
-    luc("laptop", "--site lyon launch mini shop --memory 64m --owner group:web")
+    luc("laptop", "--site lyon launch mini shop --memory 64m --owner group:web --tag web")
+    luc("paris", "site ls")
+    assert "lyon/shop" in luc("laptop", "checkpoint create --tag web")
     luc("laptop", "stop lyon/shop")
     assert [row.owner for row in cells.lyon.call(r.Ves())] == ["group:web"]
     assert "launch" in luc("laptop", "--site lyon operation ls")

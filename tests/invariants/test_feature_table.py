@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 from urllib.parse import parse_qsl, urlsplit
@@ -24,7 +24,7 @@ from lucos.api import requests as r
 from lucos.api.answers import ImageOffer, PulledImage
 from lucos.api.auth.sessions import OidcFinish
 from lucos.api.web import Role, WebSettings
-from lucos.common.errors import LucError, UnknownObject
+from lucos.common.errors import UnknownObject
 from lucos.common.jsonlines import OPENED
 from lucos.control.table import TABLE
 from lucos.environments.publishing.ports import PUBLISHED
@@ -167,9 +167,8 @@ def test_backup_and_schedule(shop, tmp_path):
     shop.pass_time(400.0)
     assert {*backed_up(lambda it: it.id not in known)} == {*VMS}
     shop.refused(r.RestoreBackup("shop"), "luc stop|--as")
-    with suppress(LucError):  # after the migration, no VE of paris has the tag
-        shop.do(r.RunBackup(tags=("prod",)))
-    assert shop.warned("leaves out lyon/shop") == shop.migrates
+    shop.do(r.RunBackup(tags=("prod",), note="by tag"))
+    assert backed_up(lambda it: it.note == "by tag") == [DB, WEB]
     shop.do(r.RemoveSchedule("prod"))
     assert shop.warned("leaves out lyon/shop") == (shop.spans or shop.migrates)
 

@@ -567,6 +567,10 @@ def test_backups_commands_disks_and_tags_reach_the_other_part(story):
     assert [row["ve"] for row in story.luc("checkpoint ls shop --format json")] == ["shop"]
     story.luc("stop --tag prod")
     assert {*story.vms().values()} == {"stopped"}
+    story.luc("start --tag prod")
+    assert [row["vm"] for row in story.luc("kill --tag prod --yes --format json")] == both
+    story.luc("rm --tag prod --yes")
+    assert "shop" not in story.luc("--site lyon ve ls")
 
 
 @pytest.mark.slow

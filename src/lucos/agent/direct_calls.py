@@ -19,6 +19,7 @@ from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.jsonlines import Failure
 from lucos.control.components import AgentComponents
 from lucos.control.config import TRANSPORT_PORT
+from lucos.control.context import Caller
 from lucos.control.queries.trackers import member_of
 from lucos.control.roster import NAMES, named
 from lucos.hosts.calls import PREFIX, Certify, ExpectVoter, Invite, Reply, address_taken, call
@@ -55,7 +56,7 @@ async def _content(agent: AgentComponents, caller: str, question: Call) -> bytes
         case Invite():
             if (host := await NAMES.get(agent, caller)) is None or host.witness:
                 raise Refused(f"{caller} cannot invite", hint=f"type luc cluster invite on {agent.node}")
-            return msgspec.json.encode(await _invite_here(agent))
+            return msgspec.json.encode(await invite_here(agent))
 
 
 async def _certify(agent: AgentComponents, caller: str, question: Certify) -> bytes:
@@ -93,10 +94,12 @@ async def invite_host(agent: AgentComponents) -> Invitation:
                     )
                 except LucError as error:
                     log.info("%s does not invite: %s", voter, error)
-    return await _invite_here(agent)
+    return await invite_here(agent)
 
 
-async def _invite_here(agent: AgentComponents) -> Invitation:
-    me, token = agent.config.agent, await agent.services[JoinServer].invite()
+async def invite_here(
+    agent: AgentComponents, tags: tuple[str, ...] = (), inviter: Caller | None = None
+) -> Invitation:
+    me, token = agent.config.agent, await agent.services[JoinServer].invite(tags, inviter)
     place = me.listen if me.transport_port == TRANSPORT_PORT else at_port(me.listen, me.transport_port)
     return Invitation(me.node, place, token, VALID_S, me.site)

@@ -163,6 +163,7 @@ class SiteRow(msgspec.Struct, frozen=True):
     `lag_s`: the age of the oldest standby copy of its VEs; null without such copies.
     `relayed`: other sites cannot dial it, and use relays.
     `relay_lost`: it is unreachable because no relay answers, and may still run.
+    `tags`: those of its autonomous site.
     """
 
     name: str
@@ -180,6 +181,7 @@ class SiteRow(msgspec.Struct, frozen=True):
     lag_s: float | None = None
     relayed: bool = False
     relay_lost: bool = False
+    tags: tuple[str, ...] = ()
 
 
 class RecoveryRow(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar, cast, overload
 
@@ -44,6 +45,9 @@ START_S = 10.0
 SPARES_MAX, SPARES_AGE_S = 8, 3600.0
 _OLDER_AGENT = "the agent is of an earlier release: upgrade this host, or systemctl restart luc-agent"
 
+THREAD_SITE = ContextVar("site", default="")
+"""While `luc` runs a command for several sites: the site of the clients that this thread creates."""
+
 T = TypeVar("T")
 OnEvent = Callable[[Event], None]
 Timeout = float | msgspec.UnsetType | None
@@ -77,7 +81,7 @@ class Client:
     """Set while `luc` runs. It gets the other site in which the agent has found a name."""
 
     def __init__(self, path: str | os.PathLike[str] = "", site: str = "") -> None:
-        self._site = site
+        self._site = site or THREAD_SITE.get()
         self.path = os.fspath(path) or find_socket()
         self._latest: _Connection | None = None
         self._patience_s = 0.0

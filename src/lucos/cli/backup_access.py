@@ -14,6 +14,7 @@ from urllib.parse import parse_qs, quote
 import typer
 
 from lucos.api.backups import TargetAccess
+from lucos.cli.site_runs import once_for_all_sites
 from lucos.common.errors import InputError, Refused
 from lucos.common.texts import read_text
 
@@ -47,6 +48,7 @@ def full_address(address: str) -> str:
     return address if ":" in address.partition("/")[0] else os.path.abspath(address)
 
 
+@once_for_all_sites
 def key_from(key_file: Path | None) -> str:
     from lucos.storage.repository import check_key
 

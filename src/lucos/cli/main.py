@@ -17,7 +17,7 @@ from typer.core import TyperOption
 from typer.main import get_command, get_group
 
 from lucos.cli.options import HelpfulGroup
-from lucos.cli.site_choice import add_site_choice
+from lucos.cli.site_choice import WORDS, add_site_choice
 from lucos.common.errors import InputError, LucError
 from lucos.compat.command_line import add_old_options, current_words
 
@@ -126,7 +126,7 @@ COMMANDS = {name: module for section in SECTIONS.values() for name, module in se
 MORE = "More"
 """The heading of the commands that requests declare outside a group, unless `SECTIONS` lists them."""
 
-HELP = """Usage: luc [--site SITE] COMMAND [ARGS]... | --version | --install-completion
+HELP = """Usage: luc [--site SITES] COMMAND [ARGS]... | --version | --install-completion
 {summary}
 
 {commands}
@@ -186,6 +186,12 @@ def _showing_delays() -> Iterator[None]:
         yield
     finally:
         Client.default_on_event = None
+
+
+def _in_sites(*arguments: Any) -> None:
+    from lucos.cli.many_sites import invoke_in_sites  # too slow to import for each command
+
+    invoke_in_sites(*arguments)
 
 
 def _declared(*group: str) -> dict[str, Any]:
@@ -314,7 +320,7 @@ class LazyGroup(HelpfulGroup):
         _add_declared(command, cmd_name)
         add_old_options(command, cmd_name)
         add_option_warnings(command, cmd_name)
-        add_site_choice(command, cmd_name, _showing_delays)
+        add_site_choice(command, cmd_name, _showing_delays, _in_sites)
         add_owner_choice(command, cmd_name)
         return command
 
@@ -333,6 +339,7 @@ class LazyGroup(HelpfulGroup):
             from lucos.cli.hints import hint_for
 
             raise InputError(f"there is no command {args[0]!r}", hint=hint_for(args[0], COMMANDS))
+        ctx.meta[WORDS] = [*args]
         return super().resolve_command(ctx, args)
 
 
@@ -352,7 +359,9 @@ def root(
     version: bool = typer.Option(
         False, "--version", callback=_version, is_eager=True, help="Show the version and exit."
     ),
-    site: str | None = typer.Option(None, help="Send the command to this autonomous site."),
+    site: str | None = typer.Option(
+        None, help="Send the command to autonomous sites: NAME, tag:TAG or all, or several with commas."
+    ),
 ) -> None:
     """Run VMs over many hypervisors as an operating system runs processes."""
 

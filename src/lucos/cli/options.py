@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
+from lucos.cli.site_runs import Question, current_run
 from lucos.common.errors import InputError
 from lucos.common.units import size_mib, whole_size
 from lucos.model.tags import checked_tags
@@ -161,10 +162,27 @@ def confirm(question: str, yes: bool) -> None:
         return
     from lucos.api.client import Client
 
+    if run := current_run():
+        if not run.ask(Question(question)):
+            raise typer.Abort
+        return
     if Client.default_site:
         question = f"at the site {Client.default_site}: {question}"
+    require_terminal(question)
+    typer.confirm(question, abort=True)
+
+
+def agrees(question: str) -> bool:
+    """Ask about an optional step. Without a terminal, the answer is no."""
+    if not sys.stdin.isatty():
+        return False
+    if run := current_run():
+        return run.ask(Question(question, is_optional=True))
+    return typer.confirm(question, default=None, err=True)
+
+
+def require_terminal(question: str) -> None:
     if not sys.stdin.isatty():
         raise InputError(
             f"there is no terminal to ask: {question}", hint="add --yes to continue without asking"
         )
-    typer.confirm(question, abort=True)

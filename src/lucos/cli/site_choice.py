@@ -1,4 +1,4 @@
-"""Sends a command to another autonomous site: `luc --site lyon stop shop`, or `luc stop lyon/shop`."""
+"""Sends a command to other autonomous sites: `luc --site tag:shop stop till`, or `luc stop lyon/shop`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,20 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
 
 from lucos.common.errors import InputError, LucError, UnknownObject
 from lucos.common.site_commands import at_site
 
+if TYPE_CHECKING:
+    from lucos.api.requests.nodes import SelectedSite
+
+WORDS = "lucos.words"
+"""The key of the command line, without the options of `luc` itself, in the context's `meta`."""
+SELECTED = ContextVar[tuple["SelectedSite", ...]]("selected", default=())
+"""The sites to which a command keeps that covers all sites by itself."""
+InSites = Callable[[str, list["SelectedSite"], str, Any, Callable[[Any], Any]], None]
 _SITE = r"[A-Za-z0-9][\w.-]*"
 _QUALIFIED = re.compile(rf"([^/:]*@)?({_SITE})/([^/:]+(?::.*)?)", re.DOTALL)
 _WITHOUT_SOCKET = ("image ", "import")
@@ -31,31 +40,38 @@ _UNKNOWN = re.compile(r"no (?:image|.*(?:host|node) is called) ([^\s/]+)")
 
 def with_site(text: str, site: str = "") -> str:
     """Add the command's site to suggested commands, which could otherwise act on local namesakes."""
-    from lucos.api.client import Client
+    from lucos.api.client import THREAD_SITE, Client
 
-    return at_site(text, site or Client.default_site)
+    return at_site(text, site or THREAD_SITE.get() or Client.default_site)
 
 
 def site_note(result: str) -> str:
     """A result may contain the user's own text, so a note names the site for the commands in it."""
-    from lucos.api.client import Client
+    from lucos.api.client import THREAD_SITE, Client
 
-    if not Client.default_site or with_site(result) == result:
+    if with_site(result) == result:
         return ""
-    return f"note: for these commands, type luc --site {Client.default_site} in place of luc"
+    site = THREAD_SITE.get() or Client.default_site
+    return f"note: for these commands, type luc --site {site} in place of luc"
 
 
-def add_site_choice(command: Any, path: str, asking: Callable[[], AbstractContextManager[None]]) -> None:
-    """Make a command and its subcommands ask the chosen site within `asking`, or refuse a site."""
+def add_site_choice(
+    command: Any, path: str, asking: Callable[[], AbstractContextManager[None]], in_sites: InSites
+) -> None:
+    """Make a command and its subcommands ask the chosen site within `asking`, or refuse a site.
+
+    `in_sites` runs it for a selector.
+    """
     if subcommands := getattr(command, "commands", None):
         for name, subcommand in subcommands.items():
-            add_site_choice(subcommand, f"{path} {name}", asking)
+            add_site_choice(subcommand, f"{path} {name}", asking, in_sites)
         return
     invoke = command.invoke
     asks_agent = path.startswith(_WITHOUT_SOCKET) or any(each.name == "socket" for each in command.params)
 
     def invoke_at_site(context: Any) -> Any:
         site = context.find_root().params.get("site")
+        is_selector = site is not None and (site.lower() == "all" or not re.fullmatch(_SITE, site))
         if asks_agent and not path.startswith(_LOCAL):
             arguments = [each.name for each in command.params if each.param_type_name == "argument"]
             site = _take_site(site, context.params, _qualifiable(path, arguments, context.params))
@@ -64,8 +80,15 @@ def add_site_choice(command: Any, path: str, asking: Callable[[], AbstractContex
             raise InputError(f"luc {path} cannot be sent to a site", hint=hint)
         if not asks_agent:
             return invoke(context)
-        if site is not None and not re.fullmatch(_SITE, site):
-            raise InputError(f"{site!r} is not the name of a site", hint="luc site ls lists the sites")
+        if site is not None and is_selector:
+            selected = _select(site, context.params.get("socket") or "")
+            if any(each.name == site.lower() for each in selected):
+                print("at the site all; --site all,site:all means every site", file=sys.stderr)
+            elif selected:
+                with asking():
+                    return in_sites(site, selected, path, context, invoke)
+            else:
+                site = ""  # all sites of a cluster that has one registry
         # Each connection of `luc forward` finds its VM again, which may have migrated.
         with _sent_to(site or "", stays=path != "forward"), asking():
             try:
@@ -76,6 +99,14 @@ def add_site_choice(command: Any, path: str, asking: Callable[[], AbstractContex
                 raise
 
     command.invoke = invoke_at_site
+
+
+def _select(selector: str, socket: str) -> list[SelectedSite]:
+    from lucos.api import Client, requests
+    from lucos.model.site_selector import SiteSelector
+
+    SiteSelector.parse(selector)
+    return Client(socket).call(requests.SelectSites(selector))
 
 
 @contextmanager

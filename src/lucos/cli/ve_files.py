@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from lucos.api.client import Client
 from lucos.api.login import SCHEME
 from lucos.cli.output.render import say
+from lucos.cli.site_runs import once_for_all_sites
 from lucos.common.errors import InputError, Unreachable
 from lucos.common.plain import one_line
 from lucos.environments.vefile.options import ReadOptions, read_file, reading_of
@@ -31,6 +32,7 @@ class Packed(NamedTuple):
     inputs: list[str]
 
 
+@once_for_all_sites
 def packed(path: Path, *, for_all: bool = False) -> Packed:
     """Read a VE file and the files that it names. Its rules bind other VEs only if they are `for_all`."""
     from lucos.environments.vefile.reader import pack

@@ -51,6 +51,7 @@ class Invitation(msgspec.Struct, frozen=True):
     until_s: float
     node: str
     authority: str = ""
+    tags: tuple[str, ...] = ()
 
 
 INVITATIONS = Table("invitation/", Invitation)

@@ -59,8 +59,14 @@ class SiteSelector(NamedTuple):
         return self.matching(sites)
 
 
-def selector_of(sites: Collection[str]) -> str:
-    return str(SiteSelector(names=frozenset(sites)))
+def selector_of(names: Collection[str], sites: SiteTags | None = None) -> str:
+    """A selector of exactly these sites. Uses the tags of `sites` where that is shorter."""
+    choices = [SiteSelector(names=frozenset(names))]
+    for tag in sorted({tag for tags in (sites or {}).values() for tag in tags}):
+        tagged = SiteSelector(tags=frozenset([tag]))
+        if (covered := {*tagged.matching(sites or {})}) <= {*names}:
+            choices.append(tagged._replace(names=frozenset(names) - covered))
+    return min(map(str, choices), key=len)
 
 
 def _hint(word: str, terms: Collection[str]) -> str:

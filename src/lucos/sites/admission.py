@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from lucos.access.forwarding.calls import call_site
 from lucos.access.records import ACCESS
+from lucos.access.site_login import deciding_signer_of
 from lucos.api import requests
 from lucos.cluster.authorities import parse_authorities, read_authorities
 from lucos.cluster.join import client
@@ -43,6 +44,7 @@ from lucos.control.federation.link import decode
 from lucos.control.federation.relay import own_address
 from lucos.control.federation.routes import with_forward
 from lucos.control.federation.service import Sites
+from lucos.control.federation.summary import State, last_known
 from lucos.control.maintenance import Work, check_may_start
 from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
@@ -52,10 +54,15 @@ from lucos.model.ready import ready
 from lucos.networks import allotments
 from lucos.registry.table import Table
 from lucos.sites.exchange import INTRODUCE, learn
+from lucos.sites.shared.controller import HOOK as SETTINGS_HOOK
+from lucos.sites.shared.horizon import check_admin
+from lucos.sites.shared.store import read_copy, require_copy
+from lucos.sites.shared.tags import change_tags
 
 FIRST_NAME = "main"
 """The name of a first cell whose inviting host has no usable site name."""
 INTRODUCE_S = 8.0
+_TAGGING = "invitation with tags"
 
 
 @ready
@@ -226,6 +233,17 @@ def send(place: client.Place, token: Token, proposal: Proposal) -> Welcome:
     return decode(client.join_site(place, token, msgspec.json.encode(proposal)), Welcome)
 
 
+async def check_may_tag(context: Context) -> None:
+    try:
+        await check_admin(context.agent, deciding_signer_of(context).sign(_TAGGING, b""), _TAGGING, b"")
+    except (Forbidden, Unauthenticated) as error:
+        hint = f"as root on {context.agent.node} in {context.agent.sites.name}: luc site login"
+        raise Forbidden(
+            f"the tags of a new site need an admin's login: {error.message}",
+            hint=f"{hint}, then luc cluster invite again",
+        ) from None
+
+
 class Admissions:
     """The decisions of the join server that concern sites."""
 
@@ -233,12 +251,31 @@ class Admissions:
         self._agent, self._sites = agent, sites
         self._admitting = asyncio.Lock()
 
-    async def admit_site(self, proposal: bytes) -> bytes:
+    async def admit_site(self, proposal: bytes, tags: tuple[str, ...], inviter: Caller) -> bytes:
         await self._sites.refresh()
+        asked = decode(proposal, Proposal)
+        site = asked.site.lower()
+        # Entries are public, so anybody with a token could repeat the proposal of an established site.
+        if not tags or (await last_known(self._agent, [site])).get(site, State()).summary:
+            return msgspec.json.encode(await self._admit(asked))
+        return msgspec.json.encode(await self._admit_tagged(asked, tags, inviter))
+
+    async def _admit_tagged(self, proposal: Proposal, tags: tuple[str, ...], inviter: Caller) -> Welcome:
+        context = Context(self._agent, inviter, drop_event)
+        if await read_copy(self._agent):
+            await check_may_tag(context)
+        welcome = await self._admit(proposal)
+        if welcome.directory is None:
+            return welcome
+        await change_tags(context, [proposal.site.lower()], tags)
+        log = (await require_copy(self._agent)).log
+        return replace(welcome, hooks=welcome.hooks | {SETTINGS_HOOK: msgspec.json.encode(log)})
+
+    async def _admit(self, proposal: Proposal) -> Welcome:
         if self._sites.name != self._sites.primary:
-            return msgspec.json.encode(await self._ask_primary(decode(proposal, Proposal)))
+            return await self._ask_primary(proposal)
         async with self._admitting:
-            return msgspec.json.encode(await admit(self._agent, self._sites, decode(proposal, Proposal)))
+            return await admit(self._agent, self._sites, proposal)
 
     async def _ask_primary(self, proposal: Proposal) -> Welcome:
         """The primary wants an admin's signature, so that a stolen host cannot add sites."""

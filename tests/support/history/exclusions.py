@@ -16,7 +16,7 @@ EXCLUDED = _by_name(
             SiteLogin SiteLogout ProtectVe HoldStandby OfferImage PullImage RecoverSite SiteJoin
             AdmitSite OfferStandby ConfirmStandby ListCopies RecoverCopy ReplaceSite ReturnCopy TakeOverCopy
             DismissLostChanges PromoteSite ResetSiteAdmin FollowSite RevokeInSite RemoveSite DivideQuotas
-            ClonePart RenamePart
+            ClonePart RenamePart TagSites
             AddSite DropSite RecordPart ApplyPart DetachPart PlanPart SplitSite AbortSplit PlanSplit
             SiteSettings DescribePart CheckPart SendPart""",
         "concerns many sites; see the rollout simulations": """

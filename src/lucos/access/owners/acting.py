@@ -19,6 +19,7 @@ from lucos.common.errors import InputError
 from lucos.common.plain import listed
 from lucos.common.texts import parse_toml
 from lucos.control.context import Context
+from lucos.control.federation.summary import last_known
 from lucos.environments.accounts import Account, stem_of
 from lucos.environments.name_lookup import ve_of
 from lucos.model.tags import checked_tags, has_tags
@@ -88,13 +89,20 @@ async def _holders(
             ]
             return [each for each in accounts if any(each.has_made(row.user, row.time_s) for row in meant)]
         if field == "tags" and {"target", "ve"} & {*request.__struct_fields__}:
-            return holding(
-                *(ve.name for ve in live.ves.values() if has_tags(ve.tags or (), checked_tags(value)))
-            )
+            tags = checked_tags(value)
+            here = holding(*(ve.name for ve in live.ves.values() if has_tags(ve.tags or (), tags)))
+            elsewhere = await _owners_in_other_sites(context, tags)
+            return [each for each in accounts if each in here or each.owner in elsewhere]
     if isinstance(request, requests.Plan | requests.Apply) and request.file:
         with suppress(InputError, ValueError, KeyError, TypeError):  # the handler explains a bad file
             return holding(live.ves[parse_toml(request.file.text)["ve"]["name"]].name) or None
     return None
+
+
+async def _owners_in_other_sites(context: Context, tags: Sequence[str]) -> set[str]:
+    states = {} if context.one_site else await last_known(context.whole_agent)
+    ves = (ve for state in states.values() if state.summary for ve in state.summary.ves)
+    return {ve.owner for ve in ves if has_tags(ve.tags, tags)}
 
 
 def _of_vm(live: Live, name: str, holding: Callable[..., list[Account]]) -> list[Account]:

@@ -16,7 +16,7 @@ import lucos
 from lucos.access.orders import managed
 from lucos.access.owners.rules import own_events, rule
 from lucos.actors.ports import HYPERVISOR, AbortMigration
-from lucos.agent.direct_calls import invite_host
+from lucos.agent.direct_calls import invite_here, invite_host
 from lucos.api import requests
 from lucos.api.answers import DrainReport, Exposure, Finding, Invitation, KeyState, NodeRow, Outcome
 from lucos.backups.control.targets import hosts_without
@@ -63,6 +63,7 @@ from lucos.overlay import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Remove
 from lucos.power.saving.drains import wake_for_drain
 from lucos.resources.messages import HOST, Snapshot, TakeSnapshot, VmView
+from lucos.sites.admission import check_may_tag
 from lucos.sites.split.record import SPLIT, Phase
 from lucos.volumes.messages import TendVolumes
 
@@ -121,8 +122,14 @@ async def events(context: Context, request: requests.Events) -> None:
 
 
 @operation(requests.Invite, needs=Permission.GOVERN, recorded=False)
-async def invite(context: Context, _: requests.Invite) -> Invitation:
-    return await invite_host(context.agent)
+async def invite(context: Context, request: requests.Invite) -> Invitation:
+    agent = context.agent
+    if not request.tags:
+        return await invite_host(agent)
+    if not agent.sites.federated:  # the first join logs root in
+        return await invite_here(agent, request.tags)
+    await check_may_tag(context)
+    return await invite_here(agent, request.tags, context.caller)
 
 
 @operation(requests.Keys, needs=Permission.LOOK)

@@ -17,6 +17,7 @@ from lucos.api.answers import (
 )
 from lucos.api.power_saving import SavingStatus
 from lucos.api.requests.base import Request
+from lucos.model.tags import Tags
 from lucos.model.vm.counted import DeviceClass
 
 
@@ -88,7 +89,9 @@ class Evacuate(Request[list[Outcome]], frozen=True):
 
 
 class Invite(Request[answers.Invitation], frozen=True):
-    """Let other hosts join, for an hour."""
+    """Let other hosts join, for an hour. Each autonomous site that joins with the token gets the `tags`."""
+
+    tags: Tags = ()
 
 
 class Keys(Request[answers.KeyState], frozen=True):
@@ -125,6 +128,37 @@ class SiteLs(Request[list[answers.SiteRow]], frozen=True):
 
     cached: bool = False
     others: bool = False
+
+
+class SelectedSite(msgspec.Struct, frozen=True):
+    """`is_local`: the asked agent belongs to it. `is_lost`: the last exchange with it has failed."""
+
+    name: str
+    tags: tuple[str, ...] = ()
+    is_local: bool = False
+    is_lost: bool = False
+
+
+class SelectSites(Request[list[SelectedSite]], frozen=True):
+    """The autonomous sites that a selector means, such as `all` or `tag:shop,paris`. Asks no other site.
+
+    `check_login`: refuse if the caller cannot send requests to them.
+    """
+
+    sites: str
+    check_login: bool = False
+
+
+class TagSites(Request[list[SelectedSite]], frozen=True):
+    """Add and remove tags of the autonomous sites that the selector `sites` means."""
+
+    sites: str
+    add: Tags = ()
+    remove: Tags = ()
+
+    @property
+    def subject(self) -> str:
+        return self.sites
 
 
 class SiteJoin(Request[list[str]], frozen=True):

@@ -203,21 +203,26 @@ class SiteVms(Request[list[SiteVmRow]], frozen=True):
     """As `ps`, for all other autonomous sites. Warns of sites that do not answer.
 
     `ve`: only the other parts of this VE, if the VE spans sites.
+    `sites`: only these sites. `ve` then means any VE of that name.
     """
 
     stopped: bool = False
     tags: Tags = ()
     ve: str = ""
+    sites: tuple[str, ...] = ()
 
 
 class SiteVes(Request[list[SiteVeRow]], frozen=True):
     """As `ves`, for all other autonomous sites, without disk space. Warns of sites that do not answer."""
 
     tags: Tags = ()
+    sites: tuple[str, ...] = ()
 
 
 class SiteNodes(Request[list[SiteNodeRow]], frozen=True):
     """As `nodes`, for all other autonomous sites. Warns of sites that do not answer."""
+
+    sites: tuple[str, ...] = ()
 
 
 class RemoveUser(Request[None], frozen=True):

@@ -15,6 +15,7 @@ import msgspec
 
 from lucos.cli.options import Format
 from lucos.cli.site_choice import site_note, with_site
+from lucos.cli.site_runs import current_run
 from lucos.common.plain import amount, one_line
 from lucos.compat.message_texts import is_keepalive
 from lucos.model import Event
@@ -84,7 +85,9 @@ def _fit(widths: dict[int, int], first: list[int], then: list[int], width: int) 
 
 def show(value: Any, output: Format, lines: Callable[[], Sequence[str]], *, verbatim: bool = False) -> None:
     """Print `value` (structs of api.answers) as JSON or YAML, or else the `lines` made for people."""
-    if output is Format.JSON:
+    if output is not Format.TABLE and (run := current_run()):
+        run.result = value
+    elif output is Format.JSON:
         print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
     elif output is Format.YAML:
         import yaml
@@ -102,6 +105,9 @@ def show_rows(
     rows: Sequence[Any], columns: Sequence[Column], output: Format, *, empty: str = "nothing"
 ) -> None:
     """Print a listing; `empty` is what a table without rows says."""
+    if rows and output is Format.TABLE and (run := current_run()):
+        run.rows += [(row, columns) for row in rows]
+        return
     show(rows, output, lambda: rows_for_people(rows, columns) if rows else [with_site(empty)])
 
 

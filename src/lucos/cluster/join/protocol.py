@@ -15,6 +15,7 @@ import msgspec
 from lucos.cluster.etcd import KnownRegistry
 from lucos.common.errors import ErrorKind, LucError, from_wire
 from lucos.control.config import RegistryConfig
+from lucos.control.context import Caller
 from lucos.model.ready import ready
 
 JOINING_OFFSET = 3
@@ -103,7 +104,8 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class SiteAdmissions(Protocol):
-    async def admit_site(self, proposal: bytes) -> bytes: ...
+    async def admit_site(self, proposal: bytes, tags: tuple[str, ...], inviter: Caller) -> bytes:
+        """The new site gets the `tags` of its invitation, which the `inviter` signs."""
 
     async def check_host(self, application: Application) -> str:
         """Refuse a host of another autonomous site. Returns the site for a host that names none."""

@@ -44,6 +44,7 @@ from lucos.common.jsonlines import encode_line
 from lucos.common.releases import PREVIOUS_RELEASE, is_before
 from lucos.common.retries import Attempts
 from lucos.control.config import AgentConfig, RegistryConfig
+from lucos.control.context import Caller
 from lucos.control.roster import Invitation, Roster, named, taken
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
@@ -83,6 +84,7 @@ class JoinServer:
         self._closing: asyncio.TimerHandle | None = None
         self.opening: asyncio.Task[None] | None = None
         self._talks = 0
+        self._inviters: dict[bytes, Caller] = {}
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._context.minimum_version = ssl.TLSVersion.TLSv1_3
         self._shown = b""
@@ -93,9 +95,10 @@ class JoinServer:
         """Whether this host has the CA key."""
         return (self._folder / "ca.key").exists()
 
-    async def invite(self) -> str:
+    async def invite(self, tags: tuple[str, ...] = (), inviter: Caller | None = None) -> str:
         """A new token, valid for `VALID_S` and any number of hosts; the server listens for as long.
 
+        The key of the `inviter` stays in memory. Without it, root's login signs the `tags` of new sites.
         Raises `Refused` on a host without the CA key.
         """
         self._check_authority()
@@ -106,8 +109,11 @@ class JoinServer:
             )
         token = make_token(pki.read_authority(self._folder).certificate)
         now_s = time.time()
-        invitation = Invitation(now_s + VALID_S, self._config.agent.node, token.authority.hex())
+        invitation = Invitation(now_s + VALID_S, self._config.agent.node, token.authority.hex(), tags)
         await self._roster.invite(token.public, invitation, now_s)
+        if inviter:
+            self._inviters[token.public] = inviter
+            asyncio.get_running_loop().call_later(VALID_S, self._inviters.pop, token.public)
         await self._open(VALID_S)
         return token.text()
 
@@ -211,10 +217,11 @@ class JoinServer:
         await writer.drain()
 
     async def _answer(self, join_request: JoinRequest) -> Answer:
-        await self._check_invitation(join_request)
+        tags = (await self._valid_invitation(join_request)).tags
         await self._have_authority()
         if join_request.autonomous and self._sites:
-            return Answer(welcome=await self._sites.admit_site(join_request.application))
+            inviter = self._inviters.get(join_request.invitation, Caller("root"))
+            return Answer(welcome=await self._sites.admit_site(join_request.application, tags, inviter))
         application = msgspec.json.decode(join_request.application, type=Application)
         site = await self._sites.check_host(application) if self._sites else ""
         return Answer(msgspec.structs.replace(await self._admit(application), site=site))
@@ -280,7 +287,7 @@ class JoinServer:
                 hint=f"type luc cluster invite on {' or '.join(others) or 'another host'}",
             )
 
-    async def _check_invitation(self, join_request: JoinRequest) -> None:
+    async def _valid_invitation(self, join_request: JoinRequest) -> Invitation:
         signed = signed_part(self._shown, join_request.application)
         hint = f"luc cluster invite on {self._config.agent.node} prints a new join command"
         try:
@@ -296,6 +303,7 @@ class JoinServer:
         # A removed host may know the token, and could rewrite the CA fingerprint in it.
         if invitation.authority not in ("", read_authorities(self._config.security.ca).used):
             raise Refused("the cluster has changed its CA since the token was made", hint=hint)
+        return invitation
 
     def _check_members(self, application: Application) -> None:
         """Refuse a name or address that a member has. The roster lacks hosts that were set up by hand."""

@@ -24,7 +24,6 @@ from lucos.api.backups import BackupRow
 from lucos.common.errors import AlreadyExists, Forbidden, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.control.context import Context, Permission
-from lucos.control.federation.summary import last_known
 from lucos.control.queries.trackers import survey_of
 from lucos.control.queries.vjobs import vjobs_of
 from lucos.control.table import TABLE
@@ -34,14 +33,16 @@ from lucos.environments.records.spans import Span
 from lucos.environments.records.undo_log import UNDO
 from lucos.environments.records.ves import VES
 from lucos.model.names import is_ve_name
-from lucos.model.tags import has_tags
+from lucos.model.site_selector import SiteTags, selector_of
 from lucos.sites.names.backups import is_only_here, left_behind, with_remote
 from lucos.sites.names.disks import apart, attach_in
 from lucos.sites.names.memory import Place, recall, remember
 from lucos.sites.names.search import Match, Matches, ask_sites, last_matches, matches_here
 from lucos.sites.names.subjects import NAME_CHARS_MAX, WITH_FILE, Kind, Subject, subject_of, with_name
+from lucos.sites.names.tagged import ByTag, in_tagged_sites
+from lucos.sites.shared.tags import site_tags
 from lucos.sites.spans.coordinator import SpanChanged, ask, is_alone, is_local, span_of
-from lucos.sites.spans.spread import ACROSS, Spread, read_spread, vms_meant, with_tagged_parts
+from lucos.sites.spans.spread import ACROSS, Spread, read_spread, vms_meant
 
 T = TypeVar("T")
 
@@ -62,7 +63,7 @@ _OF_FILE = (r.Edit, r.GetSettings, r.Rename)
 _SHARED_CHANGES = (
     *(r.AddUser, r.SetRole, r.SetPassword, r.RemoveTotp, r.RemoveUser, r.CreateToken, r.RemoveToken),
     *(r.AddGroup, r.SetGroup, r.RemoveGroup, r.EnableOidc, r.DisableOidc),
-    *(r.SetQuota, r.RemoveQuota, r.DivideQuotas, r.RemoveSite),
+    *(r.SetQuota, r.RemoveQuota, r.DivideQuotas, r.RemoveSite, r.TagSites),
 )
 """Never forwarded: they need the user's key, and may carry a secret."""
 
@@ -94,10 +95,10 @@ async def answer(context: Context, request: r.Request[T], route: Route | None = 
     if spread and spread.target != spread.ve and spread.target.lower() == spread.ve.lower():
         spread, request = spread._replace(target=spread.ve), with_name(request, spread.ve)
     if spread is None:
-        is_change = type(request) in ACROSS and TABLE[type(request)].recorded and not context.one_site
-        if is_change and context.agent.sites.federated and (tags := getattr(request, "tags", ())):
-            await _mention_migrated(context, tags)
-        return await with_tagged_parts(context, request)
+        may_spread = context.agent.sites.maybe_federated and not context.one_site
+        if may_spread and isinstance(request, ByTag) and request.tags:
+            return cast("T", await in_tagged_sites(context, request))
+        return await dispatch.answer(context, request)
     if across := ACROSS.get(type(request)):
         try:
             result: T = await across(context, request, spread)
@@ -283,7 +284,7 @@ async def _search(context: Context, request: r.Request[Any], subject: Subject, p
         if silent:
             await context.warn(name, f"{listed(silent, 3)} did not answer the search for {name}")
         return Route()
-    site, match = _only(request, name, found, silent)
+    site, match = _only(request, name, found, silent, await site_tags(agent) if len(found) > 1 else {})
     guarded = (*_DELETIONS, *WITH_FILE, *(_DESTRUCTIVE if known else ()))
     if isinstance(request, guarded) and found.keys().isdisjoint(known):
         how = f"add --site {site} after luc" if isinstance(request, WITH_FILE) else f"write {site}/{name}"
@@ -310,7 +311,7 @@ def _best(context: Context, subject: Subject, matches: Matches) -> dict[str, Mat
 
 
 def _only(
-    request: r.Request[Any], name: str, found: dict[str, Match], silent: list[str]
+    request: r.Request[Any], name: str, found: dict[str, Match], silent: list[str], tags: SiteTags
 ) -> tuple[str, Match]:
     """Raises unless all sites have parts of one VE."""
     found = {site: each for site, each in found.items() if not each.is_empty} or found
@@ -322,7 +323,8 @@ def _only(
     if found.keys() - parts - {site}:
         names = [f"{each}/{name}" for each in found]
         how = f"--site {site} after luc" if isinstance(request, WITH_FILE) else names[0]
-        raise UnknownObject(f"{name} is ambiguous: {listed(names, 5)}", hint=f"name one, such as {how}")
+        hint = f"name one, such as {how}; for all of them, add --site {selector_of(found, tags)} after luc"
+        raise UnknownObject(f"{name} is ambiguous: {listed(names, 5)}", hint=hint)
     return site, match
 
 
@@ -361,18 +363,6 @@ async def _to_disk(context: Context, request: r.AttachDisk, to_vm: Route) -> Rou
     return to_vm
 
 
-async def _mention_migrated(context: Context, tags: tuple[str, ...]) -> None:
-    """Tags select the VEs of this site. Needs no WAN."""
-    agent, names = context.whole_agent, []
-    for site, state in (await last_known(agent, [*agent.sites.others])).items():
-        for row in state.summary.ves if state.summary else ():
-            if has_tags(row.tags, tags) and _may_see(context, Match(row.name, row.owner)):
-                place = await recall(agent, [row.name.lower()])
-                names += [f"{site}/{row.name}"] if place and place.migrated and site in place.sites else []
-    if names:
-        await context.warn(tags[0], f"this leaves out {listed(names, 5)}: name a VE that has migrated")
-
-
 async def _note(
     context: Context, request: r.Request[Any], subject: Subject | None, site: str, *, is_named: bool
 ) -> None:
@@ -382,7 +372,7 @@ async def _note(
     note = partial(remember, agent, operator=operator, foreign=not is_own)
     match request:
         case r.Delete(confirmed=ves) if ves:
-            await note(ves, [site], removed=True)
+            await note([ve for ve in ves if "/" not in ve], [site], removed=True)
         case r.Delete() | r.DeleteDisk() | r.Release() | r.Rename(dry_run=False) if keys:
             await note(keys[:1], [site], removed=True)
         case r.Migrate(node=node) if (target := node.partition("/")[0].lower()) in agent.sites.cells:

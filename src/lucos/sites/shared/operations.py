@@ -27,6 +27,7 @@ from lucos.sites.shared.log import Entries, Log, check_size
 from lucos.sites.shared.quotas import divide_or_warn, divide_outdated
 from lucos.sites.shared.replica import Copy
 from lucos.sites.shared.store import require_copy
+from lucos.sites.shared.tags import SITE_TAGS
 
 CHANGES_SHOWN = 10
 
@@ -184,7 +185,8 @@ async def remove_site(context: Context, request: requests.RemoveSite) -> None:
         raise replica.primary_stays(cell.name)
 
     def edit(before: Entries) -> Entries:
-        return before | entries.encoded(entries.REMOVED_CELL, {str(cell.number): (cell.number, cell.name)})
+        removal = entries.encoded(entries.REMOVED_CELL, {str(cell.number): (cell.number, cell.name)})
+        return SITE_TAGS.edited(before, {cell.name: None}) | removal
 
     await publish(context, f"site rm {cell.name}", edit)
     await divide_or_warn(context)

@@ -10,6 +10,8 @@ from lucos.control.context import Context
 from lucos.environments.backups.records import SCHEDULES
 from lucos.environments.backups.schedules import tag_schedules_of
 from lucos.environments.records.ves import VES
+from lucos.model.site_selector import selector_of
+from lucos.sites.shared.tags import site_tags
 from lucos.sites.spans.coordinator import is_local, span_of, try_each
 
 
@@ -18,7 +20,8 @@ async def warn_of_tagged(context: Context, tag: str) -> None:
     if context.one_site or not context.agent.sites.federated:
         return
     if names := [row.name for row in await answer(context, requests.SiteVes((tag,))) if row.vms]:
-        how = f"repeat the command for each site, as with luc --site {names[0].partition('/')[0]}"
+        sites = selector_of({name.partition("/")[0] for name in names}, await site_tags(context.whole_agent))
+        how = f"repeat the command with luc --site {sites}"
         await context.warn(tag, f"this leaves out {listed(names, 5)}: {how}")
 
 

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from lucos.access import dispatch
 from lucos.access.site_login import signer_of
 from lucos.api import requests as r
 from lucos.api.answers import GuestRan, Info, VmRow
@@ -211,29 +210,12 @@ def with_group(request: r.Checkpoint) -> r.Checkpoint:
     return replace(request, group=request.group or secrets.token_hex(8))
 
 
-async def with_tagged_parts(context: Context, request: r.Request[T]) -> T:
-    """Answer a request here. If its tags select spanning VEs, their other parts follow."""
-    if not (spreads := await _tagged(context, request)):
-        return await dispatch.answer(context, request)
-    here, field = context.agent.sites.name, "ve" if hasattr(request, "ve") else "target"
-    asked: r.Request[Any] = with_group(request) if isinstance(request, r.Checkpoint) else request
-    empty = {spread.ve for spread in spreads if here not in spread.holders}
-    rows: Any = [row for row in await dispatch.answer(context, asked) if row.vm not in empty]
-    cover: Across = _execute if isinstance(request, r.Exec) else in_each
-    for spread in spreads:
-        others = spread._replace(parts={site: part for site, part in spread.parts.items() if site != here})
-        rows += await cover(context, replace(asked, tags=(), **{field: spread.ve}), others)
-    result: T = rows
-    return result
-
-
-async def _tagged(context: Context, request: r.Request[Any]) -> list[Spread]:
+async def tagged_spreads(context: Context, request: r.Request[Any]) -> list[Spread]:
+    """The spanning VEs that the request's tags select."""
     tags, found = getattr(request, "tags", ()), list[Spread]()
-    if not tags or context.one_site or type(request) not in ACROSS or isinstance(request, r.Ps):
-        return found
-    for record in await SPANS.records(context.agent) if context.agent.sites.maybe_federated else ():
+    for record in await SPANS.records(context.agent):
         span = await span_of(context, name := SPANS.name(record.key))
         if span and has_tags(span.ve.tags or (), tags) and not await is_local(context, span):
             spread = await read_spread(context, name, name, span.id, span.members)
-            found.append(await settled(context, spread) if ACROSS[type(request)] is _switch else spread)
+            found.append(await settled(context, spread) if ACROSS.get(type(request)) is _switch else spread)
     return found

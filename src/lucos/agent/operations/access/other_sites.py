@@ -12,16 +12,19 @@ from lucos.access.owners.ledger import accounts_named
 from lucos.api import requests
 from lucos.api.answers import SiteNodeRow, SiteVeRow, SiteVmRow
 from lucos.common.clock import unix_s
-from lucos.common.errors import LucError, Unreachable
+from lucos.common.errors import Unreachable
 from lucos.common.plain import lasted, listed
+from lucos.common.tasks import try_all
 from lucos.control.context import Context, Permission
 from lucos.control.federation.summary import State, Summary, last_known, unpack
 from lucos.control.table import OwnerAccess, operation
 from lucos.model.tags import has_tags
-from lucos.sites.exchange import CALLS_MAX, EXCHANGE, Query, Report
+from lucos.sites.exchange import EXCHANGE, Query, Report
 from lucos.sites.spans.coordinator import is_local, span_of
 
 ANSWER_S = 2.0
+"""For all sites together."""
+SITES_AT_ONCE = 64
 REGISTRY_S = 3.0
 _SUBJECT = "sites"
 
@@ -29,7 +32,7 @@ _SUBJECT = "sites"
 @operation(requests.SiteVms, needs=Permission.LOOK, owners=OwnerAccess.FILTERED)
 async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRow]:
     span = None
-    if request.ve:
+    if request.ve and not request.sites:
         with suppress(TimeoutError, Unreachable):
             span = await asyncio.wait_for(span_of(context, request.ve), REGISTRY_S)
         if span is None or await is_local(context, span):
@@ -37,7 +40,7 @@ async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRo
     may_see = await _visibility(context)
     return [
         SiteVmRow(**asdict(replace(row, id=f"{site}/{row.id}", ve=f"{site}/{row.ve}")), age_s=age_s)
-        for site, summary, age_s in await _summaries(context, span.members if span else ())
+        for site, summary, age_s in await _summaries(context, span.members if span else request.sites)
         for row in summary.vms
         if may_see(row.owner, summary.accounts.get(row.ve))
         and (request.stopped or row.state != "stopped")
@@ -51,7 +54,7 @@ async def site_ves(context: Context, request: requests.SiteVes) -> list[SiteVeRo
     may_see = await _visibility(context)
     return [
         SiteVeRow(**asdict(replace(row, name=f"{site}/{row.name}")), age_s=age_s)
-        for site, summary, age_s in await _summaries(context)
+        for site, summary, age_s in await _summaries(context, request.sites)
         for row in summary.ves
         if may_see(row.owner, summary.accounts.get(row.name)) and has_tags(row.tags, request.tags)
     ]
@@ -65,10 +68,10 @@ async def _visibility(context: Context) -> Callable[[str, float | None], bool]:
 
 
 @operation(requests.SiteNodes, needs=Permission.LOOK)
-async def site_nodes(context: Context, _: requests.SiteNodes) -> list[SiteNodeRow]:
+async def site_nodes(context: Context, request: requests.SiteNodes) -> list[SiteNodeRow]:
     return [
         SiteNodeRow(**asdict(replace(row, name=f"{site}/{row.name}")), age_s=age_s)
-        for site, summary, age_s in await _summaries(context)
+        for site, summary, age_s in await _summaries(context, request.sites)
         for row in summary.hosts
     ]
 
@@ -81,30 +84,43 @@ async def _summaries(context: Context, only: tuple[str, ...] = ()) -> list[tuple
     states = dict.fromkeys(others, State())
     with suppress(TimeoutError, Unreachable):
         states |= await asyncio.wait_for(last_known(context.agent, others), REGISTRY_S)
-    reachable = [site for site in others if not states[site].failed_s]
-    unasked, current = reachable[CALLS_MAX:], dict[str, Summary]()
+    current = await _ask(context, [site for site in others if not states[site].failed_s])
+    await _warn_of_silent(context, {site: state for site, state in states.items() if site not in current})
+    found = [
+        (site, summary, 0.0 if site in current else _age_s(state))
+        for site, state in states.items()
+        if (summary := current.get(site, state.summary))
+    ]
+    if partial := [site for site, summary, _ in found if summary.omitted or summary.silent]:
+        text = f"the list of {listed(partial)} may be incomplete; see luc --site {partial[0]} ps"
+        await context.warn(_SUBJECT, text)
+    return found
+
+
+async def _ask(context: Context, sites: list[str]) -> dict[str, Summary]:
+    current, query = dict[str, Summary](), Query(b"", fresh=True, rows_only=True)
 
     async def ask(site: str) -> None:
-        with suppress(LucError):
-            report = await sites.call(
-                site, EXCHANGE, Query(b"", fresh=True, rows_only=True), Report, ANSWER_S
-            )
-            current[site] = unpack(report.summary)
+        report = await context.agent.sites.call(site, EXCHANGE, query, Report, ANSWER_S)
+        current[site] = unpack(report.summary)
 
-    await asyncio.gather(*map(ask, reachable[:CALLS_MAX]))
-    if unasked:
-        await context.warn(_SUBJECT, f"showing the last known state of {listed(unasked, 3)}, if any")
-    found = []
-    for site, state in states.items():
-        summary = current.get(site, state.summary)
-        age_s = 0.0 if site in current else round(max(unix_s() - state.heard_s, 1.0), 1)
-        if age_s and site not in unasked:
-            known = f"showing its state of {lasted(age_s)} ago" if summary else "its state is unknown"
-            await context.warn(_SUBJECT, f"the site {site} does not answer; {known}")
-        if summary:
-            if summary.omitted or summary.silent:
-                await context.warn(
-                    _SUBJECT, f"the list of {site} may be incomplete; see luc --site {site} ps"
-                )
-            found.append((site, summary, age_s))
-    return found
+    with suppress(TimeoutError):
+        await asyncio.wait_for(try_all(sites, ask, SITES_AT_ONCE), ANSWER_S)
+    return current
+
+
+async def _warn_of_silent(context: Context, states: dict[str, State]) -> None:
+    if len(states) == 1:
+        ((site, state),) = states.items()
+        known = (
+            f"showing its state of {lasted(_age_s(state))} ago" if state.summary else "its state is unknown"
+        )
+        await context.warn(_SUBJECT, f"the site {site} does not answer; {known}")
+    elif states:
+        text = f"the sites {listed(states)} do not answer; showing their last known state"
+        unknown = listed(site for site, state in states.items() if not state.summary)
+        await context.warn(_SUBJECT, f"{text}, but that of {unknown} is unknown" if unknown else text)
+
+
+def _age_s(state: State) -> float:
+    return round(max(unix_s() - state.heard_s, 1.0), 1)

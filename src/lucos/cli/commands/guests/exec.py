@@ -16,16 +16,16 @@ import typer
 from typer.core import TyperCommand
 
 from lucos.api import requests
-from lucos.api.answers import GuestRan
+from lucos.api.answers import GuestRan, VmRow
 from lucos.api.client import Client
 from lucos.cli.commands.guests.ssh_forward import ssh_command
 from lucos.cli.invocation import Cli
 from lucos.cli.options import Tagged, TimeoutS, tags_of
-from lucos.cli.output.other_sites import rows_of_other_sites
+from lucos.cli.output.other_sites import rows_of_sites
 from lucos.cli.output.render import say, warn
 from lucos.cli.signatures import command
 from lucos.common.child_processes import ProgramTimedOut, run_program
-from lucos.common.errors import InputError, OperationFailed, UnknownObject
+from lucos.common.errors import InputError, LucError, OperationFailed, UnknownObject
 from lucos.common.plain import listed, one_line, plain
 from lucos.model.names import matches
 
@@ -123,21 +123,33 @@ def _by_ssh(
     client: Client, target: str, tags: tuple[str, ...], line: str, timeout_s: float, parallel: int
 ) -> list[GuestRan]:
     user, _, name = target.rpartition("@")
-    rows, ve = client.call(requests.Ps(tags=tags)), name.partition(".")[0]
-    if not tags and not any(ve in row.id.split(".") for row in rows):
-        with suppress(UnknownObject):  # finds a VE of another site
-            rows = client.call(requests.Ps(ve))
-    for row in rows_of_other_sites(client, requests.SiteVms(tags=tags, ve=ve), warn):
-        if tags or name == ve:
-            say(one_line(f"warning: this leaves out {row.id}"))
+    ve = name.partition(".")[0]
+
+    def own_rows(client: Client) -> list[VmRow]:
+        rows = client.call(requests.Ps(tags=tags))
+        if not tags and not any(ve in row.id.split(".") for row in rows):
+            with suppress(UnknownObject):  # finds a VE of another site
+                rows = client.call(requests.Ps(ve))
+        return rows
+
+    rows = rows_of_sites(client, own_rows, requests.SiteVms(tags=tags, ve=ve), warn)
     if tags and not rows:
         raise UnknownObject("no VM of the selected VEs runs", hint="luc ps -a lists stopped VMs, too")
-    vms = [
-        row.id for row in rows if tags or row.ve == name or (set(name) & set("*?[") and matches(row.id, name))
-    ]
+
+    def is_meant(vm: str) -> bool:
+        return bool(tags or vm.startswith(f"{name}.") or (set(name) & set("*?[") and matches(vm, name)))
+
+    vms = [row.id for row in rows if is_meant(row.id.rpartition("/")[2])]
 
     def one(vm: str) -> GuestRan:
-        command = [*ssh_command(client, vm, user, "BatchMode=yes"), line]
+        site, _, own_name = vm.rpartition("/")
+        try:
+            there = Client(client.path, site) if site else client
+            command = [*ssh_command(there, own_name, user, "BatchMode=yes"), line]
+        except LucError as error:
+            if not site:
+                raise
+            return GuestRan(vm, error=error.in_full)
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             try:
                 ran = run_program(*command, timeout_s=timeout_s, check=False, stdout=out, stderr=err)

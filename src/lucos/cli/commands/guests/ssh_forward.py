@@ -21,12 +21,15 @@ from lucos.api.client import Client
 from lucos.cli.invocation import PlainCli
 from lucos.cli.output.render import say
 from lucos.cli.signatures import command
+from lucos.cli.site_runs import current_run, once_for_all_sites
 from lucos.cli.streams import READ_BYTES, pump, write_all
+from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, InputError, LucError, Refused
 from lucos.common.plain import one_line
 
 app = typer.Typer()
 
+INPUT_BYTES_MAX = 64 * 2**20
 _WORDS = {"ignore_unknown_options": True, "allow_interspersed_args": False}
 
 
@@ -47,9 +50,24 @@ def ssh(
     USER defaults to cloud-init.user of the VE file.
     """
     user, _, name = vm.rpartition("@")
+    if current_run():
+        words = ssh_command(cli.client, name, user, "BatchMode=yes")
+        ran = run_program(*words, *(command or ()), input=_piped_input(), check=False)
+        sys.stdout.write(ran.stdout)
+        sys.stderr.write(ran.stderr)
+        raise typer.Exit(ran.returncode)
     words = ssh_command(cli.client, name, user)
     sys.stdout.flush()
     os.execvp("ssh", [*words, *(command or ())])
+
+
+@once_for_all_sites
+def _piped_input() -> bytes:
+    data = b"" if sys.stdin.isatty() else sys.stdin.buffer.read(INPUT_BYTES_MAX + 1)
+    if len(data) > INPUT_BYTES_MAX:
+        why = f"the input for several sites has at most {INPUT_BYTES_MAX >> 20} MiB"
+        raise InputError(why, hint="luc cp copies larger files")
+    return data
 
 
 def ssh_command(client: Client, name: str, user: str, *more: str) -> list[str]:

@@ -17,6 +17,7 @@ from lucos.cli.invocation import PlainCli
 from lucos.cli.options import group
 from lucos.cli.output.render import say
 from lucos.cli.signatures import command
+from lucos.cli.site_runs import once_for_all_sites
 from lucos.common.errors import InputError
 from lucos.common.plain import one_line
 from lucos.common.texts import decoded, read_text
@@ -106,6 +107,7 @@ def _mail(to: list[str], server: str, tls: Encryption | None, user: str, sender:
     return Mail(addresses, parts[1] or parts[2], port, how, user, sender)
 
 
+@once_for_all_sites
 def read_secret(what: str, file: Path | None) -> str:
     if file:
         text = read_text(file, 4 * SECRET_MAX)

@@ -35,7 +35,7 @@ from lucos.cli.options import (
     tags_of,
 )
 from lucos.cli.output.columns import NODE_COLUMNS, VE_COLUMNS, disks_copied
-from lucos.cli.output.other_sites import LAST_SEEN, rows_of_other_sites
+from lucos.cli.output.other_sites import rows_of_sites, site_columns
 from lucos.cli.output.render import say, warn
 from lucos.cli.signatures import command
 from lucos.common.errors import InputError, LucError, OperationFailed
@@ -58,11 +58,9 @@ Node = Annotated[str, typer.Argument(help="The host.")]
 @command(node, "luc host ls", "luc host ls --format yaml", name="ls")
 def node_ls(cli: Cli, local: Local = False) -> None:
     """List hosts: their state, their load, and what is wrong."""
-    rows = cli.call(requests.Nodes(), on_event=warn)
-    if not local:
-        others = rows_of_other_sites(cli.client, requests.SiteNodes(), warn)
-        rows.extend(others)
-    cli.show_rows(rows, (*NODE_COLUMNS, LAST_SEEN), empty="no host")
+    own, others = requests.Nodes(), requests.SiteNodes()
+    rows = rows_of_sites(cli.client, lambda it: it.call(own, on_event=warn), others, warn, local=local)
+    cli.show_rows(rows, site_columns(NODE_COLUMNS), empty="no host")
 
 
 @command(node, "luc host show h2", name="show")
@@ -74,11 +72,9 @@ def host_show(cli: Cli, name: Node) -> None:
 @command(ve, "luc ve ls", "luc ve ls --tag prod", name="ls")
 def ve_ls(cli: Cli, tag: Tagged = None, local: Local = False) -> None:
     """List virtual environments, their running VMs, and the disk space of their stopped VMs."""
-    rows = cli.call(requests.Ves(tags_of(tag)))
-    if not local:
-        others = rows_of_other_sites(cli.client, requests.SiteVes(tags_of(tag)), warn)
-        rows.extend(others)
-    cli.show_rows(rows, (*VE_COLUMNS, LAST_SEEN), empty="no VE; luc run FILE starts one")
+    own, others = requests.Ves(tags_of(tag)), requests.SiteVes(tags_of(tag))
+    rows = rows_of_sites(cli.client, lambda it: it.call(own), others, warn, local=local)
+    cli.show_rows(rows, site_columns(VE_COLUMNS), empty="no VE; luc run FILE starts one")
 
 
 @command(ve, "luc ve show shop", name="show")

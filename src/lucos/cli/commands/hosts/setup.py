@@ -18,10 +18,11 @@ from lucos.api.client import Client, find_login
 from lucos.cli.backup_access import KeyFile, access_to
 from lucos.cli.commands.hosts.driver import Driver, Program
 from lucos.cli.invocation import Cli
-from lucos.cli.options import CONFIG, DIRECTORY, RestartVms, Socket, Yes, confirm, group
+from lucos.cli.options import CONFIG, DIRECTORY, RestartVms, Socket, Yes, confirm, group, tags_of
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import say
 from lucos.cli.signatures import OptionGroup, command
+from lucos.cli.site_choice import SELECTED
 from lucos.common.errors import InputError, LucError, Refused
 from lucos.common.plain import listed, one_line, plain
 
@@ -142,9 +143,14 @@ def join(
     nat: Annotated[bool, "This host is behind NAT: ADDRESS relays for it. --autonomous detects NAT."] = False,
     witness: Annotated[bool, "Only vote in the registry: no VMs, images or CA key."] = False,
     autonomous: Annotated[bool, "Start a new --site that keeps working without its uplink."] = False,
+    tag: Annotated[list[str] | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Join this host to a cluster. luc cluster invite on another host prints the full command."""
     options, site = host.options, host.options["site"]
+    if tag:
+        invite = f"luc cluster invite --site {site or 'NAME'} --autonomous --tag {' --tag '.join(tag)}"
+        hint = f"on the inviting host: {invite}; then join without --tag"
+        raise InputError("a site gets its tags from its invitation, and cannot choose them", hint=hint)
     if autonomous and witness:
         hint = "join the site's first host with --autonomous, then invite the witness from that host"
         raise InputError("a witness cannot start an autonomous site", hint=hint)
@@ -179,18 +185,21 @@ def _explain_site(site: str) -> None:
             say("a new site that joins with --autonomous works alone; failover stays in that site")
 
 
-@command(cluster, "luc cluster invite", "luc cluster invite --site lyon --autonomous")
+@command(cluster, "luc cluster invite", "luc cluster invite --site lyon --autonomous --tag shop")
 def invite(
     cli: Cli,
     site: Annotated[str, typer.Option(help="The site of the new hosts.", show_default="this host's")] = "",
     autonomous: Annotated[bool, "For the first host of a new autonomous --site."] = False,
+    tag: Annotated[list[str] | None, "Tag each site that joins with this token. May be repeated."] = None,
 ) -> None:
     """Print the join command for new hosts. Its token is valid for an hour."""
     if autonomous and not site:
         raise InputError("an autonomous site needs a name", hint="add --site NAME")
+    if (tags := tags_of(tag)) and not autonomous:
+        raise InputError("--tag is for autonomous sites", hint="add --autonomous; luc host tag tags a host")
     if not (cli.socket or Client.default_site or os.environ.get("LUC_SOCKET") or find_login()):
         admin.share(DIRECTORY, say)
-    invitation = _invite(cli.socket)
+    invitation = cli.call(requests.Invite(tags))
     invitation = replace(invitation, site=site or invitation.site)
     cli.show(invitation, lambda: [join_line(invitation, autonomous=autonomous)])
 
@@ -261,9 +270,10 @@ def upgrade(
 
     if Client.default_site:  # this site leads, and sends the package
         only, Client.default_site = [*(only or ()), Client.default_site], ""
+    only = [*(only or ()), *(site.name for site in SELECTED.get())]
     checks = tuple(check.strip().lower() for each in ignore or () for check in each.split(","))
     try:
-        print(admin.upgrade(file, socket, tell, reboot, checks, timeout_s, only or (), restart_vms, downtime))
+        print(admin.upgrade(file, socket, tell, reboot, checks, timeout_s, only, restart_vms, downtime))
     except KeyboardInterrupt:
         say(
             "interrupted; a host that has started its upgrade continues, or stays drained. The same "

@@ -15,10 +15,11 @@ from lucos.cli.commands.hosts.logins import read_secret, with_code
 from lucos.cli.commands.sites import settings, standby
 from lucos.cli.commands.sites.split import split
 from lucos.cli.invocation import Cli, PlainCli
-from lucos.cli.options import group
+from lucos.cli.options import AddedTags, RemovedTags, group, tags_of
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import Column, rows_for_people
 from lucos.cli.signatures import command
+from lucos.cli.site_choice import SELECTED
 from lucos.common.errors import Refused
 from lucos.common.plain import lasted, listed, one_line
 
@@ -54,6 +55,18 @@ def logout(cli: PlainCli) -> None:
     print("logged out of other sites")
 
 
+@command(site, "luc site tag shop1,shop2 shop", "luc site tag tag:pilot --remove pilot")
+def tag(
+    cli: Cli,
+    sites: Annotated[str, "A site, tag:TAG or all, or several with commas."],
+    tags: AddedTags = None,
+    remove: RemovedTags = None,
+) -> None:
+    """Add or remove tags of autonomous sites. luc --site tag:TAG selects the sites that have a tag."""
+    rows = cli.act(requests.TagSites(sites, tags_of(tags), tags_of(remove)), "changing the tags")
+    cli.show_rows(rows, [COLUMNS[0], Column("TAGS", lambda row: ",".join(row.tags) or "-")])
+
+
 command(site, "luc site split nantes", "luc site split nantes --yes")(split)
 site.registered_commands += settings.app.registered_commands + standby.app.registered_commands
 
@@ -68,6 +81,8 @@ def list_sites(
 ) -> None:
     """List the sites, and whether each survives the loss of a host, its uplink or itself."""
     rows = cli.call(requests.SiteLs(cached))
+    if selected := {each.name for each in SELECTED.get()}:
+        rows = [row for row in rows if row.registry in selected]
     columns = COLUMNS + ([LINK] if any(row.relayed for row in rows) else [])
     columns += [LAG] if any(row.lag_s is not None for row in rows) else []
     cli.show(rows, lambda: [*rows_for_people(rows, columns), "", *_reasons(rows)])
@@ -111,4 +126,5 @@ COLUMNS = [
     Column("VMS", lambda row: str(row.vms) if row.hosts_up else "?", right=True),
     *(_verdict(field, title) for field, title in FAULTS.items()),
     Column("STATE", _state, lambda row: "red" if row.error else "", keep=True),
+    Column("TAGS", lambda row: ",".join(row.tags)),
 ]

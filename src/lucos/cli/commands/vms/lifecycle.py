@@ -25,7 +25,8 @@ from lucos.cli.options import (
     tags_of,
 )
 from lucos.cli.output.columns import VE_COLUMNS, VM_COLUMNS
-from lucos.cli.output.render import say
+from lucos.cli.output.other_sites import rows_of_sites
+from lucos.cli.output.render import say, warn
 from lucos.cli.signatures import OptionGroup, command
 from lucos.cli.ve_files import client_for, packed
 from lucos.common.errors import InputError
@@ -275,7 +276,7 @@ def confirm_selection(cli: PlainCli, vms: Selection, question: str, yes: bool) -
 
 
 def _show_selected(cli: PlainCli, tags: tuple[str, ...]) -> tuple[str, ...]:
-    rows = cli.call(requests.Ves(tags))
+    rows = rows_of_sites(cli.client, lambda it: it.call(requests.Ves(tags)), requests.SiteVes(tags), warn)
     for row in rows:
         say(f"selected: {row.name}, with {counted(row.vms, 'VM')}")
     return tuple(row.name for row in rows)

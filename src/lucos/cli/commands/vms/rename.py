@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -11,7 +10,7 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import Proposal
 from lucos.cli.invocation import Cli, PlainCli
-from lucos.cli.options import Watch, Yes, confirm
+from lucos.cli.options import Watch, Yes, agrees, confirm
 from lucos.cli.output.render import say
 from lucos.cli.signatures import command
 from lucos.common.errors import InputError, OperationFailed
@@ -77,7 +76,7 @@ def rename_first(cli: PlainCli, proposal: Proposal, given: Sequence[str], *, yes
             continue
         say(one_line(f"warning: {likely}; --rename {likely.old}={likely.new} keeps the disk"))
         question = f"rename {likely.old} to {likely.new} now, before you confirm the rest of the plan?"
-        if not yes and sys.stdin.isatty() and typer.confirm(one_line(question), default=None, err=True):
+        if not yes and agrees(one_line(question)):
             pairs[likely.old] = likely.new
     for old, new in pairs.items():
         _check_started(_rename(cli, old, new, yes=yes))

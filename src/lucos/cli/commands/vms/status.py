@@ -13,10 +13,11 @@ import typer
 
 from lucos.api import requests
 from lucos.api.answers import Info, VmRow
+from lucos.api.client import Client
 from lucos.cli.invocation import Cli, PlainCli
 from lucos.cli.options import Format, Local, Tagged, tags_of
 from lucos.cli.output.columns import COLUMNS, VM_COLUMNS, workload_word
-from lucos.cli.output.other_sites import LAST_SEEN, rows_of_other_sites
+from lucos.cli.output.other_sites import rows_of_sites, site_columns
 from lucos.cli.output.render import event_line, fact_lines, rows_for_people, warn
 from lucos.cli.signatures import command
 from lucos.cli.site_choice import with_site
@@ -69,29 +70,30 @@ def ps(
     local: Local = False,
 ) -> None:
     """List VMs with their hosts, states, and CPU demand and use."""
-    tags, client, warnings = tags_of(tag), cli.client, list[Event]()
+    tags, warnings = tags_of(tag), list[Event]()
 
-    def ask(quick: bool) -> list[VmRow]:
+    def ask(client: Client, quick: bool) -> list[VmRow]:
         return client.call(
             requests.Ps(ve, everything, quick, tags), on_event=None if quick else warnings.append
         )
 
-    try:
-        if sys.stdout.isatty():
-            from lucos.cli.output import live_view
+    def own_rows(client: Client) -> list[VmRow]:
+        if not sys.stdout.isatty():
+            return ask(client, False)
+        from lucos.cli.output import live_view
 
-            rows = live_view.with_preview(ask, partial(rows_for_people, columns=VM_COLUMNS))
-        else:
-            rows = ask(False)
-        if not local:
-            rows += rows_of_other_sites(client, requests.SiteVms(everything, tags, ve or ""), warnings.append)
+        return live_view.with_preview(partial(ask, client), partial(rows_for_people, columns=VM_COLUMNS))
+
+    try:
+        others = requests.SiteVms(everything, tags, ve or "")
+        rows = rows_of_sites(cli.client, own_rows, others, warnings.append, local=local)
     finally:  # a silent host may be the reason for an error
         for warning in warnings:
             warn(warning)
     empty = _no_vm(ve, tags, everything=everything)
     if any(warning.subject in ("hosts", "registry", "sites") for warning in warnings):
         empty = "no VM found on the hosts that answer"
-    cli.show_rows(rows, (*VM_COLUMNS, LAST_SEEN), empty=empty)
+    cli.show_rows(rows, site_columns(VM_COLUMNS), empty=empty)
     rows = [_with_site_in_notes(row) for row in rows]
     if cli.for_people and (troubled := [row for row in rows if row.trouble]):
         print("", *(one_line(f"{row.id}: {row.trouble}") for row in troubled), sep="\n")
