@@ -15,6 +15,7 @@ from lucos.agent.operations import jobs as jobs
 from lucos.agent.operations import nodes as nodes
 from lucos.agent.operations import pools as pools
 from lucos.agent.operations import records as records
+from lucos.agent.operations import rollouts as rollout_plans  # noqa: F401
 from lucos.agent.operations import rules as rules
 from lucos.agent.operations import spans as spans
 from lucos.agent.operations import upgrades as upgrades

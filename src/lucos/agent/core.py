@@ -38,6 +38,7 @@ from lucos.sites.copies.pin_store import PinStore, WorkerPinStore
 from lucos.sites.exchange import SiteExchange
 from lucos.sites.handover.controller import SiteHandover
 from lucos.sites.replacement.controller import SiteReplacement
+from lucos.sites.rollouts.controller import RolloutController
 from lucos.sites.shared.controller import SettingsSync
 from lucos.sites.tls_link import TlsLink
 from lucos.sites.trials.controller import Trials
@@ -93,6 +94,7 @@ class Agent(AgentComponents):
             SettingsSync(self, enforce_script, verdicts.exchange),
             SiteHandover(self),
             Trials(self, probe_guest),
+            self.services.add(RolloutController(self)),
             PowerSaver(self),
         ]
 

@@ -33,6 +33,7 @@ class AlertKind(StrEnum):
     DEGRADED = "degraded"
     BACKUP = "backup"
     STANDBY = "standby"
+    ROLLOUT = "rollout"
     RECEIVER = "receiver"
     MORE = "more"
 

@@ -6,6 +6,8 @@ from enum import StrEnum
 
 import msgspec
 
+from lucos.common.errors import Refused
+from lucos.common.plain import listed, one_line
 from lucos.model.ve.proposal import Proposal
 
 
@@ -79,18 +81,29 @@ class RolloutRow(msgspec.Struct, frozen=True):
 
 
 class SitePlan(msgspec.Struct, frozen=True):
-    """`proposal` is null if the site is unreachable, or if an `error` prevents the change there."""
+    """Without a `proposal`, an `error` or a reason to stay `unchanged`, the site is unreachable.
+
+    `adopts`: the rollout takes over a VE. `resets`: the site does not advance in the current revision.
+    """
 
     site: str
     wave: int
     proposal: Proposal | None = None
     error: str = ""
+    unchanged: str = ""
     warnings: tuple[str, ...] = ()
+    adopts: bool = False
+    resets: bool = False
+
+    @property
+    def changes(self) -> bool:
+        return self.proposal is not None
 
 
 class RolloutPlan(msgspec.Struct, frozen=True):
     """What `applyrollout` would do.
 
+    `revision`: the number that the change would get.
     `base`: identifies the rollout's present state.
     `changes`: whether there is anything to roll out.
     `left`: sites that are no longer selected, and keep their VE.
@@ -98,7 +111,19 @@ class RolloutPlan(msgspec.Struct, frozen=True):
 
     name: str
     selector: str
+    revision: int
     base: str
     changes: bool
     sites: tuple[SitePlan, ...]
     left: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+    def check(self) -> None:
+        """Raises `Refused` if a site cannot take the change."""
+        if blocked := [it for it in self.sites if it.error]:
+            sites, first = listed([it.site for it in blocked], 20), blocked[0]
+            where = f"; in {first.site}" if blocked[1:] else ""
+            raise Refused(
+                one_line(f"{sites} cannot take {self.name}{where}: {first.error}"),
+                hint="nothing has changed; luc apply --skip-blocked starts in the other sites",
+            )

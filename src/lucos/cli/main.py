@@ -75,6 +75,7 @@ SECTIONS: dict[str, dict[str, str]] = {
     "Hosts": {
         "host": "hosts.node",
         "site": "sites.site",
+        "rollout": "sites.rollout",
         "rules": "hosts.rules",
         "network": "hosts.network",
         "lan": "hosts.network",

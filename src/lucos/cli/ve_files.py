@@ -16,7 +16,7 @@ from lucos.cli.output.render import say
 from lucos.cli.site_runs import once_for_all_sites
 from lucos.common.errors import InputError, Unreachable
 from lucos.common.plain import one_line
-from lucos.environments.vefile.options import ReadOptions, read_file, reading_of
+from lucos.environments.vefile.options import ReadOptions, read_file
 from lucos.model.vefile import VeFile
 
 if TYPE_CHECKING:
@@ -44,6 +44,12 @@ def packed(path: Path, *, for_all: bool = False) -> Packed:
     return Packed(name, file, tuple(map(str, reading.files)), reading.inputs)
 
 
+def is_for_each_site(file: VeFile) -> bool:
+    from lucos.environments.vefile.each_site import is_template
+
+    return is_template(file.text, file.name)
+
+
 def client_for(file: VeFile | None, socket: str) -> Client:
     """A client for the agent that checks the file. Without an agent, report the file's own errors first."""
     try:
@@ -57,18 +63,11 @@ def client_for(file: VeFile | None, socket: str) -> Client:
 
 
 def _check_without_agent(file: VeFile | None) -> None:
-    if not file:
+    if not file or is_for_each_site(file):
         return
-    from lucos.environments.vefile.reader import parse_ve
-    from lucos.plasma.errors import PlasmaErrors
+    from lucos.environments.vefile.reader import check_without_hosts
 
-    reading = reading_of(file)
-    try:
-        parse_ve(file.text, file=file.name, reading=reading)
-    except PlasmaErrors as error:
-        if not any(it.undefined_variable for it in error.problems):  # the cluster's rules may define it
-            raise
-    for warning in reading.warnings:
+    for warning in check_without_hosts(file):
         say(f"warning: {one_line(warning)}")
 
 

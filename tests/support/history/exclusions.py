@@ -20,7 +20,8 @@ EXCLUDED = _by_name(
             AddSite DropSite RecordPart ApplyPart DetachPart PlanPart SplitSite AbortSplit PlanSplit
             SiteSettings DescribePart CheckPart SendPart""",
         "concerns many sites; see the rollout simulations": """
-            Rollouts ShowRollout PauseRollout ResumeRollout UndoRollout RemoveRollout""",
+            Rollouts ShowRollout PauseRollout ResumeRollout UndoRollout RemoveRollout RolloutFile
+            PlanRollout ApplyRollout PlanCopy""",
         "needs a BMC; see the power histories": """
             SetBmc CheckBmc RemoveBmc BmcCertificate HostPowerOff HostPowerOn SetPowerSaving""",
         "needs PCI devices; see the device histories": "AddDevices RemoveDevices",

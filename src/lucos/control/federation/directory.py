@@ -35,6 +35,7 @@ DNS_NAME = r"^(?=.{1,254}\Z)([A-Za-z0-9_-]{1,63}\.)+[A-Za-z][A-Za-z0-9-]*\.?\Z"
 
 _ECDSA = ec.ECDSA(hashes.SHA256())
 _ENTRY, _SUCCESSOR = b"luc cell entry 1 ", b"luc cell key 1 "
+_STATEMENT = b"luc cell statement 1 "
 _Short = Annotated[bytes, Meta(max_length=80)]
 
 
@@ -192,6 +193,19 @@ def endorse(old: ec.EllipticCurvePrivateKey, new: ec.EllipticCurvePrivateKey) ->
 def sign(cell: Cell, key: ec.EllipticCurvePrivateKey, keys: tuple[CellKey, ...] = ()) -> Entry:
     content = msgspec.json.encode(cell)
     return Entry(content, keys[-KEYS_MAX:] or (CellKey(public_of(key)),), key.sign(_ENTRY + content, _ECDSA))
+
+
+def sign_statement(key: ec.EllipticCurvePrivateKey, statement: bytes) -> bytes:
+    return key.sign(_STATEMENT + statement, _ECDSA)
+
+
+def has_stated(entry: Entry, statement: bytes, signature: bytes) -> bool:
+    """Whether the cell's active CA key has signed."""
+    try:
+        _verify(entry.keys[-1], signature, _STATEMENT + statement)
+    except (InvalidSignature, ValueError):
+        return False
+    return True
 
 
 def newest(known: Entry | None, offered: Entry) -> Entry:

@@ -37,6 +37,19 @@ class CloudInitTable(msgspec.Struct, forbid_unknown_fields=True):
     user_data: str = ""
 
 
+def names_file(user_data: str) -> bool:
+    return bool(user_data) and "\n" not in user_data.strip() and not user_data.lstrip().startswith("#")
+
+
+def is_key(text: str) -> bool:
+    return bool(_KEY.fullmatch(text.strip()))
+
+
+def path_of(name: str, folder: Path) -> Path:
+    """A path that starts with ~ is in a home folder, not relative to the VE file."""
+    return Path(name) if name.startswith("~") else folder / name
+
+
 def read_cloud_init(
     table: CloudInitTable | None, vms: int, places: Places, folder: Path, reading: ReadOptions
 ) -> CloudInit | None:
@@ -47,14 +60,10 @@ def read_cloud_init(
     def wrong(key: str, message: str, hint: str) -> InputError:
         return places.error(f"cloud-init.{key}: {message}", "cloud-init", 0, key, hint=hint)
 
-    def place(name: str) -> Path:
-        # A path that starts with ~ is in a home folder, not relative to the VE file.
-        return Path(name) if name.startswith("~") else folder / name
-
     def read(key: str, name: str) -> str:
         try:
             if name not in reading.texts:
-                reading.texts[name] = reading.read(place(name))
+                reading.texts[name] = reading.read(path_of(name, folder))
             return reading.texts[name]
         except InputError as error:
             located = wrong(key, str(error), error.hint)
@@ -68,8 +77,8 @@ def read_cloud_init(
         raise wrong("user", f"{table.user!r} is not the name of a user", hint)
     keys = [key for given in table.ssh_keys for key in _keys(given, read, wrong)]
     data, name = table.user_data, ""
-    if data and "\n" not in data.strip() and not data.lstrip().startswith("#"):
-        reading.files.append(place(data))
+    if names_file(data):
+        reading.files.append(path_of(data, folder))
         data, name = read("user_data", data), f"{data} "
     # A script's #! must be on the very first line.
     data = re.sub(r"\A(?:[ \t]*\n)++", "", data)
@@ -96,7 +105,7 @@ def read_cloud_init(
 
 def _keys(given: str, read: Callable[[str, str], str], wrong: Wrong) -> list[str]:
     """`given` itself if it is a public key, else the keys in the file that it names."""
-    if _KEY.fullmatch(given.strip()):
+    if is_key(given):
         return [given.strip()]
     lines = [line.strip() for line in read("ssh_keys", given).split("\n")]
     keys = [line for line in lines if line and not line.startswith("#")]

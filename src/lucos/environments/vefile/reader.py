@@ -18,7 +18,8 @@ from msgspec.structs import replace
 from lucos.common.errors import InputError
 from lucos.common.texts import parse_toml, read_text
 from lucos.common.tomlfile import Document, Places
-from lucos.environments.vefile.cloud_init import CloudInitTable, read_cloud_init
+from lucos.environments.vefile.cloud_init import CloudInitTable, path_of, read_cloud_init
+from lucos.environments.vefile.each_site import Template, is_template
 from lucos.environments.vefile.job import JobTable, read_job
 from lucos.environments.vefile.network import (
     PORT_MAX,
@@ -30,7 +31,7 @@ from lucos.environments.vefile.network import (
     with_rules,
 )
 from lucos.environments.vefile.nics import CardTable, Nics
-from lucos.environments.vefile.options import ReadOptions
+from lucos.environments.vefile.options import ReadOptions, reading_of
 from lucos.model import (
     HOST_CPU,
     Constraint,
@@ -209,6 +210,12 @@ def load_ve(path: Path, reading: ReadOptions | None = None) -> VirtualEnvironmen
 def pack(path: Path, reading: ReadOptions) -> tuple[str, VeFile]:
     """Bundle a VE file with the files that it references, for an agent to check. Also returns the VE name."""
     text, file = read_text(path), str(path)
+    if is_template(text, file):
+        template = Template(VeFile(text, file))
+        paths = {name: path_of(name, path.parent) for name in template.named_files()}
+        reading.files += paths.values()
+        texts = {name: reading.read(each) for name, each in paths.items()}
+        return template.name, VeFile(text, file, texts, reading.for_all)
     content, places = _decode(text, file)
     read_cloud_init(content.cloud_init, 1, places, path.parent, reading)
     reading.inputs = content.job.input
@@ -219,6 +226,19 @@ def check_shape(text: str) -> None:
     """Raise `InputError` unless the text has the tables, keys and types of a VE file."""
     content, places = _decode(text, "")
     _vm_names(content.vm, places)
+
+
+def check_without_hosts(file: VeFile) -> list[str]:
+    """Raise the errors that do not depend on a cluster. Returns the warnings."""
+    from lucos.plasma.errors import PlasmaErrors
+
+    reading = reading_of(file)
+    try:
+        parse_ve(file.text, file=file.name, reading=reading)
+    except PlasmaErrors as error:
+        if not any(it.undefined_variable for it in error.problems):  # the cluster's rules may define it
+            raise
+    return reading.warnings
 
 
 def name_in(file: VeFile) -> str:
@@ -631,6 +651,9 @@ def format_ve(text: str, *, file: str = "") -> str:
 
 def _decode(text: str, file: str, reading: ReadOptions | None = None) -> tuple[_File, Places]:
     document = Document(text, file)
+    if is_template(text, file):
+        hint = "luc run, luc plan and luc apply take such a file; in the API, applyrollout"
+        raise document.error("ve.each_site", "a file with each_site describes a rollout", hint)
     if reading and reading.tables is not None:
         document.data = reading.tables
     groups = document.data.get("vm")

@@ -11,6 +11,7 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import VeRow
 from lucos.api.requests import Request
+from lucos.cli.commands.sites.rollout import run_rollout
 from lucos.cli.commands.vms.status import fact
 from lucos.cli.invocation import Cli, PlainCli
 from lucos.cli.options import (
@@ -28,7 +29,7 @@ from lucos.cli.output.columns import VE_COLUMNS, VM_COLUMNS
 from lucos.cli.output.other_sites import rows_of_sites
 from lucos.cli.output.render import say, warn
 from lucos.cli.signatures import OptionGroup, command
-from lucos.cli.ve_files import client_for, packed
+from lucos.cli.ve_files import client_for, is_for_each_site, packed
 from lucos.common.errors import InputError
 from lucos.common.plain import counted, one_line
 from lucos.model.vm.fields import SHUTDOWN_MAX_S
@@ -69,6 +70,9 @@ def run(
     name, described, notes, _ = packed(file, for_all=for_all)
     for path in notes:
         say(f"{name}: its VMs get the contents of {one_line(path)}")
+    if is_for_each_site(described):
+        run_rollout(cli, described, timeout_s)
+        return
     request = requests.Run(timeout_s=timeout_s, file=described)
     cli.client = client_for(described, cli.socket)
     begin(cli, request, name, watch)

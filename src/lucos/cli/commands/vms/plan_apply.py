@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated
@@ -13,14 +14,16 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import Proposal
 from lucos.api.client import Client
+from lucos.api.rollouts import RolloutPlan, RolloutRow, SitePlan
+from lucos.cli.commands.sites.rollout import Detach, follow_rollout, plan_rollout
 from lucos.cli.commands.vms.rename import Renames, rename_first
 from lucos.cli.invocation import Cli
 from lucos.cli.options import ForAll, Format, WaitS, Watch, Yes, confirm
 from lucos.cli.output.columns import disks_copied, seconds
 from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, width_of, working
 from lucos.cli.signatures import command
-from lucos.cli.ve_files import Packed, client_for, packed
-from lucos.common.errors import OperationFailed, Refused
+from lucos.cli.ve_files import Packed, client_for, is_for_each_site, packed
+from lucos.common.errors import InputError, OperationFailed, Refused
 from lucos.common.plain import counted, listed, one_line
 from lucos.compat.message_texts import caveat_of
 from lucos.model.caveats import Caveat
@@ -35,6 +38,8 @@ PLANS_MAX = 3
 KeepStopped = Annotated[
     bool, typer.Option("--keep-stopped", help="Change stopped VMs without starting them.")
 ]
+Waves = Annotated[str, "With each_site: totals or sites. For a change, the default is 1,10%,100%."]
+Adopt = Annotated[bool, "With each_site: take over the sites' VEs of the same name."]
 Svg = Annotated[Path | None, typer.Option("--svg", help="Draw the plan over time into this file.")]
 
 
@@ -47,9 +52,18 @@ def plan(
     keep_stopped: KeepStopped = False,
     svg: Svg = None,
     for_all: ForAll = False,
+    waves: Waves = "",
+    adopt: Adopt = False,
 ) -> None:
     """Show what luc apply would do: what changes, where VMs boot, what must move and why."""
     described = packed(file, for_all=for_all) if file else None
+    if described and is_for_each_site(described.file):
+        _refuse_options({"--svg": svg}, "without")
+        planned = plan_rollout(cli, requests.PlanRollout(described.file, waves, adopt))
+        cli.show(planned, lambda: _rollout_lines(planned, described))
+        planned.check()
+        return
+    _refuse_options({"--waves": waves, "--adopt": adopt}, "with")
     proposal = _proposed(
         client_for(described.file if described else None, cli.socket), described, keep_stopped
     )
@@ -71,9 +85,21 @@ def apply(
     timeout_s: WaitS = None,
     svg: Svg = None,
     for_all: ForAll = False,
+    waves: Waves = "",
+    adopt: Adopt = False,
+    skip_blocked: Annotated[bool, "With each_site: start although some sites cannot follow."] = False,
+    detach: Detach = False,
 ) -> None:
     """Update a virtual environment to match its file: show the plan, ask, then carry it out."""
     described = packed(file, for_all=for_all)
+    if is_for_each_site(described.file):
+        _refuse_options({"--svg": svg, "--rename": renames}, "without")
+        start = requests.ApplyRollout(described.file, waves, adopt, skip_blocked, revision)
+        follow_rollout(cli, _start_rollout(cli, described, start, yes=yes), timeout_s, detach=detach)
+        return
+    _refuse_options(
+        {"--waves": waves, "--adopt": adopt, "--skip-blocked": skip_blocked, "--detach": detach}, "with"
+    )
     client = cli.client = client_for(described.file, cli.socket)
     name = described.name
     for attempt in range(PLANS_MAX):
@@ -128,6 +154,58 @@ def _proposed(client: Client, described: Packed | None, keep_stopped: bool) -> P
     with working("planning") as tell:
         proposal = client.call(requests.Plan(None, file, keep_stopped), on_event=tell)
     return msgspec.structs.replace(proposal, files=files)
+
+
+def _refuse_options(options: dict[str, object], needs: str) -> None:
+    if given := [option for option, value in options.items() if value]:
+        raise InputError(f"{given[0]} is for a file {needs} each_site in [ve]", hint="leave the option out")
+
+
+def _start_rollout(cli: Cli, described: Packed, request: requests.ApplyRollout, *, yes: bool) -> RolloutRow:
+    planned = plan_rollout(cli, requests.PlanRollout(request.file, request.waves, request.adopt))
+    if cli.for_people:
+        cli.show(planned, lambda: _rollout_lines(planned, described))
+    if not request.skip_blocked:
+        planned.check()
+    if planned.changes:
+        confirm(f"do this to {planned.name} in {counted(len(planned.sites), 'site')}?", yes)
+    request = msgspec.structs.replace(request, base=request.base or planned.base)
+    return cli.act(request, f"rolling {planned.name} out")
+
+
+def _rollout_lines(planned: RolloutPlan, described: Packed) -> list[str]:
+    """Each line of the sites' plans appears once, under all sites that have it."""
+    if not planned.changes:
+        return [f"the rollout {planned.name} has this file already"]
+    waves, sites_by_line, blocks = (defaultdict[str, list[str]](list) for _ in range(3))
+    for each in planned.sites:
+        waves[f"wave {each.wave}"].append(each.site)
+        for line in dict.fromkeys(_site_lines(each)):
+            sites_by_line[line].append(each.site)
+    for line, sites in sites_by_line.items():
+        blocks["all sites" if len(sites) == len(planned.sites) else ", ".join(sites)].append(line)
+    lines = [f"{planned.name}: revision {planned.revision} for {counted(len(planned.sites), 'site')}"]
+    lines += [f"  its VMs get the contents of {file}" for file in described.told]
+    lines += [f"  {wave}: {listed(sites)}" for wave, sites in waves.items()]
+    for title, block in blocks.items():
+        lines += [f"{title}:", *block]
+    if planned.left:
+        lines += [f"{', '.join(planned.left)}:", "  no longer selected; the VE stays"]
+    return [*map(one_line, lines), *(one_line(f"warning: {text}") for text in planned.warnings)]
+
+
+def _site_lines(planned: SitePlan) -> list[str]:
+    if planned.error:
+        return [f"  blocked: {planned.error}"]
+    if not (proposal := planned.proposal):
+        return [f"  {planned.unchanged or 'unreachable; follows when it is reachable'}"]
+    steps = [f"  {kind_of(step.action)} {step.action.vm}" for step in proposal.plan.actions]
+    warnings = (*planned.warnings, *proposal.renames, *proposal.overloads)
+    return [
+        *(["  its VE is taken over"] if planned.adopts else []),
+        *([*_change_lines(proposal.diff), *steps] or ["  only the stored file changes"]),
+        *(f"  warning: {warning}" for warning in warnings),
+    ]
 
 
 def _show(proposal: Proposal, output: Format, svg: Path | None) -> None:
