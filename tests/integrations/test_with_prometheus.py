@@ -3,7 +3,7 @@
 import http.client
 import json
 import re
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -15,6 +15,7 @@ from lucos.actors import address
 from lucos.actors.ports import Record
 from lucos.api import requests
 from lucos.api.backups import TargetAccess
+from lucos.api.web import Role
 from lucos.control.power_states import POWER, HostPower
 from lucos.control.roster import NAMES, Named
 from lucos.environments.backups.records import State, TargetRecord
@@ -28,6 +29,7 @@ from lucos.overlay import Member
 from lucos.resources.host.snapshots import PowerMeasured
 from lucos.resources.host.symptoms import Probed, Space
 from lucos.resources.messages import HOST
+from support.cells.served import served_cells
 from support.web_luc import LOOPBACK, WebLuc
 
 RULES, DASHBOARD = INTEGRATIONS / "prometheus/luc-rules.yml", INTEGRATIONS / "grafana/luc.json"
@@ -77,15 +79,17 @@ def test_the_rules_are_valid_and_fire_when_they_should():
     assert used <= MEANINGS.keys()
 
 
-def test_prometheus_scrapes_all_metrics_and_answers_the_dashboard(luc, tmp_path):
-    assert [luc.http("", path).status for path in ("/metrics", "/metrics/targets")] == [401, 401]
-    assert not run("promtool", "check", "metrics", input=luc.root.call(requests.Metrics()))
-    (tmp_path / "luc-token").write_text(luc.token("prometheus") + "\n")
-    (tmp_path / "luc-ca.pem").write_bytes(luc.ca.read_bytes())
+@contextmanager
+def prometheus(tmp_path, url, token, ca, more=""):
+    (tmp_path / "luc-token").write_text(token + "\n")
+    (tmp_path / "luc-ca.pem").write_bytes(ca.read_bytes())
     job = re.findall(
         r"```yaml\n(.*?)```", (INTEGRATIONS.parent / "docs/how-to/metrics.md").read_text(), re.DOTALL
     )[0]
-    job = job.replace("/etc/prometheus", str(tmp_path)).replace("https://192.0.2.1:7443", luc.url)
+    job = (
+        job.replace("/etc/prometheus", str(tmp_path)).replace("https://192.0.2.1:7443/metrics/targets", url)
+        + more
+    )
     file, port = tmp_path / "prometheus.yml", free_port()
     file.write_text(f"global: {{scrape_interval: 5s, evaluation_interval: 5s}}\nrule_files: [{RULES}]\n{job}")
     run("promtool", "check", "config", file)
@@ -104,6 +108,13 @@ def test_prometheus_scrapes_all_metrics_and_answers_the_dashboard(luc, tmp_path)
 
     data, listen = f"--storage.tsdb.path={tmp_path / 'data'}", f"--web.listen-address={LOOPBACK}:{port}"
     with running("prometheus", f"--config.file={file}", data, listen):
+        yield answered
+
+
+def test_prometheus_scrapes_all_metrics_and_answers_the_dashboard(luc, tmp_path):
+    assert [luc.http("", path).status for path in ("/metrics", "/metrics/targets")] == [401, 401]
+    assert not run("promtool", "check", "metrics", input=luc.root.call(requests.Metrics()))
+    with prometheus(tmp_path, f"{luc.url}/metrics/targets", luc.token("prometheus"), luc.ca) as answered:
         scraped = answered('{__name__=~"luc_.+",instance="h1"}')
         of_one_site = {f"luc_{name}" for name in MEANINGS.keys() - {"site_fault"}}
         assert {each["metric"]["__name__"] for each in scraped} == of_one_site
@@ -113,3 +124,21 @@ def test_prometheus_scrapes_all_metrics_and_answers_the_dashboard(luc, tmp_path)
             answered(
                 re.sub(r"\$(host|ve)", ".*", panel["targets"][0]["expr"].replace("$__rate_interval", "5m"))
             )
+
+
+def test_one_job_scrapes_a_site_behind_nat(tmp_path):
+    with served_cells(tmp_path, hidden=True) as cells:
+        cells.paris.call(requests.SiteLogin(cells.token))
+        token = cells.paris.call(requests.CreateToken("prometheus", Role.LOOK)).secret
+        for site in (cells.paris, cells.lyon):
+            site.call(requests.Run(file=SHOP))
+        cells.run(cells.net.exchange())
+        url = f"{cells.serve_https()}/metrics/targets?sites=all"
+        ca = Path(cells.net["paris"].config.security.ca)
+        with prometheus(tmp_path, url, token, ca, "    honor_labels: true\n") as answered:
+            for site in ("paris", "lyon"):
+                answered(f'luc_vm_info{{site="{site}",instance="h1",vm="shop.db",exported_site=""}}')
+            with cells.lyon_cut():
+                assert [it["metric"]["site"] for it in answered('ALERTS{alertname="LucHostDown"}')] == [
+                    "lyon"
+                ]

@@ -405,7 +405,7 @@ def test_the_primary_site_shows_the_faults_of_the_others(story):
     assert 'luc_site_fault{site="lyon",kind="standby",subject="shop"} 1' in metrics
     assert not alerts(story, "nantes")
     with story.cells.lyon_cut():
-        assert alerts(story).keys() == {("standby", "lyon/shop"), ("site-lost", "lyon")}
+        assert alerts(story).keys() == {("site-lost", "lyon")}
     story.luc(alert.fix.removeprefix("luc "))
     assert not alerts(story)
 

@@ -38,6 +38,7 @@ OF_LOOK = """
     getsettings energy energyhistory
     keys losses near nodes operations orphans ping planprune ps queue readevents releases schedules
     showoperation showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
+    sitemetrics sitescrapetargets
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv sitels powersaving
 """.split()  # noqa: SIM905
 OF_OPERATE = """

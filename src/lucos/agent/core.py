@@ -27,6 +27,8 @@ from lucos.control.supervisor import ControllerSupervisor
 from lucos.hypervisors.adapters import Guests
 from lucos.model.events import EventKind
 from lucos.monitoring.alerts.alerter import Alerter
+from lucos.monitoring.alerts.deputies import ReceiverSync
+from lucos.monitoring.operations.metrics import serve_metrics
 from lucos.monitoring.overview.service import OverviewService
 from lucos.power.port import Machine, PowerControl, Switches
 from lucos.power.saving.controller import PowerSaver
@@ -37,6 +39,7 @@ from lucos.sites.copies.distribution import ImageDistribution
 from lucos.sites.copies.pin_store import PinStore, WorkerPinStore
 from lucos.sites.exchange import SiteExchange
 from lucos.sites.handover.controller import SiteHandover
+from lucos.sites.outage_watch import OutageWatch
 from lucos.sites.replacement.controller import SiteReplacement
 from lucos.sites.rollouts.controller import RolloutController
 from lucos.sites.shared.controller import SettingsSync
@@ -77,6 +80,7 @@ class Agent(AgentComponents):
 
     def cluster_controllers(self, serves_web: Callable[[], bool]) -> list[Controller]:
         """In start order. The daemon adds the controllers that need a real host's devices and services."""
+        serve_metrics(self)
         return [
             alerter := Alerter(self),
             UsageMeter(self, lambda: serves_web() or self.sites.federated),
@@ -92,6 +96,8 @@ class Agent(AgentComponents):
             SiteExchange(self, self.sites, alerter.faults, troubles_of),
             verdicts := Verdicts(self),
             SettingsSync(self, enforce_script, verdicts.exchange),
+            OutageWatch(self),
+            ReceiverSync(self),
             SiteHandover(self),
             Trials(self, probe_guest),
             self.services.add(RolloutController(self)),

@@ -57,6 +57,7 @@ class ReceiverRow(msgspec.Struct, frozen=True):
     `where`: the webhook's server without the rest of its URL, or the addresses.
     `skip`: the kinds of alerts that it does not get.
     `error`: why the last delivery has failed.
+    `deputies`: the sites that also have it, and report the loss of the primary site.
     """
 
     name: str
@@ -64,6 +65,7 @@ class ReceiverRow(msgspec.Struct, frozen=True):
     where: str
     skip: tuple[str, ...] = ()
     error: str = ""
+    deputies: str = ""
 
 
 @ready

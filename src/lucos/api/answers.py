@@ -128,6 +128,7 @@ class VeRow(msgspec.Struct, frozen=True, tag="ve"):
 
     `disk_mib`: the space that the disks of its stopped VMs use in the image store.
     `owner`: the user who started it first; empty if an earlier release wrote its record.
+    `backup_s`: the Unix time at which its last good backup began; 0 if none is known.
     """
 
     name: str
@@ -138,6 +139,7 @@ class VeRow(msgspec.Struct, frozen=True, tag="ve"):
     disk_mib: float = 0.0
     owner: str = ""
     tags: tuple[str, ...] = ()
+    backup_s: float = 0.0
 
 
 class Verdict(msgspec.Struct, frozen=True):

@@ -147,6 +147,11 @@ async def tag_schedules(agent: AgentContext) -> list[TagSchedule]:
     return await SCHEDULES.values(agent)
 
 
+async def last_backups_s(agent: AgentContext) -> dict[str, float]:
+    """By VE, when its last good backup to any target began."""
+    return {it.name: it.done_s for it in sorted(await STATES.values(agent), key=lambda it: it.done_s)}
+
+
 async def states(agent: AgentContext) -> list[tuple[State, bool]]:
     """All backup states, each with whether an attempt is running."""
     return [(STATES.value(record), bool(record.holder)) for record in await STATES.records(agent)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from lucos.resources.host.snapshots import LastSample
 from lucos.resources.repair_problem import holding
 
 MIB = 2**20
+_FOREIGN_LABEL = re.compile(r"(?!(site|instance|job)\Z)[a-z][a-z_]*")
 
 # Help texts by metric name, without `luc_`. Names that end with `_total` are counters, the others gauges.
 MEANINGS = {
@@ -150,6 +152,14 @@ def of_sleep(power: Mapping[str, HostPower], accounts: Mapping[str, EnergyAccoun
             yield Series(
                 "host_energy_saved_joules", {"host": host, "source": account.source}, account.saved_j
             )
+
+
+def from_site(site: str, series: Iterable[Series]) -> Iterator[Series]:
+    """Another site speaks only of itself. The primary has its own `site_fault` of every site."""
+    for name, labels, value in series:
+        if name in MEANINGS and name != "site_fault":
+            kept = {key: text for key, text in labels.items() if _FOREIGN_LABEL.fullmatch(key)}
+            yield Series(name, {**kept, "site": site}, value)
 
 
 def exposition(series: Iterable[Series]) -> str:

@@ -15,11 +15,13 @@ from lucos.control.federation.summary import CONFIRMED, Fault, last_known
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
+from lucos.sites.health import outages_of
 from lucos.sites.shared.replica import Copy
 from lucos.sites.spans.records import LOSSES
 from lucos.sites.verdicts import issued
 
 HOLD_S = 60.0
+_DOCTOR_ON_HOST = re.compile(r"^luc doctor on \S+$")
 _TAKES_SITE = re.compile(r"luc (?!cluster |.* on )([\w ./-]+)")
 
 
@@ -32,12 +34,17 @@ class Reported(NamedTuple):
 
 
 async def reported_faults(agent: AgentContext) -> list[Reported]:
-    """All faults in the primary site. Elsewhere, divergences and the faults of the VEs that span here."""
+    """All faults in the primary site. Elsewhere, divergences and the faults of the VEs that span here.
+
+    The faults of an unreachable site are unknown.
+    """
     if (directory := await DIRECTORY.get(agent)) is None:
         return []
     sites = {CONFIRMED.key(record_name(number)): name for name, number in directory.numbers.items()}
     states = {sites[it.key]: CONFIRMED.value(it) for it in await CONFIRMED.records(agent) if it.key in sites}
     found = [Reported(site, _from(site, one), it.heard_s) for site, it in states.items() for one in it.faults]
+    lost = {outage.cell for outage in await outages_of(agent)} if found else ()
+    found = [it for it in found if it.site not in lost]
     if not found or directory.primary == directory.me:
         return found
     parts = {(site, span.ve.name) for span in await SPANS.values(agent) for site in span.members}
@@ -49,7 +56,7 @@ def _ve(fault: Fault) -> str:
 
 
 def _from(site: str, fault: Fault) -> Fault:
-    if not (command := _TAKES_SITE.fullmatch(fix := fault.fix)):
+    if not (command := _TAKES_SITE.fullmatch(fix := _DOCTOR_ON_HOST.sub("luc doctor", fault.fix))):
         fix = f"in {site}: {fix}"
     elif "/" not in fix and "--site" not in fix:
         fix = f"luc --site {site} {command[1]}"

@@ -2,6 +2,7 @@
 
 One host of a cell asks a fixed number of cells in each period. More cells thus make summaries older, and do
 not raise the load. A summary always comes from its own cell. Entries are signed, so any cell may relay them.
+A cell whose faults change does not wait for its turn: it sends its summary to the primary.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -23,9 +24,10 @@ from lucos.cluster.etcd.member import authority_key
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.site_entry import publish
 from lucos.common.clock import now_s, rng, unix_s
-from lucos.common.errors import LucError, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import one_line
 from lucos.control.agent import AgentContext
+from lucos.control.backup_targets import last_backups_s
 from lucos.control.calls import HEALTH_S
 from lucos.control.controller import Controller
 from lucos.control.federation.directory import DIRECTORY, Entry, record_name
@@ -68,8 +70,9 @@ LOADS_AGE_S = 300.0
 """How long a summary stays valid while only loads change."""
 ENTRIES_MAX = 8
 CALLS_MAX = 32
-EXCHANGE, INTRODUCE = "exchange", "introduce"
+EXCHANGE, INTRODUCE, NEWS = "exchange", "introduce", "exchange.news"
 
+Heard = TypeVar("Heard", Received, Confirmed)
 Troubles = Callable[[AgentContext], Awaitable[dict[str, str]]]
 
 log = logging.getLogger("lucos.sites")
@@ -112,7 +115,8 @@ async def summarise(
         # Gossip remembers the hosts of a site that was split off.
         others = copy.numbers.keys() - {copy.me}
         hosts = [host for host in hosts if host.status == "alive" or host.site.lower() not in others]
-    ves, vms = ve_rows(survey), vm_rows(survey, stopped=await stopped_redundancy(agent, survey))
+    ves = ve_rows(survey, backups_s=await last_backups_s(agent) if survey.ves else {})
+    vms = vm_rows(survey, stopped=await stopped_redundancy(agent, survey))
     summary = Summary((), (*hosts,), (*ves,), (*vms,), voters, (*sorted(voting),), silent=len(survey.silent))
     if any(vm.owner for vm in vms):
         held = {name: account.since_s for account in await ACCOUNTS.values(agent) for name in account.names}
@@ -137,6 +141,30 @@ async def learn(sites: Sites, peer: str, entry: Entry) -> None:
         await sites.add(entry)
 
 
+def takes_turns(sites: Sites) -> bool:
+    return len(sites.cells) - 1 > CELLS_PER_PERIOD
+
+
+def _fault_keys(faults: Iterable[Fault]) -> set[tuple[str, str, float]]:
+    """A fault's text may have an age, so a new text alone is no news."""
+    return {(fault.kind, fault.subject, fault.hold_s) for fault in faults}
+
+
+async def _store(
+    agent: AgentContext, name: str, report: Report, faults: tuple[Fault, ...], digest: bytes = b""
+) -> None:
+    """Ignores a report that a newer one has overtaken."""
+    heard_s = unix_s() - report.age_s
+    new = Confirmed(digest_of(report.summary) if report.summary else digest, heard_s, faults)
+    if report.summary:
+        await SUMMARIES.update(agent, name, partial(_newer, Received(report.summary, heard_s)))
+    await CONFIRMED.update(agent, name, partial(_newer, new))
+
+
+def _newer(new: Heard, old: Heard | None) -> Heard:
+    return old if old and new.heard_s < old.heard_s <= unix_s() else new
+
+
 async def contact(agent: AgentContext, sites: Sites, cell: str, query: Query) -> bool:
     """Ask a cell, and record its summary or the outage. Returns whether the cell answered."""
     if cell not in sites.cells:
@@ -149,12 +177,10 @@ async def contact(agent: AgentContext, sites: Sites, cell: str, query: Query) ->
         faults = confirmed.faults if confirmed and not report.summary else unpack(report.summary).faults
     except LucError as error:
         why = one_line(reason_of(error))[:300]
-        await OUTAGES.update(agent, name, lambda old: replace(old or Outage(cell, unix_s(), ""), error=why))
+        new = Outage(cell, unix_s(), why)
+        await OUTAGES.update(agent, name, lambda old: replace(old or new, error=why, tried_s=new.failed_s))
         return False
-    heard_s, digest = unix_s() - report.age_s, digest_of(report.summary) if report.summary else query.digest
-    if report.summary:
-        await SUMMARIES.update(agent, name, lambda _: Received(report.summary, heard_s))
-    await CONFIRMED.update(agent, name, lambda _: Confirmed(digest, heard_s, faults))
+    await _store(agent, name, report, faults, query.digest)
     await OUTAGES.delete(agent, name)
     for entry in report.entries:
         try:
@@ -206,6 +232,9 @@ class SiteExchange(Controller):
         self._rows, self._listed_s, self._listing = b"", -inf, asyncio.Lock()
         self._visits: dict[str, asyncio.Task[None]] = {}
         self._turns, self._rounds = count(), 0
+        self._told: object = None
+        self._news_s: dict[str, float] = {}
+        sites.answer(NEWS, Report, self._take_news)
         sites.serve(PROBE, partial(answer_probe, sites))
         sites.answer(EXCHANGE, Query, self._report)
         sites.answer(INTRODUCE, Entry, self._introduced)
@@ -241,6 +270,31 @@ class SiteExchange(Controller):
                 self._visits[cell] = self.spawn(self._visit(cell))
         if sites.name not in self._visits:
             self._visits[sites.name] = self.spawn(self._probe())
+        if NEWS not in self._visits and sites.name != sites.primary and takes_turns(sites):
+            self._visits[NEWS] = self.spawn(self._send_news())
+
+    @property
+    def _news(self) -> object:
+        return self._sites.primary, _fault_keys(self._summary.faults)
+
+    async def _send_news(self) -> None:
+        with suppress(LucError):
+            await self._refresh()
+            if (news := self._news) == self._told:
+                return
+            self._told, report = None, Report(self._packed, now_s() - self._summarised_s)
+            with suppress(Refused):  # by release 0.4.0, which only asks
+                if not await self._sites.call(self._sites.primary, NEWS, report, bool):
+                    return
+            self._told = news
+
+    async def _take_news(self, peer: str, report: Report) -> bool:
+        if now_s() < self._news_s.get(peer, -inf) + PERIOD_S:  # no peer sets the write rate
+            return False
+        self._news_s[peer] = now_s()
+        name = record_name(self._sites.number_of(peer))
+        await _store(self._agent, name, report, unpack(report.summary).faults)
+        return True
 
     async def _probe(self) -> None:
         sites = self._sites
@@ -278,28 +332,31 @@ class SiteExchange(Controller):
         async with self._listing:
             if now_s() >= self._listed_s + FRESH_AGE_S:
                 summary = await summarise(self._agent, rows_only=True)
-                late = await self._backup_troubles(self._agent)
-                vms = tuple(replace(vm, backup=late.get(vm.ve, "")) for vm in summary.vms)
-                self._rows, self._listed_s = pack(replace(summary, vms=vms)), now_s()
+                self._rows, self._listed_s = pack(await self._with_backup_troubles(summary)), now_s()
         return Report(self._rows)
 
-    async def _summarise(self, previous: Summary | None) -> Summary:
-        """A fault's text may have an age, so a new text alone makes no new summary."""
-        summary, faults = await asyncio.gather(summarise(self._agent, previous), self._faults())
-        before, now = ({(it.kind, it.subject) for it in each} for each in (summary.faults, faults))
-        return summary if before == now else replace(summary, faults=faults)
+    async def _with_backup_troubles(self, summary: Summary) -> Summary:
+        late = await self._backup_troubles(self._agent) if summary.vms else {}
+        return replace(summary, vms=tuple(replace(vm, backup=late.get(vm.ve, "")) for vm in summary.vms))
 
-    async def _report(self, _peer: str, query: Query) -> Report:
+    async def _refresh(self, *, fresh: bool = False) -> None:
+        async with self._summarising:
+            if now_s() < self._summarised_s + (FRESH_AGE_S if fresh else SUMMARY_AGE_S):
+                return
+            previous = None if fresh or now_s() >= self._changed_s + LOADS_AGE_S else self._summary
+            summary, faults = await asyncio.gather(summarise(self._agent, previous), self._faults())
+            if summary is not previous or _fault_keys(summary.faults) != _fault_keys(faults):
+                summary = await self._with_backup_troubles(replace(summary, faults=faults))
+                self._summary, self._packed, self._changed_s = summary, pack(summary), now_s()
+            self._summarised_s = now_s()
+
+    async def _report(self, peer: str, query: Query) -> Report:
         if query.rows_only:
             return await self._current_rows()
         sites, known = self._sites, int.from_bytes(query.known)
-        async with self._summarising:
-            if now_s() >= self._summarised_s + (FRESH_AGE_S if query.fresh else SUMMARY_AGE_S):
-                outdated = query.fresh or now_s() >= self._changed_s + LOADS_AGE_S
-                summary = await self._summarise(None if outdated else self._summary)
-                if summary is not self._summary:
-                    self._summary, self._packed, self._changed_s = summary, pack(summary), now_s()
-                self._summarised_s = now_s()
+        await self._refresh(fresh=query.fresh)
+        if peer == sites.primary and self._news != self._told:
+            self._told = None  # the primary may now have either
         news = [
             sites.entries[name]
             for name, cell in sites.cells.items()

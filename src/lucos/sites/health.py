@@ -9,7 +9,7 @@ from lucos.common.plain import counted, lasted, listed
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import DIRECTORY, record_name
 from lucos.control.federation.link import LINK_OFFSET, RELAY_LOST, UNKNOWN_THERE
-from lucos.control.federation.summary import OUTAGES, Outage
+from lucos.control.federation.summary import CONFIRMED, OUTAGES, Outage
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.moves import MOVES
@@ -20,6 +20,7 @@ from lucos.sites.replacement.fence import FENCED
 from lucos.sites.split.record import SPLIT
 
 SHOWN_MAX = 10
+ISOLATION_SITES_MIN = 3
 CHOICE = (
     "luc cluster join --site NAME --autonomous makes a site that works alone; failover stays in that site"
 )
@@ -32,6 +33,15 @@ async def outages_of(agent: AgentContext) -> list[Outage]:
         return []
     current = {*map(record_name, copy.numbers.values())}
     return [OUTAGES.value(record) for record in records if OUTAGES.name(record.key) in current]
+
+
+async def lost_together(agent: AgentContext, outages: list[Outage]) -> set[str]:
+    """The sites lost since any site has last answered, if so many that this site seems cut off itself."""
+    if len(outages) < ISOLATION_SITES_MIN:
+        return set()
+    heard_s = max((each.heard_s for each in await CONFIRMED.values(agent)), default=0.0)
+    lost = {outage.cell for outage in outages if outage.failed_s >= heard_s}
+    return lost if len(lost) >= ISOLATION_SITES_MIN else set()
 
 
 async def examine_sites(agent: AgentContext) -> list[Finding]:

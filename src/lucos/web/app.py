@@ -25,7 +25,7 @@ from starlette.types import ASGIApp
 from starlette.websockets import WebSocket
 
 from lucos.api.metrics import CONTENT_TYPE
-from lucos.api.requests import Metrics, Request, ScrapeTargets
+from lucos.api.requests import Metrics, Request, ScrapeTargets, SiteMetrics, SiteScrapeTargets
 from lucos.api.web import ServerTask
 from lucos.common.errors import LucError
 from lucos.common.jsonlines import Failure
@@ -177,12 +177,16 @@ async def _log_in(login: LoginRoute, http: HttpRequest, *link: AgentLink) -> Res
     return json_response({"result": await login.handler(http, *form, *link), "warnings": []})
 
 
-async def _metrics(_: HttpRequest, link: AgentLink) -> Response:
-    return Response(msgspec.json.decode(await link.ask(Metrics()), type=str), media_type=CONTENT_TYPE)
+async def _metrics(http: HttpRequest, link: AgentLink) -> Response:
+    site = http.query_params.get("site")
+    request = SiteMetrics(site, http.query_params.get("host", "")) if site else Metrics()
+    return Response(msgspec.json.decode(await link.ask(request), type=str), media_type=CONTENT_TYPE)
 
 
-async def _scrape_targets(port: int, _: HttpRequest, link: AgentLink) -> Response:
-    return Response(bytes(await link.ask(ScrapeTargets(port))), media_type="application/json")
+async def _scrape_targets(port: int, http: HttpRequest, link: AgentLink) -> Response:
+    sites = http.query_params.get("sites")
+    request = SiteScrapeTargets(http.url.netloc, sites, port) if sites else ScrapeTargets(port)
+    return Response(bytes(await link.ask(request)), media_type="application/json")
 
 
 async def _operate(endpoint: Endpoint, http: HttpRequest, link: AgentLink) -> Response:

@@ -59,7 +59,7 @@ NO_TRANSFER = """
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser
     RenewKeys ResetSiteAdmin ResizeDisk RevokeInSite Screen SetBmc SetGroup SetPassword AdmitSite TagSites
     SetPowerSaving SetQuota SetRole SetSubnetPool ShowTargetKey SiteJoin SiteLogin SiteLogout TagDisk
-    TagImage TagVe TryReceiver Undrain UndrainPool Workload DescribePart"""
+    TagImage TagVe SetDeputies TryReceiver Undrain UndrainPool Workload DescribePart"""
 
 
 def test_each_operation_that_changes_something_has_a_case_or_is_listed():

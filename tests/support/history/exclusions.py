@@ -35,7 +35,7 @@ EXCLUDED = _by_name(
         "opens a byte stream, which the backends do not carry": """
             Console Screen Connect Login ImportImage ExportImage BrowseBackup ReadBackup""",
         "talks to servers outside the cluster": """
-            AddSource RemoveSource FetchImage AddReceiver TryReceiver RemoveReceiver""",
+            AddSource RemoveSource FetchImage AddReceiver TryReceiver RemoveReceiver SetDeputies""",
         "checks, upgrades or stops a host's operating system or agent": """
             Doctor ExamineHost LeadUpgrade SendPackage StagePackage PassPackage InstallPackage ShowPackage
             RebootHost RestartHost Evacuate Leave""",

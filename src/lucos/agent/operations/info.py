@@ -14,6 +14,7 @@ from lucos.api import requests
 from lucos.api.answers import Info, VmRow
 from lucos.common.errors import UnknownObject
 from lucos.control.arguments.ve_files import file_of
+from lucos.control.backup_targets import last_backups_s
 from lucos.control.calls import call
 from lucos.control.context import Context, Permission
 from lucos.control.power_states import power_records
@@ -94,7 +95,8 @@ async def _describe(context: Context, name: str) -> Info:
     ve = None if name.startswith("@") else find_ve(survey, name)
     name = name.removeprefix("@")
     if ve is not None:
-        row = next(r for r in ve_rows(survey) if r.name == name)
+        backups_s = await last_backups_s(context.whole_agent)
+        row = next(r for r in ve_rows(survey, backups_s=backups_s) if r.name == name)
         mine = tuple(r for r in rows if r.ve == name)
         facts = ways_to(ve, context.agent.config.agent.listen)
         facts |= await standby_facts(context.whole_agent, ve)

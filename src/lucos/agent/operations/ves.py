@@ -21,6 +21,7 @@ from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
 from lucos.control.arguments.selection import for_each
 from lucos.control.arguments.ve_files import fleet_from, launched, ve_from
+from lucos.control.backup_targets import last_backups_s
 from lucos.control.context import Context, Permission
 from lucos.control.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.control.orders import ask_tracker, with_progress
@@ -72,7 +73,7 @@ async def ves(context: Context, request: requests.Ves) -> list[VeRow]:
     used_bytes = Counter(await context.agent.image_usage(off) if off else {})
     for name, lineage in (await lineages_of(context.agent)).items() if off else ():
         used_bytes[name] += lineage.current.unsaved_bytes if lineage.current else 0
-    return ve_rows(survey, used_bytes)
+    return ve_rows(survey, used_bytes, await last_backups_s(context.whole_agent))
 
 
 # Owners must send a file: a raw record could set fields that a file cannot.

@@ -20,10 +20,11 @@ class Alerts(Request[list[AlertRow]], frozen=True):
     all: bool = False
 
 
-class AddReceiver(Request[ReceiverRow], frozen=True):
+class AddReceiver(Request[ReceiverRow], frozen=True, omit_defaults=True):
     """Add or replace a receiver. `secret` is a webhook's URL, or with `mail` the SMTP password.
 
     `ca` has PEM certificates to trust in place of the system's. With `test`, a message must be delivered.
+    `deputies` are as the `sites` of `setdeputies`. By default they stay, or the primary site chooses two.
     """
 
     name: ReceiverName
@@ -32,6 +33,19 @@ class AddReceiver(Request[ReceiverRow], frozen=True):
     ca: Annotated[str, Meta(max_length=16_384)] = ""
     skip: tuple[AlertKind, ...] = ()
     test: bool = True
+    deputies: str = ""
+
+
+class SetDeputies(Request[None], frozen=True):
+    """Choose the sites that keep a receiver's secret, and report the loss of the primary site.
+
+    `name`: the receiver's name.
+    `sites`: names or tag:TAG with commas, all, or none.
+    """
+
+    command: ClassVar = Command("alert deputies", example="ops lyon,nice")
+    name: str
+    sites: str
 
 
 class Receivers(Request[list[ReceiverRow]], frozen=True):

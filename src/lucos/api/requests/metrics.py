@@ -34,6 +34,21 @@ class ScrapeTargets(Request[list[ScrapeTarget]], frozen=True):
     port: Annotated[int, Meta(ge=1, le=65535)] = WEB_PORT
 
 
+class SiteMetrics(Request[str], frozen=True):
+    """As `metrics`, of a host of another autonomous site. Only the primary site gets them."""
+
+    site: str
+    host: str = ""
+
+
+class SiteScrapeTargets(Request[list[ScrapeTarget]], frozen=True):
+    """The hosts of the selected `sites`, with a site label. Other sites are scraped `via` this HOST:PORT."""
+
+    via: str
+    sites: str = "all"
+    port: Annotated[int, Meta(ge=1, le=65535)] = WEB_PORT
+
+
 class Capacity(Request[StorageCapacity], frozen=True):
     """The free space on the hosts' drives and in the image store."""
 

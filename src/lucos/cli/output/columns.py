@@ -165,6 +165,7 @@ VE_COLUMNS = (
     Column("RUNNING", lambda r: f"{r.running} of {r.vms}", right=True),
     Column("DISKS", lambda r: size(round(r.disk_mib * 2**20)) if r.disk_mib else "", right=True),
     Column("HOSTS", lambda r: ", ".join(r.nodes)),
+    Column("BACKUP", lambda r: f"{lasted(max(time.time() - r.backup_s, 0))} ago" if r.backup_s else ""),
     Column("OWNER", lambda r: r.owner),
     Column("TAGS", lambda r: ", ".join(r.tags)),
 )
@@ -271,6 +272,7 @@ RECEIVER_COLUMNS = (
     Column("RECEIVER", lambda r: r.name, keep=True),
     Column("BY", lambda r: r.way, keep=True),
     Column("TO", lambda r: r.where),
+    Column("DEPUTIES", lambda r: r.deputies),
     Column("SKIPS", lambda r: ", ".join(r.skip)),
     Column("NOTE", lambda r: r.error, lambda _: "red"),
 )

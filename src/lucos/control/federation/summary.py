@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable
 from hashlib import sha256
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -22,12 +22,13 @@ FAULTS_MAX, FAULT_CHARS_MAX = 20, 400
 PACKED_BYTES_MAX = 64 * 1024
 UNPACKED_BYTES_MAX = 2 * 2**20
 
+T = TypeVar("T")
 Packed = Annotated[bytes, msgspec.Meta(max_length=PACKED_BYTES_MAX)]
 _Text = Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)]
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """A current problem of a cell. It becomes an alert once it has lasted `hold_s`."""
+    """A current problem of a cell. It becomes an alert once it has lasted `hold_s`, which then is 0."""
 
     kind: Annotated[str, msgspec.Meta(pattern=r"^[a-z-]{1,32}\Z")]
     subject: _Text
@@ -62,7 +63,7 @@ class Summary(msgspec.Struct, frozen=True):
             NodeRow(host.name, host.site, host.status, host.address, draining=host.draining)
             for host in self.hosts
         )
-        vms = (replace(vm, cpu_demand_pct=0.0, cpu_used_pct=0.0) for vm in self.vms)
+        vms = (replace(vm, cpu_demand_pct=0.0, cpu_used_pct=0.0, backup="") for vm in self.vms)
         return replace(self, sites=(), hosts=(*hosts,), vms=(*vms,), faults=())
 
 
@@ -82,12 +83,13 @@ class Confirmed(msgspec.Struct, frozen=True):
 
 
 class Outage(msgspec.Struct, frozen=True):
-    """Each exchange with `cell` has failed since `failed_s`. Other cells run its `recovered` VEs."""
+    """Each exchange with `cell` has failed from `failed_s` to `tried_s`. Others run its `recovered` VEs."""
 
     cell: str
     failed_s: float
     error: str
     recovered: frozenset[str] = frozenset()
+    tried_s: float = 0.0
 
 
 class State(msgspec.Struct, frozen=True):
@@ -133,13 +135,19 @@ async def last_known(agent: AgentContext, cells: Iterable[str] | None = None) ->
     """The stored state of `cells`, by default of all other cells. Raises `Unreachable`."""
     if (copy := await DIRECTORY.get(agent)) is None:
         return {}
-    outages = {OUTAGES.name(record.key): OUTAGES.value(record) for record in await OUTAGES.records(agent)}
+    names = sorted((copy.numbers.keys() - {copy.me}).intersection(copy.numbers if cells is None else cells))
+    prefix = record_name(copy.numbers[names[0]]) if len(names) == 1 else ""
 
-    async def state_of(cell: str) -> State:
+    async def read(table: Table[T]) -> dict[str, T]:
+        return {table.name(record.key): table.value(record) for record in await table.records(agent, prefix)}
+
+    outages, summaries, confirmations = await read(OUTAGES), await read(SUMMARIES), await read(CONFIRMED)
+
+    def state_of(cell: str) -> State:
         name, state = record_name(copy.numbers[cell]), State()
-        if received := await SUMMARIES.get(agent, name):
+        if received := summaries.get(name):
             state = State(unpack(received.summary), received.heard_s)
-            confirmed = await CONFIRMED.get(agent, name)
+            confirmed = confirmations.get(name)
             if confirmed and confirmed.digest == digest_of(received.summary):
                 state = replace(state, heard_s=confirmed.heard_s)
         if not (outage := outages.get(name)):
@@ -147,5 +155,4 @@ async def last_known(agent: AgentContext, cells: Iterable[str] | None = None) ->
         summary = state.summary and state.summary.without_ves(outage.recovered)
         return State(summary, state.heard_s, outage.failed_s, outage.error)
 
-    names = copy.numbers.keys() & (copy.numbers if cells is None else cells)
-    return {name: await state_of(name) for name in sorted(names - {copy.me})}
+    return {name: state_of(name) for name in names}

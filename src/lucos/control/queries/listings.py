@@ -189,7 +189,9 @@ def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail
     return facts
 
 
-def ve_rows(survey: Surveyed, used_bytes: Mapping[str, int] | None = None) -> list[VeRow]:
+def ve_rows(
+    survey: Surveyed, used_bytes: Mapping[str, int] | None = None, backups_s: Mapping[str, float] = {}
+) -> list[VeRow]:
     """`used_bytes` has the bytes that the disk of each stopped VM takes in the store."""
     where = locations(survey)
     views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
@@ -204,6 +206,7 @@ def ve_rows(survey: Surveyed, used_bytes: Mapping[str, int] | None = None) -> li
             sum((used_bytes or {}).get(vm, 0) for vm in ve.off) / 2**20,
             ve.owner,
             ve.tags or (),
+            backups_s.get(ve.name, 0.0),
         )
         for ve in survey.ves
     ]

@@ -20,15 +20,16 @@ from lucos.api.alerts import AlertRow
 from lucos.backups.control.health import overview
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Unreachable
-from lucos.control.agent import AgentContext
 from lucos.control.calls import Handlers, call_each, try_call
+from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
+from lucos.control.federation.directory import DIRECTORY
 from lucos.control.federation.summary import Fault
 from lucos.control.power_states import POWER
 from lucos.control.roster import NAMES, is_joining
 from lucos.environments.messages import ENVIRONMENTS, Survey
 from lucos.model.events import EventKind
-from lucos.monitoring.alerts.ledger import Entry, Ledger
+from lucos.monitoring.alerts.ledger import Entry, Ledger, OwnFaults
 from lucos.monitoring.alerts.messages import (
     ALERTER,
     COURIER,
@@ -42,7 +43,7 @@ from lucos.monitoring.alerts.messages import (
     SendAlerts,
     ShareLedger,
 )
-from lucos.monitoring.alerts.receivers import RECEIVERS, Receiver
+from lucos.monitoring.alerts.receivers import RECEIVERS, Receiver, Receivers
 from lucos.monitoring.alerts.rules import Sight
 from lucos.monitoring.alerts.webhooks import batch_size
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, SetTags, Watch
@@ -50,7 +51,8 @@ from lucos.overlay.ring import Ring
 from lucos.registry.client import TIMEOUT_S
 from lucos.sites.copies.lag import lags_of
 from lucos.sites.divergence import divergences, reported_faults
-from lucos.sites.health import outages_of
+from lucos.sites.health import lost_together, outages_of
+from lucos.sites.liveness import answers as site_answers
 from lucos.sites.shared.store import CopyCache
 from lucos.volumes.records import VOLUMES
 
@@ -80,7 +82,7 @@ class Alerter(Controller):
     name = "alerts"
     period_s = ROUND_S
 
-    def __init__(self, agent: AgentContext) -> None:
+    def __init__(self, agent: AgentComponents) -> None:
         super().__init__()
         self._agent, self._runtime, self._node = agent, agent.runtime, agent.node
         self._saved = _Saved()
@@ -94,7 +96,7 @@ class Alerter(Controller):
         self._deliveries: dict[str, asyncio.Task[None]] = {}  # by receiver
         self._reading: asyncio.Task[None] | None = None
         self._settings = CopyCache(agent)
-        self._faults: tuple[Fault, ...] = ()
+        self._faults = OwnFaults()
         self._stale = True
         self._watching = self._sends = False
 
@@ -167,6 +169,10 @@ class Alerter(Controller):
     async def _read_receivers(self) -> None:
         found = await RECEIVERS.records(self._agent)
         receivers = RECEIVERS.value(found[0]).all if found else ()
+        if any(it.shared for it in receivers) and not await DIRECTORY.record(self._agent):
+            # A cluster that was restored from a site's backup stands alone.
+            receivers = tuple(replace(it, shared=False, deputy_of="") for it in receivers)
+            await RECEIVERS.put(self._agent, "", Receivers(receivers), found[0].version)
         self._version, self._receivers = found[0].version if found else 0, {it.name: it for it in receivers}
         self._failing = {name: why for name, why in self._failing.items() if name in self._receivers}
         if not receivers:
@@ -224,12 +230,14 @@ class Alerter(Controller):
         except Unreachable:  # sleeping hosts would seem lost
             roster, power = None, []
         backups = outages = lags = lineages = diverged = reported = None
+        sites, together = self._agent.sites, set[str]()
         if roster is not None and not survey.error:
             self._read()
             with suppress(Unreachable):
                 backups = await overview(self._agent, survey.ves)
             with suppress(Unreachable):
-                outages = await outages_of(self._agent)
+                found = await outages_of(self._agent)
+                outages, together = found, await lost_together(self._agent, found) - {sites.primary}
                 lags = await lags_of(self._agent, survey.ves)
             with suppress(LucError):  # a damaged record must not stop other alerts
                 lineages = await VOLUMES.values(self._agent)
@@ -250,14 +258,16 @@ class Alerter(Controller):
             lineages,
             diverged,
             reported,
+            sites=sites.others,
+            lost_together=together,
         )
 
     async def faults(self) -> tuple[Fault, ...]:
         """For the summary that other sites get. This site needs no receiver."""
         with suppress(LucError):  # the site must not seem unreachable
             if sight := await self._poll():
-                self._faults = sight.faults(self._faults)
-        return self._faults
+                self._faults.judge(sight)
+        return self._faults.current
 
     async def _round(self, sight: Sight) -> None:
         await self._share()
@@ -266,6 +276,10 @@ class Alerter(Controller):
             return
         before = self._saved.entries
         self._ledger.judge(sight)
+        for receiver in (each for each in self._receivers.values() if each.deputy_of):
+            self._ledger.withhold(receiver, sight.time_s)
+            if not self._ledger.owed(receiver):
+                self._failing.pop(receiver.name, None)
         self._unshared = True
         self._save()
         if self._saved.entries != before:
@@ -292,6 +306,10 @@ class Alerter(Controller):
             node = line[failures % len(line)]
             del owed[batch_size(self._receivers[name], [entry.row() for entry in owed]) :]
             rows = tuple(entry.row() for entry in owed)
+            primary = self._receivers[name].deputy_of
+            if primary and failures and not rows[0].over_s and await site_answers(self._agent.sites, primary):
+                await asyncio.sleep(RETRY_MAX_S)  # it was this site's uplink, and the alert is about to end
+                break
             if not (error := await self._deliver_from(node, name, rows)):
                 self._failing.pop(name, None)
                 self._ledger.mark_sent(name, owed, unix_s())

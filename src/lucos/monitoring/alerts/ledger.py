@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.api.alerts import AlertKind, AlertRow
+from lucos.control.federation.summary import FAULTS_MAX, Fault
 from lucos.monitoring.alerts.receivers import Receiver
 from lucos.monitoring.alerts.rules import SOON_S, Alert, Sight, Trouble, trouble
 
@@ -61,10 +62,14 @@ class Ledger:
         self._pending: dict[str, Entry] = {}
         self._unseen_s: dict[str, float] = {}
         self._current: dict[str, Alert] = {}
+        self._lost_sites: set[str] = set()
 
     def rows(self) -> list[AlertRow]:
-        """All alerts, oldest first. Active alerts have their current text."""
-        entries = {**self.entries, **self._pending}
+        """All alerts, oldest first. Active alerts have their current text, and need a site that answers."""
+        known = {
+            key: it for key, it in self.entries.items() if it.over_s or it.alert.site not in self._lost_sites
+        }
+        entries = known | self._pending
         rows = (replace(it, alert=self._current.get(key, it.alert)).row() for key, it in entries.items())
         return sorted(rows, key=lambda row: (row.since_s, row.id))
 
@@ -84,6 +89,7 @@ class Ledger:
     def judge(self, sight: Sight) -> None:
         now_s, found = sight.time_s, self._bounded(sight.troubles())
         self._current = {key: each.alert for key, each in found.items()}
+        self._lost_sites = sight.lost_sites
         pending, unseen_s = {}, {}
         for key, entry in self.entries.items():
             if entry.over_s:
@@ -140,13 +146,50 @@ class Ledger:
             return not knows and key not in self._unseen_s
 
         owed = (entry for key, entry in self.entries.items() if is_owed(key, entry))
-        entries = (entry for entry in owed if entry.alert.kind not in receiver.skip)
+        entries = (entry for entry in owed if _concerns(receiver, entry.alert))
         return sorted(entries, key=lambda it: (bool(it.over_s), it.alert.kind not in _FIRST, it.alert.key))
+
+    def withhold(self, receiver: Receiver, now_s: float) -> None:
+        """A deputy owes no history: neither of its own cut, nor after its promotion."""
+        over = (it for it in self.entries.values() if it.over_s and receiver.name not in it.told_over)
+        unsent = [it for it in over if not (_concerns(receiver, it.alert) and receiver.name in it.told)]
+        self.mark_sent(receiver.name, unsent, now_s)
 
     def mark_sent(self, receiver: str, entries: Iterable[Entry], now_s: float) -> None:
         name = frozenset([receiver])
         reported = (replace(it, told_over=name) if it.over_s else replace(it, told=name) for it in entries)
         self.merge(reported, now_s)
+
+
+def _concerns(receiver: Receiver, alert: Alert) -> bool:
+    if receiver.deputy_of and (alert.kind, alert.subject) != (AlertKind.SITE_LOST, receiver.deputy_of):
+        return False
+    return alert.kind not in receiver.skip
+
+
+class OwnFaults:
+    """What other sites learn of this one. Each of them finds lost sites by itself."""
+
+    def __init__(self) -> None:
+        self.current: tuple[Fault, ...] = ()
+        self._found: dict[str, Trouble] = {}
+        self._since_s: dict[str, float] = {}
+
+    def judge(self, sight: Sight) -> None:
+        found = {it.alert.key: it for it in sight.own() if it.alert.kind != AlertKind.SITE_LOST}
+        for key, (alert, hold_s) in found.items():
+            if sight.time_s >= self._since_s.setdefault(key, sight.time_s) + hold_s:
+                found[key] = Trouble(alert, 0.0)
+        for key, before in self._found.items():
+            if sight.lacks_data_for(before.alert):
+                found.setdefault(key, before)
+        self._found, self._since_s = found, {key: self._since_s[key] for key in found}
+        faults = [Fault(it.kind, it.subject, it.text, it.fix, hold_s) for it, hold_s in found.values()]
+        if len(faults) > FAULTS_MAX:
+            rest = faults[FAULTS_MAX - 1 :]
+            text, hold_s = f"{len(rest)} more things are wrong", min(fault.hold_s for fault in rest)
+            faults[FAULTS_MAX - 1 :] = [Fault(AlertKind.MORE.value, "alerts", text, "luc alert ls", hold_s)]
+        self.current = (*faults,)
 
 
 _FIRST = (AlertKind.REGISTRY, AlertKind.HOST_LOST, AlertKind.DISK, AlertKind.HOST_CLOSED)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from hashlib import sha256
 from urllib.parse import urlsplit
 
 import msgspec
@@ -20,7 +21,10 @@ _PORTS = {"starttls": 587, "implicit": 465, "none": 25}
 
 
 class Receiver(msgspec.Struct, frozen=True):
-    """A webhook or mail receiver; see `AddReceiver`. Alerts resolved before `added_s` are not sent."""
+    """A webhook or mail receiver; see `AddReceiver`. Alerts resolved before `added_s` are not sent.
+
+    `shared`: the shared settings name it. In a deputy, it gets only the loss of the primary `deputy_of`.
+    """
 
     name: str
     secret: str = ""
@@ -28,9 +32,18 @@ class Receiver(msgspec.Struct, frozen=True):
     ca: str = ""
     skip: tuple[str, ...] = ()
     added_s: float = 0.0
+    salt: str = ""
+    shared: bool = False
+    deputy_of: str = ""
 
     def __repr__(self) -> str:
         return f"Receiver({self.name!r})"
+
+    @property
+    def digest(self) -> str:
+        """Every site knows it. The salt keeps them from guessing a password."""
+        settings = (self.salt, self.name, self.secret, self.mail, self.ca, self.skip)
+        return sha256(msgspec.json.encode(settings)).hexdigest()
 
     @property
     def server(self) -> tuple[str, int]:
@@ -60,6 +73,10 @@ class Receiver(msgspec.Struct, frozen=True):
 
 class Receivers(msgspec.Struct, frozen=True):
     all: tuple[Receiver, ...] = ()
+
+    @property
+    def by_name(self) -> dict[str, Receiver]:
+        return {receiver.name: receiver for receiver in self.all}
 
 
 RECEIVERS = Table(

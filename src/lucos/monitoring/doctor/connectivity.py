@@ -27,8 +27,8 @@ from lucos.cluster.key_exchange import KeyExchange
 from lucos.cluster.member_plan import seats_wanted
 from lucos.cluster.renewal.status import examine_keys
 from lucos.common.errors import LucError
-from lucos.control.agent import AgentContext
 from lucos.control.calls import Handlers, call, sending_as, serve, try_call
+from lucos.control.components import AgentComponents
 from lucos.control.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
 from lucos.control.queries.examination import (
     DOCTOR,
@@ -132,7 +132,7 @@ class Doctor:
 
     def __init__(
         self,
-        agent: AgentContext,
+        agent: AgentComponents,
         encryption: KeyExchange | None = None,
         controllers: Check = list,
         site_networks: SiteNetworks | None = None,

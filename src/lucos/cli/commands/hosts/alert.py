@@ -63,6 +63,9 @@ def add(
         list[AlertKind] | None, typer.Option(metavar="KIND", help="Leave out this kind. May be repeated.")
     ] = None,
     test: Annotated[bool, "Add the receiver only if a test message is delivered."] = True,
+    deputies: Annotated[
+        str, "The sites that get the secret, to report the primary's loss; or none. Default: two sites."
+    ] = "",
 ) -> None:
     """Add a receiver of alerts, or replace one.
 
@@ -87,10 +90,13 @@ def add(
     what = "the URL of the webhook" if webhook else "the password" if user else ""
     secret = what and read_secret(what, secret_file)
     request = requests.AddReceiver(
-        name, secret.strip() if webhook else secret, way, ca, tuple(skip or ()), test
+        name, secret.strip() if webhook else secret, way, ca, tuple(skip or ()), test, deputies
     )
     row = cli.act(request, f"adding {name}")
     say(one_line(f"{name} gets alerts at {row.where}" + (", and has got a test message" if test else "")))
+    if row.deputies not in ("", "none"):
+        say(f"deputies, which get its secret and report the loss of the primary site: {row.deputies}")
+        say(f"luc alert deputies {name} SITES chooses others")
 
 
 def _mail(to: list[str], server: str, tls: Encryption | None, user: str, sender: str) -> Mail:
