@@ -37,7 +37,7 @@ sites/confirmed/ sites/directory sites/exchanger
     sites/fenced
     sites/lost-part/
     sites/names/ sites/offer/
-    sites/outage/ sites/profile/
+    sites/outage/ sites/pin-fetcher sites/pinned/ sites/profile/
 sites/protected/ sites/pull/ sites/recovery/
 sites/standby-sender sites/standby/ sites/summary/ sites/trial/ sites/verdicts/
 span/
@@ -60,7 +60,7 @@ FATES = {
     sites/fenced
     sites/lost-part/
     sites/names/ sites/offer/
-    sites/outage/ sites/profile/
+    sites/outage/ sites/pin-fetcher sites/pinned/ sites/profile/
         sites/protected/ sites/pull/ sites/recovery/ sites/standby-sender sites/standby/ sites/summary/ span/
         sites/trial/ split/current upgrade usage-meter usage/ web/sessions""",
 }

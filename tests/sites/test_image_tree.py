@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import closing, contextmanager
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -13,6 +14,7 @@ from lucos.simulator import SimulatedCluster
 from lucos.simulator.federation import Federation
 from lucos.simulator.pin_store import PIECES
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
+from lucos.simulator.runtime import EPOCH_S
 from lucos.sites.copies import pins
 from lucos.sites.copies.distribution import ensure, pin_image
 from lucos.sites.copies.pins import Reply, Search, receivers_with, with_pins
@@ -74,7 +76,8 @@ def chain(count):
     cluster = SimulatedCluster(1, Platform(sites, hosts, registry="voters"), overlay="oracle")
     for cell in cluster.cells:
         cell.pins.upload_s = 30.0
-    with closing(Federation(cluster, hidden=names[3:])) as federation:
+    clock = patch("time.time", lambda: EPOCH_S + cluster.simulation.now_s)
+    with clock, closing(Federation(cluster, hidden=names[3:])) as federation:
         yield names, cluster, federation
 
 

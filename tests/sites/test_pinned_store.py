@@ -9,12 +9,16 @@ from unittest.mock import Mock
 
 import pytest
 
+from lucos.api.answers import ImageRow
+from lucos.cli.commands.storage.image_sites import without_namesakes
 from lucos.common.errors import AlreadyExists, Refused
 from lucos.disks.guest.nvram import Nvram
 from lucos.images.stores.base import StoreFull
 from lucos.storage.copies import jobs, pinned, protocol, sender
+from lucos.storage.copies.pinned import Alias
 from lucos.storage.copies.protocol import Source
 from lucos.storage.library import Library
+from lucos.storage.source_fetch import fetched_version
 
 CHUNK = 4096
 ABOUT = {"firmware": "uefi", "memory_mib": "512"}
@@ -116,3 +120,48 @@ def test_an_image_with_the_name_of_a_pin_is_not_taken_for_it(office, shop):
     add(shop, (pin := pin_of(office)).image)
     with pytest.raises(AlreadyExists):
         jobs.run_pin_job(shop, jobs.Keep(pin))
+
+
+def offer(office, shop, download=""):
+    fetch(office, shop, pin := next_pin(office))
+    for _ in range(2):
+        pinned.set_alias(shop, pin, Alias("till", ("shared",), download), ["anna"])
+    assert data(shop, "till") == data(office, "till")
+    return pin
+
+
+def test_a_shop_keeps_few_versions_and_all_that_is_in_use(office, shop, monkeypatch):
+    add(shop, "own")
+    pins = [offer(office, shop) for _ in range(4)]
+    pinned.prune(shop, {"till@1"})
+    assert [version.number for version in shop.blobs.log(shop.catalogue.get("till").blob)] == [4, 3, 1]
+    assert names(shop) == {"own", "till", *(pin.image for pin in pins)}
+    monkeypatch.setattr(pinned, "UNNAMED_KEPT_S", 0)
+    pinned.prune(shop, {pins[1].image})
+    assert names(shop) == {"own", pins[1].image}
+
+
+@pytest.mark.parametrize(
+    ("note", "owner"), [("from till.qcow2", "root"), ("from office/till@1 (ab)", "anna")]
+)
+def test_an_offer_leaves_an_unrelated_or_private_image_alone(office, shop, note, owner):
+    add(shop, "till", note, owner=owner)
+    with pytest.raises(AlreadyExists, match="unrelated"):
+        offer(office, shop)
+    pinned.prune(shop, ())
+    assert shop.open("till").number == 1
+
+
+@pytest.mark.parametrize("note", ["from office/till@1 (ab)", "till, checksum 01"])
+def test_an_offer_continues_an_earlier_copy_or_download(office, shop, note, monkeypatch):
+    monkeypatch.setattr("lucos.storage.source_fetch.image_of", str)
+    add(shop, "till", note)
+    offer(office, shop, "till, checksum 02")
+    pinned.prune(shop, ())
+    assert fetched_version(shop, "till").number == 2
+
+
+def test_the_copies_of_many_sites_share_a_row():
+    listed = ["lyon/own", *(f"shop{number}/till" for number in range(200))]
+    rows = [ImageRow(name, 1, 0, 0.0, {}, {}, None) for name in listed]
+    assert [row.name for row in without_namesakes(rows)] == ["lyon/own", "shop0/till (+199 sites)"]

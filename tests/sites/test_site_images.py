@@ -10,8 +10,12 @@ from lucos.api import requests
 from lucos.api.diskstream import import_image
 from lucos.api.web import Role
 from lucos.cli.main import main
-from lucos.common.errors import UnknownObject
+from lucos.common.backoff import Backoff
+from lucos.common.errors import InputError, Refused, UnknownObject
 from lucos.environments.records.ves import VES
+from lucos.lab.processes import wait_until
+from lucos.sites.copies import distribution, transfer
+from lucos.sites.copies.pin_store import PinStore, WorkerPinStore
 from support.cells.served import served_cells
 
 pytestmark = pytest.mark.slow
@@ -107,3 +111,60 @@ def test_a_lost_site_delays_no_listing_and_its_copied_images_outlive_it(tmp_path
         with pytest.raises(UnknownObject, match="no autonomous site 'lyon'"):
             call(requests.Launch(image="lyon/alpine", name="wiki"))
         assert not dials
+
+
+def test_an_offer_follows_new_versions_and_reaches_a_later_site(cluster, luc, tmp_path, monkeypatch):
+    monkeypatch.setattr(distribution, "ROUNDS", Backoff(0.2, 0.2))
+    net, file = cluster.net, tmp_path / "debian.img"
+
+    def settle(*sites):
+        def states():
+            return [it for site in sites for it in cluster.run(distribution.states_of(net[site])).values()]
+
+        for site in sites:
+            cluster.run(net[site].site_controllers["site-images"].step())
+        wait_until(lambda: sum(it.aliased for it in states()) == len(sites), 240, "the copies")
+
+    async def fetch_as_nantes():
+        request = distribution.Fetch(*await distribution.states_of(net["lyon"]))
+        async with transfer.connected(net["nantes"].sites, "lyon", distribution.FETCH, request) as stream:
+            await stream.read()
+
+    for agent in (*net.values(), cluster.run(net.create("nantes"))):
+        agent.services.add(WorkerPinStore(agent), PinStore)
+    add(cluster.paris, "debian", "shared")
+    assert "no site has the tag" in luc("image offer debian --for-sites tag:shop", 2)
+    luc("site tag lyon shop")
+    luc("image offer debian --for-sites tag:shop")
+    assert "debian in lyon: starting" in luc("image offers")
+    settle("paris", "lyon")
+    file.write_bytes(os.urandom(2**21))
+    assert "offered debian (version 2)" in luc(f"image import {file} --as-version")
+    settle("paris", "lyon")
+    (row,) = cluster.lyon.call(requests.Images()).images
+    assert (row.name, row.version, row.size_bytes, row.image_tags) == ("debian", 2, 2**21, ("shared",))
+    assert "image offer debian --undo" in luc("image rm lyon/debian --yes", 5)
+    cluster.lyon.call(requests.SiteLogin(cluster.token))
+    with pytest.raises(InputError, match="paris offers debian"):
+        cluster.lyon.call(requests.AddOffer("debian"))
+
+    cluster.run(net.join("nantes"))
+    cluster.run(net.exchange())
+    with pytest.raises(Refused, match="do not grant"):
+        cluster.run(fetch_as_nantes())
+    luc("site tag nantes shop")
+    net.one_way.add(("nantes", "paris"))
+    settle("nantes")
+    net.one_way.clear()
+    assert "2 of 2" in luc("image offers")
+
+    luc("launch debian lyon/till --memory 64m")
+    luc("image offer debian --undo")
+    for agent in net.values():
+        cluster.run(agent.site_controllers["site-images"].step())
+    listing = luc("image ls")
+    assert ("\ndebian" in listing, "lyon/debian" in listing, "nantes/debian" in listing) == (
+        True,
+        True,
+        False,
+    )

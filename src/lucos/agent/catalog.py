@@ -35,6 +35,7 @@ from lucos.power.bmc import operations as bmcs  # noqa: F401
 from lucos.power.saving import operations as power_saving  # noqa: F401
 from lucos.sites import operations as sites  # noqa: F401
 from lucos.sites.copies import images as image_pulls  # noqa: F401
+from lucos.sites.copies import offers as offers
 from lucos.sites.copies import recovery as site_recovery  # noqa: F401
 from lucos.sites.copies import site_images as site_images
 from lucos.sites.names.routing import answer as answer

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from lucos.common.errors import Unreachable
 from lucos.common.streams import ByteStream
+from lucos.storage.copies.pinned import Alias
 from lucos.storage.copies.protocol import Pin
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ class SimulatedPinStore:
                 raise Unreachable("the connection to the other site was lost")
             self._pins.pieces[pin.image] += 1
 
-    async def set_alias(self, _pin: Pin, _tags: tuple[str, ...]) -> None:
+    async def set_alias(self, _pin: Pin, _alias: Alias) -> None:
         """Simulated hosts boot any name."""
 
     async def prune(self, wanted: Collection[str]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 
 from lucos.api.requests import FetchedImage
@@ -13,6 +14,12 @@ from lucos.images.formats.qemu import Progress
 from lucos.model.image_source import ImageSource, image_of
 from lucos.model.ve.owners import SHARED
 from lucos.storage.library import Library
+
+
+def download_note(note: str) -> str:
+    """The start of a note that marks a download, or ""."""
+    found = re.match(r"\S+, checksum \w*", note)
+    return found[0] if found else ""
 
 
 def _note(source: str, checksum: str = "") -> str:

@@ -18,7 +18,7 @@ EXCLUDED = _by_name(
             DismissLostChanges PromoteSite ResetSiteAdmin FollowSite RevokeInSite RemoveSite DivideQuotas
             ClonePart RenamePart TagSites
             AddSite DropSite RecordPart ApplyPart DetachPart PlanPart SplitSite AbortSplit PlanSplit
-            SiteSettings DescribePart CheckPart SendPart""",
+            AddOffer RemoveOffer SiteSettings DescribePart CheckPart SendPart""",
         "concerns many sites; see the rollout simulations": """
             Rollouts ShowRollout PauseRollout ResumeRollout UndoRollout RemoveRollout RolloutFile
             PlanRollout ApplyRollout PlanCopy""",

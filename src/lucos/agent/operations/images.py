@@ -24,6 +24,7 @@ from lucos.environments.records.ves import VES
 from lucos.model import DataDisk
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import may_be_volume
+from lucos.sites.copies.offers import check_not_granted
 
 
 def _by_worker(
@@ -85,6 +86,7 @@ async def revert_image(context: Context, request: requests.RevertImage) -> answe
 )
 async def delete_image(context: Context, request: requests.DeleteImage) -> answers.ImageVersion:
     await _check_unprotected(context, request.reference)
+    await check_not_granted(context.whole_agent, request.reference)
     name, _, number = request.reference.partition("@")
     lineage = (await lineages_of(context.whole_agent)).get(name) if name.endswith(OF_DISK) else None
     for seal in lineage.current.seals if lineage and lineage.current and number.isdecimal() else ():

@@ -124,6 +124,42 @@ class PullImage(Request[answers.PulledImage], frozen=True):
     as_version: bool = False
 
 
+class OfferRow(msgspec.Struct, frozen=True):
+    """`version` is the number in `origin`. Only that site knows whether the offer is `outdated`.
+
+    `states` has, by site, `ready` or the reason why the site lacks the image.
+    """
+
+    READY: ClassVar[str] = "ready"
+
+    reference: str
+    origin: str
+    version: int
+    sites: str
+    outdated: bool = False
+    states: dict[str, str] = {}
+
+
+class Offers(Request[list[OfferRow]], frozen=True):
+    """The images on offer to autonomous sites, or only `image`. `local`: ask no site for its state."""
+
+    image: str = ""
+    local: bool = False
+
+
+class AddOffer(Request[OfferRow], frozen=True):
+    """Have the `sites` of a selector keep a copy of an image. Without `sites`, update the image's offer."""
+
+    reference: str
+    sites: str = ""
+
+
+class RemoveOffer(Request[None], frozen=True):
+    """Withdraw an offer. Each site deletes its copy once nothing uses it."""
+
+    image: str
+
+
 class CloneImage(Request[answers.ImageVersion], frozen=True):
     """Clone a version as the new `image`. Returns the source version."""
 

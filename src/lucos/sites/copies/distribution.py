@@ -15,7 +15,16 @@ from msgspec.structs import replace
 
 from lucos.common.backoff import Backoff
 from lucos.common.clock import now_s
-from lucos.common.errors import AlreadyExists, Busy, Forbidden, LucError, Stale, UnknownObject, Unreachable
+from lucos.common.errors import (
+    AlreadyExists,
+    Busy,
+    Forbidden,
+    LucError,
+    OperationFailed,
+    Stale,
+    UnknownObject,
+    Unreachable,
+)
 from lucos.common.jsonlines import encode_line
 from lucos.common.plain import one_line
 from lucos.common.streams import ByteStream
@@ -23,17 +32,20 @@ from lucos.common.tasks import cancel_and_wait
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context
 from lucos.control.controller import Controller
-from lucos.control.federation.link import decode, site_timeout
+from lucos.control.federation.link import decode, site_timeout, tolerate_outage
 from lucos.images.stores.base import StoreFull
 from lucos.sites.copies import pins, transfer
 from lucos.sites.copies.pin_store import PinStore
-from lucos.sites.copies.pins import Alias, Pin, Reply, Search, Wanted
+from lucos.sites.copies.pins import Pin, Reply, Search, Wanted
 from lucos.sites.copies.records import FETCHER, PINNED, Pinned
 from lucos.sites.shared.sections import read_entries
+from lucos.storage.copies.pinned import Alias
 
 FETCH, STATES = "copy.pin", "copy.pin-states"
 PERIOD_S, LEASE_S = 10.0, 60.0
 REPLY_S = 30.0
+OUTAGE_S = 60.0
+"""After this much silence, a transfer continues from another source."""
 PROGRESS_S = 30.0
 CHECK_S = 3600.0
 ROUNDS = Backoff(5.0, 60.0)
@@ -57,10 +69,11 @@ async def pin_image(context: Context, reference: str, *, dry_run: bool = False) 
 
 
 async def ensure(agent: AgentComponents, pin: Pin) -> str:
-    """The pin's image in this site. Until it has arrived, raises `Busy` with the state of its transfer."""
+    """The pin's image in this site. Raises `Busy` until it has arrived, or `OperationFailed` for a fault."""
     record = await PINNED.get(agent, pin.image) or Pinned()
     if not record.stored:
-        raise Busy(record.state or f"waiting for the image {pin.name}")
+        kind = OperationFailed if record.failed else Busy
+        raise kind(record.state or f"waiting for the image {pin.name}")
     return pin.image
 
 
@@ -130,6 +143,7 @@ class ImageDistribution(Controller):
             if not await self._admit(peer, request):
                 return await stream.write(encode_line(Reply.EXHAUSTED))
             await stream.write(encode_line(Reply.SENDING))
+            tolerate_outage(stream, OUTAGE_S)
             await agent.services[PinStore].send(request.image, stream)
         finally:
             self._uploads.remove(peer)
@@ -159,7 +173,7 @@ class _Fetcher:
             except LucError as error:
                 pause_s = (FULL_RETRIES if isinstance(error, StoreFull) else RETRIES).after(pause_s)
                 with suppress(LucError):
-                    await self._record(error.in_full, failed=True)
+                    await self._record(error.in_full, failed=not isinstance(error, Unreachable))
             await asyncio.sleep(pause_s or CHECK_S)
 
     async def _provide(self) -> None:
@@ -180,7 +194,7 @@ class _Fetcher:
             with suppress(UnknownObject):  # else a new server has replaced the origin
                 await self._store.describe(self._pin.name)
                 return
-        await self._store.set_alias(self._pin, alias.tags)
+        await self._store.set_alias(self._pin, alias)
 
     async def _search(self) -> None:
         sites, pin, pause_s, failure = self._agent.sites, self._pin, 0.0, ""
@@ -206,6 +220,7 @@ class _Fetcher:
                 reply = decode(await stream.read(), Reply)
             search.note(site, reply)
             if reply is Reply.SENDING:
+                tolerate_outage(stream, OUTAGE_S)
                 await self._store.receive(self._pin, stream, partial(self._report, site))
         return reply is Reply.SENDING
 

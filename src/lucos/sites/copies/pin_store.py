@@ -16,6 +16,7 @@ from lucos.environments.accounts import ACCOUNTS
 from lucos.images.stores.base import StoreFull
 from lucos.sites.copies import transfer
 from lucos.storage.copies import jobs
+from lucos.storage.copies.pinned import Alias
 from lucos.storage.copies.protocol import Pin, Source
 
 
@@ -30,7 +31,7 @@ class PinStore(Protocol):
     async def receive(self, pin: Pin, stream: ByteStream, progress: CopyProgress, /) -> None:
         """Verify and store the pin. Raises `StoreFull` only if this site's store is full."""
 
-    async def set_alias(self, pin: Pin, tags: tuple[str, ...], /) -> None: ...
+    async def set_alias(self, pin: Pin, alias: Alias, /) -> None: ...
 
     async def prune(self, wanted: Collection[str], /) -> None:
         """Delete the pins and aliases that are neither wanted nor in use."""
@@ -55,9 +56,9 @@ class WorkerPinStore:
             why = f"the image store is full, and {pin.name} needs up to {amount(pin.data_bytes)}"
             raise StoreFull(why, hint="luc image ls --all --usage there shows what takes the space")
 
-    async def set_alias(self, pin: Pin, tags: tuple[str, ...]) -> None:
+    async def set_alias(self, pin: Pin, alias: Alias) -> None:
         owners = [account.owner for account in await ACCOUNTS.values(self._agent)]
-        await run_pin_job(self._agent.config, jobs.SetAlias(pin, tags, owners), NoneType)
+        await run_pin_job(self._agent.config, jobs.SetAlias(pin, alias, owners), NoneType)
 
     async def prune(self, wanted: Collection[str]) -> None:
         used = (reference for _, reference in (await read_stock(self._agent)).image_uses)

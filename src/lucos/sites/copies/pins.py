@@ -19,19 +19,13 @@ from lucos.model.site_selector import SiteSelector
 from lucos.sites.shared.log import Entries
 from lucos.sites.shared.sections import Section
 from lucos.sites.shared.tags import SITE_TAGS
+from lucos.storage.copies.pinned import Alias
 from lucos.storage.copies.protocol import Pin as Pin
 
 UPLOADS_MAX = 2
 RECEIVERS_MAX = 8
 HEAD_START_ROUNDS = 2
 """At first only its children ask a site, so that the top of the tree is served first."""
-
-
-class Alias(msgspec.Struct, frozen=True):
-    """Users see the pin under its name, with these tags. `reference` is what the admin has offered."""
-
-    reference: str
-    tags: tuple[str, ...] = ()
 
 
 class Grant(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -95,7 +95,7 @@ class Follower:
                 raise _Unneeded
             return True
         kinds = {image.blob: image.shown_about.get("of", "image") for image in Catalogue(blobs).all()}
-        if any(not it.needs_backup or kinds.get(it.blob) == "image" for it in users):
+        if any(not it.needs_backup or kinds.get(it.blob) in ("image", "pin") for it in users):
             state = msgspec.structs.replace(self._restore.state, committed=True, done_bytes=0)
             self._restore = msgspec.structs.replace(self._restore, state=state)
             self._save(state.error)

@@ -83,7 +83,7 @@ class Keep(msgspec.Struct, frozen=True, tag=True):
 
 class SetAlias(msgspec.Struct, frozen=True, tag=True):
     pin: Pin
-    tags: tuple[str, ...]
+    alias: pinned.Alias
     owners: Sequence[str]
 
 
@@ -102,7 +102,7 @@ def run_pin_job(images: Library, job: PinJob) -> Pin | bool | None:
         case Keep(pin):
             return pinned.keep(images, pin, pin.name) or pinned.keep(images, pin, f"{pin.name}@{pin.version}")
         case SetAlias():
-            pinned.set_alias(images, job.pin, job.tags, job.owners)
+            pinned.set_alias(images, job.pin, job.alias, job.owners)
         case Prune():
             pinned.prune(images, {*job.needed})
     return None

@@ -23,7 +23,15 @@ from lucos.storage.library import PIN, Library
 UNNAMED_KEPT_S = 3600.0
 """A command pins an image before the shared settings name the pin."""
 ALIAS_VERSIONS_KEPT = 2
-_ALIAS_NOTE = re.compile(r"from \S+ \(pin_\w+\)")
+_ALIAS_NOTE = re.compile(r"(\S+, checksum \w*, )?from \S+ \(pin_\w+\)")
+
+
+class Alias(msgspec.Struct, frozen=True):
+    """`reference` is what an admin has offered. `download` is its note if it came from the catalogue."""
+
+    reference: str
+    tags: tuple[str, ...] = ()
+    download: str = ""
 
 
 def content_digest(
@@ -94,23 +102,29 @@ def _note(pin: Pin) -> str:
     return f"{origin_prefix(pin.origin, pin.name)}{pin.version} (pin_{pin.digest[:12]})"
 
 
-def set_alias(images: Library, pin: Pin, tags: tuple[str, ...], owners: Collection[str]) -> None:
+def set_alias(images: Library, pin: Pin, alias: Alias, owners: Collection[str]) -> None:
     """Make a stored pin the latest version of `pin.name`, unless that is unrelated, or one of `owners`'."""
     blobs, catalogue, nvram = images.blobs, images.catalogue, Nvram(images.blobs)
+    note = f"{alias.download}, {_note(pin)}" if alias.download else _note(pin)
     with blobs.protecting(), blobs.records.surely():
         content = catalogue.resolve(pin.image).version
         files = nvram.of(pin.image, content)
         if not catalogue.has(pin.name):
-            nvram.adopt(files, first := blobs.branch(content, _note(pin)))
-            catalogue.add(pin.name, first.blob, about=pin.about, tags=tags)
+            nvram.adopt(files, first := blobs.branch(content, note))
+            catalogue.add(pin.name, first.blob, about=pin.about, tags=alias.tags)
         image, latest = catalogue.resolve(pin.name)
-        if image.owner in owners or not (_is_offered(latest) or is_copy(latest.note, pin.origin, pin.name)):
+        if image.owner in owners or not _is_related(latest, pin, alias):
             hint = f"luc image clone {pin.name} OTHER there keeps it; then luc image rm {pin.name}"
             raise AlreadyExists(f"an unrelated image is called {pin.name}", hint=hint)
-        if latest.note != _note(pin):
-            latest = images.add_version(image, content, pin.about, _note(pin))
+        if latest.note != note:
+            latest = images.add_version(image, content, pin.about, note)
         nvram.adopt(files, latest)
-        catalogue.set_image_tags(image.blob, tags)
+        catalogue.set_image_tags(image.blob, alias.tags)
+
+
+def _is_related(version: Version, pin: Pin, alias: Alias) -> bool:
+    has_same_source = bool(alias.download) and version.note.split(",")[0] == alias.download.split(",")[0]
+    return has_same_source or _is_offered(version) or is_copy(version.note, pin.origin, pin.name)
 
 
 def _is_offered(version: Version) -> bool:

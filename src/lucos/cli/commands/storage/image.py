@@ -14,7 +14,14 @@ from lucos.api import requests
 from lucos.api.answers import ImageDetails, ImageRow, ImageVersion
 from lucos.api.client import Client
 from lucos.cli.commands.storage.image_disks import Reference, add_to
-from lucos.cli.commands.storage.image_sites import remove_in_all_sites, warn_of_sites
+from lucos.cli.commands.storage.image_sites import (
+    offer,
+    offers,
+    remove_in_all_sites,
+    update_offer,
+    warn_of_sites,
+    without_namesakes,
+)
 from lucos.cli.commands.storage.image_sources import fetch, source
 from lucos.cli.commands.storage.salvage import Salvage, fail_if_unreadable
 from lucos.cli.image_client import ImageClient
@@ -78,6 +85,7 @@ def _notes(row: ImageRow) -> list[str]:
         "memory": "memory of a VM",
         "seal": "disk of a checkpoint",
         "job": "file of a job",
+        "pin": "pinned for several sites",
     }
     kept = kinds.get(about.get("of", ""), f"template of {about['template']}" if "template" in about else "")
     return [note for note in (row.serving and "served", kept, *_boots(about), needs, *tags) if note]
@@ -165,6 +173,7 @@ def import_(
     for each in made:
         if as_version:
             print(f"imported {each.name}@{each.version}: {size(each.size_bytes)}")
+            update_offer(images.agent_at(""), name)
         else:
             sizes = f"{size(each.size_bytes)}, of it {size(each.data_bytes)} data"
             print(f"imported {each.name}: {sizes}", *_boots(each.about), sep=", ")
@@ -244,7 +253,7 @@ def image_ls(
         found = images.call(requests.Images(everything, usage, tags_of(tags)))
         if not local:
             others = images.of_other_sites(requests.SiteImages(everything, tags_of(tags)))
-            found.images.extend(others.images)
+            found.images.extend(without_namesakes(others.images) if output is Format.TABLE else others.images)
             warn_of_sites(others.errors)
     empty = "no image; luc image import FILE makes one of a disk file, luc image build mini a tiny Linux"
     if tags:
@@ -301,6 +310,7 @@ def revert(reference: Reference, yes: Yes = False) -> None:
             confirm(f"revert {found.name} to {reference}{lost}", yes)
         latest = images.call(requests.RevertImage(reference))
     print(f"{latest.name}@{latest.version} is the latest version")
+    update_offer(images.agent_at(""), latest.name)
 
 
 @command(image, "luc image log debian", "luc image log debian --format json")
@@ -355,6 +365,7 @@ def tag(
         else:
             tags = images.call(requests.TagImage(name, tags_of(add), tags_of(remove)))
             print(f"{name} has the tags {', '.join(tags)}" if tags else f"{name} has no tags")
+    update_offer(images.agent_at(""), name)
 
 
 @command(image, "luc image rm web", "luc image rm web@3 --yes", "luc image rm web@stable")
@@ -448,8 +459,12 @@ def pull(
         f"copied {name}@{pulled.version}: {size(offer.size_bytes)}, {size(pulled.sent_bytes)} transferred"
     )
     print(copied if pulled.changed else f"{name} is up to date")
+    if as_version:
+        update_offer(here, name)
 
 
 command(image, "luc image fetch debian:13 --update")(fetch)
+command(image, "luc image offer debian --for-sites tag:shop", "luc image offer debian --undo")(offer)
+command(image, "luc image offers")(offers)
 image.add_typer(source, name="source")
 add_to(image)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from lucos.cli.commands.storage.image_sites import update_offer
 from lucos.cli.image_client import ImageClient
 from lucos.cli.output.columns import size
 from lucos.cli.output.render import byte_bar, say
@@ -117,6 +118,7 @@ def commit(
             return
         changed = images.blobs.changed_bytes(images.blobs.snapshot(before), images.blobs.snapshot(version))
         print(f"committed {name}@{version.number}: {size(changed)} changed")
+    update_offer(ImageClient().agent_at(""), name)
 
 
 def prefetch(reference: Reference) -> None:

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
+from lucos.cli.commands.storage.image_sites import update_offer
 from lucos.cli.invocation import Cli, PlainCli
 from lucos.cli.options import group
 from lucos.cli.output.render import Column, working
@@ -33,6 +34,7 @@ def fetch(
     stored = f"{image.image}@{image.version}"
     if image.changed:
         print(f"downloaded and verified {stored}")
+        update_offer(cli.client, image.image)
     else:
         print(
             f"{stored} is up to date" if update else f"{stored} is stored; --update looks for a newer build"
