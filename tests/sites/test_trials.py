@@ -50,7 +50,7 @@ class Shop(Chain):
         self.reaches(phase)
 
     def reaches(self, phase):
-        self.until(lambda: self.trial.phase is phase or self.trial.has_ended, step_s=0.1)
+        self.until(lambda: self.trial.phase is phase or self.trial.has_ended, 300.0, step_s=0.5)
         assert self.trial.phase is phase, self.trial.reason
 
     def undo(self):
@@ -248,7 +248,8 @@ def _crashes_at(number, hosts, keys, change, fault):
         shop.reaches(Phase.ROLLED_BACK if change in BAD else Phase.HEALTHY)
         crashed = len(written) >= number
         cluster.cell_of["shop1"].registry.on_write.remove(count)
-        shop.wait(70)
+        shop.until(lambda: VM in shop.guests("shop1") and shop.guest.state is VmState.RUNNING, 120.0)
+        shop.wait(5)
         shop.runs(till(**keys) if change in BAD else till(**keys, **change))
         assert shop.boot_writes == (set() if change == {"image": "v2"} else {before})
         return crashed

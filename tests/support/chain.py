@@ -2,6 +2,7 @@
 
 import asyncio
 
+from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Resources
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.federation import Federation
@@ -30,7 +31,8 @@ class Chain(Federation):
             between_rtt_ms=40.0,
             registry="voters",
         )
-        self.cluster = SimulatedCluster(seed, platform, overlay="oracle", **options)
+        fleet = FleetSettings(disks_stay=True)
+        self.cluster = SimulatedCluster(seed, platform, overlay="oracle", fleet=fleet, **options)
         self.fleet, self.ran_bad = self.cluster.fleet, set()
         self.fleet.on_run.append(self._hang_if_bad)
         super().__init__(self.cluster, hidden=self.shops)

@@ -19,6 +19,7 @@ from lucos.hypervisors.common.checkpoints import MARK, Checkpoints
 from lucos.hypervisors.common.guest import fsfreeze
 from lucos.hypervisors.libvirt.guest.agent import GuestAgents, NoAgent
 from lucos.model import VmSpec, VmState
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.storage import protocol
 from support.virtual_time import in_virtual_time
 
@@ -214,6 +215,14 @@ def test_a_single_vm_may_be_slow_to_pause(tmp_path: Path) -> None:
     host = Paused(tmp_path, flush_s=200.0)
     assert in_virtual_time(host.checkpoints.take(Checkpoint(1, VM)))[0].images
     assert host.state is VmState.RUNNING
+
+
+def test_a_checkpoint_of_the_boot_disk_saves_no_data_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = {"a": (VM, ""), "b": (f"sales{OF_DISK}", "")}
+    monkeypatch.setattr("lucos.hypervisors.common.checkpoints.names_of", lambda *_: names)
+    assert not in_virtual_time(Paused(tmp_path).checkpoints.take(Checkpoint(1, VM, boot_only=True)))[0].images
 
 
 def test_a_hold_ends_also_if_the_drive_has_turned_read_only(
