@@ -34,13 +34,22 @@ class Chain(Federation):
         fleet = FleetSettings(disks_stay=True)
         self.cluster = SimulatedCluster(seed, platform, overlay="oracle", fleet=fleet, **options)
         self.fleet, self.ran_bad = self.cluster.fleet, set()
-        self.fleet.on_run.append(self._hang_if_bad)
+        self.fleet.on_run.extend((self._hang_if_bad, self._allow_namesakes))
         super().__init__(self.cluster, hidden=self.shops)
 
     def _hang_if_bad(self, domain):
         if is_bad(domain.spec):
             self.fleet._hung.add(domain)
             self.ran_bad.add(self.cluster.cell_of[domain.host.name].name)
+
+    def _allow_namesakes(self, _domain):
+        """The fleet takes VMs of one name for one VM. Here only two in one site are a fault."""
+
+        def is_in_one_site(text):
+            hosts = text.partition(" runs on ")[2].split(", ")
+            return len({self.cluster.cell_of[host] for host in hosts}) < len(hosts)
+
+        self.fleet.broken[:] = filter(is_in_one_site, self.fleet.broken)
 
     @property
     def now_s(self):

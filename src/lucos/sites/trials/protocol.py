@@ -12,6 +12,7 @@ after an interruption the checks start again, with their full time.
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -95,7 +96,9 @@ class Steps:
     async def _begin(self, trial: Trial) -> Next:
         site = self._site
         text = (await site.settings(trial)).window
-        window, waiting = window_of(text), Next(trial.to(Phase.WAITING, f"for its window {text}"), RETRY_S)
+        window = window_of(text)
+        zone = "" if window.zone else f" {datetime.fromtimestamp(site.unix_s()).astimezone():%Z}"
+        waiting = Next(trial.to(Phase.WAITING, f"for its window {text}{zone}"), RETRY_S)
         if not window.is_open(site.unix_s()) and await site.exists(trial):
             return waiting
         baseline = await site.prepare(trial)
