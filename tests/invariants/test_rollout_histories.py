@@ -5,13 +5,13 @@ from random import Random
 from statistics import mean
 
 import pytest
-from support.chain_terminal import chain_terminal
 
 from lucos.api import requests
 from lucos.model import VmState
 from lucos.model.vefile import VeFile
 from lucos.simulator.pin_store import PIECES
 from lucos.sites.trials.records import TRIALS, Phase
+from support.chain_terminal import chain_terminal
 
 OFFICES = ("hq", "depot")
 SEEDS = int(os.environ.get("LUC_ROLLOUT_SEEDS", "4"))
@@ -50,8 +50,6 @@ def loads_without_the_primary(sites):
         cluster, cut = chain.cluster, chain.shops[1::10]
         roll_out(chain, "v1")
         converge(chain, "v1", chain.shops)
-        for cell in cluster.cells:
-            cell.pins.upload_s = 5.0
         for site in cut:
             cluster.cut([site])
         nodes, began_s = cluster.simulation.nodes, chain.now_s

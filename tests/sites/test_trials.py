@@ -11,7 +11,7 @@ from lucos.common.errors import InputError
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
-from lucos.environments.vefile.update import check_warnings, checks_of
+from lucos.environments.vefile.update import MANAGED, check_warnings, checks_of, has_unused_checks
 from lucos.model import VmState
 from lucos.model.ve.calendar import window_of
 from lucos.model.ve.edits import Edits
@@ -289,3 +289,8 @@ def test_the_plan_warns_unless_a_vm_has_a_check_or_a_published_port():
     assert not check_warnings(published)
     assert "no health check" in check_warnings(parse_ve(till()))[0]
     assert "reaches all sites" in check_warnings(parse_ve(till(vm='check = "none"')))[0]
+
+
+def test_only_a_rollout_uses_checks():
+    assert has_unused_checks(parse_ve(till()))
+    assert not has_unused_checks(parse_ve(f"{MANAGED}\n{till()}"))

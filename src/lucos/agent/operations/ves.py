@@ -46,6 +46,7 @@ from lucos.environments.messages import (
 from lucos.environments.ownership import select
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.specs import likely_renames
+from lucos.environments.vefile.update import has_unused_checks
 from lucos.environments.workflows.boot_order import checked_after
 from lucos.hosts.lans.hosts import check_grants
 from lucos.hypervisors.ssh_host_keys import with_host_seed
@@ -280,6 +281,8 @@ async def checked(
     if warn:
         if not is_edit:
             await warn_of_cpus(context, ve)
+        if has_unused_checks(ve):
+            await context.warn(ve.name, "check and [update] have no effect without each_site in [ve]")
         if why := await missing_backup_target(context, ve):
             await context.warn(ve.name, f"{ve.name} gets no backups: {why}; luc backup target add adds one")
         for lack in examine_replicas(context.agent, ve.vms):

@@ -4,12 +4,28 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.common.errors import InputError
 from lucos.common.plain import listed
 from lucos.common.texts import parse_toml
+from lucos.environments.vefile.reader import check_shape
 from lucos.environments.vefile.text import names_in, short
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import TCP
 from lucos.model.ve.update import AGENT, NONE, HealthCheck, Update
+
+MANAGED = "# Managed by rollout"
+"""Starts the file that a site gets from a rollout."""
+
+
+def has_unused_checks(ve: VirtualEnvironment) -> bool:
+    if ve.source.startswith(MANAGED) or not ("check" in ve.source or "update" in ve.source):
+        return False
+    try:
+        check_shape(ve.source)
+    except InputError:  # an API client may send any text as the source
+        return False
+    tables = parse_toml(ve.source)
+    return "update" in tables or any("check" in group for group in tables["vm"])
 
 
 def update_of(ve: VirtualEnvironment) -> Update:
@@ -34,7 +50,7 @@ def checks_of(ve: VirtualEnvironment, *, is_new: bool = False) -> dict[str, list
 
 
 def check_warnings(ve: VirtualEnvironment) -> list[str]:
-    """What the plan of a rollout says about VMs without a health check."""
+    """What the plan of a rollout says about VMs without a health check, and about standby copies."""
     checks, stated, warnings = checks_of(ve), checks_of(ve, is_new=True), []
     if vms := [vm for vm in checks if checks[vm] == [HealthCheck(AGENT)] and not stated[vm]]:
         warnings.append(
@@ -45,4 +61,6 @@ def check_warnings(ve: VirtualEnvironment) -> list[str]:
         warnings.append(
             f'{listed(vms, 3)}: with check = "none", an image that does not boot reaches all sites'
         )
+    if ve.reliability.standby:
+        warnings.append(f"a site's standby copy starts only after luc site protect SITE/{ve.name}")
     return warnings

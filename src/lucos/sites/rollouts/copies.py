@@ -12,6 +12,7 @@ from lucos.control.components import AgentComponents
 from lucos.control.federation.directory import Directory
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.each_site import Template
+from lucos.environments.vefile.update import MANAGED
 from lucos.model.vefile import VeFile
 from lucos.sites.copies.pins import Pin
 from lucos.sites.names.memory import recall
@@ -21,7 +22,7 @@ from lucos.sites.trials.records import TRIALS
 
 
 def _mark(rollout_id: str, site: str) -> str:
-    return f"# Managed by rollout {rollout_id} in {site} "
+    return f"{MANAGED} {rollout_id} in {site} "
 
 
 def file_for(template: Template, rollout_id: str, site: str, pins: Mapping[str, Pin]) -> VeFile:
