@@ -10,7 +10,8 @@ from lucos.api import requests as r
 from lucos.common.errors import AlreadyExists, Forbidden, InputError, Refused, UnknownObject
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.ves import VES
-from lucos.model import Hardware, Platform, Resources, VmSpec
+from lucos.model import CloudInit, Hardware, Platform, Resources, VmSpec
+from lucos.model.ve.edits import Edits
 from lucos.model.vefile import VeFile
 from lucos.model.vm.nics import nic_numbers, nics_of
 from lucos.model.vm.template import template_of
@@ -140,6 +141,31 @@ def test_a_template_has_exactly_the_hardware_of_its_vm(luc):
     luc.root(r.CloneImage(vm.id, "base", template=template_of(vm)))
     about = luc.root(r.ImageInfo("base")).about
     assert Hardware().settled(about) == vm.hardware.settled({"firmware": "uefi"})
+
+
+def test_each_version_of_a_template_makes_new_instances(luc):
+    add_image(luc.agent.config, "base")
+    add_image(luc.agent.config, "shop.db", about={"of": "vm"})
+    for number, generation in ((2, ""), (3, "later")):
+        vm = VmSpec("shop.db", "shop", "", cloud_init=CloudInit(generation=generation))
+        order = partial(r.CloneImage, vm.id, template=template_of(vm), as_version=True)
+        assert luc.root(order("base")).version == number
+    assert len({luc.root(r.ImageInfo(f"base@{n}")).about.get("template_id") for n in (1, 2, 3)}) == 3
+    with pytest.raises(Refused, match="takes versions"):
+        luc.root(order("shop.db"))
+
+
+@pytest.mark.slow
+def test_an_owner_needs_quota_for_both_boot_disks_and_a_readable_image(luc):
+    luc.root(r.SetQuota("anna", cpus=2, disk_gib=3))
+    luc.anna(r.Run(file=ve_file("shop", "disk_gib = 2")))
+    add_image(luc.agent.config, "private", owner="bob")
+    with pytest.raises(Refused, match="the quota of anna"):
+        luc.anna(r.Edit("shop", Edits(reimage=True)))
+    luc.root(r.SetQuota("anna", cpus=2, disk_gib=4))
+    with pytest.raises((Forbidden, UnknownObject), match="private"):
+        luc.anna(r.Edit("shop", Edits(image="private")))
+    assert luc.anna(r.Edit("shop", Edits(reimage=True))).proposal.reimaged == ("shop.db",)
 
 
 def test_the_other_nics_keep_their_macs_and_names(luc):

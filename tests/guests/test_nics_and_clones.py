@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from copy import copy
 
 import pytest
@@ -65,6 +66,39 @@ def test_a_vm_with_changed_nics_migrates_resumes_and_becomes_a_template(lab: Gue
     lab.luc("launch", image, twin.ve)
     (row,) = json.loads(lab.luc("ps", twin.ve, "-o", "json"))
     assert (row["cpu"], row["memory_mib"]) == (2, 128)
+
+
+def test_a_vm_gets_a_new_version_of_its_image_and_its_old_disk_back(lab: GuestLab, twin, mini):
+    def mark(disk, word):
+        lab.sh(f"echo {word} | dd of=/dev/{disk} bs=512 seek=2000000 conv=sync,fsync")
+
+    def marks():
+        return lab.sh(
+            "for d in a b; do dd if=/dev/vd$d skip=2000000 count=1 2>/dev/null | head -c 4; done"
+        ).split()
+
+    image = lab.image(mini)
+    lab.run("[network]\n" + DISK.format(lab.name), image=image, disk_gib=1, durability="replicated")
+    before = macs(lab)
+    mark("vda", "new")
+    assert f"{image}@2" in lab.luc("template", lab.ve, image, "--as-version")
+    assert "nothing to do" in lab.luc("plan", str(lab.file))
+    mark("vda", "old")
+    mark("vdb", "one")
+    lab.luc("checkpoint", "create", lab.ve)
+    text = lab.file.read_text().replace(image, f"{image}@2")
+    lab.file.write_text(text.replace("disk_gib = 1", "disk_gib = 2"))
+    assert "--replace-disks" in lab.attempt("apply", "-y", str(lab.file)).stderr
+    print(said := lab.luc("apply", "-y", "--replace-disks", str(lab.file)))
+    assert (marks(), macs(lab), int(lab.sh("cat /sys/block/vda/size"))) == (["new", "one"], before, 2**22)
+    mark("vdb", "two")
+    lab.luc("trash", "restore", "disk", re.search(r"restore disk (\w+)", said)[1], "-y")
+    assert marks() == ["old", "two"]
+    lab.luc("set", lab.ve, "--reimage", "-y")
+    assert marks() == ["new", "two"]
+    lab.luc("checkpoint", "restore", lab.ve, "-y")
+    assert marks() == ["old", "one"]
+    lab.luc("rm", "-y", lab.ve)
 
 
 def test_debian_gets_new_nics_and_its_clone_a_new_identity(lab: GuestLab, twin):

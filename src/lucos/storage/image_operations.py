@@ -38,6 +38,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.tags import changed_tags, checked_tags, has_tags
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.template import version_note
 from lucos.model.vm.volume import may_be_volume, seal_of, sealed
 from lucos.storage.backups.known_targets import KnownTargets
 from lucos.storage.backups.recovery import Recovery
@@ -293,6 +294,10 @@ class ImageOperations:
         self.bring_up_to_date(request.reference)
         source = self.images.catalogue.resolve(request.reference).image
         about = request.template.about(source.about) if request.template else {}
+        if request.as_version:
+            note = version_note(about) if about else f"from {request.reference}"
+            made = self.images.clone_as_version(request.reference, request.image, about, note)
+            return self._version_answer(*made)
         found = self.images.clone(request.reference, request.image, owner=self._user, tags=tags, about=about)
         return self._version_answer(*found, modified_bytes=self._left_out_bytes(request.reference))
 

@@ -39,7 +39,7 @@ from lucos.images.stores.base import StoreFull
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.outages import paced, patient_progress, retried
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import TRASH_SUFFIX, seal_of
+from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume, seal_of
 
 DOWNLOADS = "downloads"
 SENDING = "sending"
@@ -251,6 +251,18 @@ class Library:
                 nvram.adopt(files, self.blobs.latest(blob))
             self.catalogue.add(name, blob, parts=found.image.parts, about=about, owner=owner, tags=tags)
         return found
+
+    def clone_as_version(self, source: str, name: str, about: dict[str, str], note: str) -> Reference:
+        """Make a version of another image the next version of `name`. Returns the new version."""
+        image, found = self.catalogue.get(name), self.catalogue.resolve(source)
+        if "of" in image.shown_about or may_be_volume(name):
+            raise Refused(f"{name} is not an image that takes versions", hint="luc image ls lists those")
+        found.version.check_has_data(source)
+        with self.blobs.protecting():
+            version = self.add_version(image, found.version, found.image.plain_about | about, note)
+            nvram = Nvram(self.blobs)
+            nvram.adopt(without_tpm(nvram.of(source, found.version)), version)
+        return Reference(image, version)
 
     def diff(self, before: str, after: str) -> Iterator[tuple[int, int]]:
         """(offset, size) in bytes of what differs, by whole chunks."""

@@ -22,6 +22,10 @@ options:
     description: Allow a change that removes VMs which the file no longer has. Else such a change fails.
     type: bool
     default: false
+  replace_disks:
+    description: Allow a changed image to replace boot disks. Else such a change fails.
+    type: bool
+    default: false
   timeout:
     description: Stop waiting after this many seconds, and fail. The hosts go on.
     type: int
@@ -92,6 +96,7 @@ def main():
             "path": {"type": "path"},
             "content": {"type": "str"},
             "remove_vms": {"type": "bool", "default": False},
+            "replace_disks": {"type": "bool", "default": False},
             "timeout": {"type": "int"},
             "executable": {"type": "path", "default": "luc"},
         },
@@ -113,9 +118,15 @@ def main():
     if proposal["removed"] and not given["remove_vms"]:
         gone = ", ".join(proposal["removed"])
         module.fail_json(msg=f"the file no longer has {gone}; remove_vms: true allows that", **result)
+    reimaged = ", ".join(proposal.get("reimaged", ()))
+    if reimaged and not given["replace_disks"]:
+        module.fail_json(
+            msg=f"{reimaged} would get a new boot disk; replace_disks: true allows that", **result
+        )
     if lines and not module.check_mode:
+        consent = ["--yes", "--replace-disks"] if reimaged else ["--yes"]
         timeout = [] if given["timeout"] is None else ["--timeout", str(given["timeout"])]
-        luc(module, "apply", path, "--yes", "--revision", proposal["revision"], *timeout)
+        luc(module, "apply", path, *consent, "--revision", proposal["revision"], *timeout)
     module.exit_json(changed=bool(lines), **result)
 
 

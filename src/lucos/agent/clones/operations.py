@@ -154,7 +154,7 @@ async def create(context: Context, draft: Draft, *, dry_run: bool = False) -> re
 @operation(
     requests.CreateTemplate,
     needs=Permission.OPERATE,
-    owners=rule("image", growth.create_template, vm=Scope.target),
+    owners=rule("image", growth.create_template, vm=Scope.target, as_version=None),
 )
 async def create_template(context: Context, request: requests.CreateTemplate) -> requests.CreatedTemplate:
     image, original = request.image, await _original(context, request.vm)
@@ -166,12 +166,18 @@ async def create_template(context: Context, request: requests.CreateTemplate) ->
         raise Refused(f'{vm.id} has disk = "fresh", which is not kept', hint=hint)
     if not is_ve_name(image):
         raise InputError(f"{image!r} cannot be the name of a template", hint=f"use {VE_NAME_RULE}")
-    with suppress(UnknownObject):
+    if request.as_version:
         await context.agent.check_image(image)
-        raise AlreadyExists(f"there is an image {image} already", hint="choose another name")
+    else:
+        with suppress(UnknownObject):
+            await context.agent.check_image(image)
+            hint = "--as-version adds a version to it; or choose another name"
+            raise AlreadyExists(f"there is an image {image} already", hint=hint)
     async with _snapshot(context, original) as versions:
         source = versions.get(vm.id, vm.image)
-        await in_worker(context, requests.CloneImage(source, image, template=template_of(vm)))
+        order = requests.CloneImage(source, image, template=template_of(vm), as_version=request.as_version)
+        made = await in_worker(context, order)
+    image = f"{image}@{made.version}" if request.as_version else image
     notes = [f"{image} has all files of {vm.id}, also its accounts and authorized keys"]
     if vm.disks:
         notes.append(f"left out: data disks ({listed([disk.name for disk in vm.disks], 8)})")

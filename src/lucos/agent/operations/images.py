@@ -42,7 +42,14 @@ _by_worker(requests.ExportImage, Permission.OPERATE, rule("salvage offset events
 _by_worker(
     requests.CloneImage,
     Permission.OPERATE,
-    rule("image", growth.clone_image, reference=Scope.image, tags=Scope.image_tags, template=None),
+    rule(
+        "image",
+        growth.clone_image,
+        reference=Scope.image,
+        tags=Scope.image_tags,
+        template=None,
+        as_version=None,
+    ),
 )
 _by_worker(requests.TagVersion, Permission.OPERATE, rule("tag", reference=Scope.own_image))
 _by_worker(requests.TagImage, Permission.OPERATE, rule("remove", image=Scope.own_image, add=Scope.image_tags))

@@ -84,7 +84,11 @@ class CreatedTemplate(msgspec.Struct, frozen=True):
 
 
 class CreateTemplate(Request[CreatedTemplate], frozen=True):
-    """Make an `image` of a VM's boot disk, with the VM's hardware and size as defaults."""
+    """Make an `image` of a VM's boot disk, with the VM's hardware and size as defaults.
+
+    `as_version`: make the next version of `image`, which keeps its defaults.
+    """
 
     vm: str
     image: str
+    as_version: bool | msgspec.UnsetType = msgspec.UNSET

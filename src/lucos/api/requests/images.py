@@ -161,12 +161,16 @@ class RemoveOffer(Request[None], frozen=True):
 
 
 class CloneImage(Request[answers.ImageVersion], frozen=True):
-    """Clone a version as the new `image`. Returns the source version."""
+    """Clone a version as the new `image`. Returns the source version.
+
+    `as_version`: make the next version of `image` instead, and return that.
+    """
 
     reference: str
     image: str
     tags: Tags = ()
     template: Template | None = None
+    as_version: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class RevertImage(Request[answers.ImageVersion], frozen=True):

@@ -31,6 +31,7 @@ from lucos.disks.state.served_disks import Dial, ServedDisks
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.forgotten import drop_forgotten
 from lucos.images.peers import Peers
+from lucos.images.stores import StoreAway
 
 SAVED = "saved in the background"
 """The note of background saves. Users can type the same text, so code checks `Version.interim`."""
@@ -93,7 +94,10 @@ class GuestDisks(ServedDisks):
 
     def describe(self, image: str) -> dict[str, str]:
         """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
-        return self.creator.describe(image)
+        try:
+            return self.creator.find(image).image.about
+        except StoreAway:  # this host may have a copy of only the name's record
+            return self.creator.describe(image)
 
     def replicate(self, disk: str, owner: str, policy: Policy) -> None:
         """Enable a disk's replication, or disable it if `owner` is empty; see `DiskRecord.owner`."""

@@ -20,6 +20,7 @@ from lucos.images.stores.base import NoObject
 from lucos.model.image_source import BUILT_IN
 from lucos.model.ready import ready
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.template import origin_in
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, TRASH_SUFFIX, may_be_volume, seal_image, seal_of
 
 NAMED_MAX = 20
@@ -138,6 +139,10 @@ class Catalogue:
         found = self.listed(reference)
         if "@" in reference and (seal := found.version.awaited_seal):
             return self._sealed(found.image, seal, reference)
+        if origin := origin_in(found.version.note):
+            return found._replace(
+                image=msgspec.structs.replace(found.image, about=found.image.about | origin)
+            )
         return found
 
     def listed(self, reference: str) -> Reference:

@@ -15,6 +15,7 @@ from lucos.model.vm.fields import Cpu, MemoryMib
 from lucos.model.vm.hardware import TUNING, Hardware
 
 TEMPLATE, _ID = "template", "template_id"
+_NOTE = re.compile(r"template of (\S+) \(([0-9a-f]{8})\)")
 # Their cloud images name the default account after the distribution.
 _DISTRIBUTION = re.compile(r"(?<![a-z])(debian|ubuntu|fedora|rocky|almalinux|alpine)(?![a-z])")
 
@@ -44,6 +45,15 @@ class Template(msgspec.Struct, frozen=True):
         return {key: str(value).lower() for key, value in values.items()} | origin
 
 
+def version_note(about: Mapping[str, str]) -> str:
+    """An image's metadata never changes, so each later version has its origin in its note."""
+    return f"template of {about[TEMPLATE]} ({about[_ID]})"
+
+
+def origin_in(note: str) -> dict[str, str]:
+    return {TEMPLATE: found[1], _ID: found[2]} if (found := _NOTE.fullmatch(note)) else {}
+
+
 def account_of(vm: VmSpec) -> str:
     """The account that has the VM's ssh keys; "" if unknown. Cloud images refuse root."""
     if vm.cloud_init and vm.cloud_init.user:
@@ -53,7 +63,7 @@ def account_of(vm: VmSpec) -> str:
 
 
 def template_of(vm: VmSpec) -> Template:
-    return Template(vm.id, vm.instance_id, vm.cpu, vm.memory_mib, vm.hardware, account_of(vm))
+    return Template(vm.id, vm.cloud_instance_id, vm.cpu, vm.memory_mib, vm.hardware, account_of(vm))
 
 
 def with_own_identity(vm: VmSpec, about: Mapping[str, str]) -> VmSpec:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import typer
+from msgspec import UNSET
 
 from lucos.api import requests
 from lucos.cli.invocation import Cli
@@ -44,14 +45,18 @@ def clone(
     cli.report([*cloned.vms])
 
 
-@command(app, "luc template wiki wiki-base")
+@command(app, "luc template wiki wiki-base", "luc template wiki wiki-base --as-version")
 def template(
     cli: Cli,
     vm: Annotated[str, "A VM, running or stopped."],
     image: Annotated[str, "The name of the new image."],
+    as_version: Annotated[bool, "Make it the next version of the image of that name."] = False,
 ) -> None:
     """Make an image of a VM, with its hardware and size as defaults for luc launch."""
-    made = cli.act(requests.CreateTemplate(vm, image), f"copying {vm}")
+    made = cli.act(requests.CreateTemplate(vm, image, as_version or UNSET), f"copying {vm}")
     for note in made.notes:
         say(note)
-    cli.show(made, lambda: [f"{image} is a template: luc launch {image} NAME starts a VM from it"])
+    use = f"luc launch {image} NAME starts a VM from it"
+    if as_version:
+        use += f", and luc set VM --image {made.image} gives it to an existing VM"
+    cli.show(made, lambda: [f"{made.image} is a template: {use}"])
