@@ -104,7 +104,8 @@ class DataChecks:
                 )
 
     def _on_edit(self, request: requests.Edit) -> Check:
-        yield
+        edited = yield
+        self._expect(dict.fromkeys(edited.proposal.reimaged, frozenset()), "a new image")
         if (now := self._cluster.ves().get(ve_of(request.target))) and staying(now):
             said, has = (
                 {it.id: (it.memory_mib, it.disk_gib, it.notes, volumes_of([it])) for it in vms}
@@ -113,8 +114,10 @@ class DataChecks:
             if said != has:
                 self._fail("the stored file", f"it says {said}, and the record {has}")
 
-    def _on_apply(self, _: requests.Apply) -> Check:
-        return self._keeps_disks(vm for name in self._back for vm in self._vms(name))
+    def _on_apply(self, request: requests.Apply) -> Check:
+        new: dict[str, Writes] = dict.fromkeys(request.reimage or (), frozenset())
+        yield from self._keeps_disks(vm for name in self._back if name not in new for vm in self._vms(name))
+        self._expect(new, "a new image")
 
     def _on_delete(self, request: requests.Delete) -> Check:
         return self._keeps_disks(self._vms(request.target)) if request.keep_disks else self._undoable()

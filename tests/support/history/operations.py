@@ -62,14 +62,32 @@ def launch(draw: Draw) -> Command:
 @draws(requests.Apply, 3)
 def apply(draw: Draw) -> Command:
     file, refusals = draw.file(draw.ve(RUNNING, STOPPED)), (*PLACES, Refusal.CHANGE)
+    ve = parse_ve(file.text)
+    reimage = () if draw.number % 3 else tuple(vm.id for vm in ve.vms)
     try:
-        proposal = draw.ask(requests.Plan(file=file))
+        proposal = draw.ask(requests.Plan(file=file, reimage=reimage))
     except LucError:
         return Command(requests.Plan(file=file), refusals=refusals)
-    ve = parse_ve(file.text)
-    request = requests.Apply(file=file, plan=proposal.plan, revision=proposal.revision)
-    back = sorted({vm.id for vm in ve.vms} ^ {*draw.state.members(ve.name)})
-    return Command(request, lambda state: state.define(ve), back, refusals)
+    request = requests.Apply(
+        file=file, plan=proposal.plan, revision=proposal.revision, reimage=proposal.reimaged
+    )
+    back = sorted({vm.id for vm in ve.vms} ^ {*draw.state.members(ve.name)} | {*proposal.reimaged})
+
+    def effect(state: State) -> None:
+        halted = [vm for vm in proposal.reimaged if state.members(vm, PAUSED, SUSPENDED)]
+        state.define(ve)
+        for vm in halted:
+            state.set(vm, state=ANY, host=ANY)
+
+    return Command(request, effect, back, refusals)
+
+
+def _reimage(vm: str) -> Command:
+    def effect(state: State) -> None:
+        state.may_move(state.vms)
+        state.set(vm, PAUSED, SUSPENDED, state=ANY)
+
+    return Command(requests.Edit(vm, Edits(reimage=True)), effect, [vm], PLACES)
 
 
 @draws(requests.Edit, 4)
@@ -94,6 +112,8 @@ def edit(draw: Draw) -> Command:
             )
         )
     edits = draw.pick(choices)
+    if draw.number % 3 == 0:
+        return _reimage(name)
 
     def effect(state: State) -> None:
         now = state.vms.get(name, vm)
@@ -411,6 +431,7 @@ def recover(draw: Draw) -> Command:
 
     def effect(state: State) -> None:
         state.may_move(state.vms)
+        state.set(volume, disk_gib=ANY)  # a former boot disk returns with its size
         if volume.endswith(OF_DISK):
             state.set_disk(volume.removesuffix(OF_DISK), size_gib=ANY)
 

@@ -104,6 +104,7 @@ class StorageHistory:
                 self.rename()
         self.save_memory()
         self._recover()
+        self.reimage()
 
     def _weights(self) -> dict[Callable[[], None], float]:
         runs, several = bool(self.guests), len(self.hosts) > 1
@@ -402,6 +403,26 @@ class StorageHistory:
             self._attach(new, guest.host, former=guest.disk)
         self._check()
 
+    def reimage(self) -> None:
+        """A volume gets an image of another size. Each task runs twice, and backups continue."""
+        if not (able := [name for name in self.volumes if name in self.safe]):
+            return
+        volume, image, trashed = self.random.choice(able), "newer", f"former{TRASH_SUFFIX}"
+        data = self.random.randbytes((CHUNKS + self.random.choice((-1, 1))) * CHUNK)
+        self._note("reimage", volume)
+        self._some_host().with_store(lambda blobs: _import(blobs, image, data))
+        if volume in self.guests:
+            self._stop(volume)
+        for verb, name, source in ((Verb.RENAME, trashed, volume), (Verb.REVERT, volume, image)):
+            task = protocol.Change(ImageTask(verb, name, source, self._token()))
+            for _ in range(2):
+                self._some_host().ask(task)
+        self.data, self.guests = {trashed: self.data[volume], volume: data}, {}
+        self._attach(volume, self._some_host())
+        self.write(volume)
+        self.back_up()
+        self._check()
+
     def save_memory(self) -> None:
         """Save a VM's memory to a volume, and read it back. Only a full drive may prevent that."""
         host, spec, image = self.hosts[-1], VmSpec("mem.vm", "mem", ""), sealed("mem.vm", "0" * 16)
@@ -682,10 +703,11 @@ class StorageHistory:
 
 
 def _read_image(blobs: Blobs, name: str) -> bytes:
-    return blobs.snapshot(Catalogue(blobs).resolve(name).version).read(0, CHUNKS * CHUNK)
+    version = Catalogue(blobs).resolve(name).version
+    return blobs.snapshot(version).read(0, version.size_bytes)
 
 
 def _import(blobs: Blobs, name: str, data: bytes) -> None:
     chunks = enumerate(data[at : at + CHUNK] for at in range(0, len(data), CHUNK))
     with blobs.protecting():
-        Catalogue(blobs).add(name, blobs.create(CHUNKS * CHUNK, chunk_bytes=CHUNK, chunks=chunks))
+        Catalogue(blobs).add(name, blobs.create(len(data), chunk_bytes=CHUNK, chunks=chunks))
