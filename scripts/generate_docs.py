@@ -194,6 +194,10 @@ def api_structs() -> str:
     return "\n".join(section(struct) for struct in structs)
 
 
+def _as_json(default: object) -> str:
+    return "left out" if default is msgspec.UNSET else msgspec.json.encode(default).decode()
+
+
 def operations() -> str:
     """A table of the API operations; arguments with a default may be left out."""
     rows = ["| op | args | result | needs | id | |", "| --- " * 6 + "|"]
@@ -201,7 +205,7 @@ def operations() -> str:
         fields = [
             field.name
             if field.required
-            else f"{field.name} = {msgspec.json.encode(default_of(field)).decode()}"
+            else f"{field.name} = {_as_json(default_of(field))}"
             for field in msgspec.structs.fields(request)
         ]
         kind = request.result_type()
