@@ -16,6 +16,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 from joserfc import jwt
+from msgspec.structs import replace
 
 from lucos.access.cache import Cache
 from lucos.access.records import read_records
@@ -93,6 +94,24 @@ def test_set(shop):
     shop.do(r.Apply(file=file, plan=shop.do(r.Plan(file=file)).plan))
     assert [it.cpu for it in shop.do(r.GetSettings("shop")).vms] == [1, 3]
     assert shop.running() == shop.homes
+
+
+def test_new_image(shop):
+    shop.create(DISK)
+    first = shop.data()
+    shop.do(r.Checkpoint("shop"))
+    shop.do(r.Edit(DB, Edits(reimage=True)), back=[DB])
+    shop.move()
+    data, file = shop.data(), shop.file(DISK, db='image = "v2"')
+    request = r.Apply(file=file, plan=shop.do(r.Plan(file=file)).plan)
+    shop.refused(request, "--replace-disks")
+    (outcome,) = shop.do(replace(request, reimage=(DB,)), back=[DB])
+    assert shop.data() == data | {DB: frozenset()}
+    shop.do(r.Recover(outcome.note.split()[4], restart=True), back=[DB])
+    shop.do(r.Edit(WEB, Edits(notes="any later change")))
+    assert (shop.data(), shop.running()) == (data, shop.homes)
+    shop.do(r.Restore("shop", 1), back=[*data])
+    assert shop.data() == first
 
 
 def test_clone(shop):
