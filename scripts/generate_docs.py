@@ -203,9 +203,7 @@ def operations() -> str:
     rows = ["| op | args | result | needs | id | |", "| --- " * 6 + "|"]
     for op, request in REQUESTS.items():
         fields = [
-            field.name
-            if field.required
-            else f"{field.name} = {_as_json(default_of(field))}"
+            field.name if field.required else f"{field.name} = {_as_json(default_of(field))}"
             for field in msgspec.structs.fields(request)
         ]
         kind = request.result_type()

@@ -7,6 +7,7 @@ Consoles, pools and image libraries are stand-ins, because simulated hosts have 
 from __future__ import annotations
 
 import dataclasses
+import re
 import threading
 import time
 from contextlib import ExitStack
@@ -107,7 +108,8 @@ def test_new_image(shop):
     shop.refused(request, "--replace-disks")
     (outcome,) = shop.do(replace(request, reimage=(DB,)), back=[DB])
     assert shop.data() == data | {DB: frozenset()}
-    shop.do(r.Recover(outcome.note.split()[4], restart=True), back=[DB])
+    site, old = re.match(r"luc --site (\w+) trash restore disk (\w+)", outcome.note).groups()
+    shop.do(r.Recover(old, restart=True), site, back=[DB])
     shop.do(r.Edit(WEB, Edits(notes="any later change")))
     assert (shop.data(), shop.running()) == (data, shop.homes)
     shop.do(r.Restore("shop", 1), back=[*data])

@@ -11,6 +11,7 @@ from lucos.hypervisors.cloud_init import seed_files
 from lucos.model import CloudInit
 from lucos.model.ve.edits import Edits
 from support.history.draws import RESTART
+from support.history.scripted import described
 from support.storage.volume_story import VM, Story, fill_store
 
 NEW = requests.Edit(VM, Edits(image="v2"))
@@ -82,6 +83,15 @@ def test_a_protected_vm_keeps_its_disk():
     story = Story()
     story.do(requests.Edit(VM, Edits(protected=True)))
     assert "is protected" in story.type("set", NEW).error
+
+
+def test_a_file_that_is_refused_stops_no_vm():
+    story = Story()
+    story.do(requests.Run(other := described("b", "x", 0, "d")))
+    before, ve = story.ves(), changed(story, image="v2", disks=other.vms[0].disks)
+    request = requests.Apply(ve, story.do(requests.Plan(ve)).plan, reimage=(VM,))
+    assert "b.x" in story.type("apply", request).error
+    assert (story.ves(), story.fleet.where(VM)) == (before, story.home)
 
 
 def test_the_new_disk_may_be_smaller():

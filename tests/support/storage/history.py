@@ -710,4 +710,6 @@ def _read_image(blobs: Blobs, name: str) -> bytes:
 def _import(blobs: Blobs, name: str, data: bytes) -> None:
     chunks = enumerate(data[at : at + CHUNK] for at in range(0, len(data), CHUNK))
     with blobs.protecting():
-        Catalogue(blobs).add(name, blobs.create(len(data), chunk_bytes=CHUNK, chunks=chunks))
+        Catalogue(blobs).add(
+            name, blobs.create(len(data) or CHUNKS * CHUNK, chunk_bytes=CHUNK, chunks=chunks)
+        )

@@ -14,7 +14,7 @@ from lucos.access.owners.admission import admitted
 from lucos.access.owners.ledger import accounts_of, take_names
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
-from lucos.agent.operations.ves import checked, missing_backup_target, proposal_for
+from lucos.agent.operations.ves import checked, missing_backup_target, proposal_for, with_own_site
 from lucos.api import requests
 from lucos.common.errors import InputError, Refused, Stale
 from lucos.control.calls import call
@@ -154,7 +154,8 @@ async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outc
         keep_stopped=request.keep_stopped,
         reimage=request.reimage or (),
     )
-    return await placed(context, question, {name, f"{name}.*"}, request.timeout_s)
+    outcomes = await placed(context, question, {name, f"{name}.*"}, request.timeout_s)
+    return with_own_site(context, outcomes, request.reimage or ())
 
 
 @_step(requests.DetachPart, owners=rule("revision vms", ve=Scope.ve), recorded=False)

@@ -19,6 +19,7 @@ from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
+from lucos.common.site_commands import at_site
 from lucos.control.arguments.selection import for_each
 from lucos.control.arguments.ve_files import fleet_from, launched, ve_from
 from lucos.control.backup_targets import last_backups_s
@@ -208,7 +209,14 @@ async def apply_checked(
         request.timeout_s,
     )
     await _warn_of_waiting(context, ve)
-    return outcomes
+    return with_own_site(context, outcomes, request.reimage or ())
+
+
+def with_own_site(context: Context, outcomes: list[Outcome], reimaged: tuple[str, ...]) -> list[Outcome]:
+    """Each site has its own trash, so the command that brings a boot disk back names the site."""
+    if not (reimaged and context.agent.sites.federated):
+        return outcomes
+    return [replace(it, note=at_site(it.note, context.agent.sites.name)) for it in outcomes]
 
 
 @operation(requests.Suspend, needs=Permission.OPERATE, owners=rule("tags", growth.keep, ve=Scope.ve))

@@ -71,7 +71,7 @@ def as_new(ve: VirtualEnvironment) -> VirtualEnvironment:
         return replace(cold(vm), leases=(), disks=tuple(replace(disk, life="") for disk in vm.disks))
 
     ve = replace(ve, vms=tuple(map(booting, ve.vms)), state=VeState.WAITING, settled=True)
-    ve = replace(ve, rebooting=UNSET, booted_mib=UNSET)
+    ve = replace(ve, rebooting=UNSET, booted_mib=UNSET, boot_swaps=UNSET)
     return replace(ve, leaving=(), stopping=(), deleting=(), life=0, restored=0, sleep=0)
 
 
