@@ -143,7 +143,7 @@ def test_an_offer_follows_new_versions_and_reaches_a_later_site(cluster, luc, tm
     settle("paris", "lyon")
     (row,) = cluster.lyon.call(requests.Images()).images
     assert (row.name, row.version, row.size_bytes, row.image_tags) == ("debian", 2, 2**21, ("shared",))
-    assert "image offer debian --undo" in luc("image rm lyon/debian --yes", 5)
+    assert "luc image offer debian --undo" in luc("image rm lyon/debian --yes", 5)
     cluster.lyon.call(requests.SiteLogin(cluster.token))
     with pytest.raises(InputError, match="paris offers debian"):
         cluster.lyon.call(requests.AddOffer("debian"))

@@ -6,9 +6,9 @@ import re
 
 _SENT = (
     "adopt|alert|apply|audit|backup|cdrom|checkpoint|clone|console|cp|deploy|device|disk|doctor|energy|events|"
-    "exec|forward|give|host|image|import|info|job|keys|kill|lan|launch|load|metrics|migrate|near|network|"
-    "operation|pause|plan|pool|power-saving|ps|reboot|release|rename|reset|resume|rm|rules show|run|screen|"
-    "set|ssh|start|stop|suspend|template|top|trash|usage|ve|web"
+    "exec|forward|give|host|image(?! offer )|import|info|job|keys|kill|lan|launch|load|metrics|migrate|"
+    "near|network|operation|pause|plan|pool|power-saving|ps|reboot|release|rename|reset|resume|rm|"
+    "rules show|run|screen|set|ssh|start|stop|suspend|template|top|trash|usage|ve|web"
 )
 _QUOTE_OR_COMMAND = re.compile(
     r"""(?<!\w)(?:'(?:\\.|[^'\\\n])*'|"(?:\\.|[^"\\\n])*")"""
