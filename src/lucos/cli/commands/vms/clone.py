@@ -8,6 +8,7 @@ import typer
 from msgspec import UNSET
 
 from lucos.api import requests
+from lucos.cli.commands.storage.image_sites import update_offer
 from lucos.cli.invocation import Cli
 from lucos.cli.options import Watch
 from lucos.cli.output.render import say
@@ -58,5 +59,6 @@ def template(
         say(note)
     use = f"luc launch {image} NAME starts a VM from it"
     if as_version:
+        update_offer(cli.client, image)
         use += f", and luc set VM --image {made.image} gives it to an existing VM"
     cli.show(made, lambda: [f"{made.image} is a template: {use}"])
