@@ -44,10 +44,26 @@ class VmMark(msgspec.Struct, frozen=True):
     migrating_to: str = ""
 
 
+class SiteMark(msgspec.Struct, frozen=True):
+    """The last known state of another autonomous site.
+
+    `state`: `up`, `trouble`, `unreachable`, or `unknown` until its first answer.
+    `age_s`: the age of its counts and rows; null if it has never answered.
+    """
+
+    name: str
+    state: str
+    age_s: float | None
+    hosts: int
+    vms: int
+    running: int
+
+
 class Concern(msgspec.Struct, frozen=True):
     """What needs attention.
 
     `kind`: `registry`, `host`, `vm`, `degraded` for lost redundancy, or `risk` for a VM that is at risk.
+    With `all_sites` also `rollout`, `site` for a site's fault, `unreachable`, or `sites` for many of those.
     """
 
     kind: str
@@ -87,6 +103,8 @@ class LucOverview(msgspec.Struct, frozen=True):
     `vms`: at most 24 for each of these hosts. With more than 48 hosts, only migrating or troubled VMs.
     `concerns`: at most 20 of `concerns_total`, the worst first.
     `moves`: at most 20: those under way, then the latest.
+    `other_sites`: with `all_sites`. They are not in `sites`, `sites_total`, `hosts`, `vms` and `moves`.
+    `site_tags`: with `all_sites`, the autonomous sites that have each tag.
     """
 
     node: str
@@ -105,6 +123,8 @@ class LucOverview(msgspec.Struct, frozen=True):
     concerns: list[Concern]
     concerns_total: int
     moves: list[MoveRow]
+    other_sites: list[SiteMark] = []
+    site_tags: dict[str, list[str]] = {}
 
 
 @ready

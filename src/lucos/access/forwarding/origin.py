@@ -12,7 +12,8 @@ from lucos.access.forwarding import protocol
 from lucos.access.forwarding.sign_ons import sign_on_of
 from lucos.access.site_login import signer_of
 from lucos.api.protocol import OUTAGE_S, Envelope, op_at
-from lucos.api.requests import Request
+from lucos.api.requests import REQUESTS, Request, ShowOperation, WaitOperation
+from lucos.common.clock import now_s
 from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject
 from lucos.common.jsonlines import encode_line
 from lucos.common.streams import ByteStream, SocketStream, closed_after, relay
@@ -82,4 +83,14 @@ async def signed_stream(context: Context, site: str, envelope: Envelope) -> Asyn
         proof = signer.sign(protocol.PURPOSE, protocol.signed_bytes(agent.sites.name, site, nonce, *claims))
         await target.write(msgspec.json.encode(protocol.Hello(*claims, proof, sign_on)))
         await target.write(line)
-        yield target
+        try:
+            yield target
+        finally:
+            if _may_change(envelope):
+                agent.sites.changed_s[site] = now_s()
+
+
+def _may_change(envelope: Envelope) -> bool:
+    """A detached operation continues while its client follows it."""
+    kind = REQUESTS[envelope.op.partition("@")[0]]
+    return kind in (ShowOperation, WaitOperation) or not TABLE[kind].reads

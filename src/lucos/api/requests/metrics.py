@@ -69,10 +69,12 @@ class Overview(Request[LucOverview], frozen=True):
 
     `site`: take the hosts from this site.
     `fresh`: wait up to 0.8 s for a new survey, as after a change.
+    `all_sites`: include the last known state of other autonomous sites.
     """
 
     site: str = ""
     fresh: bool = False
+    all_sites: bool = False
 
 
 class VmWindow(Request[VmRows], frozen=True):
@@ -80,6 +82,7 @@ class VmWindow(Request[VmRows], frozen=True):
 
     `search`: words that must all be in its name, host, image, address, owner or tags.
     `state`: that of a VM, or `moving`, `trouble` or `at-risk`.
+    `all_sites`: add the last known rows of other autonomous sites, as `SITE/NAME`. `site` may be a selector.
     """
 
     offset: _Offset = 0
@@ -95,6 +98,7 @@ class VmWindow(Request[VmRows], frozen=True):
     ] = "id"
     descending: bool = False
     fresh: bool = False
+    all_sites: bool = False
 
 
 class HostWindow(Request[HostRows], frozen=True):
@@ -103,6 +107,7 @@ class HostWindow(Request[HostRows], frozen=True):
     `search`: words that must all be in its name, site or address.
     `state`: the status of a host, or `draining` or `trouble`.
     `sort`: `cpu` and `memory` are the shares in use.
+    `all_sites`: add the last known rows of other autonomous sites, as `SITE/NAME`. `site` may be a selector.
     """
 
     offset: _Offset = 0
@@ -113,6 +118,7 @@ class HostWindow(Request[HostRows], frozen=True):
     sort: Annotated[str, _one_of("name site status vms cpu memory")] = "name"
     descending: bool = False
     fresh: bool = False
+    all_sites: bool = False
 
 
 class LoadHistory(Request[LoadSeries], frozen=True):

@@ -213,10 +213,14 @@ class SiteVms(Request[list[SiteVmRow]], frozen=True):
 
 
 class SiteVes(Request[list[SiteVeRow]], frozen=True):
-    """As `ves`, for all other autonomous sites, without disk space. Warns of sites that do not answer."""
+    """As `ves`, for all other autonomous sites, without disk space. Warns of sites that do not answer.
+
+    `cached`: return the last known state, and do not warn.
+    """
 
     tags: Tags = ()
     sites: tuple[str, ...] = ()
+    cached: bool = False
 
 
 class SiteNodes(Request[list[SiteNodeRow]], frozen=True):

@@ -102,6 +102,8 @@ class Sites:
         self.open_to_removed: set[str] = set()
         self.heard_s: dict[str, float] = {}
         """When each cell last called this host, by `now_s`."""
+        self.changed_s: dict[str, float] = {}
+        """When this host last forwarded a change to each cell. The overview removes those that it asks."""
         self._removed: dict[int, Entry] = {}
         self._unsaved: dict[str, Entry] = {}
         self._handlers: dict[str, Handler] = {}

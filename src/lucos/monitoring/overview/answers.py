@@ -9,7 +9,7 @@ from statistics import fmean
 from msgspec.structs import replace
 
 from lucos.api import requests
-from lucos.api.answers import NodeRow
+from lucos.api.answers import NodeRow, SiteVeRow
 from lucos.api.overview import CONCERNS_SHOWN, SITES_SHOWN, HostRows, LoadSeries, LucOverview, VmRows
 from lucos.common.clock import now_s
 from lucos.common.errors import Forbidden, InputError, UnknownObject, Unreachable
@@ -17,6 +17,7 @@ from lucos.control.calls import call_each
 from lucos.monitoring.overview.census import Owner
 from lucos.monitoring.overview.history import OF_HOST, SPANS, series_of
 from lucos.monitoring.overview.messages import LOADS, AskLoads
+from lucos.monitoring.overview.other_sites import SiteReader
 from lucos.monitoring.overview.recorder import SAMPLE_S
 from lucos.monitoring.overview.selection import select_hosts, select_vms
 from lucos.monitoring.overview.summary import Summary
@@ -30,23 +31,25 @@ HISTORIES_MAX = 128
 class Answers:
     """Answers for one caller. With an `owner`, they cover only that owner's VMs."""
 
-    def __init__(self, watcher: Watcher, owner: Owner | None, *, simulated: bool) -> None:
-        self._watcher, self._owner, self._simulated = watcher, owner, simulated
+    def __init__(self, watcher: Watcher, sites: SiteReader, owner: Owner | None, *, simulated: bool) -> None:
+        self._watcher, self._sites, self._owner, self._simulated = watcher, sites, owner, simulated
 
-    async def _poll(self, *, fresh: bool) -> tuple[Picture, Summary]:
+    async def _poll(self, *, fresh: bool, all_sites: bool = False) -> tuple[Picture, Summary]:
+        stored = await self._sites.poll(fresh=fresh) if all_sites else None
         picture, owner = await self._watcher.poll(fresh=fresh), self._owner
-        if owner is None:
+        if owner is None and stored is None:
             return picture, picture.summary
-        return picture, await self._watcher.derived(picture, owner, partial(Summary, picture.census, owner))
+        summarise = partial(Summary, picture.census, owner, stored)
+        return picture, await self._watcher.derived(picture, (owner, stored), summarise)
 
     async def overview(self, request: requests.Overview) -> LucOverview:
-        picture, summary = await self._poll(fresh=request.fresh)
+        picture, summary = await self._poll(fresh=request.fresh, all_sites=request.all_sites)
         hosts = summary.shown.get(request.site, [])
         return LucOverview(
             node=self._watcher.agent.node,
             time_s=time.time(),
             age_s=0.0 if picture.began_s is None else round(now_s() - picture.began_s, 1),
-            complete=picture.began_s is not None,
+            complete=_is_complete(picture, summary),
             simulated=self._simulated,
             totals=summary.totals,
             ves=summary.ves,
@@ -59,20 +62,29 @@ class Answers:
             concerns=summary.concerns[:CONCERNS_SHOWN],
             concerns_total=len(summary.concerns),
             moves=self._watcher.moves.shown(picture.census, self._owner),
+            other_sites=summary.other_sites,
+            site_tags=summary.stored.sites_by_tag(),
         )
 
+    async def other_ves(self, only: tuple[str, ...]) -> list[SiteVeRow]:
+        stored = await self._sites.poll(fresh=False)
+        sites = stored.sites(self._owner) if stored else []
+        return [row for site in sites if not only or site.name in only for row in site.ves()]
+
     async def vms(self, request: requests.VmWindow) -> VmRows:
-        picture, summary = await self._poll(fresh=request.fresh)
-        select = partial(select_vms, summary.vms, summary.texts, picture.census.hosts.values(), request)
-        key, first = (self._owner, replace(request, offset=0, count=0, fresh=False)), request.offset
+        picture, summary = await self._poll(fresh=request.fresh, all_sites=request.all_sites)
+        hosts, sites = picture.census.hosts.values(), summary.selected(request.site)
+        select = partial(select_vms, summary.vms, summary.texts, hosts, request, sites)
+        key, first = (summary, replace(request, offset=0, count=0, fresh=False)), request.offset
         rows = await self._watcher.derived(picture, key, select)
-        return VmRows(len(rows), first, rows[first : first + request.count], picture.began_s is not None)
+        return VmRows(len(rows), first, rows[first : first + request.count], _is_complete(picture, summary))
 
     async def hosts(self, request: requests.HostWindow) -> HostRows:
-        picture, summary = await self._poll(fresh=request.fresh)
-        key, first = (self._owner, replace(request, offset=0, count=0, fresh=False)), request.offset
-        rows = await self._watcher.derived(picture, key, partial(select_hosts, summary.hosts, request))
-        return HostRows(len(rows), first, rows[first : first + request.count], picture.began_s is not None)
+        picture, summary = await self._poll(fresh=request.fresh, all_sites=request.all_sites)
+        key, first = (summary, replace(request, offset=0, count=0, fresh=False)), request.offset
+        select = partial(select_hosts, summary.hosts, request, summary.selected(request.site))
+        rows = await self._watcher.derived(picture, key, select)
+        return HostRows(len(rows), first, rows[first : first + request.count], _is_complete(picture, summary))
 
     async def all_hosts(self) -> list[NodeRow]:
         """Waits for the first survey."""
@@ -120,3 +132,7 @@ class Answers:
             return list(census.hosts)
         earlier = (move.source for move in self._watcher.moves.ended if move.vm == row.id and move.source)
         return [row.node, *earlier][:HISTORIES_MAX]
+
+
+def _is_complete(picture: Picture, summary: Summary) -> bool:
+    return picture.began_s is not None and summary.stored.complete

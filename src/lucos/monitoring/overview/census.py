@@ -20,15 +20,19 @@ from lucos.monitoring.overview.history import subject_of
 from lucos.overlay.members import Status
 from lucos.volumes.lineage import Lineage
 
-SILENT, UNKNOWN, LOST = "silent", "unknown", "lost"
+SILENT, UNKNOWN, LOST, UNREACHABLE = "silent", "unknown", "lost", "unreachable"
 
 
 @dataclass(frozen=True)
 class Owner:
-    """A confined caller, with the object `names` in the own account and the groups' accounts, by owner."""
+    """A confined caller, with the object `names` in the own account and the groups' accounts, by owner.
+
+    `accounts` has the owner and `since_s` of each account, by which other sites identify it.
+    """
 
     name: str
     names: Mapping[str, Mapping[str, float]] = field(hash=False)
+    accounts: frozenset[tuple[str, float]] = frozenset()
 
     def has(self, row: VmRow | None, time_s: float = math.inf) -> bool:
         """Whether the VM belongs to this owner, and already did at `time_s`."""

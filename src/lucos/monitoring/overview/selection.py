@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from operator import attrgetter
 from typing import Any
 
 from lucos.api.answers import NodeRow, VmRow
 from lucos.api.requests import HostWindow, VmWindow
 from lucos.control.power_states import PowerState
-from lucos.monitoring.overview.census import LOST, SILENT
+from lucos.monitoring.overview.census import LOST, SILENT, UNREACHABLE
 from lucos.overlay.members import Status
 
 _NUMBER = re.compile(r"[0-9]+")
 _DOWN = {
     SILENT: "does not answer",
+    UNREACHABLE: "its site is unreachable",
     Status.DEAD: "is dead",
     Status.LEFT: "its agent is stopped",
     PowerState.FAILED: "failed to wake",
@@ -67,8 +68,19 @@ def search_text(row: VmRow) -> str:
     return " ".join((row.id, row.node, row.image, row.address, row.owner, *row.tags)).lower()
 
 
-def select_vms(rows: list[VmRow], texts: list[str], hosts: Iterable[NodeRow], asked: VmWindow) -> list[VmRow]:
-    """Filter and sort VM rows. `rows` must be sorted by name, with each `search_text` in `texts`."""
+def site_of(name: str) -> str:
+    """The other autonomous site in `SITE/NAME`. Empty for a name of this site."""
+    site, slash, _ = name.partition("/")
+    return site if slash else ""
+
+
+def select_vms(
+    rows: list[VmRow], texts: list[str], hosts: Iterable[NodeRow], asked: VmWindow, sites: Container[str]
+) -> list[VmRow]:
+    """Filter and sort VM rows. `rows` must be sorted by name, with each `search_text` in `texts`.
+
+    `sites` are the autonomous sites that `asked.site` selects, as `site_of` names them.
+    """
     found: Iterable[int] = range(len(rows))
     for word in set(asked.search.lower().split()):
         found = [i for i in found if word in texts[i]]
@@ -79,7 +91,7 @@ def select_vms(rows: list[VmRow], texts: list[str], hosts: Iterable[NodeRow], as
         rows = [row for row in rows if row.tags and tags.issubset(map(str.lower, row.tags))]
     if asked.site:
         there = {host.name for host in hosts if host.site == asked.site}
-        rows = [row for row in rows if row.node in there]
+        rows = [row for row in rows if row.node in there or site_of(row.id) in sites]
     if asked.node or asked.ve:
         rows = [row for row in rows if asked.node in ("", row.node) and asked.ve in ("", row.ve)]
     value = attrgetter(asked.sort)
@@ -91,9 +103,9 @@ def select_vms(rows: list[VmRow], texts: list[str], hosts: Iterable[NodeRow], as
     return rows[::-1] if asked.descending else rows
 
 
-def select_hosts(rows: list[NodeRow], asked: HostWindow) -> list[NodeRow]:
+def select_hosts(rows: list[NodeRow], asked: HostWindow, sites: Container[str]) -> list[NodeRow]:
     """Filter and sort host rows. `rows` must be sorted by name."""
-    rows = [row for row in rows if asked.site in ("", row.site)]
+    rows = [row for row in rows if asked.site in ("", row.site) or site_of(row.name) in sites]
     for word in set(asked.search.lower().split()):
         rows = [row for row in rows if word in f"{row.name} {row.site} {row.address}".lower()]
     if asked.state:

@@ -20,6 +20,7 @@ from lucos.control.federation.summary import State, Summary, last_known, unpack
 from lucos.control.table import OwnerAccess, operation
 from lucos.model.tags import has_tags
 from lucos.sites.exchange import EXCHANGE, Query, Report
+from lucos.monitoring.operations.overview import answers_for
 from lucos.sites.spans.coordinator import is_local, span_of
 
 ANSWER_S = 2.0
@@ -51,6 +52,9 @@ async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRo
 
 @operation(requests.SiteVes, needs=Permission.LOOK, owners=OwnerAccess.FILTERED)
 async def site_ves(context: Context, request: requests.SiteVes) -> list[SiteVeRow]:
+    if request.cached:
+        answers = await answers_for(context, all_sites=True)
+        return [row for row in await answers.other_ves(request.sites) if has_tags(row.tags, request.tags)]
     may_see = await _visibility(context)
     return [
         SiteVeRow(**asdict(replace(row, name=f"{site}/{row.name}")), age_s=age_s)
