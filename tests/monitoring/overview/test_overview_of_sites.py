@@ -24,7 +24,9 @@ def test_the_overview_counts_all_sites_without_asking_them(shops):
     names = ["hq", *(f"shop{number}" for number in range(1, shops + 1))]
     cut = names[1::10]
     hosts = (HostPlan(f"h{i}", site, Resources(800.0, 4096.0)) for i, site in enumerate(names))
-    platform = Platform(tuple(SitePlan(site, autonomous=True) for site in names), tuple(hosts), registry="voters")
+    platform = Platform(
+        tuple(SitePlan(site, autonomous=True) for site in names), tuple(hosts), registry="voters"
+    )
 
     async def story(world):
         hq = world.agents["h0"]

@@ -206,7 +206,7 @@ def test_a_host_reboots_without_downtime_unless_asked(simulated, visit, monkeypa
         return "is back"
 
     async def describing(to, question, timeout_s, ask=simulated.ask):
-        return Description(0, {}) if question is Describe else await ask(to, question, timeout_s)
+        return Description(0, {}) if isinstance(question(0), Describe) else await ask(to, question, timeout_s)
 
     monkeypatch.setattr(simulated, "ask", describing)
     monkeypatch.setitem(TABLE, requests.RestartHost, replace(TABLE[requests.RestartHost], handler=restart))

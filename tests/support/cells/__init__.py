@@ -64,7 +64,7 @@ class Cells(dict):
         shared = replace(agent.config, registry=RegistryConfig(etcd=("http://127.0.0.1:1",)))  # never asked
         admissions = admission.Admissions(agent, agent.sites)
         server = JoinServer(shared, agent.roster, agent.members, agent.note, admissions)
-        self._stack.callback(server.close)
+        self._stack.callback(agent.services.add(server).close)
         return agent.config.agent.listen, await server.invite(*tagging)
 
     async def exchange(self, *sites):

@@ -27,6 +27,7 @@ from lucos.model.site_selector import SiteTags
 from lucos.monitoring.overview.census import UNREACHABLE, Owner
 from lucos.monitoring.overview.selection import host_trouble, natural, vm_risk, vm_trouble
 from lucos.sites.exchange import CALLS_MAX, FRESH_AGE_S, contact, query_of
+from lucos.sites.rollouts.status import known_rows
 from lucos.sites.shared.tags import site_tags
 
 PERIOD_S, WAIT_S = 5.0, 2.0
@@ -168,7 +169,8 @@ class SiteReader:
         agent = self._agent
         self._read_s = began_s = now_s()
         try:
-            stored = Stored(agent.sites.name, await last_known(agent), await site_tags(agent))
+            states, tags = await last_known(agent), await site_tags(agent)
+            stored = Stored(agent.sites.name, states, tags, await known_rows(agent))
         except LucError as error:
             log.debug("keeping the old state of other sites: %s", error)
             return

@@ -19,8 +19,8 @@ from lucos.control.context import Context, Permission
 from lucos.control.federation.summary import State, Summary, last_known, unpack
 from lucos.control.table import OwnerAccess, operation
 from lucos.model.tags import has_tags
-from lucos.sites.exchange import EXCHANGE, Query, Report
 from lucos.monitoring.operations.overview import answers_for
+from lucos.sites.exchange import EXCHANGE, Query, Report
 from lucos.sites.spans.coordinator import is_local, span_of
 
 ANSWER_S = 2.0

@@ -17,6 +17,7 @@ const ROWS_MAX = 10_000;
  * @property {AbortSignal} [signal]
  * @property {string | number} [revision] for If-Match
  * @property {string} [owner] act for this owner, instead of the chosen one
+ * @property {string} [site] ask this site, instead of the shown one
  * @property {boolean} [repeatable] the request changes nothing, so another host may simply run it again
  * @property {(warnings: string[]) => void} [onWarnings]
  * @property {(text: string) => void} [onStep]
@@ -41,7 +42,7 @@ async function sendOnce(path, sending) {
     if (!used) throw new ApiError({ message: "you are not logged in" }, 401);
     return await exchange(host.value.url + path, { ...sending, secret: used, signal });
   } catch (error) {
-    if (ApiError.of(error).status === 401 && !otherSite) forget(used);
+    if (ApiError.of(error).status === 401 && !path.startsWith("/sites/")) forget(used);
     throw error;
   } finally {
     for (const end of subscriptions) end();
@@ -71,23 +72,21 @@ async function send(path, sending) {
   }
 }
 
-/** These lists must load while the shown site is unreachable. */
-const ASKED_HERE = ["sitels", "sitevms"];
 /** @param {string} op */
-const pathOf = (op) => `${otherSite && !ASKED_HERE.includes(op) ? `/sites/${otherSite}` : ""}/v1/${op}`;
+const pathOf = (op, site = otherSite) => `${site && `/sites/${encodeURIComponent(site)}`}/v1/${op}`;
 
 /** Reads, and joins the pages of a list. @type {Call} */
-export async function get(op, args = {}, { signal, onWarnings, owner = chosenOwner.value } = {}) {
+export async function get(op, args = {}, { signal, onWarnings, site, owner = chosenOwner.value } = {}) {
   const headers = { ...(owner && { "Luc-Owner": owner }) };
   const query = new URLSearchParams();
   for (const [name, values] of Object.entries(args)) {
     for (const value of [values].flat()) if ((value ?? "") !== "") query.append(name, value);
   }
-  let answer = await send(`${pathOf(op)}?${query}`, { headers, signal });
+  let answer = await send(`${pathOf(op, site)}?${query}`, { headers, signal });
   const { result, warnings = [] } = answer;
   while (answer.next_page_token && result.length < ROWS_MAX) {
     query.set("page_token", answer.next_page_token);
-    answer = await send(`${pathOf(op)}?${query}`, { headers, signal });
+    answer = await send(`${pathOf(op, site)}?${query}`, { headers, signal });
     result.push(...answer.result);
   }
   if (answer.next_page_token) warnings.push(`Only the first ${ROWS_MAX} rows are here. luc lists all.`);
@@ -100,8 +99,8 @@ const unanswered = new Map();
 
 /** Does an operation once, however often it must be sent, and waits for its end. @type {Call} */
 export async function post(op, args = {}, options = {}) {
-  const { revision = "", signal, onWarnings, repeatable, owner = chosenOwner.value } = options;
-  const request = JSON.stringify([op, args, revision, owner]);
+  const { revision = "", signal, onWarnings, repeatable, site, owner = chosenOwner.value } = options;
+  const request = JSON.stringify([op, args, revision, owner, site]);
   const key = unanswered.get(request) ?? crypto.randomUUID();
   unanswered.delete(request);
   const headers = {
@@ -109,7 +108,7 @@ export async function post(op, args = {}, options = {}) {
     ...(!repeatable && { "Idempotency-Key": key }),
     ...(revision !== "" && { "If-Match": `"${revision}"` }),
   };
-  const answer = await send(pathOf(op), { body: args, headers, signal }).catch((error) => {
+  const answer = await send(pathOf(op, site), { body: args, headers, signal }).catch((error) => {
     if (isTransient(error)) {
       unanswered.set(request, key);
       // Much later, the same request is a new wish, and must not get the old answer.
@@ -123,17 +122,17 @@ export async function post(op, args = {}, options = {}) {
 }
 
 /** @type {(id: string, options: Options) => Promise<any>} */
-async function resultOf(id, { signal, onProgress, onStep }) {
+async function resultOf(id, { signal, site, onProgress, onStep }) {
   const hint = `luc operation show ${id}`;
   for (; ; await sleep(PROGRESS_MS)) {
-    const row = await get("showoperation", { id }, { signal, owner: "" }).catch((error) => {
+    const row = await get("showoperation", { id }, { signal, site, owner: "" }).catch((error) => {
       signal?.throwIfAborted();
       if (error.status === 401 && identity.value) return onStep?.("Log in again to follow it.");
       if (isTransient(error)) return onStep?.(`waiting for the connection: ${error.message}`);
       throw new ApiError({ message: `its end is not known: ${error.message}`, hint }, error.status, id);
     });
     if (!row) continue;
-    if (row.state === "running") onProgress?.(row);
+    if (row.state === "running") onProgress?.({ ...row, id: site ? `${site}/${row.id}` : id });
     else if (row.state === "done" || (row.state === "failed" && row.has_result)) return row.result;
     else throw new ApiError(row.error ?? { message: `its state is ${row.state}`, hint }, 409, id);
   }

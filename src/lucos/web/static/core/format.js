@@ -3,14 +3,17 @@
 import { chosenOwner } from "./session.js";
 import { otherSite } from "./site.js";
 
-const FOR_ALL_SITES = ["join", "login", "user", "token", "quota"];
-const CREATING = /^(launch|run|plan|apply|job submit|disk create|image (import|pull)) /;
+const FOR_ALL_SITES = ["join", "login", "user", "token", "quota", "--site"];
+const CREATING = /^(--site \S+ )?(launch|run|plan|apply|job submit|disk create|image (import|pull)) /;
 
 /** @param {number} value */
 export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });
 
 /** @type {(amount: number, noun: string) => string} */
 export const count = (amount, noun) => `${number(amount)} ${noun}${amount === 1 ? "" : "s"}`;
+
+/** A natural order: shop2 comes before shop10. */
+export const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 /** @param {number} size */
 export function bytes(size) {

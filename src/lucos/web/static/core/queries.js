@@ -51,11 +51,11 @@ export function poll(read, everyMs) {
  * @template {keyof Luc.Results} Op
  * @param {Op} op
  * @param {Record<string, any> | null} args null asks nothing
- * @param {{everyMs?: number, keep?: boolean}} options `keep` shows the data of earlier arguments until the new come
+ * @param {{everyMs?: number, keep?: boolean, site?: string}} options `keep` shows the data of earlier arguments until the new come
  * @returns {Query<Luc.Results[Op]> & {reload: () => void}}
  */
-export function useQuery(op, args = {}, { everyMs = 5000, keep = false } = {}) {
-  const key = JSON.stringify([op, args]);
+export function useQuery(op, args = {}, { everyMs = 5000, keep = false, site } = {}) {
+  const key = JSON.stringify([op, args, site]);
   const [state, setState] = useState(/** @type {Query<any> & {key?: string}} */ ({ warnings: [] }));
   const [reloads, setReloads] = useState(0);
   useEffect(() => {
@@ -64,7 +64,7 @@ export function useQuery(op, args = {}, { everyMs = 5000, keep = false } = {}) {
       try {
         let warnings = /** @type {string[]} */ ([]);
         const asked = changed && SURVEYED.includes(op) ? { ...args, fresh: true } : args;
-        const data = await get(op, asked, { signal, onWarnings: (told) => (warnings = told) });
+        const data = await get(op, asked, { signal, site, onWarnings: (told) => (warnings = told) });
         if (!signal.aborted) setState({ key, data, warnings });
       } catch (thrown) {
         if (signal.aborted) return;

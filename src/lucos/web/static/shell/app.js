@@ -4,9 +4,11 @@ import { watchHosts } from "../core/failover.js";
 import { secret } from "../core/session.js";
 import { tasks } from "../core/tasks.js";
 import {
+  allSites,
   Dialog,
   ErrorNote,
   host,
+  href,
   html,
   identity,
   Note,
@@ -61,24 +63,29 @@ function Shell({ me }) {
     <${Navigation} view=${view} me=${me} />
     <main id="content" class="stack" tabindex="-1">
       <${ConnectionNote} />
-      ${
-        otherSite &&
-        html`<${Note}
-          ><div class="row">
-            <span>You are managing the site ${otherSite}.</span>
-            <a href=${siteHref("")}>Back to ${me.sites?.[0] ?? "this site"}</a>
-          </div><//
-        >`
-      }
-      ${!name && html`<${MenuTabs} view=${view} />`}
+      ${otherSite && html`<${SiteNote} view=${view} />`} ${!name && html`<${MenuTabs} view=${view} />`}
       <${Outlet} key="${view}/${name}" view=${view} name=${name} query=${query} />
     </main>
     <${OverviewPoll} /><${OpenedAction} /><${Tray} />
   </div>`;
 }
 
+/** @param {{view: string}} props */
+function SiteNote({ view }) {
+  const { error } = useStore(overview);
+  const list = ["vms", "ves", "hosts"].includes(view) ? view : "";
+  return html`<${Note}
+    ><div class="row">
+      <span>You are managing the site <strong>${otherSite}</strong>.</span>
+      <a href=${siteHref("", href(list || "overview"))}>Back to all sites</a>
+      ${error && html`· <a href=${siteHref("", href(list || "vms", "", { site: otherSite }))}>Last known state</a>`}
+    </div><//
+  >`;
+}
+
 function OverviewPoll() {
-  const query = useQuery("overview", {}, { everyMs: 1000 });
+  useStore(identity);
+  const query = useQuery("overview", { all_sites: allSites() }, { everyMs: 1000 });
   useLayoutEffect(() => overview.set(query), [query.data, query.error]);
   return null;
 }
@@ -91,7 +98,8 @@ function Outlet({ view, name, query }) {
   const [crash] = useErrorBoundary((error) => console.error(error));
   const { url } = useStore(host);
   useEffect(() => {
-    if (file)
+    if (otherSite && found?.atHome) location.replace(siteHref("", location.hash));
+    else if (file)
       loadView(file).then(
         (View) => setLoaded({ View, failed: false }),
         () => setLoaded({ View: null, failed: true }),

@@ -45,7 +45,7 @@ export function Navigation({ view, me }) {
   return html`<header class="side ${open ? "open" : ""}">
     <div class="row between">
       <a class="brand" href="#/overview">LUC OS</a>
-      ${site && html`<a class="badge busy" href="#/sites" title="The site that all views show">${site}</a>`}
+      ${site && html`<a class="badge busy" href="#/sites" title="The site that you are managing">${site}</a>`}
       ${data?.simulated && html`<${Badge} tone="busy">simulated<//>`}
       <button class="menu" aria-expanded=${open} onClick=${() => setOpen(!open)}>Menu</button>
     </div>

@@ -15,12 +15,20 @@ const hasSites = () => Boolean(identity.value?.sites);
  * @property {string} [label] of its tab
  * @property {string} [key] opens it after `g`
  * @property {() => boolean} [allowed]
+ * @property {boolean} [atHome] it is about all sites, so it leaves another site
  */
 
 /** @type {Record<string, Route>} */
 export const ROUTES = {
   overview: { file: "views/overview", label: "Overview", key: "o" },
-  sites: { file: "views/sites", label: "Sites", allowed: hasSites },
+  sites: { file: "views/sites", label: "Sites", allowed: () => hasSites() || governs(), atHome: true },
+  rollouts: {
+    file: "views/rollouts",
+    named: "views/rollout",
+    label: "Rollouts",
+    allowed: () => hasSites() && seesAll(),
+    atHome: true,
+  },
   vms: { file: "views/vms", named: "views/vm", label: "VMs", key: "v" },
   ves: { file: "views/ves", named: "views/ve", label: "VEs", key: "e" },
   editor: { file: "tools/editor", label: "VE file", allowed: operates },
@@ -60,7 +68,7 @@ export const allowedRoutes = () => Object.entries(ROUTES).filter(([, { allowed }
 /** The entries of the menu, each with the routes that are its tabs. */
 const MENU = {
   Overview: ["overview"],
-  Sites: ["sites"],
+  Sites: ["sites", "rollouts"],
   VMs: ["vms", "ves", "images", "jobs", "editor"],
   Storage: ["storage"],
   Backups: ["backups"],

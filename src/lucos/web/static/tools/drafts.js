@@ -1,15 +1,16 @@
 // What a user has typed and not yet sent. It may have secrets, so it lasts only as long as the tab.
 
-import { identity, otherSite, useState } from "../kit.js";
+import { homeSite, identity, otherSite, useState } from "../kit.js";
 
 /** @param {string} name */
-const keyOf = (name) => `luc.draft${otherSite}/${identity.value?.name}/${name}`;
+const keyOf = (name, site = otherSite) =>
+  `luc.draft${site === homeSite() ? "" : site}/${identity.value?.name}/${name}`;
 
 /** Says whether the browser has kept it. @param {string} name @param {object | null} draft */
-export function saveDraft(name, draft) {
+export function saveDraft(name, draft, site = otherSite) {
   try {
-    sessionStorage.removeItem(keyOf(name));
-    if (draft) sessionStorage.setItem(keyOf(name), JSON.stringify(draft));
+    sessionStorage.removeItem(keyOf(name, site));
+    if (draft) sessionStorage.setItem(keyOf(name, site), JSON.stringify(draft));
     return true;
   } catch {
     return false;
@@ -17,8 +18,8 @@ export function saveDraft(name, draft) {
 }
 
 /** @param {string} name */
-export function loadDraft(name) {
-  return JSON.parse(sessionStorage.getItem(keyOf(name)) ?? "null");
+export function loadDraft(name, site = otherSite) {
+  return JSON.parse(sessionStorage.getItem(keyOf(name, site)) ?? "null");
 }
 
 /**

@@ -25,11 +25,13 @@ import { renaming } from "../views/settings/identity.js";
 import { loadDraft, useDraft } from "./drafts.js";
 import { CodeArea } from "./editor/code-area.js";
 import { NamedFiles } from "./editor/named-files.js";
-import { NEW_VE, planEdit, sourceOf } from "./editor/planning.js";
+import { lossOf, NEW_VE, planEdit, sourceOf } from "./editor/planning.js";
 import { PlanSteps } from "./editor/proposal.js";
+import { isForEachSite, planRollout, RolloutReview } from "./editor/rollout-plan.js";
 import { saveFile, useAttempt } from "./forms.js";
 
 /** @import { Planned, Source } from "./editor/planning.js" */
+/** @import { PlannedRollout } from "./editor/rollout-plan.js" */
 
 const FILE_BYTES_MAX = 4 * 2 ** 20;
 const EXAMPLE = `[ve]
@@ -49,31 +51,54 @@ plasma = '''
 spread(web[1..2]);  // never on one host
 '''
 `;
+const ROLLOUT_EXAMPLE = `[ve]
+name = "till"
+image = "debian"
+each_site = "tag:shop"
+
+[[vm]]
+name = "till"
+check = "tcp:22"  # a site that fails it rolls back
+
+[update]
+window = "02:00-04:00"
+`;
 
 /** @param {Tools.ViewProps} props */
-export default function Editor({ name }) {
-  const info = useQuery("info", name ? { name } : null, { everyMs: 0 });
-  const base = info.data ? sourceOf(info.data) : null;
-  const workbench = html`<${Workbench} ve=${name} base=${base} onDiscard=${info.reload} />`;
+export default function Editor({ name, query: { rollout } }) {
+  const ofVe = useQuery("info", name && !rollout ? { name } : null, { everyMs: 0 });
+  const ofRollout = useQuery("rolloutfile", name && rollout ? { name } : null, { everyMs: 0 });
+  const info = rollout ? ofRollout : ofVe;
+  const base = ofVe.data ? sourceOf(ofVe.data) : (ofRollout.data ?? null);
+  const draftName = `${rollout ? "rollout" : "editor"}/${name}`;
+  const workbench = html`<${Workbench}
+    key=${draftName}
+    draftName=${draftName}
+    example=${rollout ? ROLLOUT_EXAMPLE : EXAMPLE}
+    ve=${name}
+    base=${base}
+    onDiscard=${info.reload}
+  />`;
   const noFile = html`<${Note} tone="warn"
     >${name} has no VE file on record. A new file would replace all its settings.<//
   >`;
   // A draft stays within reach also if its VE is gone.
-  const ready = !name || base?.text || loadDraft(`editor/${name}`);
+  const ready = !name || base?.text || loadDraft(draftName);
   return html`<${Page}
     title=${name ? `Edit ${name}` : "VE file"}
     subtitle="Nothing changes until you apply a plan"
-    crumb=${name ? [name, href("ves", name)] : undefined}
+    crumb=${name ? [name, href(rollout ? "rollouts" : "ves", name)] : undefined}
   >
     ${ready ? workbench : html`<${Loaded} query=${info}>${() => noFile}<//>`}
   <//>`;
 }
 
-/** @param {{ve: string, base: Source | null, onDiscard: () => void}} props */
-function Workbench({ ve, base, onDiscard }) {
-  const blank = { text: EXAMPLE, files: {}, rules_for_all: false, ...base, base };
-  const { draft, edited, kept, change, discard } = useDraft(`editor/${ve}`, blank);
+/** @param {{ve: string, draftName: string, example: string, base: Source | null, onDiscard: () => void}} props */
+function Workbench({ ve, draftName, example, base, onDiscard }) {
+  const blank = { text: example, waves: "", adopt: false, files: {}, rules_for_all: false, ...base, base };
+  const { draft, edited, kept, change, discard } = useDraft(draftName, blank);
   const [latest, setLatest] = useState(/** @type {Planned | null} */ (null));
+  const [rollout, setRollout] = useState(/** @type {PlannedRollout | null} */ (null));
   const { busy, error, attempt, forget } = useAttempt();
   const chooser = useRef(/** @type {HTMLInputElement | null} */ (null));
   /** @param {Source} source */
@@ -87,11 +112,18 @@ function Workbench({ ve, base, onDiscard }) {
   /** @param {object} other */
   const isThisFile = (other) => JSON.stringify(other) === JSON.stringify(file);
   const planned = latest && isThisFile(latest.file) ? latest : null;
+  const forEachSite = isForEachSite(draft.text);
+  const plannedRollout =
+    rollout && isThisFile(rollout.file) && rollout.waves === draft.waves && rollout.adopt === draft.adopt
+      ? rollout
+      : null;
 
   /** @param {Source | null} since */
   const planSince = (since) =>
     attempt(async () => {
       setLatest(null);
+      setRollout(null);
+      if (forEachSite) return setRollout(await planRollout(file, draft.waves, draft.adopt));
       if (since !== draft.base) change({ base: since });
       setLatest(await planEdit(file, since));
     });
@@ -122,9 +154,9 @@ function Workbench({ ve, base, onDiscard }) {
   }
   /** A long apply ends while its user types on, or is elsewhere. @param {string} applied */
   function onApplied(applied) {
-    if (!isThisFile(fileOf({ ...draft, ...loadDraft(`editor/${ve}`) }))) return;
+    if (!isThisFile(fileOf({ ...draft, ...loadDraft(draftName) }))) return;
     discard();
-    if (chooser.current) go(href("ves", applied));
+    if (chooser.current) go(href(forEachSite ? "rollouts" : "ves", applied));
   }
   /** @param {KeyboardEvent} event */
   const onKey = (event) => event.key === "Enter" && (event.ctrlKey || event.metaKey) && plan(event);
@@ -164,14 +196,16 @@ function Workbench({ ve, base, onDiscard }) {
     <//>
     <${Card}
       title="What would happen"
-      actions=${html`<button class=${planned ? "" : "primary"} onClick=${plan}>${busy ? "Planning…" : "Plan"}</button>`}
+      actions=${html`<button class=${planned || plannedRollout ? "" : "primary"} onClick=${plan}>${busy ? "Planning…" : "Plan"}</button>`}
     >
       <div class="stack" aria-live="polite">
-        ${!planned && html`<p class="muted">A plan checks the file. It shows where VMs start, what must move, and why. Press <kbd>Ctrl</kbd>+<kbd>Enter</kbd> for one.</p>`}
+        ${forEachSite && html`<${Field} label="Waves" hint="The default for a change is 1,10%,100%: one site, a tenth, all." value=${draft.waves} onValue=${(waves) => change({ waves })} /><${Field} type="checkbox" label="Take over existing VEs of this name" value=${draft.adopt} onValue=${(adopt) => change({ adopt })} />`}
+        ${plannedRollout && html`<${RolloutReview} planned=${plannedRollout} onApplied=${onApplied} />`}
+        ${!planned && !plannedRollout && html`<p class="muted">A plan checks the file. It shows where VMs start, what must move, and why. Press <kbd>Ctrl</kbd>+<kbd>Enter</kbd> for one.</p>`}
         ${planned?.other && html`<${Conflict} ve=${planned.proposal.ve} text=${planned.other.text} onReplace=${planSince(planned.other)} />`}
         ${planned && !planned.other && html`<${Review} key=${planned} planned=${planned} onRenamed=${onRenamed} onApplied=${onApplied} />`}
         <${Command}
-          line=${luc("plan", file.name, Boolean(draft.base) && "--keep-stopped", file.rules_for_all && "--rules-for-all")}
+          line=${luc("plan", file.name, Boolean(draft.base) && !forEachSite && "--keep-stopped", file.rules_for_all && "--rules-for-all")}
         />
       </div>
     <//>
@@ -190,17 +224,17 @@ function Conflict({ ve, text, onReplace }) {
 /** @param {{planned: Planned, onApplied: (ve: string) => void, onRenamed: () => void}} props */
 function Review({ planned, onApplied, onRenamed }) {
   const { file, proposal, warnings, keep_stopped } = planned;
-  const { ve, plan, revision, diff, pending, renames } = proposal;
+  const { ve, plan, revision, diff, pending, renames, reimaged = [] } = proposal;
   const [replaces, setReplaces] = useState(false);
   const asks = renames.length > 0 && !replaces;
-  const loses = diff.some((change) => change.irreversible || (change.field === "vm" && !change.new));
+  const loss = lossOf(proposal);
   /** @type {Tools.Action} */
   const apply = {
     label: "Apply",
     title: `Apply the plan for ${ve}`,
-    text: `${loses ? "It removes VMs, or cannot be undone. " : ""}If ${ve} has changed since the plan, nothing is done.`,
-    danger: loses,
-    confirm: loses ? ve : "",
+    text: `${loss} If ${ve} has changed since the plan, nothing is done.`,
+    danger: Boolean(loss),
+    confirm: loss ? ve : "",
     command: () =>
       luc(
         "apply",
@@ -210,7 +244,12 @@ function Review({ planned, onApplied, onRenamed }) {
         keep_stopped && "--keep-stopped",
         file.rules_for_all && "--rules-for-all",
       ),
-    run: (_, options) => post("apply", { file, plan, keep_stopped }, { ...options, revision }),
+    run: (_, options) =>
+      post(
+        "apply",
+        { file, plan, keep_stopped, reimage: reimaged.length ? reimaged : undefined },
+        { ...options, revision },
+      ),
     onDone: () => onApplied(ve),
   };
   return html`<p>

@@ -57,9 +57,11 @@ export function fileOf(vm) {
 }
 
 /** @param {NewVm} vm */
-export function commandOf(vm) {
-  if (vm.cd || vm.password || vm.user) return luc("run", `${vm.name}.luc`);
+export function commandOf(vm, site = "") {
+  const where = option("--site", site);
+  if (vm.cd || vm.password || vm.user) return luc(...where, "run", `${vm.name}.luc`);
   return luc(
+    ...where,
     "launch",
     vm.image,
     vm.name,

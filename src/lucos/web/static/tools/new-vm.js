@@ -11,20 +11,23 @@ import {
   Page,
   bytes,
   get,
-  go,
+  homeSite,
   href,
   html,
   identity,
   luc,
   may,
+  otherSite,
   perform,
   post,
   setQuery,
+  siteHref,
   useEffect,
   useQuery,
   useRef,
   useState,
 } from "../kit.js";
+import { siteNames } from "../views/parts/other-sites.js";
 import { loadDraft, saveDraft, useDraft } from "./drafts.js";
 import { NEW_VE, planFile } from "./editor/planning.js";
 import { PlanSteps } from "./editor/proposal.js";
@@ -42,10 +45,16 @@ const NO_LOGIN = "It gets no ssh key and no password. If this is a cloud image, 
 
 /** @param {Tools.ViewProps} props */
 export default function NewVm({ query }) {
-  const found = useImages();
-  const sources = useSources();
+  const site = siteNames().includes(query.site) ? query.site : otherSite || homeSite();
+  const found = useImages(site);
+  const sources = useSources(site);
+  const atHome = useQuery("images", site === homeSite() ? null : {}, { everyMs: 0, site: "" });
   const stored = found.data?.images ?? [];
-  const images = [...stored, ...downloadable(sources.data ?? [], stored)];
+  const images = [
+    ...stored,
+    ...copyable(atHome.data?.images ?? [], stored),
+    ...downloadable(sources.data ?? [], stored),
+  ];
   const storedAs = Object.fromEntries((sources.data ?? []).map(({ name, image }) => [name, image]));
   const quotas = useQuery("quotas", may("govern") ? null : {}, { everyMs: 60_000 });
   const only = quotas.data?.length === 1 ? quotas.data[0] : undefined;
@@ -53,15 +62,22 @@ export default function NewVm({ query }) {
   const uplink = quota?.uplink ?? true;
   return html`<${Page} title="New VM" subtitle="The cluster finds a host for it, and you land at its console">
     <div class="short-form stack">
+      ${site && html`<${Field} label="Site" options=${siteNames()} value=${site} onValue=${(site) => setQuery({ site })} />`}
       <${OwnerChoice} label="Owner" unchosen="you, or else your only group" />
       ${quotas.data?.length === 0 && html`<${Note} tone="warn">You have no quota yet. Ask an admin for one.<//>`}
-      <${Loaded} query=${[quotas, sources].find((each) => each.loading) ?? found}>
-        ${() => images.length > 0 && html`<${Form} images=${images} storedAs=${storedAs} wanted=${query.image} uplink=${uplink} />`}
+      <${Loaded} query=${[quotas, sources, atHome].find((each) => each.loading) ?? found}>
+        ${() => images.length > 0 && html`<${Form} site=${site} images=${images} storedAs=${storedAs} wanted=${query.image} uplink=${uplink} />`}
       <//>
-      ${found.data && !stored.length && html`<${FirstImage} />`}
+      ${found.data && !stored.length && site === (otherSite || homeSite()) && html`<${FirstImage} />`}
     </div>
   <//>`;
 }
+
+/** The disk images of this host's site that another site lacks. @param {Luc.ImageRow[]} images @param {Luc.ImageRow[]} stored */
+const copyable = (images, stored) =>
+  images
+    .filter(({ name, about }) => !about.cd && !stored.some((each) => each.name === name))
+    .map((image) => ({ ...image, name: `${homeSite()}/${image.name}` }));
 
 function FirstImage() {
   return html`<${Card} title="Upload an image">
@@ -91,8 +107,8 @@ function usualDiskGib({ about, size_bytes }) {
   return about.cd || (!tiny && size_bytes < size_gib * 2 ** 30) ? String(size_gib) : "";
 }
 
-/** @param {{images: Luc.ImageRow[], storedAs: Record<string, string>, wanted?: string, uplink: boolean}} props */
-function Form({ images, storedAs, wanted, uplink }) {
+/** @param {{site: string, images: Luc.ImageRow[], storedAs: Record<string, string>, wanted?: string, uplink: boolean}} props */
+function Form({ site, images, storedAs, wanted, uplink }) {
   const { draft, change, discard } = useDraft("new-vm", BLANK);
   const [password, setPassword] = useState("");
   const [review, setReview] = useState(
@@ -105,8 +121,9 @@ function Form({ images, storedAs, wanted, uplink }) {
     if (error || review) buttons.current?.scrollIntoView({ block: "nearest" });
   }, [error, review]);
   const chosen = wanted ?? draft.image;
-  // A source leaves the list once it is stored.
-  const image = images.find(({ name }) => [chosen, storedAs[chosen]].includes(name)) ?? images[0];
+  // A source, or an image of another site, leaves the list once it is stored.
+  const names = [chosen, storedAs[chosen], chosen.split("/")[1], `${homeSite()}/${chosen}`];
+  const image = images.find(({ name }) => names.includes(name)) ?? images[0];
   const disk_gib = draft.disk_gib || usualDiskGib(image);
   const vm = {
     ...draft,
@@ -119,6 +136,8 @@ function Form({ images, storedAs, wanted, uplink }) {
     uplink,
     password,
   };
+
+  const command = commandOf(vm, site === homeSite() && !otherSite ? "" : site);
 
   /** @param {keyof BLANK} field */
   const bound = (field) => ({
@@ -134,9 +153,9 @@ function Form({ images, storedAs, wanted, uplink }) {
   async function create() {
     const [text, here] = [fileOf({ ...vm, image: storedAs[vm.image] ?? vm.image }), location.hash];
     const isShown = () => location.hash === here;
-    if (isSource(image)) await fetchSource(image.name, isShown);
+    if (isSource(image)) await fetchSource(image.name, isShown, site);
     const reviewed = review?.text === text;
-    const planned = reviewed ? review : await planNew(vm.name, text);
+    const planned = reviewed ? review : await planNew(vm.name, text, site);
     if (!reviewed && mayBeCloudImage(image) && !password && !vm.ssh_keys.trim())
       planned.warnings.push(NO_LOGIN);
     const { plan, added } = planned.proposal;
@@ -144,17 +163,18 @@ function Form({ images, storedAs, wanted, uplink }) {
     setReview(null);
     await perform(
       `Create ${vm.name}`,
-      commandOf(vm),
-      (options) => post("apply", { file: { text }, plan }, { ...options, revision: NEW_VE }),
+      command,
+      (options) => post("apply", { file: { text }, plan }, { ...options, site, revision: NEW_VE }),
       isShown,
     );
     discard();
-    if (isShown()) go(href(vm.cd || image.about.clock ? "screen" : "console", added[0]));
+    if (isShown())
+      location.assign(siteHref(site, href(vm.cd || image.about.clock ? "screen" : "console", added[0])));
   }
   async function openAsFile() {
-    if (loadDraft("editor/") && !confirm("The editor has another draft. Replace it?")) return;
-    saveDraft("editor/", { text: fileOf(vm) });
-    go(href("editor"));
+    if (loadDraft("editor/", site) && !confirm("The editor has another draft. Replace it?")) return;
+    saveDraft("editor/", { text: fileOf(vm) }, site);
+    location.assign(siteHref(site, href("editor")));
   }
 
   const hostFields = hostResourceFields();
@@ -257,7 +277,8 @@ function Form({ images, storedAs, wanted, uplink }) {
           <${Field} label="Tags" hint="prod, team=web" ...${bound("tags")} />
         </div>
       </details>
-      <${Command} line=${commandOf(vm)} />
+      <${Command} line=${command} />
+      ${image.name.includes("/") && html`<${Note}>The image is copied to ${site} first. Keep this tab open meanwhile.<//>`}
       <${ErrorNote} error=${error} />
       ${review && html`<${PlanSteps} ...${review} />`}
       <div class="row" ref=${buttons}>
@@ -270,12 +291,12 @@ function Form({ images, storedAs, wanted, uplink }) {
   <//>`;
 }
 
-/** @param {string} name @param {string} text */
-async function planNew(name, text) {
+/** @param {string} name @param {string} text @param {string} site */
+async function planNew(name, text, site) {
   // The plan for a VE that exists would fail with advice on how to change that one.
-  const taken = await get("info", { name }).catch(() => null);
+  const taken = await get("info", { name }, { site }).catch(() => null);
   if (taken?.kind === "ve") throw new Error(`${taken.name} exists already: choose another name`);
-  const planned = await planFile({ text }).catch((error) => {
+  const planned = await planFile({ text }, false, site).catch((error) => {
     if (error.cause === "FileNotSent")
       throw new Error(
         "a line of the ssh keys is not a public key: paste the text of a file such as id_ed25519.pub",

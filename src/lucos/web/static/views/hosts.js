@@ -1,17 +1,6 @@
-import {
-  Action,
-  Command,
-  count,
-  duration,
-  html,
-  luc,
-  overview,
-  Page,
-  post,
-  State,
-  useStore,
-} from "../kit.js";
+import { Action, allSites, Command, count, duration, html, luc, Page, post, State } from "../kit.js";
 import { cpuMeter, hostState, link, memoryMeter, witnessLabel } from "./parts/cells.js";
+import { SiteFilter, withSites } from "./parts/other-sites.js";
 import { Filter, Search, useWindow, WindowTable } from "./parts/window-table.js";
 
 const STATES = [
@@ -23,6 +12,7 @@ const STATES = [
   "wake-failed",
   "silent",
   "suspect",
+  "unreachable",
   "dead",
   "left",
 ];
@@ -33,14 +23,14 @@ const COLUMNS = [
   {
     title: "State",
     sort: "status",
-    width: "110px",
+    width: "125px",
     cell: (host) => html`<${State} state=${hostState(host)} />`,
   },
   { title: "Site", sort: "site", wide: true, width: "10%", cell: (host) => host.site },
   { title: "VMs", sort: "vms", wide: true, numeric: true, width: "70px", cell: (host) => host.vms },
   { title: "CPU", sort: "cpu", cell: cpuMeter },
   { title: "Memory", sort: "memory", wide: true, cell: memoryMeter },
-  { title: "Trouble", wide: true, width: "28%", cell: (host) => host.violation || host.conditions[0]?.text },
+  { title: "Trouble", wide: true, width: "22%", cell: (host) => host.violation || host.conditions[0]?.text },
 ];
 
 /** @type {Tools.Action} */
@@ -58,19 +48,18 @@ const INVITE = {
 /** @param {import("../kit.js").ViewProps} props */
 export default function Hosts({ query }) {
   const { search, state, site } = query;
-  const view = useWindow("hostwindow", { search, state, site }, query);
-  const sites = useStore(overview).data?.sites ?? [];
+  const view = useWindow("hostwindow", { search, state, site, all_sites: allSites() }, query);
   return html`<${Page} title="Hosts" actions=${html`<${Action} primary ...${INVITE} />`}>
     <div class="row">
       <${Search} label="Search hosts" query=${query} />
       <${Filter} name="state" all="All states" options=${STATES.map((each) => [each])} query=${query} />
-      <${Filter} name="site" all="All sites" options=${sites.map((each) => [each.name])} query=${query} />
+      <${SiteFilter} query=${query} />
       <span class="total" role="status">${view.query.data && count(view.query.data.total, "host")}</span>
     </div>
     <${WindowTable}
       label="Hosts"
       view=${view}
-      columns=${COLUMNS}
+      columns=${withSites(COLUMNS, (host) => host.name)}
       rowKey=${(host) => host.name}
       empty="No host matches."
     />

@@ -1,6 +1,7 @@
 /** The cluster at a glance. */
 
 import {
+  allSites,
   Badge,
   Card,
   count,
@@ -12,18 +13,18 @@ import {
   mib,
   Note,
   number,
-  otherSite,
   overview,
   Page,
   percent,
   readable,
   seesAll,
+  splitSite,
   useQuery,
   useStore,
 } from "../kit.js";
 import { Figures, hostLink, link, sourcesText, watts } from "./parts/cells.js";
 import { Moves } from "./parts/moves.js";
-import { isTroubled, LastKnownVms, OtherSites, useOtherSites } from "./parts/other-sites.js";
+import { OtherSites, siteAddress } from "./parts/other-sites.js";
 import { LoadPlots } from "./parts/plots.js";
 import { SiteMap } from "./parts/site-map.js";
 import { VmTable } from "./parts/vm-table.js";
@@ -34,12 +35,11 @@ const OLD_S = 10;
 export default function Overview({ query }) {
   const { site } = query;
   const whole = useStore(overview);
-  const ofSite = useQuery("overview", site ? { site } : null, { everyMs: 1000 });
-  const others = useOtherSites();
+  const ofSite = useQuery("overview", site ? { site, all_sites: allSites() } : null, { everyMs: 1000 });
 
   /** @param {Luc.LucOverview} data */
   function content(data) {
-    const news = html`<${Concerns} data=${data} /><${OtherSites} rows=${others} /><${Moves} />`;
+    const news = html`<${Concerns} data=${data} /><${Moves} />`;
     if (!seesAll())
       return html`<${VmTable} query=${query} />
         <div class="columns">${news}</div>`;
@@ -47,23 +47,26 @@ export default function Overview({ query }) {
     return html`<${Totals} data=${data} />
       ${isNew && html`<${Note} tone="busy">The cluster is ready. <a href="#/new">Start the first VM.</a><//>`}
       <div class="overview">
-        <div class="stack"><${SiteMap} data=${data} only=${site} /><${LoadPlots} span=${query.span} /></div>
+        <div class="stack">
+          <${SiteMap}
+            data=${data}
+            only=${site}
+          />${!site && html`<${OtherSites} sites=${data.other_sites} />`}<${LoadPlots} span=${query.span} />
+        </div>
         <div class="stack">${news}</div>
       </div>`;
   }
   return html`<${Page}
     title="Overview"
     crumb=${site && ["All sites", "#/overview"]}
-    actions=${whole.data && !whole.error && verdict(whole.data, others)}
+    actions=${whole.data && !whole.error && verdict(whole.data)}
   >
     <${Loaded} query=${site ? ofSite : whole}>${content}<//>
-    ${otherSite && whole.error && !whole.data && html`<${LastKnownVms} />`}
   <//>`;
 }
 
-/** @param {Luc.LucOverview} data @param {Luc.SiteRow[]} others */
-function verdict({ complete, concerns_total, age_s }, others) {
-  const total = concerns_total + others.filter(isTroubled).length;
+/** @param {Luc.LucOverview} data */
+function verdict({ complete, concerns_total: total, age_s }) {
   if (!complete) return html`<span class="state busy">Asking the hosts…</span>`;
   return html`${age_s > OLD_S && html`<small>as of ${duration(age_s)} ago</small>`}
     <span class="state ${total ? "warn" : "ok"}"
@@ -72,20 +75,22 @@ function verdict({ complete, concerns_total, age_s }, others) {
 }
 
 /** @param {{data: Luc.LucOverview}} props */
-function Totals({ data: { totals, states, sites_total, ves } }) {
+function Totals({ data: { totals, states, sites_total, ves, other_sites = [] } }) {
+  const lost = other_sites.filter((site) => site.state === "unreachable");
+  const unseen = lost.reduce((sum, site) => sum + site.running, 0);
   const busiest = (sort) => href("hosts", "", { sort, descending: "true" });
   const asleep = totals.hosts_asleep ?? 0;
   const figures = [
     [
       "Hosts up",
       `${number(totals.hosts - totals.hosts_down - asleep)} of ${number(totals.hosts)}`,
-      `on ${count(sites_total, "site")}${asleep ? `, ${number(asleep)} asleep` : ""}`,
+      `in ${count(sites_total + other_sites.length, "site")}${lost.length ? `, ${lost.length} unreachable` : ""}${asleep ? `, ${number(asleep)} asleep` : ""}`,
       "#/hosts",
     ],
     [
       "VMs running",
-      `${number(states.running ?? 0)} of ${number(totals.vms)}`,
-      `in ${count(ves, "VE")}`,
+      `${number((states.running ?? 0) - unseen)} of ${number(totals.vms)}`,
+      `in ${count(ves, "VE")}${unseen ? `, ${number(unseen)} unreachable` : ""}`,
       "#/vms",
     ],
     [
@@ -106,6 +111,16 @@ function Totals({ data: { totals, states, sites_total, ves } }) {
   return html`<${Figures} figures=${figures} />`;
 }
 
+/** @param {string} kind @param {string} subject */
+function subjectLink(kind, subject) {
+  if (["registry", "degraded"].includes(kind)) return subject;
+  if (["site", "unreachable"].includes(kind)) return html`<a href=${siteAddress(subject)}>${subject}</a>`;
+  if (kind === "sites") return html`<a href="#/sites?state=unreachable">${subject}</a>`;
+  if (kind === "rollout") return link("rollouts", subject);
+  const [site] = splitSite(subject);
+  return html`${kind === "host" ? hostLink(subject) : link("vms", subject)}${site && ` in ${site}`}`;
+}
+
 /** @param {{data: Luc.LucOverview}} props */
 function Concerns({ data: { concerns, concerns_total } }) {
   if (!concerns.length) return null;
@@ -113,11 +128,9 @@ function Concerns({ data: { concerns, concerns_total } }) {
     ({ kind, subject, text }) =>
       html`<li>
         <div class="row between">
-          <strong
-            >${["registry", "degraded"].includes(kind) ? subject : kind === "host" ? hostLink(subject) : link("vms", subject)}</strong
-          >
-          <${Badge} tone=${kind === "registry" ? "bad" : "warn"}
-            >${{ risk: "degraded", vm: "VM" }[kind] ?? kind}<//
+          <strong>${subjectLink(kind, subject)}</strong>
+          <${Badge} tone=${["registry", "rollout"].includes(kind) ? "bad" : "warn"}
+            >${{ risk: "degraded", vm: "VM", sites: "unreachable" }[kind] ?? kind}<//
           >
         </div>
         <p>${readable(text)}</p>
@@ -132,6 +145,7 @@ function Concerns({ data: { concerns, concerns_total } }) {
       html`<small class="row">
         ${number(concerns_total - items.length)} more:
         ${seesAll() && html`<a href="#/hosts?state=trouble">hosts</a>`}
+        ${allSites() && html`<a href="#/sites?state=trouble">sites</a>`}
         <a href="#/vms?state=trouble">VMs</a><a href="#/vms?state=at-risk">degraded</a>
       </small>`
     }

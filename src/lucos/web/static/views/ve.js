@@ -21,6 +21,7 @@ import { factRows } from "./parts/cells.js";
 import { Checkpoints } from "./parts/checkpoints.js";
 import { Disks } from "./parts/disks.js";
 import { EventTable } from "./parts/event-table.js";
+import { Migrate } from "./parts/migrate.js";
 import { PowerActions, TagAction } from "./parts/power.js";
 import { Rules } from "./parts/rules.js";
 import { Tabs } from "./parts/tabs.js";
@@ -63,6 +64,7 @@ export default function Ve({ name, query }) {
 /** @param {{ve: Luc.VeRow, vms: Luc.VmRow[]}} props */
 function Actions({ ve: { name, state, running }, vms }) {
   return html`<a class="button" href=${href("editor", name)}>Edit</a>
+    <${Migrate} name=${name} />
     <${PowerActions}
       targets=${[name]}
       states=${[state, ...vms.map((vm) => vm.state)]}

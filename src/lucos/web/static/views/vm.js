@@ -13,7 +13,6 @@ import {
   mib,
   Note,
   number,
-  overview,
   Page,
   post,
   readable,
@@ -29,6 +28,7 @@ import { Addresses } from "./parts/addresses.js";
 import { factRows, link, vmPlace, vmState, vmTroubles } from "./parts/cells.js";
 import { Disks } from "./parts/disks.js";
 import { EventTable } from "./parts/event-table.js";
+import { Migrate } from "./parts/migrate.js";
 import { Moves } from "./parts/moves.js";
 import { LoadPlots } from "./parts/plots.js";
 import { PowerActions, UP } from "./parts/power.js";
@@ -93,9 +93,9 @@ function Actions({ vm, drives }) {
   return html`${
       UP.includes(vm.state) &&
       html`<a class="button primary" href=${href("console", vm.id)}>Console</a>
-        <a class="button" href=${href("screen", vm.id)}>Graphical console</a>
-        <${Move} vm=${vm} />`
+        <a class="button" href=${href("screen", vm.id)}>Graphical console</a>`
     }
+    <${Migrate} name=${vm.id} node=${UP.includes(vm.state) ? vm.node : ""} />
     <${PowerActions}
       targets=${[vm.id]}
       states=${[vm.state]}
@@ -105,25 +105,6 @@ function Actions({ vm, drives }) {
       ${[renaming, cloning, templating].map((action) => html`<${Action} ...${action(vm.id)} />`)}
       ${drives.map((image, index) => html`<${ChangeCd} vm=${vm.id} drive=${index + 1} inserted=${image} />`)}
     <//>`;
-}
-
-/** @param {{vm: Luc.VmRow}} props */
-function Move({ vm }) {
-  const hosts = overview.value.data?.hosts.filter(
-    (host) => host.status === "alive" && !host.draining && !host.witness && host.name !== vm.node,
-  );
-  return html`<datalist id="destinations">
-      ${hosts?.map((host) => html`<option value=${host.name} />`)}
-    </datalist>
-    <${Action}
-      needs="govern"
-      label="Migrate"
-      title="Migrate ${shortNames(vm.id)}"
-      text="The VM keeps running while it leaves ${vm.node}."
-      fields=${[{ name: "node", label: "To host", list: "destinations", hint: "If you name none, the cluster chooses." }]}
-      command=${({ node }) => luc("migrate", vm.id, node)}
-      run=${({ node }, options) => post("migrate", { vm: vm.id, node }, options)}
-    />`;
 }
 
 /** @param {{vm: string, drive: number, inserted: string}} props */

@@ -11,16 +11,26 @@ export const NEW_VE = "none";
 /** @param {Luc.Info} info @returns {Source} */
 export const sourceOf = ({ file, files, rules_for_all }) => ({ text: file, files, rules_for_all });
 
-/** @param {Partial<Source>} file */
-export async function planFile(file, keep_stopped = false) {
+/** @param {Partial<Source>} file @param {string} [site] */
+export async function planFile(file, keep_stopped = false, site) {
   /** @type {string[]} */
   const warnings = [];
   const proposal = await post(
     "plan",
     { file, keep_stopped },
-    { onWarnings: (more) => warnings.push(...more) },
+    { site, onWarnings: (more) => warnings.push(...more) },
   );
   return { proposal, warnings: [...warnings, ...overloadsOf(proposal)] };
+}
+
+/** What a user must confirm; empty if nothing is lost. @param {Luc.Proposal} proposal */
+export function lossOf({ diff, reimaged = [] }) {
+  const losses = [
+    reimaged.length > 0 && "It replaces boot disks.",
+    diff.some((change) => change.field === "vm" && !change.new) && "It removes VMs.",
+    diff.some((change) => change.irreversible) && "It cannot be undone.",
+  ];
+  return losses.filter(Boolean).join(" ");
 }
 
 /** @param {Luc.Proposal} proposal */

@@ -23,9 +23,9 @@ import { UploadForm } from "./upload.js";
 const RETRY_MS = 3000;
 const SHARED = "shared";
 
-/** Each listing starts a process on the host, so it is polled seldom. */
-export function useImages() {
-  const images = useQuery("images", {}, { everyMs: 60_000 });
+/** Each listing starts a process on the host, so it is polled seldom. @param {string} [site] */
+export function useImages(site) {
+  const images = useQuery("images", {}, { everyMs: 60_000, site });
   useEffect(() => {
     const retry =
       images.error && images.error.status !== 403 ? setTimeout(images.reload, RETRY_MS) : undefined;

@@ -3,7 +3,8 @@
 import { Action, html, luc, may, perform, post, useQuery } from "../../kit.js";
 import { Listing, rowActions } from "../listing.js";
 
-export const useSources = () => useQuery("sources", {}, { everyMs: 60_000 });
+/** @param {string} [site] */
+export const useSources = (site) => useQuery("sources", {}, { everyMs: 60_000, site });
 
 /** @param {{name: string}} image */
 export const isSource = ({ name }) => name.includes(":");
@@ -17,12 +18,12 @@ export const downloadable = (sources, images) =>
     .filter((source) => !isStored(source, images))
     .map(({ name }) => /** @type {Luc.ImageRow} */ ({ name, about: {}, size_bytes: 0 }));
 
-/** @param {string} name @param {() => boolean} isShown */
-export const fetchSource = (name, isShown) =>
+/** @param {string} name @param {() => boolean} isShown @param {string} [site] */
+export const fetchSource = (name, isShown, site) =>
   perform(
     `Download ${name}`,
     luc("image", "fetch", name),
-    (options) => post("fetchimage", { name }, options),
+    (options) => post("fetchimage", { name }, { ...options, site }),
     isShown,
   );
 

@@ -10,16 +10,21 @@ import {
   number,
   seesAll,
   shortNames,
-  State,
+  siteHref,
+  splitSite,
   Tags,
 } from "../../kit.js";
+import { LastState } from "./other-sites.js";
 
-/** @type {(view: string, name: string) => unknown} */
-export const link = (view, name) =>
-  name && html`<a href=${href(view, name)} title=${name}>${view === "vms" ? shortNames(name) : name}</a>`;
+/** `SITE/NAME` opens in that site. @param {string} view @param {string} fullName */
+export function link(view, fullName) {
+  const [site, name] = splitSite(fullName);
+  const address = site ? siteHref(site, href(view, name)) : href(view, name);
+  return name && html`<a href=${address} title=${fullName}>${view === "vms" ? shortNames(name) : name}</a>`;
+}
 
 /** @param {string} name */
-export const hostLink = (name) => (seesAll() ? link("hosts", name) : name);
+export const hostLink = (name) => (seesAll() ? link("hosts", name) : splitSite(name)[1]);
 
 /** @param {Luc.VmRow} vm */
 export const vmTroubles = (vm) => [vm.trouble, vm.no_heartbeat, vm.at_risk, vm.backup].filter(Boolean);
@@ -28,7 +33,7 @@ export const vmTroubles = (vm) => [vm.trouble, vm.no_heartbeat, vm.at_risk, vm.b
 export function vmState(vm) {
   const troubles = vmTroubles(vm).join("\n");
   return html`<span class="states" title=${troubles}>
-    <${State} state=${vm.migrating_to ? "moving" : vm.state} />
+    <${LastState} name=${vm.id} state=${vm.migrating_to ? "moving" : vm.state} />
     ${vm.doing && !vm.migrating_to && html`<${Badge} tone="busy">${vm.doing}<//>`}
     ${Boolean(vm.pending?.length) && html`<${Badge} tone="busy">pending<//>`}
     ${troubles && html`<${Badge} tone="warn">${vm.trouble || vm.no_heartbeat ? "trouble" : "degraded"}<//>`}
@@ -129,7 +134,7 @@ export const VM_COLUMNS = [
     width: "8%",
     cell: (vm) => mib(vm.memory_mib),
   },
-  { title: "Address", sort: "address", wide: true, width: "11%", cell: (vm) => vm.address },
+  { title: "Address", sort: "address", wide: true, width: "13%", cell: (vm) => vm.address },
   { title: "Owner", sort: "owner", wide: true, width: "7%", cell: (vm) => vm.owner },
-  { title: "Tags", wide: true, width: "13%", cell: (vm) => html`<${Tags} tags=${vm.tags} />` },
+  { title: "Tags", wide: true, width: "11%", cell: (vm) => html`<${Tags} tags=${vm.tags} />` },
 ];

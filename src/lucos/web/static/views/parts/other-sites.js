@@ -1,78 +1,139 @@
 /** The last known state of other autonomous sites. */
 
 import {
+  allSites,
+  byName,
   Card,
   count,
   duration,
+  homeSite,
+  href,
   html,
   identity,
-  otherSite,
-  seesAll,
-  shortNames,
+  overview,
   siteHref,
+  splitSite,
   State,
-  Table,
-  useQuery,
+  toneOf,
   useStore,
 } from "../../kit.js";
+import { Filter } from "./window-table.js";
 
-const SHOWN_MAX = 8;
+/** More sites get only their names. */
+const TILES_MAX = 12;
+const WORST_FIRST = ["trouble", "unreachable", "unknown", "up"];
 
-/** @param {Partial<Luc.SiteRow>} row */
-export const stateOf = (row) =>
-  row.age_s == null && !row.error ? "unknown" : row.hosts_up && !row.error ? "up" : "unreachable";
-
-/** @param {Luc.SiteRow} row */
-export const isTroubled = (row) => Boolean(row.error) || row.hosts_up < row.hosts;
-
-/** Empty while the views show another site. */
-export function useOtherSites() {
-  const wanted = useStore(identity)?.sites && seesAll() && !otherSite;
-  return useQuery("sitels", wanted ? { cached: true, others: true } : null, { everyMs: 15_000 }).data ?? [];
+/** All autonomous sites, this host's first. */
+export function siteNames() {
+  const [home, ...others] = identity.value?.sites ?? [];
+  const current = overview.value.data?.other_sites?.map((site) => site.name) ?? [];
+  return home ? [home, ...(current.length ? current : others.sort(byName))] : [];
 }
 
-/** @param {Luc.SiteRow} row */
-const summary = ({ age_s, hosts, hosts_up, vms }) =>
-  age_s == null
-    ? "never seen"
-    : `${hosts_up} of ${count(hosts, "host")} up, ${count(vms, "VM")}, as of ${duration(age_s)} ago`;
+/** @param {string} site */
+export const markOf = (site) => overview.value.data?.other_sites?.find((each) => each.name === site);
 
-/** @param {{rows: Luc.SiteRow[]}} props */
-export function OtherSites({ rows }) {
-  if (!rows.length) return null;
-  const shown = [...rows.filter(isTroubled), ...rows.filter((row) => !isTroubled(row))].slice(0, SHOWN_MAX);
-  const items = shown.map(
-    (row) =>
-      html`<li>
-        <div class="row between">
-          <strong><a href=${siteHref(row.registry)}>${row.name}</a></strong>
-          <${State} state=${stateOf(row)} />
-        </div>
-        <small>${summary(row)}</small>
-      </li>`,
+/** @param {number | null} [age_s] */
+export const lastSeen = (age_s) => (age_s == null ? "never" : `${duration(age_s)} ago`);
+
+/** The state of a row. In an unreachable site, it is in the past. @param {{name: string, state: string}} props */
+export function LastState({ name, state }) {
+  useStore(overview);
+  const isLost = markOf(splitSite(name)[0])?.state === "unreachable";
+  return html`<${State} state=${isLost ? `was ${state}` : state} />`;
+}
+
+/** @param {{name: string}} props */
+function LastSeen({ name }) {
+  useStore(overview);
+  const mark = markOf(splitSite(name)[0]);
+  if (mark?.state !== "unreachable") return mark && html`<span class="muted">${lastSeen(mark.age_s)}</span>`;
+  return html`<span class="badge warn" title="The site is unreachable">${lastSeen(mark.age_s)}</span>`;
+}
+
+/**
+ * In a list of all sites, adds each row's site after its name, and the age after its state.
+ * @template Row
+ * @param {import("../../kit.js").Column<Row>[]} columns
+ * @param {(row: Row) => string} nameOf
+ */
+export function withSites(columns, nameOf) {
+  if (!allSites()) return columns;
+  const [name, state, ...rest] = columns;
+  const site = rest.find(({ title }) => title === "Site") ?? {
+    title: "Site",
+    cell: (row) => splitSite(nameOf(row))[0] || homeSite(),
+  };
+  const age = {
+    title: "Last seen",
+    wide: true,
+    width: "106px",
+    cell: (row) => html`<${LastSeen} name=${nameOf(row)} />`,
+  };
+  return [name, { ...site, wide: false, width: "96px" }, state, age, ...rest.filter((each) => each !== site)];
+}
+
+/** `autonomous` leaves out the sites that share this registry. @param {{query: Record<string, string>, autonomous?: boolean}} props */
+export function SiteFilter({ query, autonomous }) {
+  const { sites = [], site_tags = {} } = useStore(overview).data ?? {};
+  const tags = Object.keys(site_tags)
+    .sort()
+    .map((tag) => [`tag:${tag}`, `Sites tagged ${tag}`]);
+  const names = [...(autonomous ? [] : sites.map((site) => site.name)), ...(allSites() ? siteNames() : [])];
+  const options = [...tags, ...names.filter(Boolean).map((name) => [name])];
+  return (
+    (options.length > 1 || query.site) &&
+    html`<${Filter} name="site" all="All sites" options=${options} query=${query} />`
   );
-  return html`<${Card} title="Other sites">
-    <ul class="feed" aria-label="Other sites">
-      ${items}
-    </ul>
-    ${rows.length > SHOWN_MAX && html`<a href="#/sites">All sites</a>`}
-  <//>`;
 }
 
-/** @type {import("../../kit.js").Column<Luc.SiteVmRow>[]} */
-const VM_COLUMNS = [
-  { title: "VM", cell: (vm) => shortNames(vm.id) },
-  { title: "State", cell: (vm) => vm.state },
-  { title: "Host", cell: (vm) => vm.node },
-  { title: "Last seen", cell: (vm) => `${duration(vm.age_s)} ago` },
-];
+/** Whether a site passes `SiteFilter`. @param {string} site */
+export const isSelected = (site, selector = "") =>
+  ["", site].includes(selector) ||
+  Object.entries(overview.value.data?.site_tags ?? {}).some(
+    ([tag, sites]) => selector === `tag:${tag}` && sites.includes(site),
+  );
 
-/** For a shown site that gives no overview. */
-export function LastKnownVms() {
-  const { data = [] } = useQuery("sitevms", { stopped: true }, { everyMs: 60_000 });
-  const rows = data.filter((vm) => vm.id.startsWith(`${otherSite}/`));
-  if (!rows.length) return null;
-  return html`<${Card} title="Last known VMs">
-    <${Table} label="Last known VMs" rows=${rows} columns=${VM_COLUMNS} />
+/** An unreachable site shows its last known VMs. @param {string} site */
+export const siteAddress = (site) =>
+  markOf(site)?.state === "unreachable" ? href("vms", "", { site }) : siteHref(site);
+
+/** @param {Luc.SiteMark} site */
+const contents = ({ age_s, state, hosts, vms, running }) =>
+  age_s == null
+    ? "no answer yet"
+    : `${count(hosts, "host")} · ${running} of ${count(vms, "VM")} ${state === "unreachable" ? "ran" : "running"}`;
+
+/** @param {Luc.SiteMark} site */
+const tile = (site) =>
+  html`<li key=${site.name} class="host-tile ${toneOf(site.state)}">
+    <div class="row between">
+      <strong><a href=${siteAddress(site.name)}>${site.name}</a></strong>
+      <small><${State} state=${site.state} /></small>
+    </div>
+    <div><small>${contents(site)}</small></div>
+    ${site.age_s != null && html`<small>seen ${lastSeen(site.age_s)}</small>`}
+  </li>`;
+
+/** @param {Luc.SiteMark[]} sites in the same state */
+const line = (sites) =>
+  html`<li key=${sites[0].state}>
+    <span class="state ${toneOf(sites[0].state)}"
+      >${sites.length} ${sites[0].state.replace("trouble", "in trouble")}</span
+    >
+    <div class="site-names">
+      ${sites.map((site) => html`<a key=${site.name} href=${siteAddress(site.name)} title="${contents(site)}, seen ${lastSeen(site.age_s)}">${site.name}</a>`)}
+    </div>
+  </li>`;
+
+/** @param {{sites?: Luc.SiteMark[]}} props */
+export function OtherSites({ sites = [] }) {
+  if (!sites.length) return null;
+  const groups = WORST_FIRST.map((state) => sites.filter((site) => site.state === state));
+  const few = sites.length <= TILES_MAX;
+  return html`<${Card} title="Other sites" actions=${html`<a href="#/sites">All sites</a>`}>
+    <ul class=${few ? "host-tiles named" : "feed site-groups"} aria-label="Other sites">
+      ${few ? sites.map(tile) : groups.filter((group) => group.length).map(line)}
+    </ul>
   <//>`;
 }

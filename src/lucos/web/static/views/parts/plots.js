@@ -1,9 +1,11 @@
 /** The history of load: of a VM, a host or the cluster. */
 
 import {
+  allSites,
   Card,
   Choice,
   Empty,
+  homeSite,
   html,
   Loaded,
   mib,
@@ -54,7 +56,7 @@ export function LoadPlots({ of, span = "" }) {
       ? html`<div class="plots">${KINDS.map((kind) => html`<${Plot} kind=${kind} series=${series} />`)}</div>`
       : html`<${Empty}>No load is recorded for this time yet.<//>`;
   return html`<${Card}
-    title="Load"
+    title=${of?.vm || of?.node || !allSites() ? "Load" : `Load in ${homeSite()}`}
     actions=${html`<${Choice} label="Time span" options=${SPANS} value=${span} onValue=${(span) => setQuery({ span })} />`}
   >
     <${Loaded} query=${history}>${plots}<//>

@@ -1,10 +1,12 @@
 /** VMs with search, filters and actions on many. */
 
 import {
+  allSites,
   ApiError,
   count,
   ErrorNote,
   get,
+  homeSite,
   html,
   may,
   number,
@@ -14,9 +16,12 @@ import {
   useStore,
 } from "../../kit.js";
 import { VM_COLUMNS } from "./cells.js";
+import { SiteFilter, withSites } from "./other-sites.js";
 import { PowerActions, TagAction } from "./power.js";
 import { Filter, Search, useWindow, WindowTable } from "./window-table.js";
 
+/** These leave space for the site and the age. */
+const NARROW_COLUMNS = VM_COLUMNS.filter(({ title }) => !["Load", "CPUs", "Memory"].includes(title));
 const SELECTED_MAX = 500;
 const TOO_MANY = {
   message: `At most ${SELECTED_MAX} VMs can be selected.`,
@@ -26,7 +31,9 @@ const TOO_MANY = {
 /** @param {{query: Record<string, string>, within?: {ve?: string, node?: string}}} props */
 export function VmTable({ query, within }) {
   const { search, state, tag, site } = query;
-  const filter = { search, state, tags: tag, site, ...within };
+  const filter = { search, state, tags: tag, site, ...(within ?? { all_sites: allSites() }) };
+  const columns =
+    within || !allSites() || site === homeSite() ? VM_COLUMNS : withSites(NARROW_COLUMNS, (vm) => vm.id);
   const view = useWindow("vmwindow", filter, query);
   const { selected, column, clear, error } = useSelection(filter, view.query.data?.total ?? 0);
   const none =
@@ -41,7 +48,7 @@ export function VmTable({ query, within }) {
       label="VMs"
       view=${view}
       rowKey=${(vm) => vm.id}
-      columns=${may("operate") ? [column, ...VM_COLUMNS] : VM_COLUMNS}
+      columns=${may("operate") ? [column, ...columns] : columns}
       empty=${search || state || tag || site ? "No VM matches." : none}
     />
     ${
@@ -58,14 +65,14 @@ export function VmTable({ query, within }) {
 
 /** @param {{query: Record<string, string>}} props */
 function Filters({ query }) {
-  const { states = {}, tags = {}, sites = [] } = useStore(overview).data ?? {};
+  const { states = {}, tags = {} } = useStore(overview).data ?? {};
   const counted = (amounts) =>
     Object.entries(amounts)
       .map(([name, amount]) => [name, `${name} (${number(amount)})`])
       .sort();
   return html`<${Filter} name="state" all="All states" options=${counted(states)} query=${query} />
     <${Filter} name="tag" all="All tags" options=${counted(tags)} query=${query} />
-    <${Filter} name="site" all="All sites" options=${sites.map((each) => [each.name])} query=${query} />`;
+    <${SiteFilter} query=${query} />`;
 }
 
 /**

@@ -1,7 +1,7 @@
 /** The dialog of a setting. The cluster edits the VE file, and its plan comes before any change. */
 
 import { html, luc, Note, post, readable, shortNames } from "../../kit.js";
-import { overloadsOf } from "../../tools/editor/planning.js";
+import { lossOf, overloadsOf } from "../../tools/editor/planning.js";
 import { PlanSteps } from "../../tools/editor/proposal.js";
 import { Changes } from "../parts/changes.js";
 
@@ -29,7 +29,7 @@ export const editing = (target, { edits, options, revision = "", ...action }) =>
     return {
       value: planned,
       empty: !proposal.diff.length,
-      danger: proposal.diff.some((change) => change.irreversible),
+      danger: Boolean(lossOf(proposal)),
       content: html`<${Changes} changes=${proposal.diff} about=${target} />
         ${[...warnings, ...overloadsOf(proposal)].map((text) => html`<${Note} tone="warn">${readable(text)}<//>`)}
         ${proposal.plan.actions.length > 0 && html`<${PlanSteps} proposal=${proposal} warnings=${[]} />`}`,

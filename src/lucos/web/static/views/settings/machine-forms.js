@@ -168,3 +168,21 @@ export const protecting = (vm) => ({
   edits: () => ({ protected: !vm.protected }),
   options: () => [vm.protected ? "--no-protect" : "--protect"],
 });
+
+/** @param {Luc.VmSettings} vm @returns {Form} */
+export const newImage = (vm) => ({
+  label: "New image",
+  text: "The VM restarts with a new boot disk. The old boot disk goes to the trash. Data disks stay.",
+  fields: [
+    {
+      name: "image",
+      label: "Image",
+      value: vm.image,
+      list: "images",
+      required: true,
+      hint: "NAME for its newest version, or NAME@VERSION",
+    },
+  ],
+  edits: ({ image }) => (image === vm.image ? { reimage: true } : { image }),
+  options: ({ image }) => (image === vm.image ? ["--reimage"] : ["--image", image]),
+});

@@ -10,6 +10,7 @@ import {
   changePool,
   dataDisk,
   detach,
+  newImage,
   noting,
   protecting,
   resize,
@@ -37,6 +38,7 @@ function useLanNames(owner) {
 export function Settings({ vm: { id, owner } }) {
   const query = useQuery("getsettings", { target: id });
   const targets = useQuery("targets", {}, { everyMs: 0 });
+  const images = useQuery("images", {}, { everyMs: 0 }).data?.images.filter(({ about }) => !about.cd);
   const lans = useLanNames(owner);
   /** @param {import("./edit.js").Form[]} forms */
   const buttons = (...forms) => rowActions(...forms.map((form) => editing(id, form)));
@@ -56,11 +58,12 @@ export function Settings({ vm: { id, owner } }) {
     return html`<div class="columns settings">
         ${facts(
           "Size",
-          [resize(vm), changePool(vm)],
+          [resize(vm), changePool(vm), newImage(vm)],
           [
             ["CPUs", vm.cpu],
             ["Memory", mib(vm.memory_mib)],
             ["Boot disk", diskSize(vm.disk_gib)],
+            ["Image", vm.image],
             ["Pool", vm.pool],
             ...hostResourceRows(Object.entries(vm.devices ?? {}), vm),
           ],
@@ -105,5 +108,6 @@ export function Settings({ vm: { id, owner } }) {
         )}
       </div>`;
   }
-  return html`<${Loaded} query=${query}>${content}<//>`;
+  return html`<${Loaded} query=${query}>${content}<//>
+    <datalist id="images">${images?.map(({ name }) => html`<option value=${name} />`)}</datalist>`;
 }
