@@ -23,12 +23,13 @@ from lucos.lab.processes import wait_until
 from lucos.model import Node, Resources
 from lucos.model.energy import PowerDraw, WattsSource
 from lucos.model.vefile import VeFile
+from lucos.model.vm.pools import PoolRow
 from lucos.monitoring.energy.accounts import ENERGY, EnergyAccount
 from lucos.monitoring.metrics import MEANINGS
 from lucos.overlay import Member
 from lucos.resources.host.snapshots import PowerMeasured
 from lucos.resources.host.symptoms import Probed, Space
-from lucos.resources.messages import HOST
+from lucos.resources.messages import HOST, PoolsMeasured
 from support.cells.served import served_cells
 from support.web_luc import LOOPBACK, WebLuc
 
@@ -68,6 +69,8 @@ def luc(tmp_path):
         )
         measured = PowerMeasured(PowerDraw(200, WattsSource.BMC), {WattsSource.BMC: 6000})
         made.luc.simulation.transmit("h1", "test", address("h1", HOST), measured)
+        pools = PoolsMeasured((PoolRow("fast", "h1", "/srv/fast", 2 << 40, 1 << 40),))
+        made.luc.simulation.transmit("h1", "test", address("h1", HOST), pools)
         made.pass_time(5.0)
         yield made
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from lucos.api.alerts import AlertKind
 from lucos.common.plain import counted, listed, one_line
+from lucos.common.site_commands import at_site
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import DIRECTORY, Directory, record_name
 from lucos.control.federation.summary import CONFIRMED, Fault, last_known
@@ -22,6 +23,7 @@ from lucos.sites.verdicts import issued
 
 HOLD_S = 60.0
 _DOCTOR_ON_HOST = re.compile(r"^luc doctor on \S+$")
+_NAMES_SITE = re.compile(r" (--site |[\w-]+/)")
 _TAKES_SITE = re.compile(r"luc (?!cluster |.* on )([\w ./-]+)")
 
 
@@ -57,8 +59,8 @@ def _ve(fault: Fault) -> str:
 
 def _from(site: str, fault: Fault) -> Fault:
     if not (command := _TAKES_SITE.fullmatch(fix := _DOCTOR_ON_HOST.sub("luc doctor", fault.fix))):
-        fix = f"in {site}: {fix}"
-    elif "/" not in fix and "--site" not in fix:
+        fix = f"in {site}: {fix if _NAMES_SITE.search(fix) else at_site(fix, site)}"
+    elif not _NAMES_SITE.search(fix):
         fix = f"luc --site {site} {command[1]}"
     return replace(fault, text=one_line(f"{site}: {fault.text}"), fix=one_line(fix))
 

@@ -17,13 +17,14 @@ from lucos.control.federation.summary import last_known
 from lucos.environments.backups.records import STATES, TARGETS, State, TargetRecord
 from lucos.model import Resources
 from lucos.model.vefile import VeFile
+from lucos.model.vm.pools import PoolRow
 from lucos.monitoring.alerts.deputies import FETCH, Held
 from lucos.monitoring.alerts.messages import COURIER, AlertsSent
 from lucos.monitoring.alerts.receivers import RECEIVERS, Receivers
 from lucos.monitoring.alerts.status import examine_alerts
 from lucos.monitoring.metrics import Series
 from lucos.resources.host.symptoms import PROBE_S, Probed, Space
-from lucos.resources.messages import HOST
+from lucos.resources.messages import HOST, PoolsMeasured
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.federation import Federation
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
@@ -120,6 +121,13 @@ def no_turns(chain, monkeypatch):
 def test_a_full_drive_is_reported_within_a_minute_and_ends(chain, no_turns):
     assert chain.news(60, shop3=40) == ["hq: firing disk shop3/shop3"]
     assert chain.news(150, shop3=900) == ["hq: over disk shop3/shop3"]
+
+
+def test_the_commands_for_a_failed_drive_name_its_site(chain, no_turns):
+    failed = PoolsMeasured((PoolRow("fast", "shop3", "/srv/fast", problem="takes no writes"),))
+    chain.cluster.simulation.transmit("shop3", "test", address("shop3", HOST), failed)
+    assert chain.news(60, shop3=900) == ["hq: firing condition shop3/shop3 pool"]
+    assert "luc --site shop3 pool rm fast" in chain.got[0][1].fix
 
 
 def test_the_alerts_of_a_cut_shop_are_neither_shown_nor_ended_nor_repeated(chain, no_turns):
