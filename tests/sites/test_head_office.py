@@ -142,6 +142,7 @@ def test_a_returning_site_holds_the_copy_of_its_recovered_ve(office):
 def test_a_new_server_takes_over_and_the_old_one_is_fenced(office, setting, holder):
     office.luc("--site lyon network deny 10.20.0.0/16")
     office.luc("--site lyon launch mini kiosk")
+    office.luc("site tag lyon south")
     protect(office, setting, holder)
     assert "lyon answers" in office.luc("site replace lyon --yes", fails=True)
     said = lose_lyon(office)
@@ -154,6 +155,7 @@ def test_a_new_server_takes_over_and_the_old_one_is_fenced(office, setting, hold
         assert "--again" in office.luc("site replace lyon --yes", fails=True)
     office.disks_max = 9
     assert "warning" not in office.luc("site replace lyon")
+    assert "10.20.0.0/16" in office.luc("--site tag:south network show")
     assert (office.states("lyon"), office.states(holder)) == ({"shop.db": "running"}, {})
     assert "10.20.0.0/16" in office.run(NETWORK_SETTINGS.get(office.net["lyon"])).denied
     office.period("lyon", holder)

@@ -29,7 +29,7 @@ _SELECTING = ("ps", "host ls", "ve ls", "site ls", "cluster upgrade")
 _CONVERTING = ("import", "image import", "image fetch", "image build")
 """These take one site at a time, as each may need the space of a disk on this machine."""
 _SHARED = re.compile(
-    "(user|token|group|quota|web oidc) (?!ls|show).*|rules apply|rollout .*|site (tag|rm|replace)"
+    "(user|token|group|quota|web oidc) (?!ls|show).*|rules apply|image offer|rollout .*|site (tag|rm|replace)"
 )
 _INTERACTIVE = ("console", "screen", "forward")
 _WRITING_FILES = ("image export", "backup export", "job results")

@@ -58,14 +58,14 @@ class Cells(dict):
             agent, agent.sites, partial(admission.admit, other, other.sites), hidden=hidden
         )
 
-    async def invite(self, site, *tagging):
+    async def invite(self, site):
         """Open the site's join port. Returns the address and the token."""
         agent = self[site]
         shared = replace(agent.config, registry=RegistryConfig(etcd=("http://127.0.0.1:1",)))  # never asked
         admissions = admission.Admissions(agent, agent.sites)
         server = JoinServer(shared, agent.roster, agent.members, agent.note, admissions)
         self._stack.callback(agent.services.add(server).close)
-        return agent.config.agent.listen, await server.invite(*tagging)
+        return agent.config.agent.listen, await server.invite()
 
     async def exchange(self, *sites):
         """One period of these cells, by default of all."""
