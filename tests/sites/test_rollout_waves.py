@@ -9,6 +9,7 @@ from lucos.common.errors import InputError
 from lucos.environments.vefile.each_site import Template
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import check_without_hosts, pack
+from lucos.model.vefile import VeFile
 from lucos.sites.rollouts.waves import divide, listeners, turn_of
 
 SHOPS = [f"s{number:02}" for number in range(30)]
@@ -64,6 +65,12 @@ def test_waves_are_totals_or_sites(text, gates, first, last):
 def test_bad_waves_are_refused(text):
     with pytest.raises(InputError, match="--waves"):
         divide(text, SHOPS, TAGS)
+
+
+@pytest.mark.parametrize("value", ['"a\\nb"', "[1]", "1.5", "{ a = 1 }"])
+def test_a_bad_value_names_its_site(value):
+    with pytest.raises(InputError, match=r"site\.lyon\.word must be one line"):
+        Template(VeFile(f"{FILE}word = {value}\n"))
 
 
 def test_shops_that_all_return_later_still_have_a_canary():

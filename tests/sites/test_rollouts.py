@@ -11,9 +11,9 @@ from lucos.common.errors import OperationFailed, Refused
 from lucos.environments.records.ves import VES
 from lucos.model.ve.edits import Edits
 from lucos.model.vefile import VeFile
+from lucos.sites.divergence import reported_faults
 from lucos.sites.rollouts import evidence, peers
 from lucos.sites.rollouts.records import ROLLOUT_FILES, ROLLOUT_REPORTS, ROLLOUTS
-from lucos.sites.rollouts.status import rollout_faults
 from support.chain_terminal import chain_terminal
 from support.history.site_agents import jump_wall_clock
 
@@ -28,6 +28,7 @@ def write(cpu=1, values="memory = 256", sites="tag:shop", window=""):
     Path("till.luc").write_text(
         f'[ve]\nname = "till"\nimage = "v1"\neach_site = "{sites}"\n'
         f'[[vm]]\nname = "pos"\ncpu = {cpu}\nmemory_mib = "{{{{ site.memory }}}}"\ncheck = "agent"\n'
+        '[[disk]]\nname = "sales"\nvm = "pos"\nimage = "prices"\n'
         f'[update]\ntimeout_s = 20\nhealthy_s = 4\nwindow = "{window}"\n[site]\n{values}\n'
     )
 
@@ -62,14 +63,15 @@ def test_a_good_change_reaches_all_shops_a_bad_one_the_first_and_undo_returns(ch
     assert "failed in shop2" in chain.luc(f"{APPLY} --waves shop2", FAILED)
     chain.wait(120)
     assert (cpus(chain), chain.ran_bad) == ([2, 2, 2], {"shop2"})
-    assert "has failed" in chain.run(rollout_faults(chain.agent("shop2")))[0].text
+    alerts = {(it.site, it.fault.fix) for it in chain.run(reported_faults(chain.agent("hq")))}
+    assert ("shop2", "luc rollout show till") in alerts
     assert "stopped, as shop2 has failed" in chain.luc("rollout show till")
     chain.luc("rollout resume till", FAILED)
     assert chain.ran_bad == {"shop2"}
 
     write(4)
     image = chain.guests("shop3")["till.pos"].spec.image
-    chain.cluster.cell_of["hq"].pins.versions["v1"] += 1
+    chain.cluster.cell_of["hq"].pins.versions.update(["v1", "prices"])
     chain.luc(APPLY)
     assert chain.guests("shop3")["till.pos"].spec.image != image
     chain.luc("rollout undo till --yes --timeout 300")
@@ -79,6 +81,9 @@ def test_a_good_change_reaches_all_shops_a_bad_one_the_first_and_undo_returns(ch
 
 
 def test_mistakes_name_their_site_before_anything_changes(chain):
+    for key in ("lan", "pool"):
+        write(f'1\n{key} = "nowhere"')
+        assert "shop1, shop2, shop3 cannot take till" in chain.luc("plan till.luc", Refused.exit_code)
     write(2, sites="tag:shops")
     assert "did you mean tag:shop" in chain.luc(APPLY, 2)
     write(2, "shop1.memory = 256\nshop3.memory = 256")

@@ -58,7 +58,9 @@ def _ve(fault: Fault) -> str:
 
 
 def _from(site: str, fault: Fault) -> Fault:
-    if not (command := _TAKES_SITE.fullmatch(fix := _DOCTOR_ON_HOST.sub("luc doctor", fault.fix))):
+    if fault.kind == AlertKind.ROLLOUT:
+        fix = fault.fix
+    elif not (command := _TAKES_SITE.fullmatch(fix := _DOCTOR_ON_HOST.sub("luc doctor", fault.fix))):
         fix = f"in {site}: {fix if _NAMES_SITE.search(fix) else at_site(fix, site)}"
     elif not _NAMES_SITE.search(fix):
         fix = f"luc --site {site} {command[1]}"

@@ -39,6 +39,7 @@ from lucos.environments.vefile.update import check_warnings
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vefile import VeFile
+from lucos.sites.copies.approval import not_approved
 from lucos.sites.copies.distribution import pin_image
 from lucos.sites.copies.pins import Pin
 from lucos.sites.rollouts import peers, waves
@@ -189,21 +190,24 @@ def _check_files(template: Template, sites: Iterable[str]) -> None:
 async def _pins(
     context: Context, template: Template, sites: Iterable[str], old: Rollout | None, *, dry_run: bool
 ) -> dict[str, Pin]:
-    """An image that this site lacks keeps its pin, so that any site can change the rest of the file."""
-    users: dict[str, str] = {}
+    """An image that this site lacks keeps its pin, so that any site can change the rest of the file.
+
+    So does the image of a data disk, as an existing disk refuses another one.
+    """
+    users, renewed = dict[str, str](), set[str]()
     for site in (*sites, *template.values, ""):
         with suppress(InputError):  # a site that is not selected yet may lack values
             users = dict.fromkeys(template.images_of(site), site) | users
-    pins = {}
-    for image, site in sorted(users.items()):
+            renewed.update(template.images_of(site, of_data_disks=False))
+    pins = {image: pin for image, pin in old.current.pins.items() if image in users} if old else {}
+    for image in sorted(renewed | (users.keys() - pins.keys())):
         try:
             if image != local_image(image):
-                await with_images(context, requests.Plan(file=template.render(site, {})))
+                await with_images(context, requests.Plan(file=template.render(users[image], {})))
             pins[image] = await pin_image(context, local_image(image), dry_run=dry_run)
         except UnknownObject:
-            if not old or image not in old.current.pins:
+            if image not in pins:
                 raise
-            pins[image] = old.current.pins[image]
     return pins
 
 
@@ -268,4 +272,6 @@ async def plan_copy(context: Context, request: requests.PlanCopy) -> SitePlan:
     proposal = await plan_checked(context, ve, keep_stopped=copy.source is not None)
     resets = copy.report.state in (SiteState.DONE, SiteState.LEFT, SiteState.BLOCKED)
     warnings += check_warnings(ve)
+    if ve.reliability.standby:
+        warnings.append(not_approved("SITE", ve.name, "a rollout cannot sign for a user"))
     return SitePlan(copy.site, 0, proposal, warnings=(*warnings,), adopts=copy.is_namesake, resets=resets)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from lucos.model.site_selector import SiteSelector
 from lucos.model.vefile import VeFile
 
 _PLACEHOLDER = re.compile(r"\{\{\s*site\.([\w-]+)\s*\}\}")
-_Value = Annotated[str, msgspec.Meta(pattern=r"^[^\x00-\x1f]*\Z", description="one line")] | int | bool
+_CONTROL = re.compile(r"[\x00-\x1f\x85\u2028\u2029]")
 
 
 class _Ve(msgspec.Struct):
@@ -30,7 +30,7 @@ class _Ve(msgspec.Struct):
 
 class _Head(msgspec.Struct):
     ve: _Ve
-    site: dict[str, _Value | dict[str, _Value]] = {}
+    site: dict[str, Any] = {}
     cloud_init: CloudInitTable = msgspec.field(default_factory=CloudInitTable, name="cloud-init")
 
 
@@ -48,6 +48,14 @@ def _head_of(document: Document) -> _Head:
     return document.convert(_Head)
 
 
+def _check_values(document: Document, table: str, values: Data) -> None:
+    for key, value in values.items():
+        if not isinstance(value, str | int) or _CONTROL.search(str(value)):
+            why = f"{table}.{key} must be one line of text, a whole number, true or false"
+            hint = 'a name with a dot needs quotes: [site."a.b"]' if isinstance(value, dict) else ""
+            raise document.error(f"{table}.{key}", why, hint)
+
+
 class Template:
     """[site] has the default values, and [site.NAME] those of one site. Raises `InputError`."""
 
@@ -63,6 +71,9 @@ class Template:
         self.name, self.file, self._cloud_init = head.ve.name, file, head.cloud_init
         self.values = {site.lower(): it for site, it in head.site.items() if isinstance(it, dict)}
         self._defaults = {key: it for key, it in head.site.items() if not isinstance(it, dict)}
+        _check_values(document, "site", self._defaults)
+        for site, values in self.values.items():
+            _check_values(document, f"site.{site}", values)
         editor = TomlEditor(file.text)
         editor.data.pop("site", None)
         del editor.data["ve"]["each_site"]
@@ -77,8 +88,10 @@ class Template:
         files = {name: self._filled(self.file.files[name], site) for name in names}
         return replace(self.file, text=editor.text, files=files)
 
-    def images_of(self, site: str) -> list[str]:
+    def images_of(self, site: str, *, of_data_disks: bool = True) -> list[str]:
         data, found = TomlEditor(self._text).data, dict[str, str]()
+        if not of_data_disks:
+            data.pop("disk", None)
         _rename_images(self._fill_all(data, site), lambda image: found.setdefault(image, image))
         return [*found]
 
@@ -121,7 +134,7 @@ class Template:
 
         return _PLACEHOLDER.sub(spelled, text)
 
-    def _value(self, key: str, site: str) -> _Value:
+    def _value(self, key: str, site: str) -> Any:
         values = {**({"name": site} if site else {}), **self._defaults, **self.values.get(site, {})}
         if key not in values:
             hint = f"set {key} under [site.NAME], or a default under [site], and apply the file"

@@ -53,6 +53,7 @@ from lucos.sites.copies.lag import lags_of
 from lucos.sites.divergence import divergences, reported_faults
 from lucos.sites.health import lost_together, outages_of
 from lucos.sites.liveness import answers as site_answers
+from lucos.sites.rollouts.status import rollout_faults
 from lucos.sites.shared.store import CopyCache
 from lucos.volumes.records import VOLUMES
 
@@ -243,7 +244,7 @@ class Alerter(Controller):
                 lineages = await VOLUMES.values(self._agent)
             with suppress(LucError):
                 copy = await self._settings.read()
-                diverged = await divergences(self._agent, copy)
+                diverged = await divergences(self._agent, copy) + await rollout_faults(self._agent, copy)
                 reported = await reported_faults(self._agent) if copy else []
         return Sight(
             self._node,

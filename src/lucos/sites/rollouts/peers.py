@@ -12,6 +12,7 @@ from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.tasks import try_all
 from lucos.control.components import AgentComponents
 from lucos.model.names import VeName
+from lucos.registry.client import Caller
 from lucos.sites.rollouts.evidence import learn
 from lucos.sites.rollouts.records import (
     ROLLOUT_FILES,
@@ -76,7 +77,7 @@ async def may_read(agent: AgentComponents, rollout: Rollout, site: str) -> bool:
     return site == agent.sites.primary or await is_selected(agent, rollout.current.selector, site)
 
 
-async def report_of(agent: AgentComponents, rollout: Rollout) -> Report:
+async def report_of(agent: Caller, rollout: Rollout) -> Report:
     return await ROLLOUT_REPORTS.get(agent, rollout.id) or Report()
 
 

@@ -18,6 +18,7 @@ from lucos.common.tasks import try_all
 from lucos.control.components import AgentComponents
 from lucos.control.federation.link import reason_of
 from lucos.control.federation.summary import FAULT_CHARS_MAX, Fault
+from lucos.registry.client import Caller
 from lucos.sites.rollouts import peers
 from lucos.sites.rollouts.controller import RolloutController
 from lucos.sites.rollouts.decision import kept
@@ -33,6 +34,7 @@ from lucos.sites.rollouts.records import (
     Sightings,
 )
 from lucos.sites.rollouts.waves import queue_of, wave_at
+from lucos.sites.shared.replica import Copy
 from lucos.sites.shared.tags import site_tags
 
 STORE_S = 0.5
@@ -182,10 +184,10 @@ def survey_unfinished(agent: AgentComponents, rollout: Rollout, row: RolloutRow)
         agent.services[RolloutController].once(f"follow {rollout.version}", work)
 
 
-async def rollout_faults(agent: AgentComponents) -> list[Fault]:
+async def rollout_faults(agent: Caller, settings: Copy | None) -> list[Fault]:
     """Of this site's copies. Raises `Unreachable`."""
     faults = []
-    for name, rollout in (await ROLLOUTS.read(agent)).items():
+    for name, rollout in ROLLOUTS.all_in(settings.log.entries if settings else {}).items():
         report = await peers.report_of(agent, rollout)
         hold_s = STUCK_S if report.is_stuck else _HOLDS_S.get(report.state)
         if report.attempt == rollout.attempt and hold_s is not None and _age_s(report.since_s) >= hold_s:
