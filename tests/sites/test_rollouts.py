@@ -101,7 +101,9 @@ def test_the_next_shop_replaces_a_lost_canary_and_a_cut_off_shop_does_not(chain)
     chain.cluster.cut(["shop3"])
     chain.luc(f"{APPLY} --detach --waves shop3")
     chain.cluster.crash_host("shop1")
-    chain.wait(240)
+    chain.wait(500)
+    assert "shop2" not in chain.ran_bad
+    chain.wait(280)
     assert chain.states() == {"shop1": "unreachable", "shop2": "failed", "shop3": "unreachable"}
     chain.cluster.heal()
     chain.wait(120)
@@ -113,7 +115,7 @@ def test_a_shop_that_is_cut_off_while_it_waits_does_not_take_itself_for_the_cana
     chain.luc(f"{APPLY} --detach")
     chain.wait(5)
     chain.cluster.cut(["shop2"])
-    chain.wait(240)
+    chain.wait(750)
     chain.cluster.heal()
     chain.wait(120)
     assert chain.ran_bad == {"shop1"}

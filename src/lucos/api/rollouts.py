@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Annotated
 
 import msgspec
 
@@ -84,6 +85,7 @@ class SitePlan(msgspec.Struct, frozen=True):
     """Without a `proposal`, an `error` or a reason to stay `unchanged`, the site is unreachable.
 
     `adopts`: the rollout takes over a VE. `resets`: the site does not advance in the current revision.
+    `check_s`: how long its health checks may take.
     """
 
     site: str
@@ -94,6 +96,7 @@ class SitePlan(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     adopts: bool = False
     resets: bool = False
+    check_s: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 0.0
 
     @property
     def changes(self) -> bool:

@@ -35,7 +35,7 @@ from lucos.control.context import Context, Permission
 from lucos.control.table import operation
 from lucos.environments.vefile.each_site import Template
 from lucos.environments.vefile.reader import check_without_hosts, local_image
-from lucos.environments.vefile.update import check_warnings
+from lucos.environments.vefile.update import check_warnings, update_of
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vefile import VeFile
@@ -131,7 +131,9 @@ async def _draft(
     replacements = tuple(
         number for site in changing for number in replacement_of(agent.sites.directory, site)
     )
-    return _Draft(old, replace(new, adopted=adopted, replacements=replacements), content, plan)
+    check_s = max(it.check_s for it in plans.values())
+    new = replace(new, adopted=adopted, replacements=replacements, check_s=check_s)
+    return _Draft(old, new, content, plan)
 
 
 def _content_of(file: VeFile) -> str:
@@ -274,4 +276,7 @@ async def plan_copy(context: Context, request: requests.PlanCopy) -> SitePlan:
     warnings += check_warnings(ve)
     if ve.reliability.standby:
         warnings.append(not_approved("SITE", ve.name, "a rollout cannot sign for a user"))
-    return SitePlan(copy.site, 0, proposal, warnings=(*warnings,), adopts=copy.is_namesake, resets=resets)
+    check_s = (update := update_of(ve)).timeout_s + update.healthy_s
+    return SitePlan(
+        copy.site, 0, proposal, warnings=(*warnings,), adopts=copy.is_namesake, resets=resets, check_s=check_s
+    )

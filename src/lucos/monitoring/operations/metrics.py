@@ -35,6 +35,7 @@ from lucos.resources.host.snapshots import AskLastSample
 from lucos.resources.messages import HOST
 from lucos.sites.divergence import divergences, reported_faults
 from lucos.sites.health import outages_of
+from lucos.sites.rollouts.status import rollout_faults
 from lucos.sites.shared.store import read_copy
 from lucos.sites.shared.tags import site_tags
 
@@ -122,7 +123,8 @@ async def _of_sites(agent: AgentComponents) -> list[Series]:
         async with asyncio.timeout(RECORDS_S):
             faults += [(it.cell, AlertKind.SITE_LOST, it.cell) for it in await outages_of(agent)]
             faults += [(site, it.kind, it.subject) for site, it, _ in await reported_faults(agent)]
-            own = await divergences(agent, await read_copy(agent))
+            copy = await read_copy(agent)
+            own = await divergences(agent, copy) + await rollout_faults(agent, copy)
             faults += [(agent.sites.name, it.kind, it.subject) for it in own]
     return [*of_sites(faults)]
 

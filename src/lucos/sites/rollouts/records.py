@@ -44,7 +44,7 @@ class Rollout(msgspec.Struct, frozen=True):
     Results count for one `attempt`, and a pause for one `version`. Both are random, so that nothing carries
     over from a change that a promotion has lost. The failures of `skipped` sites stop nobody.
     In the `adopted` sites, the rollout takes over an existing VE. `replacements` has the numbers of the
-    cells in the plan that replace lost ones.
+    cells in the plan that replace lost ones. `check_s` is the longest time that a health check may take.
     """
 
     name: str
@@ -60,6 +60,7 @@ class Rollout(msgspec.Struct, frozen=True):
     skipped: tuple[str, ...] = ()
     adopted: tuple[str, ...] = ()
     replacements: tuple[int, ...] = ()
+    check_s: float = 0.0
 
     @property
     def revisions(self) -> tuple[Revision, ...]:

@@ -15,6 +15,7 @@ from lucos.sites.rollouts.waves import UNCONFIRMED, Turn, closed_gate, listeners
 POLL_S, POLL_MAX_S, RETRY_S = 5.0, 300.0, 20.0
 SILENT_S = 60.0
 """How long a silent site keeps its place in a wave. A router reconnects in less."""
+ROLLBACK_S = 600.0
 CONFIRMED_S = POLL_MAX_S + 60.0
 ASKED, WITNESSES = 3, 2
 
@@ -28,6 +29,7 @@ class Watch:
         self._is_ready = False
         self._states: dict[str, SiteState] = {}
         self._successes: set[str] = set()
+        self._unready: set[str] = set()
         self._silent_s: dict[str, float] = {}
         self._confirmed_s = self._poll_s = self._tell_s = -inf
         self._polled = self._told = self._standing(Evidence(rollout.attempt))
@@ -57,7 +59,7 @@ class Watch:
         evidence, is_connected = await evidence_of(self._agent, self.rollout), True
         while is_connected and (turn := self._turn_in_queue(evidence, states)).ask:
             answers = await ask_all(self._agent, self.rollout, turn.ask)
-            states |= {site: self._state_of(site, answer) for site, answer in answers.items()}
+            states |= {site: self._state_of(site, answer, evidence) for site, answer in answers.items()}
             is_connected = any(isinstance(it, Answer) for it in answers.values()) or await self._confirm()
             evidence = await evidence_of(self._agent, self.rollout)
         is_next = self._is_ready and (turn.is_stuck or not turn.wait)
@@ -105,12 +107,21 @@ class Watch:
     def _turn_in_queue(self, evidence: Evidence, states: dict[str, SiteState]) -> Turn:
         return turn_of(self.rollout.waves, self._ahead, evidence.successes | self._successes, states)
 
-    def _state_of(self, site: str, answer: object) -> SiteState:
+    def _patience_s(self, site: str, evidence: Evidence) -> float:
+        """An unproven change may be what has cut a site off. That site gets the time to roll back."""
+        may_have_started = site in self.rollout.waves.order and site not in self._unready
+        is_proven = evidence.successes or self._successes
+        return self.rollout.check_s + ROLLBACK_S if may_have_started and not is_proven else SILENT_S
+
+    def _state_of(self, site: str, answer: object, evidence: Evidence) -> SiteState:
         if not isinstance(answer, Answer):
-            is_lost = now_s() >= self._silent_s.setdefault(site, now_s()) + SILENT_S
+            is_lost = now_s() >= self._silent_s.setdefault(site, now_s()) + self._patience_s(site, evidence)
             return SiteState.UNREACHABLE if is_lost else SiteState.APPLYING
         self._silent_s.pop(site, None)
         report = answer.report
+        self._unready.discard(site)
+        if report.state in (SiteState.BLOCKED, SiteState.LEFT) and report.attempt == self.rollout.attempt:
+            self._unready.add(site)
         has_failed = report.state is SiteState.FAILED and site not in self.rollout.skipped
         if report.attempt != self.rollout.attempt or has_failed:
             return SiteState.WAITING

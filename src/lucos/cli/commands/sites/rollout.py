@@ -135,7 +135,7 @@ def plan_rollout(cli: Cli, request: requests.PlanRollout) -> RolloutPlan:
         return cli.call(request, on_event=tell)
 
 
-def run_rollout(cli: Cli, file: VeFile, timeout_s: float | None) -> None:
+def run_rollout(cli: Cli, file: VeFile, timeout_s: float | None, *, detach: bool) -> None:
     planned = plan_rollout(cli, requests.PlanRollout(file))
     if planned.changes and planned.revision > 1:
         hint = f"luc apply {file.name} shows the changes, and rolls them out"
@@ -145,7 +145,7 @@ def run_rollout(cli: Cli, file: VeFile, timeout_s: float | None) -> None:
         sites = listed([it.site for it in planned.sites if text in it.warnings], 3)
         say(one_line(f"warning: {sites}: {text}" if sites else f"warning: {text}"))
     row = cli.act(requests.ApplyRollout(file, base=planned.base), f"rolling {planned.name} out")
-    follow_rollout(cli, row, timeout_s)
+    follow_rollout(cli, row, timeout_s, detach=detach)
 
 
 def follow_rollout(

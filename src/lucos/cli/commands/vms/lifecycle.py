@@ -11,7 +11,7 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import VeRow
 from lucos.api.requests import Request
-from lucos.cli.commands.sites.rollout import run_rollout
+from lucos.cli.commands.sites.rollout import Detach, run_rollout
 from lucos.cli.commands.vms.status import fact
 from lucos.cli.invocation import Cli, PlainCli
 from lucos.cli.options import (
@@ -62,6 +62,7 @@ def run(
     watch: Watch = False,
     timeout_s: WaitS = None,
     for_all: ForAll = False,
+    detach: Detach = False,
 ) -> None:
     """Start the virtual environment that a file describes, and wait until its VMs run.
 
@@ -71,8 +72,10 @@ def run(
     for path in notes:
         say(f"{name}: its VMs get the contents of {one_line(path)}")
     if is_for_each_site(described):
-        run_rollout(cli, described, timeout_s)
+        run_rollout(cli, described, timeout_s, detach=detach)
         return
+    if detach:
+        raise InputError("--detach is for a file with each_site in [ve]", hint="leave the option out")
     request = requests.Run(timeout_s=timeout_s, file=described)
     cli.client = client_for(described, cli.socket)
     begin(cli, request, name, watch)
