@@ -31,7 +31,9 @@ disk/ energy/ host/ images/ invitation/
 member/ move/ network/host/ network/hosts network/sites network/spanning/
 operation/ owner-holds platform/ platforms power/bmc/ power/host/ power/leader power/saving published
 queue-history/ queue/head
-queue/vjob/ registry rename/ renewal shared/copy shared/horizon/ shared/lease sign-on/
+queue/vjob/ registry rename/ renewal
+rollouts/evidence/ rollouts/file/ rollouts/lease rollouts/report/ rollouts/sightings/
+shared/copy shared/horizon/ shared/lease sign-on/
 sites/cell/
 sites/confirmed/ sites/directory sites/exchanger
     sites/fenced
@@ -62,6 +64,7 @@ FATES = {
     sites/names/ sites/offer/
     sites/outage/ sites/pin-fetcher sites/pinned/ sites/profile/
         sites/protected/ sites/pull/ sites/recovery/ sites/standby-sender sites/standby/ sites/summary/ span/
+        rollouts/evidence/ rollouts/file/ rollouts/lease rollouts/report/ rollouts/sightings/
         sites/trial/ split/current upgrade usage-meter usage/ web/sessions""",
 }
 ADVICE = {
@@ -71,6 +74,7 @@ ADVICE = {
     "web/access": "OIDC client secret",
     "shared/copy": "OIDC client secret",
     "sites/standby/": "all user_data",
+    "rollouts/file/": "all user_data",
     "sites/trial/": "all user_data",
     "web/sessions": "passwords of users",
     **dict.fromkeys(

@@ -26,6 +26,7 @@ SOURCES = Path(lucos.__file__).parent
 PAGE = Path(__file__).parents[3] / "docs/reference/api.md"
 # Requests that no module of cli/ names: the command that sends each, and through which module.
 INTERNAL = {
+    "plancopy": ("plan", "agent/operations/rollouts.py"),
     "connect": ("forward", "api/client.py"),
     "console": ("console", "api/client.py"),
     "load": ("experiment run", "experiments/**/*.py"),
