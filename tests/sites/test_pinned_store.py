@@ -161,6 +161,16 @@ def test_an_offer_continues_an_earlier_copy_or_download(office, shop, note, monk
     assert fetched_version(shop, "till").number == 2
 
 
+def test_each_offered_version_of_a_template_has_its_own_identity(office, shop):
+    for identity in ("0000000a", "0000000b"):
+        office.clone_as_version("till", "till", {}, f"template of shop.gold ({identity})")
+        fetch(office, shop, pin := pin_of(office))
+        pinned.set_alias(shop, pin, Alias("till"), ())
+        assert shop.catalogue.resolve("till").image.about["template_id"] == identity
+    pinned.prune(shop, ())
+    assert "till" not in names(shop)
+
+
 def test_the_copies_of_many_sites_share_a_row():
     listed = ["lyon/own", *(f"shop{number}/till" for number in range(200))]
     rows = [ImageRow(name, 1, 0, 0.0, {}, {}, None) for name in listed]

@@ -51,7 +51,7 @@ def version_note(about: Mapping[str, str]) -> str:
 
 
 def origin_in(note: str) -> dict[str, str]:
-    return {TEMPLATE: found[1], _ID: found[2]} if (found := _NOTE.fullmatch(note)) else {}
+    return {TEMPLATE: found[1], _ID: found[2]} if (found := _NOTE.match(note)) else {}
 
 
 def account_of(vm: VmSpec) -> str:

@@ -17,13 +17,14 @@ from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObjec
 from lucos.disks.guest.nvram import Files, Nvram, without_tpm
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Named
+from lucos.model.vm.template import TEMPLATE, version_note
 from lucos.storage.copies.protocol import Description, Pin, leaf_digests
 from lucos.storage.library import PIN, Library
 
 UNNAMED_KEPT_S = 3600.0
 """A command pins an image before the shared settings name the pin."""
 ALIAS_VERSIONS_KEPT = 2
-_ALIAS_NOTE = re.compile(r"(\S+, checksum \w*, )?from \S+ \(pin_\w+\)")
+_ALIAS_NOTE = re.compile(r"(\S+, checksum \w*, |template of \S+ \(\w+\), )?from \S+ \(pin_\w+\)")
 
 
 class Alias(msgspec.Struct, frozen=True):
@@ -105,7 +106,8 @@ def _note(pin: Pin) -> str:
 def set_alias(images: Library, pin: Pin, alias: Alias, owners: Collection[str]) -> None:
     """Make a stored pin the latest version of `pin.name`, unless that is unrelated, or one of `owners`'."""
     blobs, catalogue, nvram = images.blobs, images.catalogue, Nvram(images.blobs)
-    note = f"{alias.download}, {_note(pin)}" if alias.download else _note(pin)
+    source = version_note(pin.about) if TEMPLATE in pin.about else alias.download
+    note = f"{source}, {_note(pin)}" if source else _note(pin)
     with blobs.protecting(), blobs.records.surely():
         content = catalogue.resolve(pin.image).version
         files = nvram.of(pin.image, content)
