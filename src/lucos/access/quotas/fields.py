@@ -20,6 +20,7 @@ from lucos.model.entities import CloudInit, Reliability
 from lucos.model.ve.network import GRANTS, LanLink, Network, Publish
 from lucos.model.ve.span import SpanRef
 from lucos.model.ve.vjob import KEEP_S, Command
+from lucos.model.vm.boot_disk import BootSettings, BootSwap
 from lucos.model.vm.fields import SETTINGS, Owners
 from lucos.model.vm.limits import USUAL_SHARES, Limits
 from lucos.model.vm.near import USERS, site_in
@@ -90,6 +91,8 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         # Hosts would send probes to an address.
         "near": _only(lambda _, near: near == USERS or site_in(near)),
     },
+    BootSwap: _closed("old settings returning"),
+    BootSettings: _closed("image disk_gib hardware image_hardware generation copied clone_of"),
     Constraint: {
         **_free("vms nodes continuous sets groups resource amount weight relocate label"),
         "kind": _only(lambda _, kind: kind in RULE_KINDS, f"owners have the rules {', '.join(RULE_KINDS)}"),
