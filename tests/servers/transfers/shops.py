@@ -13,6 +13,7 @@ from itertools import count
 
 import pytest
 from loaded_servers import DATA_DISK, booted
+from machines import run
 from release.upgrade_command import later_package, versions
 from two_sites import wait_reaches
 
@@ -176,6 +177,24 @@ def test_its_first_checkpoint_has_come_along(luc):
     number = re.search(r"till +(\d+) .*at-the-office", office(luc, "checkpoint ls till"))[1]
     office(luc, f"checkpoint restore till --checkpoint {number} --yes")
     luc.check("till", luc.old)
+
+
+def test_a_paused_vm_moves_with_its_cd_and_its_pending_change(luc):
+    (menu := luc.home() / "menu").write_text("soup")
+    run("xorrisofs", "-quiet", "-o", luc.home() / "menu.iso", menu)
+    office(luc, "image import menu.iso --name card")
+    luc.run("kiosk", more='cdrom = "card"')
+    boot = luc.boot_id("kiosk")
+    for line in ("set kiosk --cpus 2 --yes", "pause kiosk", "migrate kiosk depot"):
+        office(luc, line)
+    assert luc.ps(SITES["depot"])["kiosk.db"].state == "paused"
+    office(luc, "resume kiosk")
+    assert luc.boot_id("kiosk") == boot
+    assert "card" in luc.sh(SITES["depot"], "virsh dumpxml kiosk.db | grep -A 4 cdrom")
+    for line in ("stop kiosk", "start kiosk"):
+        office(luc, line)
+    assert luc.sh(SITES["depot"], "virsh vcpucount kiosk.db --active").strip() == "2"
+    office(luc, "rm depot/kiosk --yes")
 
 
 def test_a_shop_pulls_an_image_from_the_other_shop(luc):
