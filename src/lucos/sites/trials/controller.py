@@ -55,6 +55,6 @@ class Trials(Controller):
         """A request that has changed the record during the step wins."""
         recorded = await TRIALS.update(self._agent, before.ve, lambda now: after if now == before else now)
         if recorded == after:
-            text = ": ".join(filter(None, (f"revision {after.revision}", after.phase, after.reason)))
+            text = ": ".join(filter(None, (after.label, after.phase, after.reason)))
             kind = EventKind.VE_UPDATE_FAILED if after.has_failed else EventKind.VE_UPDATE
             self._agent.runtime.emit(kind, after.ve, text, {})

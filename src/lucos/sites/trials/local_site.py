@@ -190,7 +190,7 @@ class LocalSite:
 
 
 def _note(trial: Trial) -> str:
-    return f"boot disks before revision {trial.revision}"
+    return f"boot disks before {trial.label}"
 
 
 def _off(trial: Trial) -> tuple[str, ...]:

@@ -57,6 +57,11 @@ class Trial(msgspec.Struct, frozen=True, omit_defaults=True):
     previous: Trial | None = None
 
     @property
+    def label(self) -> str:
+        """A rollout's revision id is `ROLLOUT/NUMBER/...`, and users know only the number."""
+        return f"revision {self.revision.split('/')[:2][-1]}"
+
+    @property
     def reason(self) -> str:
         return "; ".join(filter(None, (self.note, self.error and f"retrying after: {self.error}")))
 
