@@ -95,9 +95,8 @@ def show(value: Any, output: Format, lines: Callable[[], Sequence[str]], *, verb
         print(yaml.safe_dump(msgspec.to_builtins(value), sort_keys=False, allow_unicode=True), end="")
     else:
         text = "\n".join(lines())
-        print(text)
+        print(text, flush=True)
         if not verbatim and (note := site_note(text)):
-            sys.stdout.flush()
             say(note)
 
 
