@@ -70,7 +70,8 @@ export function withSites(columns, nameOf) {
     width: "106px",
     cell: (row) => html`<${LastSeen} name=${nameOf(row)} />`,
   };
-  return [name, { ...site, wide: false, width: "96px" }, state, age, ...rest.filter((each) => each !== site)];
+  const details = rest.filter((each) => each !== site).map((each) => ({ ...each, wide: true }));
+  return [name, { ...site, wide: false, width: "96px" }, state, age, ...details];
 }
 
 /** `autonomous` leaves out the sites that share this registry. @param {{query: Record<string, string>, autonomous?: boolean}} props */
