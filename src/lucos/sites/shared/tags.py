@@ -18,7 +18,7 @@ SITE_TAGS = Section("site-tags/", tuple[str, ...])
 
 async def site_tags(agent: AgentComponents) -> dict[str, tuple[str, ...]]:
     """The tags of every site, including this one. Empty without autonomous sites."""
-    tags = await SITE_TAGS.read(agent)
+    tags = await SITE_TAGS.read(agent) if agent.sites.federated else {}
     return {site: tags.get(site, ()) for site in sorted(agent.sites.cells)}
 
 
