@@ -58,7 +58,10 @@ each_site = "tag:shop"
 
 [[vm]]
 name = "till"
-check = "tcp:22"  # a site that fails it rolls back
+check = "tcp:22"  # or the site rolls back
+
+[network]
+uplink = true
 
 [update]
 window = "02:00-04:00"

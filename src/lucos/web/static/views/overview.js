@@ -90,7 +90,7 @@ function Totals({ data: { totals, states, sites_total, ves, other_sites = [] } }
     [
       "VMs running",
       `${number((states.running ?? 0) - unseen)} of ${number(totals.vms)}`,
-      `in ${count(ves, "VE")}${unseen ? `, ${number(unseen)} unreachable` : ""}`,
+      unseen ? `${number(unseen)} ran in unreachable sites` : `in ${count(ves, "VE")}`,
       "#/vms",
     ],
     [

@@ -21,6 +21,7 @@ import { Filter } from "./window-table.js";
 
 /** More sites get only their names. */
 const TILES_MAX = 12;
+const NAMES_MAX = 30;
 const WORST_FIRST = ["trouble", "unreachable", "unknown", "up"];
 
 /** All autonomous sites, this host's first. */
@@ -123,7 +124,8 @@ const line = (sites) =>
       >${sites.length} ${sites[0].state.replace("trouble", "in trouble")}</span
     >
     <div class="site-names">
-      ${sites.map((site) => html`<a key=${site.name} href=${siteAddress(site.name)} title="${contents(site)}, seen ${lastSeen(site.age_s)}">${site.name}</a>`)}
+      ${sites.slice(0, NAMES_MAX).map((site) => html`<a key=${site.name} href=${siteAddress(site.name)} title="${contents(site)}, seen ${lastSeen(site.age_s)}">${site.name}</a>`)}
+      ${sites.length > NAMES_MAX && html`<a href=${href("sites", "", { state: sites[0].state })}>and ${sites.length - NAMES_MAX} more</a>`}
     </div>
   </li>`;
 

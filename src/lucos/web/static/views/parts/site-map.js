@@ -26,6 +26,7 @@ export function SiteMap({ data, only }) {
 /** @param {{site: Luc.Totals, data: Luc.LucOverview}} props */
 function Site({ site, data }) {
   const hosts = data.hosts.filter((host) => host.site === site.name);
+  const ownVms = data.sites.reduce((sum, each) => sum + each.vms, 0);
   const title = html`<span class="row">
     <a href=${href("overview", "", { site: site.name })}>Site ${site.name}</a>
     <small>${count(site.hosts, "host")} · ${count(site.vms, "VM")}</small>
@@ -36,7 +37,7 @@ function Site({ site, data }) {
     title=${title}
     actions=${html`<div class="site-load">${cpuMeter(site)}${memoryMeter(site)}</div>`}
   >
-    ${hosts.length > 0 && html`<div class="host-tiles ${data.totals.vms <= NAMED_MAX ? "named" : ""}">${hosts.map((host) => html`<${HostTile} key=${host.name} host=${host} data=${data} />`)}</div>`}
+    ${hosts.length > 0 && html`<div class="host-tiles ${ownVms <= NAMED_MAX ? "named" : ""}">${hosts.map((host) => html`<${HostTile} key=${host.name} host=${host} data=${data} />`)}</div>`}
     ${site.hosts > hosts.length && html`<a href=${href("hosts", "", { site: site.name })}>All ${count(site.hosts, "host")}</a>`}
   <//>`;
 }
