@@ -7,14 +7,15 @@ import pytest
 
 from lucos.api import requests
 from lucos.common.clock import unix_s
-from lucos.common.errors import InputError
+from lucos.common.errors import InputError, Refused
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
-from lucos.environments.vefile.update import MANAGED, check_warnings, checks_of, has_unused_checks
+from lucos.environments.vefile.update import check_warnings, checks_of, has_unused_checks
 from lucos.model import VmState
 from lucos.model.ve.calendar import window_of
 from lucos.model.ve.edits import Edits
+from lucos.model.ve.update import MANAGED
 from lucos.model.vefile import VeFile
 from lucos.sites.trials.records import TRIALS, Phase, submit, undo, withdraw
 from support.chain import Chain
@@ -131,6 +132,68 @@ def test_an_undo_returns_to_the_earlier_revision_and_starts_no_stopped_vm(shop, 
     shop.does(requests.Start("till"))
     shop.runs(till())
     assert shop.boot_writes == {before}
+
+
+DB = '[[vm]]\nname = "db"\nimage = "sql"\n'
+
+
+@pytest.mark.parametrize(("image", "hosts"), [("v1", 1), ("v2", 3)])
+def test_a_late_undo_keeps_the_boot_disks_that_the_revision_did_not_replace(image, hosts):
+    with closing(Shop(till(more=DB), hosts)) as shop:
+        shop.tries(till(2, image, more=f"{DB}cpu = 2\n"), Phase.HEALTHY)
+        of_till, of_db = shop.write_boot_disk(), shop.write_boot_disk("till.db")
+        shop.undo()
+        shop.reaches(Phase.UNDONE)
+        shop.runs(till(more=DB))
+        assert shop.volumes.latest["till.db"].writes == {of_db}
+        assert shop.boot_writes == ({of_till} if image == "v1" else set())
+
+
+def test_a_rollback_keeps_the_boot_disk_of_an_unchanged_vm():
+    with closing(Shop(till(more=DB))) as shop:
+        shop.tries(till(image="bad", more=DB), Phase.CHECKING)
+        write = shop.write_boot_disk("till.db")
+        shop.reaches(Phase.ROLLED_BACK)
+        assert shop.volumes.latest["till.db"].writes == {write}
+
+
+def test_disks_that_a_failed_revision_grew_block_no_later_one():
+    def sized(cpu, gib):
+        return f"{MANAGED}\n" + till(cpu, vm=f"disk_gib = {gib}", disks=[("sales", gib)])
+
+    with closing(Shop(sized(1, 10))) as shop:
+        shop.tries(sized(3, 20), Phase.ROLLED_BACK)
+        shop.tries(sized(2, 10), Phase.HEALTHY)
+        assert (shop.guest.spec.disk_gib, shop.guest.spec.disks[0].size_gib) == (20, 20)
+
+
+def test_nobody_takes_a_checkpoint_of_boot_disks_for_a_whole_one(shop):
+    shop.tries(till(2), Phase.HEALTHY)
+    for request in (requests.Restore("till"), requests.Clone("till", "twin", checkpoint=1)):
+        with pytest.raises(Refused, match="only boot disks"):
+            shop.does(request)
+
+
+def test_an_undo_without_its_checkpoint_starts_no_stopped_vm(shop):
+    shop.tries(till(2), Phase.HEALTHY)
+    shop.does(requests.Forget("till", 1))
+    shop.does(requests.Stop("till"))
+    shop.undo()
+    shop.reaches(Phase.FAILED)
+    shop.tries(till(), Phase.BLOCKED)
+
+
+def test_the_repair_of_a_stuck_rollback_waits_for_no_window(shop):
+    shop.tries(till(3), Phase.CHECKING)
+    shop.does(requests.Edit(VM, Edits(protected=True)))
+    assert shop.until(lambda: "--no-protect" in shop.trial.reason)
+    shop.tries(till(2, window="Wed 03:00-03:01"), Phase.APPLYING)
+
+
+def test_a_rollback_brings_the_standby_setting_back():
+    with closing(Shop(till(more='[reliability]\nstandby = "every 5 min to hq"\n'))) as shop:
+        shop.tries(till(3), Phase.ROLLED_BACK)
+        assert shop.ve.reliability.standby
 
 
 def test_a_change_waits_for_its_window_and_can_be_withdrawn(shop):
@@ -274,6 +337,7 @@ def test_windows_follow_midnight_and_daylight_saving(text, inside, outside):
     [
         ({"window": "at night"}, "not a time window"),
         ({"vm": 'check = "tcp:80"'}, "only through a VE network"),
+        ({"vm": 'lan = "shop"\ncheck = "http:80/up"'}, "only through a VE network"),
         ({"vm": 'check = "tcp:70000"'}, "not a port"),
         ({"vm": 'check = "exec:"'}, "exec:COMMAND"),
     ],

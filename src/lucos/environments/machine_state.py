@@ -13,6 +13,7 @@ from lucos.environments.protection import keep_protection
 from lucos.environments.vefile.pending import pending_changes
 from lucos.model import Boot, Resume, VirtualEnvironment, VmSpec
 from lucos.model.ve.changes import Change
+from lucos.model.ve.update import MANAGED
 
 
 def with_board(vm: VmSpec, seed: int) -> VmSpec:
@@ -39,6 +40,8 @@ def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
 
     def sized(vm: VmSpec) -> VmSpec:
         had = known.get(vm.id, vm)
+        if ve.source.startswith(MANAGED):
+            vm = _with_grown_disks(vm, had)
         if "memory_mib" in vm.unset:
             vm = replace(vm, memory_mib=had.memory_mib, unset=())
         # The guest of a copy knows its data disks by the names of their originals.
@@ -48,6 +51,14 @@ def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
         return replace(vm, disk_gib=vm.disk_gib or (0 if vm.fresh or had.fresh else had_gib))
 
     return replace(ve, vms=tuple(map(sized, ve.vms)))
+
+
+def _with_grown_disks(vm: VmSpec, had: VmSpec) -> VmSpec:
+    """A rollout's sizes are minimums, as a rollback leaves larger disks in some sites."""
+    had_gib = {disk.name: disk.size_gib for disk in had.disks}
+    disks = tuple(replace(it, size_gib=max(it.size_gib, had_gib.get(it.name, 0))) for it in vm.disks)
+    is_same_disk = vm.image == had.image and not (vm.fresh or had.fresh)
+    return replace(vm, disks=disks, disk_gib=max(vm.disk_gib, had.disk_gib if is_same_disk else 0))
 
 
 def with_machines(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:

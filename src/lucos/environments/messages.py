@@ -165,10 +165,11 @@ class CheckpointVe(Ask["Managed"], frozen=True):
 
 
 class RemoveCheckpoint(Ask["Managed"], frozen=True):
-    """Delete a checkpoint, and the disk versions that only it needs."""
+    """Delete a checkpoint, and the disk versions that only it needs. With `boot_disks`, only these go."""
 
     ve: str
     number: int
+    boot_disks: tuple[str, ...] = ()
 
 
 class RestoreVe(Ask["Managed"], frozen=True):

@@ -104,6 +104,9 @@ async def local_draft(context: Context, request: requests.Clone) -> Draft:
 async def _checkpoint(context: Context, ve: VirtualEnvironment, request: requests.Clone) -> VeCheckpoint:
     """With only the VMs that the request means."""
     found = choose(await documents_of(context.agent, CHECKPOINTS, f"{ve.name}/"), ve.name, request.checkpoint)
+    if found.boot_only:
+        why = f"checkpoint {found.number} is a rollout's, and has only boot disks"
+        raise Refused(why, hint=f"luc checkpoint ls {ve.name} shows the others")
     if request.target == ve.name:
         return found
     vms = {vm.id for vm in ve.vms}

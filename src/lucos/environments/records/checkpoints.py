@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from lucos.actors import Calls, perform
 from lucos.actors.disks import Forget
 from lucos.actors.ports import HYPERVISOR
-from lucos.common.errors import LucError, OperationFailed, UnknownObject, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import memory_volume, seal_of
@@ -21,7 +21,7 @@ from lucos.registry.table import Owner, Secret, Table
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.memories import delete_memories
 from lucos.volumes.records import finish_tasks, read_named
-from lucos.volumes.seals import FOR_CLONE, delete_seals
+from lucos.volumes.seals import FOR_CLONE, change_seals, delete_seals
 
 CHECKPOINTS = Table("checkpoint/", VeCheckpoint, owner=Owner.VE, secrets=(Secret.GUESTS,))
 FORGET_TIMEOUT_S = 60.0
@@ -55,9 +55,13 @@ def choose(found: Sequence[VeCheckpoint], ve: str, number: int = 0) -> VeCheckpo
             f"{ve} has no checkpoint",
             hint=f"luc checkpoint create {ve} makes one; luc backup ls lists its backups",
         )
+    whole = [n for n, it in counted.items() if not it.boot_only]
+    if not (number or whole):
+        hint = f"luc checkpoint restore {ve} {max(counted)} restores those; luc backup ls lists its backups"
+        raise Refused(f"the checkpoints of {ve} are a rollout's, and have only boot disks", hint=hint)
     # Prefer a checkpoint that the user made before a change to the one made by last night's backup.
-    own = [n for n, it in counted.items() if not (it.note.startswith(FOR_BACKUP) or it.boot_only)]
-    number = number or max(own or counted)
+    own = [n for n in whole if not counted[n].note.startswith(FOR_BACKUP)]
+    number = number or max(own or whole)
     if number not in counted:
         raise UnknownObject(
             f"{ve} has no checkpoint {number}", hint=f"there are: {', '.join(map(str, counted))}"
@@ -287,6 +291,24 @@ async def forget_at(
     calls: Calls, key: str, checkpoint: VeCheckpoint, stub: VeCheckpoint | None = None
 ) -> None:
     checkpoint = await update(calls, key, VeCheckpoint, _void) or replace(checkpoint, disks={})
+    await _delete_disks(calls, checkpoint)
+    await update(
+        calls, key, VeCheckpoint, lambda now: stub if now and stub and stub.number == now.number else None
+    )
+
+
+async def forget_disks(calls: Calls, checkpoint: VeCheckpoint, names: Container[str]) -> None:
+    """Their seals become pending first, so the next checkpoint finishes an interrupted deletion."""
+    going = {name: version for name, version in checkpoint.disks.items() if name in names}
+    staying = {name: version for name, version in checkpoint.disks.items() if name not in names}
+    seals = seals_of(going)
+    await change_seals(calls, seals, lambda it: replace(it, pending=it.pending or it.id in seals.values()))
+    key = key_of(checkpoint.ve.name, checkpoint.number)
+    await update(calls, key, VeCheckpoint, lambda now: now and replace(now, disks=staying))
+    await _delete_disks(calls, replace(checkpoint, disks=going))
+
+
+async def _delete_disks(calls: Calls, checkpoint: VeCheckpoint) -> None:
     seals = seals_of(checkpoint.disks)
     await delete_seals(calls, seals, seals.values())
     await delete_memories(calls, memories_of(checkpoint))
@@ -295,9 +317,6 @@ async def forget_at(
         answer = await calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
         if answer is None or not answer.ok:
             raise OperationFailed(answer.error if answer else "its disks were not dropped in time")
-    await update(
-        calls, key, VeCheckpoint, lambda now: stub if now and stub and stub.number == now.number else None
-    )
 
 
 async def release_snapshot(calls: Calls, snapshot: VeCheckpoint) -> None:

@@ -33,8 +33,7 @@ def _with_earlier_file(now: VirtualEnvironment, then: VirtualEnvironment) -> Vir
         return replace(vm, pool=later.pool)
 
     off = tuple(vm.id for vm in then.vms if vm.id in (now.off if vm.id in present else then.off))
-    reliability = replace(then.reliability, standby=now.reliability.standby)
-    return replace(then, vms=tuple(map(earlier, then.vms)), off=off, owner=now.owner, reliability=reliability)
+    return replace(then, vms=tuple(map(earlier, then.vms)), off=off, owner=now.owner)
 
 
 def for_present_vms(checkpoint: VeCheckpoint, now: VirtualEnvironment | None) -> VeCheckpoint:

@@ -11,10 +11,7 @@ from lucos.environments.vefile.reader import check_shape
 from lucos.environments.vefile.text import names_in, short
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import TCP
-from lucos.model.ve.update import AGENT, NONE, HealthCheck, Update
-
-MANAGED = "# Managed by rollout"
-"""Starts the file that a site gets from a rollout."""
+from lucos.model.ve.update import AGENT, MANAGED, NONE, HealthCheck, Update
 
 
 def has_unused_checks(ve: VirtualEnvironment) -> bool:

@@ -29,6 +29,7 @@ from lucos.environments.records import ves
 from lucos.environments.records.checkpoints import (
     choose,
     forget,
+    forget_disks,
     is_garbage,
     located,
     next_number,
@@ -348,6 +349,9 @@ async def remove_checkpoint(ctx: TrackerContext, request: RemoveCheckpoint) -> t
         chosen = choose(found, request.ve, request.number)
         if ve and ve.restored == chosen.number and ve.state in (VeState.RESTORING, VeState.WAITING):
             raise Refused(f"{ve.name} is being restored to it", hint="luc ve ls shows when it runs")
+        if request.boot_disks:
+            await forget_disks(ctx.calls, chosen, request.boot_disks)
+            return ()
         shown = with_numbers(chosen.disks, await read_named(ctx.calls, seals_of(chosen.disks)))
         # While the VE exists, a void record keeps the last number from being reused.
         last = VeCheckpoint(found[-1].number, ve, void=True) if ve else None

@@ -8,6 +8,8 @@ import msgspec
 from msgspec import Meta
 
 AGENT, EXEC, NONE = "agent", "exec", "none"
+MANAGED = "# Managed by rollout"
+"""Starts the file that a site gets from a rollout."""
 
 CheckText = Annotated[
     str,

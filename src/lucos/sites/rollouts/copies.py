@@ -12,7 +12,7 @@ from lucos.control.components import AgentComponents
 from lucos.control.federation.directory import Directory
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.each_site import Template
-from lucos.environments.vefile.update import MANAGED
+from lucos.model.ve.update import MANAGED
 from lucos.model.vefile import VeFile
 from lucos.sites.copies.pins import Pin
 from lucos.sites.names.memory import recall

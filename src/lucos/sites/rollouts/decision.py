@@ -31,8 +31,12 @@ class Copy(NamedTuple):
     replacement: tuple[int, ...] = ()
 
     @property
+    def last_begun(self) -> Trial | None:
+        return self.trial.previous if self.trial and self.trial.is_waiting else self.trial
+
+    @property
     def is_broken(self) -> bool:
-        trial = self.trial.previous if self.trial and self.trial.is_waiting else self.trial
+        trial = self.last_begun
         return bool(trial and (trial.phase is Phase.FAILED or trial.is_reverting))
 
     def has(self, text: str) -> bool:
@@ -94,7 +98,8 @@ def decide(rollout: Rollout, copy: Copy, supply: Supply, turn: Turn) -> Decision
 def _by_trial(rollout: Rollout, copy: Copy) -> Decision | None:
     if (trial := copy.trial) is None:
         return None
-    if rollout.undone and copy.source and not copy.is_namesake and _is_to_undo(rollout, trial):
+    last = copy.last_begun
+    if rollout.undone and copy.source and not copy.is_namesake and last and _is_to_undo(rollout, last):
         return Decision(SiteState.APPLYING, Phase.UNDOING, Action.UNDO)
     reason = ": ".join(filter(None, (trial.phase, trial.reason)))
     if trial.has_failed and trial.revision == trial_id(rollout, rollout.current):

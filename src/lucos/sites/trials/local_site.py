@@ -18,7 +18,7 @@ from lucos.control.context import Caller, Context, Permission, drop_event
 from lucos.control.queries.trackers import Emit, survey_of
 from lucos.control.table import run_step
 from lucos.environments.machine_state import pending_in
-from lucos.environments.messages import CheckpointVe, RestoreVe, Surveyed
+from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe, Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
 from lucos.environments.protection import keep_protection
 from lucos.environments.records.checkpoints import CHECKPOINTS
@@ -62,12 +62,13 @@ class LocalSite:
         survey = await self._steady_survey(trial)
         ve = find_ve(survey, trial.ve)
         off = await self._staying_off(trial, survey, ve) if ve else ()
-        await run_step(context, requests.Plan(file=trial.file, keep_stopped=bool(off)))
+        proposal = await run_step(context, requests.Plan(file=trial.file, keep_stopped=bool(off)))
         if ve is None:
             return None
         # A rollback must not replace the disk of a VM that is protected before and after the change.
         protected = _protected(ve) & _protected(keep_protection(ve, wanted))
-        vms = tuple(vm.id for vm in ve.vms if not (vm.fresh or vm.id in protected))
+        changed = {it.subject for it in proposal.diff} | (_images(ve).keys() - _images(wanted).keys())
+        vms = tuple(vm.id for vm in ve.vms if vm.id in changed - protected and not vm.fresh)
         order = partial(CheckpointVe, ve=ve.name, note=_note(trial), time_s=self.unix_s(), seal=True)
         await managed(context, partial(order, boot_disks=vms), {ve.name})
         if not (found := await self._checkpoints(trial)):
@@ -79,7 +80,8 @@ class LocalSite:
         if ve.is_part:
             raise Refused(f"{ve.name} has VMs in other sites", hint="luc migrate brings them back")
         down, checks = _down(survey, ve), checks_of(await self._wanted(trial))
-        if trial.previous and trial.previous.phase is Phase.FAILED:  # this revision may be the repair
+        last = trial.previous
+        if last and last.phase is Phase.FAILED and not last.passed:  # this revision may be the repair
             for vm in (vm for vm in down if vm not in ve.off):
                 await run_step(self._context(trial), requests.Kill(vm))
             return ()
@@ -148,6 +150,11 @@ class LocalSite:
             raise Busy(f"a rollback would discard the saved memory of {name}", hint=f"luc resume {name}")
         if added := _protected(await self._wanted(trial)) - _protected(checkpoint.ve):
             await VES.update(self._agent, name, lambda now: now and _unprotected(now, added))
+        then = _images(checkpoint.ve)
+        same = (vm.id for vm in ve.vms if vm.image in ("", then.get(vm.id)) and not vm.fresh)
+        if trial.passed and (in_use := tuple(sorted(checkpoint.disks.keys() & same))):  # maybe for weeks
+            removal = partial(RemoveCheckpoint, ve=name, number=number, boot_disks=in_use)
+            await managed(self._context(trial), removal, {name})
         shutdown_s = max(vm.shutdown_timeout_s for vm in ve.vms) if trial.passed else FAILED_SHUTDOWN_S
         has_begun = ve.restored == number
         order = partial(RestoreVe, ve=name, number=number, finish_only=has_begun, shutdown_s=shutdown_s)
@@ -204,6 +211,10 @@ def _removed(trial: Trial) -> NoWayBack:
 def _down(survey: Surveyed, ve: VirtualEnvironment) -> list[str]:
     here = instances_of(survey, ve.name)
     return [vm.id for vm in ve.vms if vm.id not in here]
+
+
+def _images(ve: VirtualEnvironment) -> dict[str, str]:
+    return {vm.id: vm.image for vm in ve.vms}
 
 
 def _protected(ve: VirtualEnvironment) -> set[str]:

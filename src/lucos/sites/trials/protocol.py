@@ -1,10 +1,11 @@
 """One trial of a revision. It needs no other site.
 
 1. Wait for the time window, and until the VE runs and the change has a plan.
-2. Take a checkpoint of the boot disks, and record it with the phase `APPLYING`.
+2. Take a checkpoint of the boot disks of the VMs that change, and record it with the phase `APPLYING`.
 3. Apply the file, and reboot the VMs that have pending changes.
 4. Run the health checks until they have passed for `healthy_s`, or still fail after `timeout_s`.
-5. If the change or a check has failed, or on request, restore the checkpoint.
+5. If the change or a check has failed, or on request, restore the checkpoint. Once the revision has passed,
+   only the boot disks that it has replaced or removed go back.
 
 Each phase is recorded before its step, and each step can be repeated. Results of checks are never recorded:
 after an interruption the checks start again, with their full time.
@@ -95,7 +96,8 @@ class Steps:
 
     async def _begin(self, trial: Trial) -> Next:
         site = self._site
-        text = (await site.settings(trial)).window
+        replaces_rollback = trial.previous and trial.previous.is_reverting
+        text = "" if replaces_rollback else (await site.settings(trial)).window
         window = window_of(text)
         zone = "" if window.zone else f" {datetime.fromtimestamp(site.unix_s()).astimezone():%Z}"
         waiting = Next(trial.to(Phase.WAITING, f"for its window {text}{zone}"), RETRY_S)

@@ -117,7 +117,7 @@ def resume(
 @command(rollout, "luc rollout undo till")
 def undo(cli: Cli, name: Name, yes: Yes = False, detach: Detach = False, timeout_s: WaitS = None) -> None:
     """Return all sites to the previous revision, at once. Data disks keep their content."""
-    confirm(f"restart {name} now in the sites that have changed, with its boot disks from before?", yes)
+    confirm(f"restart {name} now in the sites that have changed, and bring replaced boot disks back?", yes)
     follow_rollout(cli, cli.act(requests.UndoRollout(name), f"undoing {name}"), timeout_s, detach=detach)
 
 
