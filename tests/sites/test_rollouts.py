@@ -8,13 +8,16 @@ from msgspec.structs import replace
 from lucos.api import requests as r
 from lucos.api.web import Role
 from lucos.common.errors import OperationFailed, Refused
+from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.records.ves import VES
 from lucos.model.ve.edits import Edits
 from lucos.model.vefile import VeFile
+from lucos.sites.copies import transfer
 from lucos.sites.divergence import reported_faults
-from lucos.sites.rollouts import evidence, peers
+from lucos.sites.rollouts import evidence, peers, standby
 from lucos.sites.rollouts.records import ROLLOUT_FILES, ROLLOUT_REPORTS, ROLLOUTS
 from support.chain_terminal import chain_terminal
+from support.history import site_agents
 from support.history.site_agents import jump_wall_clock
 
 pytestmark = pytest.mark.slow
@@ -24,12 +27,12 @@ BAD, FAILED = 3, OperationFailed.exit_code
 OTHER_TILL = VeFile('[ve]\nname = "till"\nimage = "v1"\n[[vm]]\nname = "old"\nmemory_mib = 256\n')
 
 
-def write(cpu=1, values="memory = 256", sites="tag:shop", window=""):
+def write(cpu=1, values="memory = 256", sites="tag:shop", window="", more=""):
     Path("till.luc").write_text(
         f'[ve]\nname = "till"\nimage = "v1"\neach_site = "{sites}"\n'
         f'[[vm]]\nname = "pos"\ncpu = {cpu}\nmemory_mib = "{{{{ site.memory }}}}"\ncheck = "agent"\n'
         '[[disk]]\nname = "sales"\nvm = "pos"\nimage = "prices"\n'
-        f'[update]\ntimeout_s = 20\nhealthy_s = 4\nwindow = "{window}"\n[site]\n{values}\n'
+        f'[update]\ntimeout_s = 20\nhealthy_s = 4\nwindow = "{window}"\n[site]\n{values}\n{more}'
     )
 
 
@@ -212,3 +215,47 @@ def test_only_selected_sites_get_the_file_and_a_result_counts_only_for_its_signe
     signed = evidence.own_result(depot, rollout, "broken")
     for offered in (signed, replace(signed, results={"shop2": signed.results["depot"]})):
         assert not chain.run(evidence.learn(shop, rollout, offered)).results
+
+
+def test_the_plan_tells_how_to_change_a_setting_without_the_newer_image(chain):
+    image = chain.guests("shop1")["till.pos"].spec.image
+    chain.cluster.cell_of["hq"].pins.versions.update(["v1"])
+    write(2)
+    assert 'write "v1@1"' in chain.luc("plan till.luc")
+    Path("till.luc").write_text(Path("till.luc").read_text().replace('"v1"', '"v1@1"'))
+    assert "boot disk" not in chain.luc(APPLY)
+    assert chain.guests("shop1")["till.pos"].spec.image == image
+
+
+def test_the_file_approves_the_standby_copies_of_its_sites_and_no_others(monkeypatch):
+    for name in ("send", "receive", "clone"):
+        monkeypatch.setattr(transfer, name, getattr(site_agents, f"_{name}"))
+    monkeypatch.setattr(transfer, "discard", site_agents._nothing)
+
+    def copies():
+        held = chain.run(STANDBYS.values(chain.agent("depot")))
+        return {it.site: (it.arrived.ve.vms[0].image, it.arrived.unapproved) for it in held if it.arrived}
+
+    def are_current(*sites):
+        return copies() == {it: (chain.guests("shop1")["till.pos"].spec.image, ()) for it in sites}
+
+    with chain_terminal(2, offices=("hq", "depot")) as chain:
+        chain.tag(["shop2"], ())
+        write(more=(more := '[reliability]\nstandby = "every 1 min to depot"\n'))
+        assert "protect" not in chain.luc("run till.luc --timeout 300")
+        assert chain.until(lambda: are_current("shop1"), 120, 5)
+
+        write(more=f"{more}[network]\nuplink = true\n")
+        chain.cluster.cell_of["hq"].pins.versions.update(["v1"])
+        chain.luc(APPLY)
+        chain.tag(["shop2"])
+        assert chain.until(lambda: are_current("shop1", "shop2"), 200, 5)
+        chain.luc("rollout undo till --yes --timeout 300")
+        assert chain.until(lambda: are_current("shop1", "shop2"), 200, 5)
+
+        chain.tag(["shop2"], ())
+        chain.wait(20)
+        revision = chain.run(ROLLOUTS.get(chain.agent("hq"), "till")).current
+        for origin, holder, why in (("shop1", "hq", "asks for no copy"), ("shop2", "depot", "selects")):
+            with pytest.raises(Refused, match=why):
+                chain.run(standby.request_copy(chain.agent(origin), "till", revision, holder))

@@ -78,19 +78,23 @@ async def update_images(agent: AgentComponents, images: Iterable[str]) -> None:
         await call(agent, ENVIRONMENTS, partial(StoreImages, images=names), ACTION_TIMEOUT_S)
 
 
-async def check_images(agent: AgentComponents, vms: Sequence[VmSpec]) -> Metadata:
+async def check_images(
+    agent: AgentComponents, vms: Sequence[VmSpec], known: Metadata | None = None
+) -> Metadata:
     await update_images(agent, (vm.image for vm in vms))
-    known = await _described(agent, (vm.image for vm in vms), {})
-    for image, about in known.items():
-        if CD in about:
+    known = await _described(agent, (vm.image for vm in vms), known)
+    for image in (vm.image for vm in vms):
+        if CD in known[image]:
             hint = f'in [[vm]] of a VE file, write cdrom = "{image}" and disk_gib = 20, and no image'
             raise InputError(f"{image} is a CD, and cannot be the disk of a VM", hint=hint)
     for image in dict.fromkeys(cd for vm in vms for cd in vm.cdroms):
-        await check_cd(agent, image)
+        await check_cd(agent, image, known)
     return known
 
 
-async def warn_of_firmware(agent: AgentComponents, vms: Sequence[VmSpec], emit: Emit) -> None:
+async def warn_of_firmware(
+    agent: AgentComponents, vms: Sequence[VmSpec], emit: Emit, known: Metadata | None = None
+) -> None:
     """Warn if a VM's boot media seem to lack a loader for its firmware.
 
     This is no error: UEFI also finds loaders outside EFI partitions, and a guest may have installed one.
@@ -98,7 +102,8 @@ async def warn_of_firmware(agent: AgentComponents, vms: Sequence[VmSpec], emit: 
     kinds = {(vm.hardware.firmware, vm.image, vm.cdroms): vm for vm in reversed(vms)}
     for vm in kinds.values():
         firmware, media = vm.hardware.firmware, [image for image in (vm.image, *vm.cdroms[:1]) if image]
-        lacking = [lacks_loader(await agent.check_image(image), firmware) for image in media if firmware]
+        about = await _described(agent, media if firmware else (), known)
+        lacking = [lacks_loader(about[image], firmware) for image in media if firmware]
         if lacking and all(lacking):
             text = (
                 f'{vm.id} has firmware = "{firmware}", but {media[0]} seems to boot only by '
@@ -107,9 +112,9 @@ async def warn_of_firmware(agent: AgentComponents, vms: Sequence[VmSpec], emit: 
             await emit(Event(time.time(), agent.node, EventKind.WARNING, vm.id, text))
 
 
-async def check_cd(agent: AgentComponents, image: str) -> None:
+async def check_cd(agent: AgentComponents, image: str, known: Metadata | None = None) -> None:
     try:
-        is_disk = image and CD not in await agent.check_image(image)
+        is_disk = image and CD not in (await _described(agent, [image], known))[image]
     except (InputError, UnknownObject) as error:
         if image.lower().endswith(".iso"):
             error.hint = f"luc image import {shlex.quote(image)} makes an image of the file; name that image"

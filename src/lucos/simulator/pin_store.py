@@ -37,8 +37,9 @@ class SimulatedPinStore:
 
     async def describe(self, reference: str) -> Pin:
         name, _, which = reference.partition("@")
-        digest = sha256(f"{name}@{which or self._pins.versions[name] + 1}".encode()).hexdigest()
-        return Pin(name, digest, 0, 0, {"memory_min_mib": "1"}, self._sites.name)
+        version = int(which or self._pins.versions[name] + 1)
+        digest = sha256(f"{name}@{version}".encode()).hexdigest()
+        return Pin(name, digest, 0, 0, {"memory_min_mib": "1"}, self._sites.name, version)
 
     async def keep(self, pin: Pin) -> bool:
         return pin.origin == self._sites.name or self._pins.pieces[pin.image] >= PIECES

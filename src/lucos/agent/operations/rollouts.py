@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -30,7 +30,6 @@ from lucos.common.errors import (
 from lucos.common.plain import listed
 from lucos.common.tasks import try_all
 from lucos.control.arguments.ve_files import ve_from
-from lucos.control.components import AgentComponents
 from lucos.control.context import Context, Permission
 from lucos.control.table import operation
 from lucos.environments.vefile.each_site import Template
@@ -39,7 +38,6 @@ from lucos.environments.vefile.update import check_warnings, update_of
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vefile import VeFile
-from lucos.sites.copies.approval import not_approved
 from lucos.sites.copies.distribution import pin_image
 from lucos.sites.copies.pins import Pin
 from lucos.sites.rollouts import peers, waves
@@ -126,7 +124,7 @@ async def _draft(
             replace(plans[site], site=site, wave=waves.wave_at(divided, at)) for at, site in enumerate(queue)
         ),
         tuple(site for site in before if site not in selected),
-        _warnings(template, selected),
+        (*_warnings(template, selected), *_new_versions(old.current.pins if old else {}, pins)),
     )
     replacements = tuple(
         number for site in changing for number in replacement_of(agent.sites.directory, site)
@@ -173,6 +171,16 @@ def _warnings(template: Template, selected: Iterable[str]) -> tuple[str, ...]:
             "each selected site can read the user data of the others; put no site's own secret there"
         )
     return (*found,)
+
+
+def _new_versions(old: dict[str, Pin], new: dict[str, Pin]) -> Iterable[str]:
+    """The file does not show this change, and the user may have come for another one."""
+    for image, had in old.items():
+        if image in new and new[image].image != had.image:
+            yield (
+                f"the image {image} has changed, so the VMs that boot from it get new boot disks; "
+                f'to keep them, write "{had.name}@{had.version}" and apply the file in {had.origin}'
+            )
 
 
 def _check_files(template: Template, sites: Iterable[str]) -> None:
@@ -243,19 +251,6 @@ async def _site_plans(
     return {site: failed(site, it) if isinstance(it, LucError) else it for site, it in results.items()}
 
 
-class _WithImages:
-    """An agent that describes images before they have arrived."""
-
-    def __init__(self, agent: AgentComponents, images: dict[str, dict[str, str]]) -> None:
-        self._agent, self._images = agent, images
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._agent, name)
-
-    async def check_image(self, name: str) -> dict[str, str]:
-        return self._images[name] if name in self._images else await self._agent.check_image(name)
-
-
 @operation(requests.PlanCopy, needs=Permission.GOVERN, reads=True, local=True, forwarded=True)
 async def plan_copy(context: Context, request: requests.PlanCopy) -> SitePlan:
     copy, warnings = await read_copy(context.agent, request.name, request.rollout), list[str]()
@@ -268,14 +263,13 @@ async def plan_copy(context: Context, request: requests.PlanCopy) -> SitePlan:
         if event.kind is EventKind.WARNING:
             warnings.append(event.text)
 
-    agent = cast("AgentComponents", _WithImages(context.agent, request.images))
-    context = dataclasses.replace(context, agent=agent, emit=collect)
-    ve = await checked(context, await ve_from(context, None, request.file, dry_run=True))
+    context = dataclasses.replace(context, emit=collect)
+    ve = await checked(
+        context, await ve_from(context, None, request.file, dry_run=True), coming=request.images
+    )
     proposal = await plan_checked(context, ve, keep_stopped=copy.source is not None)
     resets = copy.report.state in (SiteState.DONE, SiteState.LEFT, SiteState.BLOCKED)
     warnings += check_warnings(ve)
-    if ve.reliability.standby:
-        warnings.append(not_approved("SITE", ve.name, "a rollout cannot sign for a user"))
     check_s = (update := update_of(ve)).timeout_s + update.healthy_s
     return SitePlan(
         copy.site, 0, proposal, warnings=(*warnings,), adopts=copy.is_namesake, resets=resets, check_s=check_s

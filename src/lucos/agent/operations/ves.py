@@ -24,7 +24,7 @@ from lucos.control.arguments.selection import for_each
 from lucos.control.arguments.ve_files import fleet_from, launched, ve_from
 from lucos.control.backup_targets import last_backups_s
 from lucos.control.context import Context, Permission
-from lucos.control.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
+from lucos.control.image_checks import Metadata, check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.control.orders import ask_tracker, with_progress
 from lucos.control.outdated_hosts import refuse_newer_settings
 from lucos.control.queries.listings import ve_rows
@@ -55,6 +55,7 @@ from lucos.model import Boot, Plan, VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.proposal import Proposal
+from lucos.model.ve.update import MANAGED
 from lucos.model.vm.counted import has_devices
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.fields import WITH_OPTION
@@ -189,7 +190,8 @@ async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
     described = await ve_from(context, request.ve, request.file, warn=False)
     ve = await checked(context, with_host_seed(described), warn=False)
     outcomes = await apply_checked(context, ve, plan, request)
-    await approve_standby(context, ve)
+    if not ve.source.startswith(MANAGED):  # else its rollout approves it
+        await approve_standby(context, ve)
     return outcomes
 
 
@@ -275,11 +277,17 @@ async def _warn_of_waiting(
 
 
 async def checked(
-    context: Context, ve: VirtualEnvironment, *, warn: bool = True, is_edit: bool = False
+    context: Context,
+    ve: VirtualEnvironment,
+    *,
+    warn: bool = True,
+    is_edit: bool = False,
+    coming: Metadata | None = None,
 ) -> VirtualEnvironment:
     """Validate a VE against the cluster, and fill in its VMs' default memory and hardware.
 
     Raises if a referenced object is missing, or if a batch job has the VE's name.
+    `coming` describes images that have not arrived yet.
     """
     await refuse_newer_settings(context.whole_agent, ve.vms)
     await check_grants(context.whole_agent, ve)
@@ -300,14 +308,16 @@ async def checked(
     if ve.after:
         ve = replace(ve, after=checked_after(ve, await documents_of(context.agent, VES)))
     await check_name(context, ve.name)
-    return await fitted_to_images(context, ve, warn=warn)
+    return await fitted_to_images(context, ve, warn=warn, coming=coming)
 
 
-async def fitted_to_images(context: Context, ve: VirtualEnvironment, *, warn: bool) -> VirtualEnvironment:
-    checking = check_images(context.agent, ve.vms)
+async def fitted_to_images(
+    context: Context, ve: VirtualEnvironment, *, warn: bool, coming: Metadata | None = None
+) -> VirtualEnvironment:
+    checking = check_images(context.agent, ve.vms, coming)
     known = await (with_progress(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
     if warn:
-        await warn_of_firmware(context.agent, ve.vms, context.emit)
+        await warn_of_firmware(context.agent, ve.vms, context.emit, known)
     vms = await with_memory(context.agent, ve.vms, known)
     vms = tuple(with_own_identity(vm, known.get(vm.image, {})) for vm in vms)
     return replace(ve, vms=await with_hardware(context.agent, vms, known))

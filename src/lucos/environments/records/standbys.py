@@ -44,6 +44,7 @@ class Standby(msgspec.Struct, frozen=True):
     The origin knows the `admin_keys`. `ve` is as approved, but has its current name, and lacks the `setting`
     that names this site. `charged_bytes` count against its owner's quota. `withheld` are its privileges that
     the owner could not approve. `salt` keeps the slots apart from those of a VE that had the name before.
+    `rollout` names the rollout whose file is the permission.
     """
 
     site: str
@@ -61,6 +62,7 @@ class Standby(msgspec.Struct, frozen=True):
     charged_bytes: int = 0
     withheld: frozenset[str] = frozenset()
     salt: str = ""
+    rollout: str = ""
 
     @property
     def name(self) -> str:

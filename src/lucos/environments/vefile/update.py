@@ -47,7 +47,7 @@ def checks_of(ve: VirtualEnvironment, *, is_new: bool = False) -> dict[str, list
 
 
 def check_warnings(ve: VirtualEnvironment) -> list[str]:
-    """What the plan of a rollout says about VMs without a health check, and about standby copies."""
+    """What the plan of a rollout says about VMs without a health check."""
     checks, stated, warnings = checks_of(ve), checks_of(ve, is_new=True), []
     if vms := [vm for vm in checks if checks[vm] == [HealthCheck(AGENT)] and not stated[vm]]:
         warnings.append(
@@ -58,6 +58,4 @@ def check_warnings(ve: VirtualEnvironment) -> list[str]:
         warnings.append(
             f'{listed(vms, 3)}: with check = "none", an image that does not boot reaches all sites'
         )
-    if ve.reliability.standby:
-        warnings.append(f"a site's standby copy starts only after luc site protect SITE/{ve.name}")
     return warnings

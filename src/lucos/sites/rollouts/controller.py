@@ -18,11 +18,14 @@ from lucos.common.errors import Busy, InputError, LucError, Unreachable
 from lucos.common.plain import one_line
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
+from lucos.environments.records.ves import VES
 from lucos.environments.vefile.each_site import Template
 from lucos.model.vefile import VeFile
+from lucos.model.vm.durability import standby_of
 from lucos.registry.table import Tables
 from lucos.sites.copies.distribution import ensure
-from lucos.sites.rollouts import peers
+from lucos.sites.copies.records import PROTECTED
+from lucos.sites.rollouts import peers, standby
 from lucos.sites.rollouts.copies import file_for, read_copy
 from lucos.sites.rollouts.decision import Action, Copy, Decision, Supply, decide, has_passed, kept, trial_id
 from lucos.sites.rollouts.evidence import evidence_of, is_needed, learn, own_result
@@ -46,6 +49,7 @@ from lucos.sites.trials import records as trials
 
 IDLE_S, WAITING_S, APPLYING_S = 10.0, 3.0, 1.0
 LEASE_S = 30.0
+STANDBY_RETRY_S = 60.0
 PRUNE_S = 3600.0
 """Also how long a file is kept before a record names it."""
 _PERIODS_S = {
@@ -66,12 +70,14 @@ class RolloutController(Controller):
         self._watches: dict[str, Watch] = {}  # by version
         self._files: dict[str, VeFile | LucError] = {}  # by revision id
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._approved: dict[str, str] = {}  # by rollout id, the revision that its standby copy has
         self._pruned: object = None
         self._renew_s = -inf
 
     def start(self) -> None:
         super().start()
         peers.serve(self._agent, self.wake)
+        self._agent.sites.answer(standby.HOLD, standby.Hold, partial(standby.hold_copy, self._agent))
 
     @property
     def enabled(self) -> bool:
@@ -151,7 +157,26 @@ class RolloutController(Controller):
                 await trials.undo(agent, rollout.name, copy.trial.revision)
             case _ if copy.trial and copy.trial.is_waiting:
                 await trials.withdraw(agent, rollout.name)
+        for revision in () if copy.trial and copy.trial.is_active else rollout.revisions:
+            if isinstance(file := self._files.get(revision.id), VeFile) and copy.source == file.text:
+                await self._keep_standby(rollout, revision)
+                break
         return report
+
+    async def _keep_standby(self, rollout: Rollout, revision: Revision) -> None:
+        name = rollout.name
+
+        async def request() -> None:
+            try:
+                await standby.request_copy(self._agent, name, revision, site)
+                self._approved[rollout.id] = revision.id
+            except LucError:  # the alert `standby` reports a missing copy
+                await asyncio.sleep(STANDBY_RETRY_S)
+
+        if (ve := await VES.get(self._agent, name)) and (site := standby_of(ve.reliability.standby).site):
+            record = await PROTECTED.get(self._agent, f"{name}/{site}")
+            if not (record and (record.superseded or self._approved.get(rollout.id) == revision.id)):
+                self.once(f"standby {name}", request)
 
     async def _submit(self, rollout: Rollout, revision: Revision) -> None:
         file = self._files.get(revision.id)
@@ -210,6 +235,7 @@ class RolloutController(Controller):
         live = {key for it in rollouts for key in (it.version, *(revision.id for revision in it.revisions))}
         self._watches = {key: it for key, it in self._watches.items() if key in live}
         self._files = {key: it for key, it in self._files.items() if key in live}
+        self._approved = {it.id: self._approved.get(it.id, "") for it in rollouts}
 
 
 async def _prune(agent: AgentComponents) -> None:
