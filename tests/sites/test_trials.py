@@ -167,6 +167,14 @@ def test_disks_that_a_failed_revision_grew_block_no_later_one():
         assert (shop.guest.spec.disk_gib, shop.guest.spec.disks[0].size_gib) == (20, 20)
 
 
+def test_a_change_that_needs_a_stop_gets_one_and_can_be_rolled_back():
+    with closing(Shop(first := till(more="[network]\nuplink = true\n"))) as shop:
+        shop.tries(f"{MANAGED}\n{till(3)}", Phase.ROLLED_BACK)
+        shop.runs(first)
+        shop.tries(f"{MANAGED}\n{till()}", Phase.HEALTHY)
+        assert shop.guest.spec.interface is None
+
+
 def test_nobody_takes_a_checkpoint_of_boot_disks_for_a_whole_one(shop):
     shop.tries(till(2), Phase.HEALTHY)
     for request in (requests.Restore("till"), requests.Clone("till", "twin", checkpoint=1)):

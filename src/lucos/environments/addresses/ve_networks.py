@@ -25,6 +25,7 @@ from lucos.environments.records.ves import VES
 from lucos.model import Interface, LanLink, Network, Row, VirtualEnvironment, VmSpec, lan_mac, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
+from lucos.model.ve.changes import NeedsStop
 from lucos.model.vm.nics import with_nic_numbers_of
 from lucos.networks.allotments import cell_of, next_number, numbers_of
 from lucos.networks.settings import HOST_NETWORKS, OTHER_SITES
@@ -196,7 +197,7 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
     if had and not wanted and had.uplink and instances_of(survey, ve.name):
         # Hosts would still route the subnet, which another VE could take.
         why = f"{ve.name} runs, and its network cannot change from one with an uplink to none"
-        raise Refused(why, hint=f"luc stop {ve.name} first, or keep [network]")
+        raise NeedsStop(why, hint=f"luc stop {ve.name} first, or keep [network]")
     if ve.is_part:  # a part has the addresses of the whole VE
         if had and wanted and had.number != wanted.number:
             why = f"{ve.name} still has an earlier network in this site"

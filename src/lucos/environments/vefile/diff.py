@@ -34,7 +34,7 @@ from lucos.model import Constraint, DataDisk, Instance, Platform, VeState, Virtu
 from lucos.model.caveats import Caveat
 from lucos.model.rules.script import WITH_NAMES, uses_names
 from lucos.model.ve.allow_rules import callers
-from lucos.model.ve.changes import Change, When
+from lucos.model.ve.changes import Change, NeedsStop, When
 from lucos.model.ve.network import port_name
 from lucos.model.vm.fields import VM_FIELDS, Changes
 
@@ -318,7 +318,7 @@ def _check_running(running: Instance, recorded: VmSpec, new: VmSpec, platform: P
     # A pending detachment would let another VM claim the disk.
     detached = {disk.name for disk in old.disks} - {disk.name for disk in new.disks}
     if detached and (why := why_not_live("disks", running, new, platform)):
-        raise Refused(f"{vm} cannot release the disk {min(detached)}: {why}", hint=f"luc stop {vm} first")
+        raise NeedsStop(f"{vm} cannot release the disk {min(detached)}: {why}", hint=f"luc stop {vm} first")
     needs_guest = {
         "CDs": old.cdroms and recorded.cdroms != new.cdroms,
         "workload": recorded.workload != new.workload and running.state is not VmState.RUNNING,
@@ -328,7 +328,7 @@ def _check_running(running: Instance, recorded: VmSpec, new: VmSpec, platform: P
     if why := why_no_hotplug(running, platform):
         for what in (what for what, asked in needs_guest.items() if asked):
             verb = "stop" if running.state is VmState.RUNNING else "resume"
-            raise Refused(f"the {what} of {vm} cannot change: {why}", hint=f"luc {verb} {new.ve} first")
+            raise NeedsStop(f"the {what} of {vm} cannot change: {why}", hint=f"luc {verb} {new.ve} first")
 
 
 def _fixed_in_saved_memory(old: VmSpec, new: VmSpec) -> dict[str, bool]:

@@ -66,8 +66,9 @@ from lucos.model import (
 from lucos.model.caveats import Caveat
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB, move_cost
-from lucos.model.ve.changes import When
+from lucos.model.ve.changes import DOWNTIME, Change, NeedsStop, When
 from lucos.model.ve.proposal import Proposal
+from lucos.model.ve.update import MANAGED
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
@@ -94,14 +95,31 @@ async def plan(ctx: TrackerContext, request: PlanVe) -> Proposal:
         near = {vm.id: host for vm in request.ve.vms if (host := holder(vm, lineages, ctx.gone))}
         survey = await ctx.survey_for(request.ve, near.values())
         try:
-            return await _propose(ctx, request, survey, near)
+            return await _propose_with_stop(ctx, request, survey, near)
         except Refused:
             # The VE may be between two states.
             await ctx.check_unlocked(request.ve.name)
             check_arrived(survey, request.ve.name)
             if not survey.partial or survey.silent:  # more hosts would not help
                 raise
-    return await _propose(ctx, request, await ctx.survey(), near)
+    return await _propose_with_stop(ctx, request, await ctx.survey(), near)
+
+
+async def _propose_with_stop(
+    ctx: TrackerContext, request: PlanVe, survey: Surveyed, near: Mapping[str, str]
+) -> Proposal:
+    """A rollout changes only VEs that run, so it stops a VE itself if the change needs that."""
+    try:
+        return await _propose(ctx, request, survey, near)
+    except NeedsStop as error:
+        ve = request.ve
+        if not (ve and ve.source.startswith(MANAGED) and (known := find_ve(survey, ve.name))):
+            raise
+        downtime = Change(ve.name, DOWNTIME, "", "all VMs", note=error.message)
+    stopped = replace(known, state=VeState.STOPPED, off=tuple(vm.id for vm in known.vms))
+    ves = tuple(stopped if it.name == ve.name else it for it in survey.ves)
+    proposal = await _propose(ctx, request, replace(without(survey, stopped.off), ves=ves), near)
+    return replace(proposal, diff=(*(it for it in proposal.diff if it.field != "state"), downtime))
 
 
 async def _propose(

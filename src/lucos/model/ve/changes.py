@@ -6,7 +6,16 @@ from enum import StrEnum
 
 import msgspec
 
+from lucos.common.errors import Refused
 from lucos.model.caveats import Caveat
+
+
+class NeedsStop(Refused):
+    """The change works once the VE is stopped."""
+
+
+DOWNTIME = "downtime"
+"""The field of the change by which a plan tells a rollout to stop the VE first."""
 
 
 class When(StrEnum):

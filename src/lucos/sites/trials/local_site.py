@@ -26,6 +26,7 @@ from lucos.environments.records.ves import VES, revision_of
 from lucos.environments.vefile.update import checks_of, update_of
 from lucos.model import Event, Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.events import EventKind
+from lucos.model.ve.changes import DOWNTIME
 from lucos.model.ve.update import HealthCheck, Update
 from lucos.registry.releases import all_upgraded
 from lucos.sites.copies.approval import check_standby
@@ -98,7 +99,11 @@ class LocalSite:
 
         await self._steady_survey(trial)
         context, keep_stopped = self._context(trial), bool(_off(trial))
-        proposal = await run_step(context, requests.Plan(file=trial.file, keep_stopped=keep_stopped))
+        plan = requests.Plan(file=trial.file, keep_stopped=keep_stopped)
+        proposal = await run_step(context, plan)
+        if any(it.field == DOWNTIME for it in proposal.diff):
+            _check_outcomes(await run_step(context, requests.Stop(trial.ve)))
+            proposal = await run_step(context, plan)
         change = requests.Apply(
             plan=proposal.plan,
             file=trial.file,
