@@ -217,6 +217,17 @@ def test_only_selected_sites_get_the_file_and_a_result_counts_only_for_its_signe
         assert not chain.run(evidence.learn(shop, rollout, offered)).results
 
 
+def test_an_undo_restores_a_canary_in_which_a_later_revision_waits_for_its_window(chain):
+    write(2, window="{{ site.window }}", values='memory = 256\nwindow = "Wed 03:00-03:01"\nshop1.window = ""')
+    chain.luc(f"{APPLY} --detach")
+    assert chain.until(lambda: chain.states()["shop1"] == "done", 120, 10)
+    write(4, window="Wed 03:00-03:01")
+    chain.luc(f"{APPLY} --detach")
+    assert chain.until(lambda: chain.states()["shop1"] == "scheduled", 120, 10)
+    chain.luc("rollout undo till --yes --timeout 120")
+    assert (cpus(chain), chain.record("shop1", VES, "till").restored) == ([1, 1, 1], 1)
+
+
 def test_the_plan_tells_how_to_change_a_setting_without_the_newer_image(chain):
     image = chain.guests("shop1")["till.pos"].spec.image
     chain.cluster.cell_of["hq"].pins.versions.update(["v1"])

@@ -21,6 +21,7 @@ from lucos.environments.vefile.each_site import Template
 from lucos.model import VirtualEnvironment
 from lucos.model.vefile import VeFile
 from lucos.model.vm.durability import standby_of
+from lucos.registry.releases import all_upgraded
 from lucos.sites.copies import holder
 from lucos.sites.copies.approval import confirm_standby, offer_standby
 from lucos.sites.copies.messages import layout_of
@@ -82,6 +83,8 @@ def _largest_bytes(ve: VirtualEnvironment, revision: Revision) -> int:
 
 async def _hold(agent: AgentComponents, new: Standby) -> None:
     """A site gets one copy for each rollout, also if it renames the VE. What a user has approved stays."""
+    if not await all_upgraded(agent):  # such a host would recover withheld privileges
+        raise Refused(f"a host of {agent.sites.name} has release 0.4.0")
     if await RECOVERIES.record(agent, new.name):
         raise Refused(f"{agent.sites.name} has recovered {new.ve.name}")
     for old in await STANDBYS.values(agent, f"{new.cell_number}/"):
