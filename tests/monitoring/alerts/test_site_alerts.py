@@ -197,6 +197,14 @@ def test_receivers_follow_a_promotion_and_reach_no_other_site(chain):
     assert not chain.holders()
 
 
+def test_the_former_primary_replaces_a_promoted_deputy(chain):
+    chain.do(requests.SetDeputies("ops", "lyon"))
+    chain.do(requests.SiteLogin(chain.token), "lyon")
+    chain.do(requests.PromoteSite(), "lyon")
+    chain.news(60)
+    assert chain.holders() == {"hq", "lyon"}
+
+
 def test_a_receiver_needs_an_admins_signature_to_leave_its_site(chain):
     office = chain.agents["hq"]
     chain.do(requests.SiteLogout())

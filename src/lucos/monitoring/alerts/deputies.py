@@ -65,7 +65,9 @@ async def deputies_of(agent: AgentComponents, shared: SharedReceiver) -> list[st
     if shared.deputies == NO_DEPUTIES:
         return []
     selected = SiteSelector.parse(shared.deputies).matching(await site_tags(agent))
-    return [site for site in selected if site != agent.sites.primary]
+    if agent.sites.primary in selected and shared.origin in agent.sites.cells:
+        selected.append(shared.origin)  # it takes the place of a promoted deputy
+    return sorted({*selected} - {agent.sites.primary})
 
 
 async def ask_holders(
