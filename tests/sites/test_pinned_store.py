@@ -130,6 +130,18 @@ def offer(office, shop, download=""):
     return pin
 
 
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_the_successor_of_the_origin_keeps_the_image_after_the_offer(office, shop, has_copy):
+    if has_copy:
+        pin = offer(office, shop)
+    else:
+        fetch(office, shop, pin := pin_of(office))
+    for _ in range(2):
+        jobs.run_pin_job(shop, jobs.SetAlias(pin, Alias("till"), (), is_origin=True))
+    pinned.prune(shop, ())
+    assert data(shop, "till") == data(office, "till")
+
+
 def test_a_shop_keeps_few_versions_and_all_that_is_in_use(office, shop, monkeypatch):
     add(shop, "own")
     pins = [offer(office, shop) for _ in range(4)]

@@ -22,7 +22,6 @@ from lucos.common.errors import (
     LucError,
     OperationFailed,
     Stale,
-    UnknownObject,
     Unreachable,
 )
 from lucos.common.jsonlines import encode_line
@@ -39,7 +38,6 @@ from lucos.sites.copies.pin_store import PinStore
 from lucos.sites.copies.pins import Pin, Reply, Search, Wanted
 from lucos.sites.copies.records import FETCHER, PINNED, Pinned
 from lucos.sites.shared.sections import read_entries
-from lucos.storage.copies.pinned import Alias
 
 FETCH, STATES = "copy.pin", "copy.pin-states"
 PERIOD_S, LEASE_S = 10.0, 60.0
@@ -186,15 +184,8 @@ class _Fetcher:
             await self._search()
         await self._amend(stored=True)
         if self._alias:
-            await self._set_alias(self._alias)
+            await self._store.set_alias(self._pin, self._alias)
         await self._record("", aliased=bool(self._alias))
-
-    async def _set_alias(self, alias: Alias) -> None:
-        if self._agent.sites.name == self._pin.origin:
-            with suppress(UnknownObject):  # else a new server has replaced the origin
-                await self._store.describe(self._pin.name)
-                return
-        await self._store.set_alias(self._pin, alias)
 
     async def _search(self) -> None:
         sites, pin, pause_s, failure = self._agent.sites, self._pin, 0.0, ""

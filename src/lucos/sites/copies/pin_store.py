@@ -58,7 +58,8 @@ class WorkerPinStore:
 
     async def set_alias(self, pin: Pin, alias: Alias) -> None:
         owners = [account.owner for account in await ACCOUNTS.values(self._agent)]
-        await run_pin_job(self._agent.config, jobs.SetAlias(pin, alias, owners), NoneType)
+        job = jobs.SetAlias(pin, alias, owners, is_origin=pin.origin == self._agent.sites.name)
+        await run_pin_job(self._agent.config, job, NoneType)
 
     async def prune(self, wanted: Collection[str]) -> None:
         used = (reference for _, reference in (await read_stock(self._agent)).image_uses)

@@ -85,6 +85,7 @@ class SetAlias(msgspec.Struct, frozen=True, tag=True):
     pin: Pin
     alias: pinned.Alias
     owners: Sequence[str]
+    is_origin: bool = False
 
 
 class Prune(msgspec.Struct, frozen=True, tag=True):
@@ -101,6 +102,8 @@ def run_pin_job(images: Library, job: PinJob) -> Pin | bool | None:
             return pinned.describe(images, job.reference, job.site)
         case Keep(pin):
             return pinned.keep(images, pin, pin.name) or pinned.keep(images, pin, f"{pin.name}@{pin.version}")
+        case SetAlias(is_origin=True):
+            pinned.keep_original(images, job.pin, job.alias)
         case SetAlias():
             pinned.set_alias(images, job.pin, job.alias, job.owners)
         case Prune():

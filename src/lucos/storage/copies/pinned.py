@@ -24,6 +24,7 @@ from lucos.storage.library import PIN, Library
 UNNAMED_KEPT_S = 3600.0
 """A command pins an image before the shared settings name the pin."""
 ALIAS_VERSIONS_KEPT = 2
+ORIGINAL_TAG = "original"
 _ALIAS_NOTE = re.compile(r"(\S+, checksum \w*, |template of \S+ \(\w+\), )?from \S+ \(pin_\w+\)")
 
 
@@ -124,6 +125,19 @@ def set_alias(images: Library, pin: Pin, alias: Alias, owners: Collection[str]) 
         catalogue.set_image_tags(image.blob, alias.tags)
 
 
+def keep_original(images: Library, pin: Pin, alias: Alias) -> None:
+    """A site that has replaced the first origin offers a copy. A tag keeps that when the offer ends."""
+    if not images.catalogue.has(pin.name):
+        set_alias(images, pin, alias, ())
+    if _is_mere_copy(images, images.catalogue.get(pin.name)):
+        images.catalogue.tag(pin.name, ORIGINAL_TAG)
+
+
+def _is_mere_copy(images: Library, image: Named) -> bool:
+    has_local_work = image.owner or images.catalogue.tags(image)
+    return not has_local_work and all(map(_is_offered, images.blobs.log(image.blob)))
+
+
 def _is_related(version: Version, pin: Pin, alias: Alias) -> bool:
     has_same_source = bool(alias.download) and version.note.split(",")[0] == alias.download.split(",")[0]
     return has_same_source or _is_offered(version) or is_copy(version.note, pin.origin, pin.name)
@@ -149,12 +163,10 @@ def _is_recent(image: Named) -> bool:
 
 
 def _prune_alias(images: Library, image: Named, needed: Collection[str], *, is_needed: bool) -> None:
-    versions = images.blobs.log(image.blob)
-    has_local_work = image.owner or images.has_disk(image.name) or images.catalogue.tags(image)
-    if all(map(_is_offered, versions)) and not (is_needed or has_local_work):
+    if _is_mere_copy(images, image) and not (is_needed or images.has_disk(image.name)):
         images.remove(image.name)
         return
-    for version in filter(_is_offered, versions[ALIAS_VERSIONS_KEPT:]):
+    for version in filter(_is_offered, images.blobs.log(image.blob)[ALIAS_VERSIONS_KEPT:]):
         if f"{image.name}@{version.number}" not in needed:
             drop_version(images.blobs, version)
 
