@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from lucos.api import Client, requests
 from lucos.backups.control import offer_server, service
 from lucos.backups.control.health import examine_backups
+from lucos.backups.control.runner import BackupRunner
 from lucos.backups.control.site_targets import SiteTargets
 from lucos.backups.operations import restore, settings, upkeep
 from lucos.backups.operations.run import SCHEDULER
@@ -152,6 +153,26 @@ def test_one_command_serves_later_shops_and_one_key_outlives_all_sites(chain, mo
     assert "read 1 backup" in chain.luc("backup verify till --target office@lyon")
     monkeypatch.setenv("LUC_BACKUP_KEY", chain.target("paris").key)
     assert chain.rows(f"backup ls --target {chain.drive}/luc-sites/lyon", "site") == [("lyon",)]
+
+
+def test_the_default_schedule_runs_until_the_tag_goes(chain):
+    assert "only VEs with a schedule" in chain.offer()
+    assert "02:00" in chain.offer("--at '02:00 Europe/Paris' --keep-daily 7")
+    chain.run_ve("lyon")
+    runner = BackupRunner(chain.net["lyon"])
+
+    async def one_round():
+        await runner.step()
+        while runner._tasks:
+            await asyncio.wait(runner._tasks.values())
+
+    chain.run(one_round())
+    assert not [it.text for it in chain.run(examine_backups(chain.net["lyon"])) if it.status != "ok"]
+    assert "prune --target office@SITE --keep-daily 7" in chain.offer("--append-only")
+    assert "no further backups of lyon go to office" in chain.luc("site tag lyon --remove shop")
+    chain.run(chain.controllers["lyon"].step())
+    assert not chain.rows("backup schedule ls", "ve", at="lyon")
+    assert chain.rows("backup ls till --target office@lyon", "name") == [("till",)]
 
 
 def test_a_disk_crosses_a_link_that_reconnects_and_comes_back(chain, monkeypatch):

@@ -29,6 +29,7 @@ from lucos.sites import admission
 from lucos.sites.copies.lag import aged
 from lucos.sites.exchange import contact_all, summarise
 from lucos.sites.reachability import check_new_link
+from lucos.sites.shared.backup_offers import served_sites, warn_of_dropped
 from lucos.sites.shared.store import require_copy
 from lucos.sites.shared.tags import change_tags, site_tags
 
@@ -78,7 +79,9 @@ async def tag_sites(context: Context, request: requests.TagSites) -> list[Select
     await require_copy(context.agent)
     sites = await select_sites(context, requests.SelectSites(request.sites))
     if request.add or request.remove:
+        served = await served_sites(context.agent)
         await change_tags(context, [site.name for site in sites], request.add, request.remove)
+        await warn_of_dropped(context, served)
     tags = await site_tags(context.agent)
     return [replace(site, tags=tags.get(site.name, ())) for site in sites]
 

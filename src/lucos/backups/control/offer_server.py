@@ -30,7 +30,7 @@ from lucos.environments.backups.offers import Offer
 from lucos.environments.backups.records import TARGETS, TargetRecord
 from lucos.images.stores.base import NoObject, StoreFailed
 from lucos.model.host_port import at_port
-from lucos.sites.shared.sections import Section
+from lucos.sites.shared.backup_offers import OFFERS
 from lucos.sites.shared.tags import is_selected
 from lucos.storage.repository.manifests import BACKUPS
 from lucos.storage.repository.notes import DAMAGE
@@ -39,7 +39,6 @@ from lucos.storage.repository.sessions import SESSIONS
 from lucos.storage.repository.site_store import FRAMES, SMALL_BYTES, Call, Reply, framed
 from lucos.storage.repository.target import CONFIG, Objects, create_for_site
 
-OFFERS = Section("backup-offers/", Offer)
 KEY, OBJECTS, ADOPT = "backups.key", "backups.objects", "backups.adopt"
 
 CONNECTION_S = 60.0

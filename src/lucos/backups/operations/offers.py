@@ -12,7 +12,7 @@ from lucos.access.orders import managed
 from lucos.access.site_login import deciding_signer_of
 from lucos.api import requests
 from lucos.api.backups import TargetAccess
-from lucos.backups.control.offer_server import ADOPT, KEY, OFFERS
+from lucos.backups.control.offer_server import ADOPT, KEY
 from lucos.backups.control.targets import note
 from lucos.common.errors import AlreadyExists, LucError, Refused, Unreachable
 from lucos.common.plain import listed
@@ -33,6 +33,7 @@ from lucos.model.events import EventKind
 from lucos.model.site_selector import SiteSelector
 from lucos.model.ve.backup import REMOTE
 from lucos.registry.client import delete
+from lucos.sites.shared.backup_offers import OFFERS, served_sites, warn_of_dropped
 from lucos.sites.shared.sections import read_entries
 from lucos.sites.shared.store import require_copy
 from lucos.sites.shared.tags import is_selected, site_tags
@@ -77,27 +78,22 @@ async def offer_target(context: Context, request: requests.OfferTarget) -> list[
         limit_gib = old.site_limit_gib if request.site_limit_gib is None else request.site_limit_gib
         return replace(new, schedule=request.schedule or old.schedule, site_limit_gib=limit_gib)
 
-    before = await OFFERS.get(agent, name)
+    before = await served_sites(agent)
     await OFFERS.update(context, f"backup target {name} for {selector}", name, change)
-    if dropped := sorted({*await _sites_of(agent, before)} - {*sites, agent.sites.name}):
-        await context.warn(name, f"no further backups of {listed(dropped, 10)} go to {name}")
-    await _notify(context, name, [*sites, *dropped])
+    await warn_of_dropped(context, before)
+    await _notify(context, name, sorted({*sites, *before.get(name, ())}))
     return sites
 
 
 async def _withdraw(context: Context, request: requests.OfferTarget) -> list[str]:
-    name, offers = request.name, await OFFERS.read(context.agent)
+    name, offers = request.name, await served_sites(context.agent)
     if name not in offers:
         raise unknown("offered target", name, offers)
-    sites = await _sites_of(context.agent, offers[name])
+    sites = offers[name]
     if not request.dry_run:
         await OFFERS.update(context, f"backup target withdraw {name}", name, lambda _: None)
         await _notify(context, name, sites)
     return sites
-
-
-async def _sites_of(agent: AgentComponents, offer: Offer | None) -> list[str]:
-    return SiteSelector.parse(offer.for_sites).matching(await site_tags(agent)) if offer else []
 
 
 async def _notify(context: Context, name: str, selected: list[str]) -> None:

@@ -163,10 +163,21 @@ def target_add(
     say(one_line(f"{name} is a target at {request.address}"))
     if new_key:
         say("This is its key. Keep it away from these hosts: without it, nobody can read the backups.")
-        print(new_key)
+        print(new_key, flush=True)
     if for_sites:
         sites = cli.act(offer, f"offering {name}")
         say(f"offered to {listed(sites, 10)}; luc backup ls --target {name}@SITE lists a site's backups")
+        _explain_schedule(next(it for it in cli.call(requests.Targets()) if it.name == name))
+
+
+def _explain_schedule(row: TargetRow) -> None:
+    if not row.schedule:
+        say("only VEs with a schedule are backed up; --every or --at schedules all others")
+        return
+    say(f"VEs whose file has no schedule get a backup {row.schedule.when}; it keeps {row.schedule.keeps}")
+    if row.append_only and row.schedule.counts:
+        rules = " ".join(f"--keep-{rule} {count}" for rule, count in row.schedule.counts.items())
+        say(f"no site prunes an append-only target: run luc backup prune --target {row.name}@SITE {rules}")
 
 
 def _target_address(cli: PlainCli, name: str, typed: str) -> str:
