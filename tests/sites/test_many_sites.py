@@ -10,7 +10,7 @@ import pytest
 from lucos.api import Client
 from lucos.api import requests as r
 from lucos.cli.main import main
-from lucos.cli.site_runs import Batch, Question, current_run
+from lucos.cli.site_runs import Batch, Question, Status, current_run
 from support.cells.served import served_cells
 
 
@@ -56,6 +56,18 @@ def test_tags_are_added_listed_and_removed(luc):
     assert {row["name"]: row["tags"] for row in rows} == {"lyon": ["pilot", "shop"], "paris": ["pilot"]}
     luc("site tag tag:pilot --remove pilot")
     assert "pilot" not in luc("site ls")
+
+
+def test_invitation_and_join_name_the_tags(chain, luc, monkeypatch):
+    monkeypatch.setattr("lucos.agent.admin.init_site", lambda *_: str(chain.net["nice"].socket))
+    monkeypatch.setattr("lucos.cli.commands.hosts.setup._check", lambda: None)
+    for site in ("paris", "nice"):
+        chain.run(chain.net.invite(site))
+    text = luc("cluster invite --site nice --autonomous --tag shop")
+    assert "is tagged shop" in text
+    join = re.search(r"luc (join .*)", text)[1]
+    assert "its tags: shop" in luc(f"{join} --tag shop")
+    assert "luc site tag nice office" in luc(f"{join} --tag office", 5)
 
 
 def test_tables_merge_and_advice_keeps_the_selector(luc):
@@ -112,6 +124,9 @@ def test_each_site_gets_the_piped_input(luc, monkeypatch):
         ("--site all cp till:/etc/hosts .", "local files"),
         ("--site all site promote --yes", "only once"),
         ("--site tag:shop user add bob", "leave out --site"),
+        ("--site tag:shop backup target withdraw office", "leave out --site"),
+        ("--site all backup target add office /nonexistent/b --for-sites all", "only once"),
+        ("cluster join h1 TOKEN --tag shop", "--autonomous"),
         ("pause till", "add --site tag:shop after luc"),
         ("stop --tag none", "none"),
         ("cluster invite --tag shop", "--autonomous"),
@@ -132,10 +147,24 @@ def test_a_tag_acts_where_ps_lists_it(chain, luc):
 
 def test_rm_by_tag_deletes_only_what_was_confirmed(chain, luc):
     luc("--site all launch mini demo --memory 64m --tag demo")
-    outcomes = chain.paris.call(r.Delete(tags=("demo",), confirmed=("demo", "nice/demo")))
+    text = luc("rm --tag demo --yes")
+    assert "leaves out lyon/demo, nice/demo" in text
+    assert "selected: lyon" not in text
+    assert "luc --site tag:shop rm --tag demo --keep-disks" in luc("rm --tag demo --keep-disks --yes", 2)
+    assert [*states(luc, "demo")] == ["lyon/demo", "nice/demo"]
+    outcomes = chain.paris.call(r.Delete(tags=("demo",), confirmed=("lyon/other", "nice/demo")))
     assert [it.vm for it in outcomes if not it.ok] == ["lyon/demo"] == [*states(luc, "demo")]
-    assert "selected: lyon/demo" in luc("rm --tag demo --yes")
+    assert "selected: lyon/demo" in luc("rm --tag demo", typed="y\n")
     assert "demo" not in luc("ve ls")
+
+
+def test_ctrl_c_names_the_sites_that_have_not_started(luc, monkeypatch):
+    def interrupted(batch, *_):
+        batch.runs[0].status = Status.INTERRUPTED
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Batch, "run", interrupted)
+    assert "luc --site nice,paris reboot till" in luc("--site all reboot till", 130)
 
 
 def test_lost_sites_starve_nobody_and_more_sites_than_turns_share_a_question():

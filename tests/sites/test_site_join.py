@@ -77,8 +77,8 @@ async def test_refused_joins_change_nothing(tmp_path, monkeypatch):
     def options(site):
         return setup.SetupOptions("h9", "127.0.0.1", site, state_dir=str(tmp_path / "state"))
 
-    def begin(site, invitation):
-        return asyncio.to_thread(init_and_join.begin_site, folder, options(site), *invitation, print)
+    def begin(site, invitation, *tags):
+        return asyncio.to_thread(init_and_join.begin_site, folder, options(site), *invitation, print, tags)
 
     def enter(site, address, token):
         place = client.read_place(address)
@@ -94,8 +94,11 @@ async def test_refused_joins_change_nothing(tmp_path, monkeypatch):
         for site in ("", "a/b"):
             with pytest.raises(InputError, match="name"):
                 await begin(site, paris)
+        tagged = paris[0], (await net["paris"].call(requests.Invite(("shop",)))).token
+        with pytest.raises(Refused, match="lacks the tag office,"):
+            await begin("nice", tagged, "shop", "office")
         assert not (folder / "agent.toml").exists()
-        assert await begin("nice", paris) == await begin("nice", paris)
+        assert await begin("nice", tagged, "shop") == await begin("nice", paris)
         with pytest.raises(Refused, match="member already"):
             await begin("metz", paris)
 

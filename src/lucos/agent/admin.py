@@ -138,13 +138,15 @@ def await_peers(config: Path, say: Echo) -> None:
         init_and_join.await_peers(load_config(config), say)
 
 
-def init_site(directory: Path, options: HostOptions, address: str, token: str, say: Echo) -> str:
+def init_site(
+    directory: Path, options: HostOptions, address: str, token: str, say: Echo, tags: tuple[str, ...]
+) -> str:
     """Start the first host of an autonomous site. Returns its agent's socket."""
     from lucos.agent import init_and_join
     from lucos.cluster.join import setup
 
     return init_and_join.begin_site(
-        directory, setup.SetupOptions(**options), address, token, say
+        directory, setup.SetupOptions(**options), address, token, say, tags
     ).agent.socket
 
 

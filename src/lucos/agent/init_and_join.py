@@ -23,6 +23,7 @@ from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.join.token import read_token
 from lucos.cluster.member_plan import seats_wanted
 from lucos.common.errors import LucError, Refused
+from lucos.common.plain import listed
 from lucos.common.retries import Attempts
 from lucos.control.config import AgentConfig
 from lucos.control.federation.directory import check_name
@@ -95,7 +96,9 @@ def join(directory: Path, options: SetupOptions, address: str, token: str, say: 
     return config
 
 
-def begin_site(directory: Path, options: SetupOptions, address: str, token: str, say: Echo) -> AgentConfig:
+def begin_site(
+    directory: Path, options: SetupOptions, address: str, token: str, say: Echo, tags: tuple[str, ...] = ()
+) -> AgentConfig:
     """Create and start the cluster of a new autonomous site. The operation `SiteJoin` completes the join."""
     place, read = read_place(address), read_token(token)
     check_name(options.site)
@@ -113,7 +116,11 @@ def begin_site(directory: Path, options: SetupOptions, address: str, token: str,
         if path.exists():
             raise Refused(f"{path} exists, and an autonomous site needs new keys", hint="move it away")
     host_detection.check_programs(options.hypervisor_settings)
-    admission.send(place, read, admission.Proposal(options.site))  # a refusal leaves this host unchanged
+    welcome = admission.send(place, read, admission.Proposal(options.site))  # before this host changes
+    if missing := sorted({*tags} - {*welcome.tags}):
+        invite = f"luc cluster invite --site {options.site} --autonomous --tag {' --tag '.join(tags)}"
+        why = f"the invitation lacks the tag {listed(missing)}, and a site cannot tag itself"
+        raise Refused(why, hint=f"on the inviting host: {invite}")
     options = replace(options, listen=options.listen or meet(place, read)[1])
     config = setup.found(directory, setup.complete(options))
     say(f"{config.agent.node} is the first host of {options.site}, at {config.agent.listen}")

@@ -30,6 +30,7 @@ _CONVERTING = ("import", "image import", "image fetch", "image build")
 """These take one site at a time, as each may need the space of a disk on this machine."""
 _SHARED = re.compile(
     "(user|token|group|quota|web oidc) (?!ls|show).*|rules apply|image offer|rollout .*|site (tag|rm|replace)"
+    "|backup target withdraw|alert deputies"
 )
 _INTERACTIVE = ("console", "screen", "forward")
 _WRITING_FILES = ("image export", "backup export", "job results")
@@ -71,6 +72,8 @@ def _run_in_each(
     except KeyboardInterrupt:
         report.show()
         print(f"the hosts continue what has begun; see luc --site {selector} operation ls", file=sys.stderr)
+        if left := [run.site for run in batch.runs if run.status is Status.NOT_STARTED]:
+            print(f"for those not started: luc --site {selector_of(left)} {line}", file=sys.stderr)
         raise
     finally:
         Client.default_site = ""
@@ -88,7 +91,7 @@ def _check(path: str, values: Mapping[str, Any], line: str) -> None:
         why = "--follow never ends"
     elif _writes_files(path, values):
         why = "writes local files"
-    elif path in _FOR_ONE_SITE:
+    elif path in _FOR_ONE_SITE or values.get("for_sites") or values.get("deputies"):
         why = "must happen only once"
     else:
         return

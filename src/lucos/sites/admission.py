@@ -86,6 +86,8 @@ class Welcome(msgspec.Struct, frozen=True):
     hooks: dict[str, bytes] = {}
     predecessors: tuple[int, ...] = ()
     """The numbers of the cells that had the name."""
+    tags: tuple[str, ...] = ()
+    """Those of the invitation."""
 
 
 async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcome:
@@ -258,7 +260,7 @@ class Admissions:
         # Entries are public, so anybody with a token could repeat the proposal of an established site.
         if not tags or (await last_known(self._agent, [site])).get(site, State()).summary:
             return msgspec.json.encode(await self._admit(asked))
-        return msgspec.json.encode(await self._admit_tagged(asked, tags, inviter))
+        return msgspec.json.encode(replace(await self._admit_tagged(asked, tags, inviter), tags=tags))
 
     async def _admit_tagged(self, proposal: Proposal, tags: tuple[str, ...], inviter: Caller) -> Welcome:
         context = Context(self._agent, inviter, drop_event)

@@ -3,6 +3,7 @@
 1. Each of these sites gets the request, and selects its VEs itself. So an outdated listing harms no other VE.
 2. A VE whose site fails or does not answer gets a failed row. The other sites continue.
 3. A site acts only if the user has confirmed its VEs as `SITE/VE`, or the request confirms nothing.
+4. A deletion leaves out each other site of which it confirms no VE. Scripts of 0.4.0 rely on that.
 """
 
 from __future__ import annotations
@@ -16,10 +17,13 @@ from lucos.access import dispatch
 from lucos.api import requests as r
 from lucos.api.answers import GuestRan, VeRow
 from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.common.plain import listed
 from lucos.common.site_commands import at_site
 from lucos.common.tasks import try_all
 from lucos.control.context import Context
 from lucos.model import Outcome
+from lucos.model.site_selector import selector_of
+from lucos.sites.shared.tags import site_tags
 from lucos.sites.spans.coordinator import ask
 from lucos.sites.spans.spread import Spread, tagged_spreads, with_group
 
@@ -74,6 +78,8 @@ class _Selection:
         return bool(row.running if isinstance(self._request, r.Exec) else row.vms)
 
     async def run(self) -> list[Row]:
+        if isinstance(self._request, r.Delete):
+            await self._spare_unconfirmed(self._request)
         if not self._ves:
             return await self._in_site(self._here)
         ves, rows = self._ves, []
@@ -90,6 +96,16 @@ class _Selection:
             else:
                 rows += result
         return rows
+
+    async def _spare_unconfirmed(self, request: r.Delete) -> None:
+        confirmed = {name.rpartition("/")[0] for name in request.confirmed}
+        if not (spared := sorted(self._ves.keys() - confirmed)):
+            return
+        names = [f"{site}/{ve}" for site in spared for ve in self._ves.pop(site)]
+        sites = selector_of(spared, await site_tags(self._context.whole_agent))
+        options = [f"--tag {tag}" for tag in self._tags] + (["--keep-disks"] if request.keep_disks else [])
+        how = f"to delete in other sites: luc --site {sites} rm {' '.join(options)}"
+        await self._context.warn(self._tags[0], f"this leaves out {listed(names, 5)}; {how}")
 
     async def _own_ves(self) -> list[str]:
         try:

@@ -25,6 +25,7 @@ from lucos.cli.signatures import OptionGroup, command
 from lucos.cli.site_choice import SELECTED
 from lucos.common.errors import InputError, LucError, Refused
 from lucos.common.plain import listed, one_line, plain
+from lucos.model.site_selector import selector_of
 
 app = typer.Typer()
 cluster = group("Create, join, leave, upgrade or recover a cluster.", "luc cluster create")
@@ -143,19 +144,18 @@ def join(
     nat: Annotated[bool, "This host is behind NAT: ADDRESS relays for it. --autonomous detects NAT."] = False,
     witness: Annotated[bool, "Only vote in the registry: no VMs, images or CA key."] = False,
     autonomous: Annotated[bool, "Start a new --site that keeps working without its uplink."] = False,
-    tag: Annotated[list[str] | None, typer.Option(hidden=True)] = None,
+    tag: Annotated[list[str] | None, "A tag of the new site. The invitation must have it."] = None,
 ) -> None:
     """Join this host to a cluster. luc cluster invite on another host prints the full command."""
     options, site = host.options, host.options["site"]
-    if tag:
-        invite = f"luc cluster invite --site {site or 'NAME'} --autonomous --tag {' --tag '.join(tag)}"
-        hint = f"on the inviting host: {invite}; then join without --tag"
-        raise InputError("a site gets its tags from its invitation, and cannot choose them", hint=hint)
+    tags = _site_tags(tag, autonomous=autonomous)
     if autonomous and witness:
         hint = "join the site's first host with --autonomous, then invite the witness from that host"
         raise InputError("a witness cannot start an autonomous site", hint=hint)
     if autonomous:
-        _join_site(admin.init_site(DIRECTORY, options, address, token, print), address, token, site)
+        _join_site(
+            admin.init_site(DIRECTORY, options, address, token, print, tags), address, token, site, tags
+        )
         return
     admin.join(DIRECTORY, options, address, token, print, nat=nat, witness=witness)
     if site and not witness:
@@ -163,7 +163,22 @@ def join(
     _check()
 
 
-def _join_site(socket: str, address: str, token: str, site: str) -> None:
+def _site_tags(typed: list[str] | None, *, autonomous: bool) -> tuple[str, ...]:
+    if typed and not autonomous:
+        raise InputError("--tag is for autonomous sites", hint="add --autonomous; luc host tag tags a host")
+    return tags_of(typed)
+
+
+def _show_tags(socket: str, site: str, wanted: tuple[str, ...]) -> None:
+    (joined,) = Client(socket).call(requests.SelectSites(selector_of([site.lower()])))
+    if joined.tags:
+        print(f"its tags: {', '.join(joined.tags)}")
+    if missing := sorted({*wanted} - {*joined.tags}):  # a repeated join may have another invitation
+        hint = f"on the inviting host: luc site tag {site} {' '.join(missing)}"
+        raise Refused(f"{site} has joined without the tag {listed(missing)}", hint=hint)
+
+
+def _join_site(socket: str, address: str, token: str, site: str, tags: tuple[str, ...]) -> None:
     try:
         texts = Client(socket).call(requests.SiteJoin(address, token))
     except LucError:
@@ -172,6 +187,7 @@ def _join_site(socket: str, address: str, token: str, site: str) -> None:
     print(f"{site} is an autonomous site now")
     for text in texts:
         print(plain(text))
+    _show_tags(socket, site, tags)
     _check()
     with suppress(Refused):  # this host has no CA key
         print(f"to add hosts to {site}: {join_line(_invite(socket))}")
@@ -195,12 +211,13 @@ def invite(
     """Print the join command for new hosts. Its token is valid for an hour."""
     if autonomous and not site:
         raise InputError("an autonomous site needs a name", hint="add --site NAME")
-    if (tags := tags_of(tag)) and not autonomous:
-        raise InputError("--tag is for autonomous sites", hint="add --autonomous; luc host tag tags a host")
+    tags = _site_tags(tag, autonomous=autonomous)
     if not (cli.socket or Client.default_site or os.environ.get("LUC_SOCKET") or find_login()):
         admin.share(DIRECTORY, say)
     invitation = cli.call(requests.Invite(tags))
     invitation = replace(invitation, site=site or invitation.site)
+    if tags:
+        say(f"each autonomous site that joins with this token is tagged {', '.join(tags)}")
     cli.show(invitation, lambda: [join_line(invitation, autonomous=autonomous)])
 
 

@@ -190,7 +190,7 @@ def rm(
     """
     its = "their" if vms.tags else "its"
     how = f"and make images of {its} disks" if keep_disks else f"with {its} disks"
-    seen = confirm_selection(cli, vms, f"delete {vms} {how}? {its} checkpoints go, too", yes)
+    seen = confirm_selection(cli, vms, f"delete {vms} {how}? {its} checkpoints go, too", yes, local=yes)
     request = requests.Delete(vms.target, keep_disks, vms.tags, seen)
     cli.report(cli.act(request, f"deleting {vms}", watch))
     print_undo(vms.target or "VE", cli.output)
@@ -272,20 +272,19 @@ def console(cli: PlainCli, vm: Vm) -> None:
         attach(line, buffered, vm)
 
 
-def confirm_selection(cli: PlainCli, vms: Selection, question: str, yes: bool) -> tuple[str, ...]:
-    """As `confirm_known`. Returns the VEs that the tags select, which it shows first."""
+def confirm_selection(
+    cli: PlainCli, vms: Selection, question: str, yes: bool, *, local: bool = False
+) -> tuple[str, ...]:
+    """As `confirm_known`. Shows and returns the VEs that the tags select: if `local`, only this site's."""
     if not vms.tags:
         confirm_known(cli, vms.target, question, yes)
         return ()
-    seen = _show_selected(cli, vms.tags)
-    confirm(question, yes)
-    return seen
-
-
-def _show_selected(cli: PlainCli, tags: tuple[str, ...]) -> tuple[str, ...]:
-    rows = rows_of_sites(cli.client, lambda it: it.call(requests.Ves(tags)), requests.SiteVes(tags), warn)
+    own, others = requests.Ves(vms.tags), requests.SiteVes(vms.tags)
+    rows = rows_of_sites(cli.client, lambda it: it.call(own), others, warn)
+    rows = [row for row in rows if not (local and "/" in row.name)]
     for row in rows:
         say(f"selected: {row.name}, with {counted(row.vms, 'VM')}")
+    confirm(question, yes)
     return tuple(row.name for row in rows)
 
 
