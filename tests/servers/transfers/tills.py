@@ -11,7 +11,6 @@ import pytest
 from loaded_servers import booted
 from machines import run
 from shops import _logs, office, timed  # noqa: F401
-from two_sites import wait_reaches
 
 from guests.debian_disk import lean_disk
 from lucos.api import requests
@@ -113,7 +112,7 @@ def check_tills(luc, label, *sites):
 def test_the_office_sets_everything_once(luc):
     office(luc, "cluster create --site hq")
     (luc.home() / "receiver.py").write_text(RECEIVER)
-    luc.sh("h1", "systemd-run -u receiver python3 /root/receiver.py")
+    luc.sh("h1", "systemd-run -u receiver --same-dir python3 receiver.py")
     luc.token = re.search(r"luc_\S+", join(luc, "depot"))[0]
     office(luc, "site tag hq tills")
     luc.sh("h1", "echo http://127.0.0.1:9000 | luc alert add ops --webhook")
@@ -174,7 +173,7 @@ def test_a_change_survives_a_power_cut_and_the_loss_of_the_primary(luc):
     for host, sites in (("h2", ("depot", "shop")), ("h1", ("hq",))):
         luc.machines[host].start()
         luc.machines[host].wait()
-        wait_reaches(luc, host, "depot", "shop", *sites)
+        wait("the agent", lambda host=host: luc.luc(host, "rollout ls"))
         wait_state(luc, "done", *sites)
         check_tills(luc, "fixed", *sites)
     luc.sh("h1", f"echo {luc.token} | luc site login")
