@@ -116,6 +116,7 @@ def test_each_site_gets_the_piped_input(luc, monkeypatch):
     ("line", "said"),
     [
         ("--site lyon,nise pause till", "did you mean nice?"),
+        ("--site shop pause till", "did you mean tag:shop?"),
         ("--site tag:shops ps", "did you mean tag:shop?"),
         ("--site all pause lyon/till", "two sites"),
         ("--site all console till", "luc --site SITE console till"),

@@ -37,6 +37,7 @@ def test_a_site_gets_its_own_files_and_values_as_text(tmp_path):
     for name in ("usual", "lyon"):
         (tmp_path / f"{name}.yaml").write_text("#cloud-config\nhostname: {{ site.name }}\n")
     template = Template(pack(tmp_path / "till.luc", ReadOptions())[1])
+    template.check_keys()
     file = template.render("nice", {"till": "till-1"})
     check_without_hosts(file)
     assert file.files == {"usual.yaml": "#cloud-config\nhostname: nice\n"}

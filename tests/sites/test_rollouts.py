@@ -91,7 +91,10 @@ def test_mistakes_name_their_site_before_anything_changes(chain):
     assert "did you mean tag:shop" in chain.luc(APPLY, 2)
     write(2, "shop1.memory = 256\nshop3.memory = 256")
     assert "for shop2: the file has no value for site.memory" in chain.luc(APPLY, 2)
+    write(2, "memory = 256\nshop2.memroy = 512")
+    assert "memroy of [site.shop2]; did you mean memory?" in chain.luc(APPLY, 2)
     write(2, "memory = 256\nshop3.memory = 64000")
+    assert "luc apply till.luc --skip-blocked" in chain.luc("plan till.luc", Refused.exit_code)
     assert "does not select hq" in chain.luc(f"{APPLY} --waves hq", 2)
     assert "shop3 cannot take till" in chain.luc(APPLY, Refused.exit_code)
     assert chain.call("hq", r.ShowRollout("till")).revision == 1
@@ -199,9 +202,10 @@ def test_a_value_of_one_shop_restarts_no_other_and_a_failed_shop_can_be_skipped(
 
 def test_a_shop_waits_for_its_window_and_keeps_its_place(chain):
     write(2, window="Wed 03:00-03:01")
-    chain.luc(f"{APPLY} --detach")
+    assert "in the window Wed 03:00-03:01" in chain.luc(f"{APPLY} --detach")
     chain.wait(120)
     assert chain.states() == {"shop1": "scheduled", "shop2": "waiting", "shop3": "waiting"}
+    assert chain.luc("rollout resume till --timeout 5", FAILED).count("Ctrl-C") == 1
     chain.luc("rollout undo till --yes --timeout 60")
     assert cpus(chain) == [1, 1, 1]
 

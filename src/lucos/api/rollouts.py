@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from enum import StrEnum
 from typing import Annotated
 
@@ -85,7 +86,7 @@ class SitePlan(msgspec.Struct, frozen=True):
     """Without a `proposal`, an `error` or a reason to stay `unchanged`, the site is unreachable.
 
     `adopts`: the rollout takes over a VE. `resets`: the site does not advance in the current revision.
-    `check_s`: how long its health checks may take.
+    `check_s`: how long its health checks may take. `window`: when the change may start.
     """
 
     site: str
@@ -97,6 +98,7 @@ class SitePlan(msgspec.Struct, frozen=True):
     adopts: bool = False
     resets: bool = False
     check_s: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 0.0
+    window: str = ""
 
     @property
     def changes(self) -> bool:
@@ -121,12 +123,13 @@ class RolloutPlan(msgspec.Struct, frozen=True):
     left: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
 
-    def check(self) -> None:
+    def check(self, file: str) -> None:
         """Raises `Refused` if a site cannot take the change."""
         if blocked := [it for it in self.sites if it.error]:
             sites, first = listed([it.site for it in blocked], 20), blocked[0]
             where = f"; in {first.site}" if blocked[1:] else ""
+            effect = "starts in the other sites" if len(blocked) < len(self.sites) else "keeps trying"
             raise Refused(
                 one_line(f"{sites} cannot take {self.name}{where}: {first.error}"),
-                hint="nothing has changed; luc apply --skip-blocked starts in the other sites",
+                hint=f"nothing has changed; luc apply {shlex.quote(file)} --skip-blocked {effect}",
             )

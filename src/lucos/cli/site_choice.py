@@ -94,7 +94,9 @@ def add_site_choice(
             try:
                 return invoke(context)
             except UnknownObject as error:
-                if site or "socket" in context.params:  # image commands may use a private store
+                if site and error.message == f"there is no site {site!r}":
+                    _suggest_sites(error, site, context.params.get("socket") or "")
+                elif site or "socket" in context.params:  # image commands may use a private store
                     _mention_sites(error, context.params.get("socket") or "")
                 raise
 
@@ -128,6 +130,15 @@ def _sent_to(site: str, *, stays: bool) -> Iterator[None]:
         raise
     finally:
         Client.default_site, Client.default_on_site = "", None
+
+
+def _suggest_sites(error: UnknownObject, site: str, socket: str) -> None:
+    """The error of a selector names a similar site or tag."""
+    with suppress(LucError), _sent_to("", stays=False):
+        try:
+            _select(site, socket)
+        except UnknownObject as unknown:
+            error.hint = unknown.hint
 
 
 def _mention_sites(error: UnknownObject, socket: str) -> None:

@@ -70,7 +70,7 @@ def selector_of(names: Collection[str], sites: SiteTags | None = None) -> str:
 
 
 def _hint(word: str, terms: Collection[str]) -> str:
-    words = difflib.get_close_matches(word, {term.removeprefix(TAG) for term in terms})
+    words = difflib.get_close_matches(word, {term.removeprefix(TAG) for term in terms}, n=1)
     near = [term for each in words for term in (TAG + each, each) if term in terms]
     listing = "luc site ls lists the sites"
     return f"did you mean {' or '.join(near)}? {listing}" if near else listing

@@ -69,7 +69,7 @@ async def apply_rollout(context: Context, request: requests.ApplyRollout) -> Rol
         why = f"the rollout {new.name}, its sites or its images have changed since the plan was made"
         raise Stale(why, hint="luc plan shows what would be done now")
     if not request.skip_blocked:
-        plan.check()
+        plan.check(request.file.name)
     await peers.store_file(context.agent, content)
     if old and not plan.changes:
         return await current_row(context, old, LISTING_S)
@@ -185,6 +185,7 @@ def _new_versions(old: dict[str, Pin], new: dict[str, Pin]) -> Iterable[str]:
 
 def _check_files(template: Template, sites: Iterable[str]) -> None:
     """Also covers the sites that are unreachable."""
+    template.check_keys()
     errors = {}
     for site in sites:
         try:
@@ -272,5 +273,12 @@ async def plan_copy(context: Context, request: requests.PlanCopy) -> SitePlan:
     warnings += check_warnings(ve)
     check_s = (update := update_of(ve)).timeout_s + update.healthy_s
     return SitePlan(
-        copy.site, 0, proposal, warnings=(*warnings,), adopts=copy.is_namesake, resets=resets, check_s=check_s
+        copy.site,
+        0,
+        proposal,
+        warnings=(*warnings,),
+        adopts=copy.is_namesake,
+        resets=resets,
+        check_s=check_s,
+        window=update.window if copy.source else "",
     )

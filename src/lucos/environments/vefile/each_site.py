@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from lucos.common.errors import InputError
 from lucos.common.toml_editor import Data, TomlEditor
 from lucos.common.tomlfile import Document
+from lucos.common.typos import did_you_mean
 from lucos.environments.vefile.cloud_init import CloudInitTable, is_key, names_file
 from lucos.model.names import VeName
 from lucos.model.site_selector import SiteSelector
@@ -78,6 +79,15 @@ class Template:
         editor.data.pop("site", None)
         del editor.data["ve"]["each_site"]
         self._text = editor.text
+
+    def check_keys(self) -> None:
+        """A site with a misspelt key would silently get the default. Needs the named files."""
+        used = _PLACEHOLDER.findall("\n".join([self._text, *self.file.files.values()]))
+        known = {*used, *self._defaults}
+        for site, values in self.values.items():
+            if key := min(values.keys() - known, default=""):
+                why = f"nothing uses {key} of [site.{site}]{did_you_mean(key, known)}"
+                raise InputError(why, hint="correct or remove it; to keep it, give it a default under [site]")
 
     def render(self, site: str, images: Mapping[str, str]) -> VeFile:
         """The site's file, with other names for some `images`. It has nothing of other sites."""

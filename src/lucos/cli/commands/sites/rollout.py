@@ -140,7 +140,7 @@ def run_rollout(cli: Cli, file: VeFile, timeout_s: float | None, *, detach: bool
     if planned.changes and planned.revision > 1:
         hint = f"luc apply {file.name} shows the changes, and rolls them out"
         raise AlreadyExists(f"the rollout {planned.name} exists already", hint=hint)
-    planned.check()
+    planned.check(file.name)
     for text in dict.fromkeys(chain(planned.warnings, *(it.warnings for it in planned.sites))):
         sites = listed([it.site for it in planned.sites if text in it.warnings], 3)
         say(one_line(f"warning: {sites}: {text}" if sites else f"warning: {text}"))
@@ -171,6 +171,7 @@ def follow_rollout(
 
 def _wait(cli: Cli, row: RolloutRow, until_s: float) -> RolloutRow:
     told: set[tuple[str, SiteState]] = set()
+    may_advise = cli.for_people
     while True:
         for state in SiteState if cli.for_people else ():
             if new := [it for it in row.sites if it.state is state and (it.site, state) not in told]:
@@ -180,5 +181,8 @@ def _wait(cli: Cli, row: RolloutRow, until_s: float) -> RolloutRow:
         is_under_way = row.state is RolloutState.RUNNING and any(it in row.counts for it in _UNDER_WAY)
         if not is_under_way or time.monotonic() >= until_s:
             return row
+        if may_advise and SiteState.SCHEDULED in row.counts:
+            say("the rollout continues without this command; Ctrl-C or --detach ends only the wait")
+            may_advise = False
         time.sleep(POLL_S)
         row = cli.call(requests.ShowRollout(row.name, cached=True))

@@ -61,7 +61,7 @@ def plan(
         _refuse_options({"--svg": svg}, "without")
         planned = plan_rollout(cli, requests.PlanRollout(described.file, waves, adopt))
         cli.show(planned, lambda: _rollout_lines(planned, described))
-        planned.check()
+        planned.check(described.file.name)
         return
     _refuse_options({"--waves": waves, "--adopt": adopt}, "with")
     proposal = _proposed(
@@ -166,7 +166,7 @@ def _start_rollout(cli: Cli, described: Packed, request: requests.ApplyRollout, 
     if cli.for_people:
         cli.show(planned, lambda: _rollout_lines(planned, described))
     if not request.skip_blocked:
-        planned.check()
+        planned.check(described.file.name)
     if planned.changes:
         confirm(f"do this to {planned.name} in {counted(len(planned.sites), 'site')}?", yes)
     request = msgspec.structs.replace(request, base=request.base or planned.base)
@@ -187,7 +187,7 @@ def _rollout_lines(planned: RolloutPlan, described: Packed) -> list[str]:
     lines = [f"{planned.name}: revision {planned.revision} for {counted(len(planned.sites), 'site')}"]
     lines += [f"  its VMs get the contents of {file}" for file in described.told]
     lines += [f"  {wave}: {listed(sites)}" for wave, sites in waves.items()]
-    for title, block in blocks.items():
+    for title, block in sorted(blocks.items(), key=lambda it: it[0] == "all sites"):
         lines += [f"{title}:", *block]
     if planned.left:
         lines += [f"{', '.join(planned.left)}:", "  no longer selected; the VE stays"]
@@ -202,6 +202,7 @@ def _site_lines(planned: SitePlan) -> list[str]:
     steps = [f"  {kind_of(step.action)} {step.action.vm}" for step in proposal.plan.actions]
     warnings = (*planned.warnings, *proposal.renames, *proposal.overloads)
     return [
+        *([f"  starts in the window {planned.window}"] if planned.window else []),
         *(["  its VE is taken over"] if planned.adopts else []),
         *([*_change_lines(proposal.diff), *steps] or ["  only the stored file changes"]),
         *(f"  warning: {warning}" for warning in warnings),

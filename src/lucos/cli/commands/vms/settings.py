@@ -165,7 +165,7 @@ def _edit(cli: Cli, request: requests.Edit, yes: bool) -> Edited:
     with working("planning") as tell:
         draft = cli.call(replace(request, dry_run=True), on_event=tell)
     if cli.for_people:
-        print("\n".join(proposal_lines(draft.proposal)))
+        print("\n".join(proposal_lines(draft.proposal)), flush=True)
     if request.edits.image and not draft.proposal.changes:
         say(f"{request.target} has that image; --reimage replaces its boot disk with the newest version")
     if request.dry_run or not draft.proposal.changes:
