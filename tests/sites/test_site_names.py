@@ -164,3 +164,24 @@ def test_the_hint_for_the_file_of_two_namesakes_can_be_typed(chain, luc, tmp_pat
     chain.run(remember(chain.net["paris"], ["oven"], ["lyon"]))
     (file := tmp_path / "oven.luc").write_text(luc("info lyon/oven --file"))
     assert "--site lyon after luc" in luc(f"plan {file}", 2)
+
+
+@pytest.mark.slow
+def test_a_change_by_a_short_name_is_refused_if_another_site_has_such_a_ve(chain, luc, tmp_path):
+    (file := tmp_path / "f.luc").write_text('[ve]\nname = "desk"\nimage = "mini"\n[[vm]]\nname = "fax"\n')
+    luc(f"run {file}")
+    launch(luc, "fax", "lyon")
+    chain.run(chain.net.exchange())
+    with chain.lyon_cut():
+        for line in (
+            "kill fax --yes",
+            "rm fax --yes",
+            "stop fax",
+            "set fax --cpu 2 --yes",
+            "migrate fax nantes",
+        ):
+            assert "write desk.fax or lyon/fax" in luc(line, 2), line
+        assert "running" in luc("info fax")
+        luc("stop desk.fax")
+        luc("start paris/fax")
+    luc("stop lyon/fax")

@@ -2,6 +2,7 @@
 
 1. A request that names a site goes there.
 2. A name of this site stays here, without the WAN. For a spanning VE, the sites with its VMs answer.
+   But a change by a VM's short name is refused if another site is known to have a VE of that name.
 3. A name that a command of this site has removed keeps meaning the site where it was.
 4. Any other name goes to the one site that has it. An unreachable site counts with its last known state.
 5. A deletion or a VE file goes only to a site to which this site has sent that bare name. Any site can
@@ -24,6 +25,7 @@ from lucos.api.backups import BackupRow
 from lucos.common.errors import AlreadyExists, Forbidden, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.control.context import Context, Permission
+from lucos.control.federation.summary import last_known
 from lucos.control.queries.trackers import survey_of
 from lucos.control.queries.vjobs import vjobs_of
 from lucos.control.table import TABLE
@@ -163,6 +165,8 @@ async def _find(context: Context, request: r.Request[Any], subject: Subject) -> 
         if limit_s is None:
             raise
         return Route()
+    if len(own) == 1 and own[0].ve and not subject.is_in(own[0].ve) and TABLE[type(request)].recorded:
+        await _check_short_name(context, subject.name, own[0].ve)
     if len(own) == 1 and own[0].span_id:
         route = await _among_members(context, request, subject, own[0].ve)
     elif isinstance(request, r.RestoreBackup) and not request.name:
@@ -172,6 +176,20 @@ async def _find(context: Context, request: r.Request[Any], subject: Subject) -> 
     else:
         route = await _elsewhere(context, request, subject)
     return await _to_disk(context, request, route) if isinstance(request, r.AttachDisk) else route
+
+
+async def _check_short_name(context: Context, name: str, ve: str) -> None:
+    """Within a site, a VE's name hides a VM's short name. So the user may mean another site's VE."""
+    agent, subject = context.agent, Subject(name, Kind.VE)
+    sites = [*_best(context, subject, await last_matches(agent, subject, agent.sites.others))]
+    place = await recall(agent, subject.keys, _operator(context))
+    if not sites and place and place.migrated and not context.caller.confined_to:
+        states = await last_known(agent, place.sites)
+        sites = [site for site, state in states.items() if state.heard_s < place.time_s]
+    if sites:
+        ves = [f"{site}/{name}" for site in sites]
+        why = f"{name} is ambiguous: the VM {ve}.{name}, or the VE {listed(ves, 3)}"
+        raise UnknownObject(why, hint=f"write {ve}.{name} or {ves[0]}")
 
 
 async def _instead_of_twin(context: Context, request: r.Request[Any], subject: Subject) -> Route:
