@@ -184,3 +184,60 @@ def test_a_migration_that_waits_for_the_same_migration_succeeds(sites, monkeypat
     do(sites, "hq", requests.Run(file=VeFile(TILL)))
     command = Command(requests.Migrate("a", "lyon"), site="hq", typed_in="hq")
     assert [answer.error for answer in sites.perform([command, command], 2.0)] == ["", ""]
+
+
+@pytest.mark.parametrize("keep_disks", [False, True])
+def test_a_migrated_vm_keeps_its_checkpoints_when_the_vm_that_stayed_is_removed(sites, keep_disks):
+    do(sites, "hq", requests.Run(file=VeFile(TILL + '[[vm]]\nname = "y"\n')))
+    writes = sites.invariants["hq"].latest["a.y"].writes
+    do(sites, "hq", requests.Checkpoint("a", "both"))
+    do(sites, "hq", requests.Migrate("a.y", "lyon"))
+    do(sites, "hq", requests.Delete("a.x", keep_disks))
+    (trashed,) = sites.invariants["hq"].lineages["a.x"].trash
+    do(sites, "hq", requests.Discard(trashed.id))
+    sites.pass_time(150.0)
+    (row,) = sites.ask(requests.Checkpoints("a"), "lyon")
+    do(sites, "lyon", requests.Restore("a", row.number), ["a.x", "a.y"])
+    assert sites.invariants["lyon"].began["a.y"] == writes
+
+
+def test_a_checkpoint_that_arrives_beside_a_drained_host_has_two_copies():
+    with ExitStack() as stack:
+        sites = FederatedBackend(0, stack, {"hq": 1, "lyon": 2})
+        do(sites, "hq", requests.Run(file=VeFile(TILL + '[[vm]]\nname = "y"\n')))
+        do(sites, "hq", requests.Checkpoint("a", "both"))
+        do(sites, "hq", requests.Delete("a.y"))
+        do(sites, "lyon", requests.Drain("h2"))
+        do(sites, "hq", requests.Migrate("a", "lyon"))
+        lyon = sites.invariants["lyon"]
+        assert [*map(lyon.survives_a_loss, lyon.sealed_disks())] == [True, True]
+        do(sites, "lyon", requests.Drain("h2"))
+        assert [*map(lyon.survives_a_loss, lyon.sealed_disks())] == [True, True]
+
+
+def test_a_data_disk_migrates_with_its_own_tags(sites):
+    do(sites, "hq", requests.Run(file=VeFile(TILL + '[[disk]]\nname = "d"\nvm = "x"\nsize_gib = 1\n')))
+    do(sites, "hq", requests.TagVe("a", ("prod",)))
+    do(sites, "hq", requests.TagDisk("d", ("sales",)))
+    do(sites, "hq", requests.Migrate("a", "lyon"))
+    assert sites.observe()[0].disks["d"].tags == ("sales",)
+
+
+def test_a_migration_waits_for_an_apply_that_attaches_a_disk(sites):
+    do(sites, "hq", requests.Run(file=VeFile(TILL)))
+    file = VeFile(TILL + '[[vm]]\nname = "y"\n[[disk]]\nname = "d"\nvm = "x"\nsize_gib = 1\n')
+    proposal = sites.ask(requests.Plan(file=file))
+    apply = requests.Apply(file=file, plan=proposal.plan, revision=proposal.revision)
+    both = [Command(it, site="hq", typed_in="hq") for it in (apply, requests.Migrate("a", "lyon"))]
+    assert [answer.error for answer in sites.perform(both, 0.1)] == ["", ""]
+
+
+def test_a_ve_that_has_just_left_does_not_pass_its_name_to_a_vm(sites):
+    do(sites, "hq", requests.Run(file=VeFile(TILL)))
+    do(sites, "hq", requests.Clone("a", "x"))
+    do(sites, "hq", requests.Migrate("x", "lyon"))
+    with pytest.raises(UnknownObject, match="ambiguous"):
+        sites.ask(requests.Kill("x"))
+    do(sites, "lyon", requests.Delete("x"))
+    sites.pass_time(150.0)
+    do(sites, "hq", requests.Kill("x"))

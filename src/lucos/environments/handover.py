@@ -17,8 +17,7 @@ from lucos.environments.durability import lives_in_store, volumes_of
 from lucos.environments.messages import Managed
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.publishing.ports import publish
-from lucos.environments.records import disk_claims
-from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.moves import MOVES, Move, Owner
 from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.ves import VES
@@ -43,6 +42,7 @@ class BootArrival(Reminder, Ask[Managed], frozen=True):
     spec: VmSpec
     arrival: Arrival | None
     overbook: bool
+    disk_tags: dict[str, tuple[str, ...]] = {}
 
 
 class ApplyMove(Reminder, Ask[Managed], frozen=True):
@@ -74,9 +74,8 @@ async def boot_arrival(ctx: TrackerContext, request: BootArrival) -> tuple[Outco
         if part.vms and part.state not in (_TAKES_RUNNING if runs else (*_TAKES_RUNNING, VeState.PAUSED)):
             raise Refused(f"{part.name} is {part.state} in this site", hint=f"luc resume {part.name}")
         for disk in spec.disks:
-            record = disk_claims.DiskRecord(
-                replace(disk, life="", serial=""), spec.id, owner=part.owner, tags=part.tags or ()
-            )
+            tags = request.disk_tags.get(disk.name, part.tags or ())
+            record = DiskRecord(replace(disk, life="", serial=""), spec.id, owner=part.owner, tags=tags)
             if not await DISKS.put(ctx.calls, disk.name, record):
                 raise Refused(f"this site has another disk {disk.name}", hint="luc disk ls shows the disk")
         await retire(ctx, volumes_of([spec]), Why.ORPHAN)

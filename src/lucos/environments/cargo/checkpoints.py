@@ -92,7 +92,7 @@ async def secure_seals(ctx: TrackerContext, span: Span, peer: str, vm: VmSpec, n
             await change(calls, name, partial(Lineage.with_uncopied, seal=current[-1].id))
             break
     for volume in copies_of(lineage, span.ve.name, peer):
-        await add_twin(ctx, survey, lineage, volume)
+        await add_twin(ctx, survey, lineage, volume, or_drained=True)  # the source deletes its copies next
 
 
 async def record(ctx: TrackerContext, span: Span, peer: str, sent: VeCheckpoint) -> None:

@@ -17,8 +17,10 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.publishing.ports import unpublish
+from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS, has_disks, let_go
 from lucos.environments.records.locks import COPY_S
+from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import park_checkpoints, undo_key_of
 from lucos.environments.records.ves import Gone, amend
 from lucos.environments.workflows.disks.sealing import rescue_seals
@@ -131,7 +133,8 @@ async def remove_vms(
             )
         images = await make_images(ctx, ve, [vm for vm in kept if vm not in orphans])
     keys = await undo_key_of(ctx.calls, name, ended) if ended else {}
-    if ve and len(ended) == len(ve.vms):
+    ends_history = ve and len(ended) == len(ve.vms) and not await _has_checkpoints_of_departed(ctx, ve)
+    if ends_history:
         await park_seals(ctx.calls, ended)
     else:
         await rescue_seals(ctx, {vm: keys.get(vm, "") for vm in ended if vm not in orphans})
@@ -141,10 +144,19 @@ async def remove_vms(
     if ve and ended:
         if ve.state is VeState.TERMINATED:
             await _remove_unfinished_disks(ctx, ve)
-        if len(ended) == len(ve.vms):
+        if ends_history:
             await park_checkpoints(ctx.calls, name, max(keys.values(), default=""))
         await remove_from_record(ctx, ve, ended)
     return tuple(_with_disks(ve, images, o) if o.ok and ve else o for o in outcomes)
+
+
+async def _has_checkpoints_of_departed(ctx: TrackerContext, part: VirtualEnvironment) -> bool:
+    """A VM that has migrated alone still has its checkpoints in this site."""
+    if not (part.is_part and (span := await SPANS.get(ctx.calls, part.name))):
+        return False
+    elsewhere = {vm.id for vm in span.ve.vms} - {*span.deleted, *(vm.id for vm in part.vms)}
+    found = await CHECKPOINTS.values(ctx.calls, f"{part.name}/")
+    return any(vm.id in elsewhere for each in found if not each.void for vm in each.ve.vms)
 
 
 async def _remove_unfinished_disks(ctx: TrackerContext, ve: VirtualEnvironment) -> None:

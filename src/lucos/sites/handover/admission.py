@@ -28,6 +28,7 @@ from lucos.environments.durability import has_kept_disks, volumes_of
 from lucos.environments.messages import MigrateToSite, Surveyed
 from lucos.environments.name_lookup import host_of, instances_of, known_vms, resolve_ve, unknown, ve_of
 from lucos.environments.near.relocation import BUSY_MAX
+from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS, Span, check_movable, described, shared_with
 from lucos.environments.records.ves import VES
@@ -105,6 +106,7 @@ async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -
         by_user=bool(request.by),
         stopped=not instance.node,
         as_booted=is_pending,
+        disk_tags={it.name: known.tags for it in spec.disks if (known := await DISKS.get(agent, it.name))},
     )
     if not request.by:
         return await _automatic(agent, spec, peer, replace(offer, home=request.home))

@@ -137,9 +137,8 @@ class TargetCell(AgentCell):
         spec = arriving_spec(span, offer)
         leftovers = await leftovers_of(self._agent, spec, span.id)
         arrival = Arrival(move.key, move.peer, offer.machine, leftovers.get(move.host, {}))
-        boot = partial(
-            BootArrival, spec=spec, arrival=None if move.is_cold else arrival, overbook=offer.overbook
-        )
+        boot = partial(BootArrival, spec=spec, arrival=None if move.is_cold else arrival)
+        boot = partial(boot, overbook=offer.overbook, disk_tags=offer.disk_tags)
         await call(self._agent, ENVIRONMENTS, boot, ACTION_TIMEOUT_S)
 
 

@@ -10,6 +10,7 @@ from functools import partial
 from lucos.actors import address
 from lucos.actors.crossing import Machine
 from lucos.api.requests import SendPart
+from lucos.common.clock import now_s
 from lucos.common.errors import LucError, Refused, Stale, Unreachable
 from lucos.common.tasks import running
 from lucos.control.calls import call
@@ -20,7 +21,7 @@ from lucos.environments.messages import MigrateToSite
 from lucos.environments.name_lookup import locations, resolve_ve
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS, Span, check_movable, described, described_ve
-from lucos.environments.records.ves import check_not_midway
+from lucos.environments.records.ves import VES, check_not_midway
 from lucos.environments.vefile.pending import as_booted, pending_changes
 from lucos.environments.workflows.power import moves_of
 from lucos.model import Outcome, VirtualEnvironment, VmState
@@ -30,7 +31,7 @@ from lucos.sites.cargo import steps as cargo
 from lucos.sites.copies.approval import check_standby
 from lucos.sites.handover.admission import leaving_instance
 from lucos.sites.handover.span_cell import keeping_span, shrink_everywhere
-from lucos.sites.spans.coordinator import HandoverWait
+from lucos.sites.spans.coordinator import SETTLING_S, HandoverWait
 
 BUSY_POLL_S = 2.0
 SILENCE_S = 30.0
@@ -38,7 +39,21 @@ CANCELLED = "the migration was cancelled"
 
 
 async def describe(context: Context, name: str, vms: Collection[str]) -> Departure:
-    """Raises if one of the VMs must stay."""
+    """Raises if one of the VMs must stay. Waits if the cause may be half of another command's change."""
+    deadline_s = now_s() + SETTLING_S
+    while True:
+        before = await VES.record(context.agent, name)
+        try:
+            return await _describe(context, name, vms)
+        except Refused:
+            after = await VES.record(context.agent, name)
+            if now_s() >= deadline_s or not (after and (after.holder or after != before)):
+                raise
+        await context.progress(name, "waiting for another command")
+        await asyncio.sleep(BUSY_POLL_S)
+
+
+async def _describe(context: Context, name: str, vms: Collection[str]) -> Departure:
     agent = context.agent
     for vm in vms:
         await _wait_for(context, name, vm)

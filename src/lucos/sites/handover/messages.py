@@ -14,6 +14,7 @@ from lucos.environments.records.moves import Move
 from lucos.model import VmState
 from lucos.model.names import VeName
 from lucos.model.safe_strings import VmId
+from lucos.model.tags import Tags
 from lucos.model.ve.span import Home, Safeguard
 
 OFFER, TELL, IS_OPEN = "handover.offer", "handover.tell", "handover.is-open"
@@ -30,7 +31,7 @@ class Offer(msgspec.Struct, frozen=True):
     `backed_up`: the source makes scheduled backups of the VM. `by_user`: busy hosts take it too.
     `needs`: the safeguards that the target must provide. `home` is as in `MigrateToSite`.
     `had`: the VM's safeguards in the source, if a user will hear what the target lacks.
-    `as_booted`: the VM runs with pending changes.
+    `as_booted`: the VM runs with pending changes. `disk_tags`: by data disk; 0.4.0 sends none.
     """
 
     vm: VmId
@@ -50,6 +51,7 @@ class Offer(msgspec.Struct, frozen=True):
     had: tuple[Safeguard, ...] | None = None
     stopped: bool = False
     as_booted: bool = False
+    disk_tags: dict[str, Tags] = {}
 
     @property
     def state(self) -> VmState:

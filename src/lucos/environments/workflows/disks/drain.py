@@ -122,14 +122,17 @@ async def _move_trashed(
     raise OperationFailed(_no_taker(disk))
 
 
-async def add_twin(ctx: TrackerContext, survey: Surveyed, lineage: Lineage, volume: Volume) -> None:
+async def add_twin(
+    ctx: TrackerContext, survey: Surveyed, lineage: Lineage, volume: Volume, *, or_drained: bool = False
+) -> None:
     """Copy a disk in the trash to another pool, if it has the last reachable copy of a checkpoint."""
     is_needed = lineage.degraded_hosts(volume, survey.snapshots) and await all_upgraded(ctx.calls)
     disk = await local_disk(ctx.calls, lineage, volume) if is_needed else None
     if not (disk and disk.seals and disk.is_at_rest):
         return
     copy = partial(move_trashed, ctx.world, ctx.calls, lineage.name, volume.id, lambda *_: None, twin=True)
-    for target in _targets(survey, survey.snapshots[volume.hosts[0]].node, disk)[:HOSTS_TRIED]:
+    source = survey.snapshots[volume.hosts[0]].node
+    for target in _targets(survey, source, disk, or_drained=or_drained)[:HOSTS_TRIED]:
         if await copy(target.name):
             return
 
@@ -164,17 +167,18 @@ async def _move(
     return True
 
 
-def _targets(survey: Surveyed, source: Node, disk: LocalDisk) -> list[Node]:
+def _targets(survey: Surveyed, source: Node, disk: LocalDisk, *, or_drained: bool = False) -> list[Node]:
     """The replica's host needs no copy. The others check their free space when the copy starts."""
 
     def free_mib(node: Node) -> float:
         return node.drive_room_mib if disk.pool == DEFAULT_POOL else (node.pools or {}).get(disk.pool, 0)
 
     nodes = (it.node for it in survey.snapshots.values() if it.node.name != source.name)
-    usable = (it for it in nodes if not (it.draining or it.witness))
+    usable = (it for it in nodes if not it.witness and (or_drained or not it.draining))
     return sorted(
         usable,
         key=lambda it: (
+            it.draining,
             it.name != disk.replica,
             not free_mib(it),
             it.site != source.site,
