@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -18,9 +19,13 @@ from lucos.api.requests.web import VALID_MAX_S
 from lucos.api.web import Role
 from lucos.backups.control import service
 from lucos.common.errors import LucError
+from lucos.environments.cargo.checkpoints import FOREIGN_LIFE
+from lucos.environments.durability import volumes_of
 from lucos.environments.name_lookup import ve_of
+from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
+from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.intent import RENAMES, Phase
 from lucos.hypervisors.simulated.host import FleetSettings
@@ -134,6 +139,8 @@ class FederatedBackend(Hosts):
             if intent.phase is Phase.MOVING and intent.id not in self._renames:
                 self._renames.add(intent.id)
                 self.invariants[cell.name].rename(intent.names.vm)
+                if takeover := self._runs.takeovers.pop((cell.name, intent.names.old_ve), None):
+                    self._runs.takeovers[cell.name, intent.names.new_ve] = takeover
 
     def pass_time(self, duration_s: float) -> None:
         self.federation.run(asyncio.sleep(duration_s))
@@ -239,7 +246,7 @@ class FederatedBackend(Hosts):
         for (site, ve), takeover in [*self._runs.takeovers.items()]:
             if takeover.certain and takeover.contact_s >= CONTACT_S and not self._outages:
                 self.counts["twins that were stopped"] += 1
-                disks = [it for it, disk in self._state_of(site).disks.items() if ve_of(disk.vm) == ve]
+                disks = _lost_disks(self._state_of(site), ve, takeover)
                 for request in (requests.Delete(ve), *map(requests.DeleteDisk, disks)):
                     self.federation.run(self._type(Command(request, site=site, typed_in=site), [], only=site))
                 if ve not in self._state_of(site).tags:
@@ -317,7 +324,7 @@ class FederatedBackend(Hosts):
         request, volumes = command.request, self.invariants[command.site]
         volumes.allow(command.back)
         match request:
-            case requests.RunBackup() | requests.AddSchedule() if not self._has_targets:
+            case _ if not self._has_targets and re.search("backup|schedule|prune", request.op):
                 self._has_targets = True
                 for site in self.sites:
                     with suppress(LucError):
@@ -328,7 +335,7 @@ class FederatedBackend(Hosts):
                 volumes.give_up(volumes.writes_of(lineage, filter(None, [lineage.current])))
         if lost := _lost_by(request):
             self._is_disturbed = True
-            self._runs.takeovers[lost] = Takeover(command.site)
+            self._runs.takeovers[lost] = self._last_takeover = Takeover(command.site, command.back)
         if (target := self._target_site(request)) and self.seed % 3 and self.random.random() < 0.4:
             fault = partial(self._begin_outage, self.random.choice((command.site, target)))
             delay_s = self.random.random() * self.random.choice((2.0, 6.0, 2 * self.scale.transfer_s))
@@ -372,8 +379,9 @@ class FederatedBackend(Hosts):
         (site, ve), cell = lost, self._cells[by]
         span = next((it for it in values_in(cell, SPANS) if it.ve.name == ve), None)
         if site not in span.members if span else ve in self._state_of(by).tags or answer.ok:
-            self._runs.takeovers[lost].certain = answer.ok
-        else:
+            self._last_takeover.certain = answer.ok
+        else:  # its site may have renamed the VE meanwhile
+            (lost,) = (key for key, it in self._runs.takeovers.items() if it is self._last_takeover)
             del self._runs.takeovers[lost]
 
     # --- The state ------------------------------------------------------------------------------------
@@ -390,7 +398,7 @@ class FederatedBackend(Hosts):
             state = self._state_of(site)
             for ve in values_in(cell, VES):
                 if (site, ve.name) in lost:
-                    _hide(state, ve.name)
+                    _hide(state, ve.name, lost[site, ve.name])
                 elif ve.reliability.standby and ve.vms:
                     layout.standby[ve.name] = standby_of(ve.reliability.standby).site
                 elif ve.is_part and not ve.span.temporary:
@@ -404,6 +412,11 @@ class FederatedBackend(Hosts):
                 *state.checkpoints,
             ):
                 layout.places.setdefault(name, []).append(site)
+            for copy in (it for it in values_in(cell, STANDBYS) if it.arrived and not it.ended_s):
+                layout.copied[copy.ve.name] = volumes_of(copy.arrived.ve.vms)
+            checkpoints = values_in(cell, CHECKPOINTS)
+            layout.moved |= {it.note for it in checkpoints if it.ve.life == FOREIGN_LIFE}
+            layout.of_parts |= {it.note for it in checkpoints if it.ve.is_part}
             layout.undoable |= dict.fromkeys(state.undoable, site)
             for name, value in vars(state).items():
                 known = getattr(whole, name)
@@ -455,8 +468,15 @@ def _lost_by(request: requests.Request[Any]) -> tuple[str, str] | None:
     return None
 
 
-def _hide(state: State, ve: str) -> None:
-    state.disks = {name: disk for name, disk in state.disks.items() if ve_of(disk.vm) != ve}
+def _lost_disks(state: State, ve: str, takeover: Takeover) -> list[str]:
+    return [
+        it for it, disk in state.disks.items() if ve_of(disk.vm) == ve or it + OF_DISK in takeover.volumes
+    ]
+
+
+def _hide(state: State, ve: str, takeover: Takeover) -> None:
+    for name in _lost_disks(state, ve, takeover):
+        del state.disks[name]
     state.checkpoints = {note: it for note, it in state.checkpoints.items() if it.ve != ve}
     state.remove(ve)
     del state.tags[ve]
@@ -468,6 +488,14 @@ class FederatedHistory(History):
     def __init__(self, seed: int, backend: FederatedBackend) -> None:
         super().__init__(seed, backend)
         self._draw.ask = lambda request: backend.ask(request, self._draw.home_of(request))
+
+    def _check_refusal(self, command: Command, error: str) -> None:
+        """Of two migrations of one VM, the loser may be refused instead of waiting."""
+        both_migrate = all(
+            it and it.request.op == requests.Migrate.op for it in (command, self._draw.running)
+        )
+        if not (both_migrate and re.search("is migrating between sites|another migration of", error)):
+            super()._check_refusal(command, error)
 
     def _drawn(self, operation: Operation) -> Command:
         draw = self._draw

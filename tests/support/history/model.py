@@ -110,7 +110,10 @@ class State:
         self.may_move(self.vms)
 
     def roll_back(self, ve: str, earlier: State | None) -> None:
-        """The VE gets the VMs and settings that it had in an `earlier` state, if known. Notes stay."""
+        """The VE gets the VMs and settings that it had in an `earlier` state, if known. Notes stay.
+
+        A boot disk that has grown keeps its size, unless it comes from the store.
+        """
         now = dict(self.vms)
         self.remove(ve)
         self.tags[ve] = ANY
@@ -119,6 +122,8 @@ class State:
             had = earlier.vms[vm]
             state = had.state if had.state in (RUNNING, STOPPED) else ANY
             self.vms[vm] = had._replace(host=ANY, state=state, notes=now.get(vm, had).notes)
+            if now.get(vm, had).disk_gib > had.disk_gib:
+                self.set(vm, disk_gib=ANY)
 
     def differences(self, actual: State) -> list[str]:
         found = []

@@ -56,7 +56,7 @@ class Refusal(Enum):
         r"has changed since|another command has changed \w+ meanwhile",
         r"since the plan was made",
         r"has not finished in all its sites|still has an earlier network",
-        r"was changed or started again since",
+        r"was changed (or started again )?since luc rm",
     )
     CANCELLED = (
         "A user has cancelled the operation, or has stopped the VM during it.",

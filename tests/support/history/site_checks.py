@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from itertools import count
 from math import inf
@@ -21,9 +21,13 @@ POLL_S, CONTACT_S = 2.0, 150.0
 
 @dataclass
 class Takeover:
-    """The site `by` has declared a VE of another site lost. An unanswered command is not `certain`."""
+    """The site `by` has declared a VE of another site lost. An unanswered command is not `certain`.
+
+    `volumes` are those that `by` may have taken, with a data disk that was detached after the last copy.
+    """
 
     by: str
+    volumes: Collection[str] = ()
     certain: bool = False
     contact_s: float = 0.0
 

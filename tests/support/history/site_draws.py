@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 from unittest.mock import ANY
 
@@ -15,8 +16,8 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.model.vefile import VeFile
 from lucos.model.vm.data_disk import OF_DISK
 from support.history import operations
-from support.history.draws import Command, Draw, Draws, NotNow, draws
-from support.history.model import PAUSED, RUNNING, STOPPED, SUSPENDED, State
+from support.history.draws import COPY, VES, Command, Draw, Draws, NotNow, draws
+from support.history.model import PAUSED, RUNNING, STOPPED, SUSPENDED, Checkpoint, State
 from support.history.refusals import Refusal
 
 BY_NAME = (
@@ -36,6 +37,7 @@ class Layout:
     `places`: the sites of each VE, VM, data disk volume, checkpoint's note, host and id in the trash.
     `undoable`: the site that can undo the last command on a VE. `standby`: the site with a VE's copy.
     `declared`: the VEs that span sites by a file or command. `lost`: the sites and VEs that were taken over.
+    `copied`: the volumes in a VE's standby copy. `moved`, `of_parts`: the notes of such checkpoints.
     """
 
     sites: list[str]
@@ -47,6 +49,9 @@ class Layout:
     standby: dict[str, str] = field(default_factory=dict)
     declared: set[str] = field(default_factory=set)
     lost: Collection[tuple[str, str]] = ()
+    copied: dict[str, Collection[str]] = field(default_factory=dict)
+    moved: set[str] = field(default_factory=set)
+    of_parts: set[str] = field(default_factory=set)
 
     def spans(self, ve: str) -> bool:
         return len(self.places.get(ve, ())) > 1
@@ -107,11 +112,21 @@ class SiteDraw(Draw):
         request = command.request
         if isinstance(request, requests.Restore | requests.Forget) and self.layout.spans(request.ve):
             return self._on_parts(command)
+        if isinstance(request, requests.Restore):
+            command = command._replace(effect=partial(_restore, self.layout, command))
+        elif isinstance(request, requests.Delete | requests.Apply):
+            command = command._replace(effect=partial(_remove_vms, self.layout, command))
         home = self.home_of(request, command.back)
         is_ambiguous = any(ve in names_in(request) for _, ve in self.layout.lost)
         if isinstance(request, BY_NAME) and not is_ambiguous and self.chance(0.5):
-            return command._replace(site=home, typed_in=self.pick(self.layout.sites))
+            site = self.pick(self.layout.sites)
+            return command._replace(site=home, typed_in=home if self._may_mean_vm(request, site) else site)
         return command._replace(site=home, typed_in=home)
+
+    def _may_mean_vm(self, request: requests.Request[Any], site: str) -> bool:
+        """The VE `x` has the short name of `a.x`. A site refuses that only once it has heard of the VE."""
+        has_vm = any(site in self.layout.places.get(ve, ()) for ve in VES)
+        return has_vm and next(names_in(request)) == COPY
 
     def _on_parts(self, command: Command) -> Command:
         """Each site numbers its checkpoints, and the model has the last site's numbers."""
@@ -125,6 +140,33 @@ class SiteDraw(Draw):
             back = sorted({*command.back, *self.state.volumes(ve)})
             command = Command(command.request, lambda state: state.roll_back(ve, None), back, Refusal)
         return command._replace(site=site, typed_in=site)
+
+
+def _restore(layout: Layout, command: Command, state: State) -> None:
+    """A part's checkpoint spares the other VMs. One that has moved has the settings of its migration."""
+    ve, before = command.request.ve, state.copy()
+    notes = {note for note, it in state.checkpoints.items() if it[:2] == (ve, command.request.checkpoint)}
+    command.effect(state)
+    if notes & layout.moved:
+        state.set(ve, disk_gib=ANY, lan_nics=ANY, ports=ANY)
+    for note in notes & layout.of_parts:
+        volumes = before.checkpoints[note].volumes
+        if volumes is ANY:
+            state.unknown.add(ve)
+        elif spared := {vm: before.vms[vm] for vm in before.members(ve) if vm not in volumes}:
+            state.set(ve, ports=ANY)
+            state.vms |= spared
+
+
+def _remove_vms(layout: Layout, command: Command, state: State) -> None:
+    """A site's last VM takes that site's checkpoints along, but none that has a remaining VM."""
+    before = state.copy()
+    command.effect(state)
+    for note, (ve, _, volumes) in before.checkpoints.items():
+        if layout.spans(ve) and {*before.members(ve)} - state.vms.keys():
+            state.checkpoints[note] = Checkpoint(ve)
+            if volumes is ANY or state.vms.keys().isdisjoint(volumes):
+                state.unknown.add(note)
 
 
 def _at(site: str, request: requests.Request[Any], **fields: Any) -> Command:
@@ -200,7 +242,10 @@ def recover_site(draw: SiteDraw) -> Command:
     layout = draw.layout
     ve = draw.pick(it for it in layout.standby if layout.places[it][0] in layout.silent and not draw.running)
     request = requests.RecoverSite(layout.places[ve][0], ve, site_is_off=True)
-    return _at(layout.standby[ve], request, back=[*draw.state.volumes(ve), f"{ve}.x", f"{ve}.y"])
+    back = {*draw.state.volumes(ve), *layout.copied.get(ve, ()), f"{ve}.x", f"{ve}.y"}
+    if any(back.intersection(draw.state.volumes(other)) for other in draw.state.ves if other != ve):
+        raise NotNow  # two sites would use disks of one name, which the checks cannot tell apart
+    return _at(layout.standby[ve], request, back=sorted(back))
 
 
 @draws(requests.PromoteSite, 10, SITE_DRAWS)
