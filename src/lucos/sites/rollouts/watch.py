@@ -75,6 +75,8 @@ class Watch:
         else:
             pause_s = POLL_MAX_S
         self._poll_s = now_s() + min(pause_s, POLL_MAX_S)
+        if is_connected and turn.wait:  # the sites just ahead may have missed the same news, in the same cut
+            await ask_all(self._agent, self.rollout, some_of(self._ahead, WITNESSES))
 
     def set_ready(self, is_ready: bool) -> None:
         """A confirmation from the time when the site could not start yet does not count."""
