@@ -70,11 +70,12 @@ class LocalSite:
         protected = _protected(ve) & _protected(keep_protection(ve, wanted))
         changed = {it.subject for it in proposal.diff} | (_images(ve).keys() - _images(wanted).keys())
         vms = tuple(vm.id for vm in ve.vms if vm.id in changed - protected and not vm.fresh)
-        order = partial(CheckpointVe, ve=ve.name, note=_note(trial), time_s=self.unix_s(), seal=True)
+        note = f"boot disks before {trial.label}"
+        order = partial(CheckpointVe, ve=ve.name, note=note, time_s=self.unix_s(), seal=True)
         await managed(context, partial(order, boot_disks=vms), {ve.name})
-        if not (found := await self._checkpoints(trial)):
+        if not (found := [key for key, it in (await self._checkpoints(trial)).items() if it.note == note]):
             raise Busy(f"the checkpoint of {ve.name} was removed")
-        return Baseline(max(found), revision_of(ve), ve.restored, off)
+        return Baseline(*max(found), revision_of(ve), ve.restored, off)
 
     async def _staying_off(self, trial: Trial, survey: Surveyed, ve: VirtualEnvironment) -> tuple[str, ...]:
         """The stopped VMs. Raises if one of them would get a change that nobody checks."""
@@ -149,7 +150,7 @@ class LocalSite:
 
     async def _restore(self, trial: Trial, baseline: Baseline, ve: VirtualEnvironment) -> None:
         name, number = ve.name, baseline.checkpoint
-        if (checkpoint := (await self._checkpoints(trial)).get(number)) is None:
+        if (checkpoint := (await self._checkpoints(trial)).get((number, baseline.checkpoint_time_s))) is None:
             raise NoWayBack(f"checkpoint {number} of {name} was removed")
         if ve.state is VeState.SLEEPING:
             raise Busy(f"a rollback would discard the saved memory of {name}", hint=f"luc resume {name}")
@@ -187,9 +188,10 @@ class LocalSite:
                 raise Busy(f"{lineage.name} waits for its host {host}")
         return survey
 
-    async def _checkpoints(self, trial: Trial) -> dict[int, VeCheckpoint]:
+    async def _checkpoints(self, trial: Trial) -> dict[tuple[int, float], VeCheckpoint]:
+        """By number and time: a later VE of the same name reuses numbers."""
         found = await CHECKPOINTS.values(self._agent, f"{trial.ve}/")
-        return {it.number: it for it in found if it.boot_only and it.note == _note(trial)}
+        return {(it.number, it.time_s): it for it in found if it.boot_only}
 
     async def _wanted(self, trial: Trial) -> VirtualEnvironment:
         if self._parsed is None:
@@ -199,10 +201,6 @@ class LocalSite:
     def _context(self, trial: Trial, emit: Emit = drop_event) -> Context:
         """Not an automatic caller: a rollback must not wait behind a scheduled backup."""
         return Context(self._agent, Caller(trial.by, 0, frozenset(Permission)), emit)
-
-
-def _note(trial: Trial) -> str:
-    return f"boot disks before {trial.label}"
 
 
 def _off(trial: Trial) -> tuple[str, ...]:

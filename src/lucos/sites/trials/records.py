@@ -32,6 +32,7 @@ class Baseline(msgspec.Struct, frozen=True):
     """The VE before the change: its checkpoint, its record's digest and `restored`, and its stopped VMs."""
 
     checkpoint: int
+    checkpoint_time_s: float
     digest: str
     restored: int
     off: tuple[str, ...]
