@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -15,10 +17,19 @@ from lucos.hypervisors.simulated.fleet import SimulatedFleet
 from lucos.overlay import MEMBERSHIP, Coordinate, Member
 from lucos.overlay.detection_time import draw_detection_s
 from lucos.simulator.oracle import OraclePlatform
-from lucos.simulator.pin_store import Pins
 from lucos.simulator.platform import HostPlan, Platform
 
 MEMBERSHIP_PORT = 7411
+
+
+@dataclass
+class Pins:
+    """A cell's pinned images. Raise an entry of `versions` for an import. An upload takes `upload_s`."""
+
+    versions: Counter[str] = field(default_factory=Counter)
+    pieces: Counter[str] = field(default_factory=Counter)
+    sent_pieces: Counter[str] = field(default_factory=Counter)
+    upload_s: float = 0.0
 
 
 class SimulatedCell:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Collection
-from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from lucos.common.errors import Unreachable
 from lucos.common.streams import ByteStream
+from lucos.simulator.cells import Pins
 from lucos.storage.copies.pinned import Alias
 from lucos.storage.copies.protocol import Pin
 
@@ -19,16 +18,6 @@ if TYPE_CHECKING:
     from lucos.control.image_worker import CopyProgress
 
 PIECES = 10
-
-
-@dataclass
-class Pins:
-    """A cell's store. Raise an entry of `versions` for an import. An upload takes `upload_s`."""
-
-    versions: Counter[str] = field(default_factory=Counter)
-    pieces: Counter[str] = field(default_factory=Counter)
-    sent_pieces: Counter[str] = field(default_factory=Counter)
-    upload_s: float = 0.0
 
 
 class SimulatedPinStore:
