@@ -101,21 +101,22 @@ async def copy_stream(
         await asyncio.sleep(due_s(len(data)) - time.monotonic() if due_s else 0)
 
 
-async def feed(client: ByteStream, server: ByteStream) -> None:
+async def feed(client: ByteStream, server: ByteStream, due_s: Callable[[int], float] | None = None) -> None:
     """Copy all that the client sends, and half-close `server`. Raises only the client's errors."""
 
     async def write(data: bytes) -> None:
         with suppress(OSError, Unreachable):  # the answer says why the server has stopped reading
             await server.write(data)
 
-    await copy_stream(client.read, write)
+    await copy_stream(client.read, write, due_s)
     with suppress(OSError, Unreachable):
         await server.finish()
 
 
-async def relay(client: ByteStream, server: ByteStream) -> None:
+async def relay(client: ByteStream, server: ByteStream, due_s: Callable[[int], float] | None = None) -> None:
     """Copy bytes both ways until the server ends its answer. Raises if either connection is lost."""
-    async with running(feed(client, server), copy_stream(server.read, client.write)) as (sending, receiving):
+    directions = feed(client, server, due_s), copy_stream(server.read, client.write)
+    async with running(*directions) as (sending, receiving):
         await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
         if not receiving.done():
             await sending

@@ -149,8 +149,8 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `address`: the address at which other hosts read images from this host; empty: `listen`.
     `fetch_mibps`: this host's rate limit for fetching kept disks whole in the background; 0: off.
     `disk_scrub_days`: days between two scrubs of each disk on this host; 0: only by `luc disk scrub`.
-    `standby_mbps`: the limit in Mbit/s for all standby copies that this host sends together, and again
-    for all images that it passes on to other sites; 0: no limit.
+    `standby_mbps`: the limit in Mbit/s for each kind of data that this host sends to other sites: standby
+    copies, images that it passes on, and backups; 0: no limit.
     """
 
     stores: tuple[str, ...] = ()

@@ -18,6 +18,7 @@ from lucos.control.context import Context, drop_event
 from lucos.control.controller import Controller
 from lucos.control.federation.link import decode, site_timeout, unreachable
 from lucos.control.federation.resumption import STREAMS_PER_CELL_MAX
+from lucos.disks.mirrors.transfer import Throttle
 from lucos.model.ve.backup import REMOTE
 from lucos.storage.repository.site_store import FRAMES, Reply, framed
 
@@ -33,6 +34,7 @@ class SiteTargets(Controller):
         self._agent, self._context = agent, Context(agent, SCHEDULER, drop_event)
         self._listener: asyncio.Server | None = None
         self._streams = asyncio.Semaphore(STREAMS_PER_CELL_MAX // 2)
+        self._throttle = Throttle(agent.config.images.standby_mbps * 1e6 / 8)
         server = OfferServer(agent)
         agent.sites.answer(KEY, str, server.key_for)
         agent.sites.serve(OBJECTS, server.serve)
@@ -73,7 +75,7 @@ class SiteTargets(Controller):
                     return
                 async with closed_after(server):
                     await client.write(framed(Reply()))
-                    await relay(client, server)
+                    await relay(client, server, self._throttle.due_s)
 
     async def _connect(self, site: str, target: str) -> ByteStream:
         address = ""
