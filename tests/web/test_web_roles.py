@@ -38,7 +38,7 @@ OF_LOOK = """
     getsettings energy energyhistory
     keys losses near nodes operations orphans ping planprune ps queue readevents releases schedules
     showoperation showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
-    sitemetrics sitescrapetargets
+    sitemetrics sitescrapetargets offers selectsites rollouts showrollout
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv sitels powersaving
 """.split()  # noqa: SIM905
 OF_OPERATE = """
@@ -56,14 +56,14 @@ OF_OPERATE = """
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
 """.split()  # noqa: SIM905
 OF_LOOK += ["capacity", "deletions"]
-OF_OPERATE += ["deletions", "protectve"]
+OF_OPERATE += ["deletions", "protectve", "selectsites"]
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905
 OF_HOSTS += ["passwordsalt", "sitejoin", "sitelogin", "sitelogout", "followsite", "resetsiteadmin"]
 OF_HOSTS += ["sitestoupgrade", "showpackage", "stagepackage", "passpackage"]
 OF_HOSTS += ["plansplit", "splitsite", "showsplit", "abortsplit", "admitsite"]
 OF_HOSTS += ["getpart", "planpart", "recordpart", "applypart", "detachpart", "holdstandby"]
 OF_HOSTS += ["offerstandby", "confirmstandby", "listcopies", "recovercopy", "returncopy", "takeovercopy"]
-OF_HOSTS += ["describepart", "checkpart", "sendpart", "renamepart", "clonepart"]
+OF_HOSTS += ["describepart", "checkpart", "sendpart", "renamepart", "clonepart", "plancopy"]
 REACHED = "the handler was reached"
 
 
@@ -118,7 +118,7 @@ def test_every_operation_with_every_role(
         args = least(inspect.type_info(REQUESTS[op]))
         if op == "setpassword":
             args["password_hash"] = passwords.hashed("twelve letters")
-        source = f"127.0.1.{number + 1}"  # each address has a rate of its own
+        source = f"127.1.{number // 250}.{number % 250 + 1}"  # each address has a rate of its own
         allowed = {look: op in OF_LOOK, operate: op in OF_OPERATE, govern: op not in OF_HOSTS}
         if op not in endpoints:
             assert luc.http(govern, f"/v1/{op}", args, source=source).status == 404

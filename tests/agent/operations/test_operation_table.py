@@ -59,14 +59,15 @@ EARLIER = {"disk"}
 OF_UNITS = {"evacuate"}
 # For clients of HTTPS, which cannot follow `events`.
 OF_PROGRAMS = {"readevents", "overview", "vmwindow", "hostwindow", "loadhistory"}
-OF_PROGRAMS |= {"browsebackup", "capacity", "deletions"}
+OF_PROGRAMS |= {"browsebackup", "capacity", "deletions", "sitemetrics", "sitescrapetargets"}
 
 
 @cache
 def requests_in(pattern: str) -> set[str]:
     """The operations that these modules name as `requests.Name`, or import."""
     found = set()
-    for path in {*SOURCES.glob(pattern)} - {*SOURCES.glob("agent/operations/**/*")}:
+    handlers = SOURCES.glob("agent/operations/**/*") if "*" in pattern else ()
+    for path in {*SOURCES.glob(pattern)} - {*handlers}:
         for node in ast.walk(ast.parse(path.read_text())):
             match node:
                 case ast.Attribute(value=ast.Name("requests"), attr=name):

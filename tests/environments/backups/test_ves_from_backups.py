@@ -79,7 +79,7 @@ def test_a_copy_takes_nothing_from_the_original(story):
 
 def test_a_restore_that_fails_leaves_no_ve(story):
     ve, sources = copy(story)
-    assert ask(story, CreateVe, ve, sources | {"orders-2+disk": "gone@9"}).error
+    assert ask(story, CreateVe, ve, sources | {"orders-2+disk": "gone+disk@9"}).error
     assert [*story.records] == ["ve/shop"]
     assert "disk/orders-2" not in story.luc.registry.records
     assert not ask(story, CreateVe, ve, sources).error
