@@ -9,7 +9,7 @@ import pytest
 
 from lucos.api import requests
 from lucos.api.web import Role
-from lucos.common.errors import UnknownObject
+from lucos.common.errors import Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.model.vefile import VeFile
 from lucos.simulator.invariants.cluster import InvariantViolated
@@ -102,6 +102,18 @@ def test_a_move_waits_for_a_checkpoint_that_begins_after_its_offer(sites, monkey
     (domain,), send = sites.fleet.lives("a.x"), Crossings.send
     monkeypatch.setattr(Crossings, "send", checkpoint_first)
     do(sites, "hq", requests.Migrate("a", "lyon"))
+
+
+def test_a_move_back_does_not_claim_a_vm_that_is_given_away(sites, monkeypatch):
+    async def lost(*_):
+        raise Unreachable("the line is down")
+
+    do(sites, "hq", requests.Run(file=VeFile(TILL)))
+    monkeypatch.setattr("lucos.sites.handover.protocol.learn", lost)
+    assert "stays paused" in sites.ask(requests.Migrate("a", "lyon")).error
+    for home in ("hq", "h1"):
+        with pytest.raises(Refused, match="has migrated to the site lyon"):
+            sites.ask(requests.Migrate("a", home))
 
 
 def test_the_share_of_a_full_quota_follows_its_ve(sites, monkeypatch):
