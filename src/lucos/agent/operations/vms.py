@@ -59,7 +59,7 @@ from lucos.sites.handover.command import between_sites, own_host
 from lucos.sites.spans.coordinator import is_local, span_of
 from lucos.sites.spans.removal import note_deleted, remove
 from lucos.volumes.handover import check_not_given
-from lucos.volumes.records import VOLUMES, read_lineage
+from lucos.volumes.records import VOLUMES
 
 
 @operation(requests.Ps, needs=Permission.LOOK, owners=rule("stopped quick tags", ve=Scope.spelling))
@@ -284,7 +284,8 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
         if not await until_abort(context, moving):
             outcome = (await moving)[0]
             if node == source and context.agent.sites.federated:  # too late to abort a move to another site
-                check_not_given(full, (await read_lineage(context.agent, full)).handover)
+                lineage = await VOLUMES.get(context.agent, full)
+                check_not_given(full, lineage.handover if lineage else None)
             return outcome
         await asyncio.wait({moving}, timeout=ABORT_RETRY_S)  # a queued request ends at once
         while not moving.done():  # the migration may not have started yet
