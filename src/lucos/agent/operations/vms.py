@@ -284,7 +284,7 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
         if not await until_abort(context, moving):
             outcome = (await moving)[0]
             if node == source and context.agent.sites.federated:  # too late to abort a move to another site
-                lineage = await VOLUMES.get(context.agent, full)
+                lineage = await VOLUMES.get(context.agent, f"{full}/")
                 check_not_given(full, lineage.handover if lineage else None)
             return outcome
         await asyncio.wait({moving}, timeout=ABORT_RETRY_S)  # a queued request ends at once
