@@ -34,7 +34,7 @@ def test_a_short_menu_leads_to_all_views_and_old_addresses_work(simulated, call,
     expect(button(page, "Take a checkpoint")).to_be_visible()
     expect(page.locator(".page h1")).to_have_text("wiki")
     menu = page.get_by_role("navigation", name="Views", exact=True)
-    expect(menu.get_by_role("link")).to_have_count(7)
+    expect(menu.get_by_role("link")).to_have_count(8)
     menu.get_by_role("link", name="VMs").click()
     follow(page, "VEs")
     expect(page.get_by_role("table", name="VEs")).to_contain_text("wiki")
