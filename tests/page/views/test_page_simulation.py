@@ -65,4 +65,4 @@ def test_scroll_sort_and_search(simulation: Simulation, visit: Visitor) -> None:
     button(page, "Menu").click()
     page.get_by_role("link", name="Hosts").click()
     expect(page.get_by_role("status")).to_have_text("60 hosts")
-    expect(page.get_by_role("navigation")).to_be_hidden()
+    expect(page.get_by_role("navigation", name="Views", exact=True)).to_be_hidden()
