@@ -73,6 +73,22 @@ def test_a_recovered_vm_runs_once_when_its_old_site_can_only_call_out(sites):
     assert [*sites.fleet.running()["a.x"]] == ["h1"]
 
 
+@pytest.mark.parametrize(
+    "change", [requests.TagVe("a", add=("prod",)), requests.Rename("a", "b", restart=True)]
+)
+def test_a_lost_part_stops_although_it_has_left_its_other_sites_meanwhile(sites, change):
+    do(sites, "hq", requests.Run(file=VeFile(SPANNING)))
+    do(sites, "hq", requests.Migrate("a", "lyon"))
+    sites.set_outage("lyon", "cut")
+    do(sites, "lyon", change)
+    sites.pass_time(LOST_AFTER_S)
+    do(sites, "hq", requests.DropSite("a", "lyon", lost=True))
+    assert sites.fleet.running()
+    sites.set_outage("lyon", "")
+    sites.pass_time(CONTACT_S)
+    assert not sites.fleet.running()
+
+
 def test_a_site_that_ignores_a_recovery_is_found(sites, monkeypatch):
     managed = origin.managed
 

@@ -37,7 +37,7 @@ shared/copy shared/horizon/ shared/lease sign-on/
 sites/cell/
 sites/confirmed/ sites/directory sites/exchanger
     sites/fenced
-    sites/lost-part/
+    sites/left-spans sites/lost-part/
     sites/names/ sites/offer/
     sites/outage/ sites/pin-fetcher sites/pinned/ sites/profile/
 sites/protected/ sites/pull/ sites/recovery/
@@ -60,7 +60,7 @@ FATES = {
         shared/horizon/ sign-on/ sites/verdicts/
         sites/confirmed/ sites/directory sites/exchanger
     sites/fenced
-    sites/lost-part/
+    sites/left-spans sites/lost-part/
     sites/names/ sites/offer/
     sites/outage/ sites/pin-fetcher sites/pinned/ sites/profile/
         sites/protected/ sites/pull/ sites/recovery/ sites/standby-sender sites/standby/ sites/summary/ span/

@@ -54,7 +54,7 @@ from lucos.sites.replacement.profile import PROFILES
 from lucos.sites.rollouts.records import EVIDENCE, ROLLOUT_FILES, ROLLOUT_LEASE, ROLLOUT_REPORTS, SIGHTINGS
 from lucos.sites.shared.horizon import HORIZONS
 from lucos.sites.shared.store import SHARED_COPY, SHARED_LEASE
-from lucos.sites.spans.records import LOSSES
+from lucos.sites.spans.records import LEFT_SPANS, LOSSES
 from lucos.sites.split.record import REPORTS, SPLIT
 from lucos.sites.trials.records import TRIALS
 from lucos.sites.verdicts import RELAYED

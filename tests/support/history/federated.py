@@ -489,14 +489,6 @@ class FederatedHistory(History):
         super().__init__(seed, backend)
         self._draw.ask = lambda request: backend.ask(request, self._draw.home_of(request))
 
-    def _check_refusal(self, command: Command, error: str) -> None:
-        """Of two migrations of one VM, the loser may be refused instead of waiting."""
-        both_migrate = all(
-            it and it.request.op == requests.Migrate.op for it in (command, self._draw.running)
-        )
-        if not (both_migrate and re.search("is migrating between sites|another migration of", error)):
-            super()._check_refusal(command, error)
-
     def _drawn(self, operation: Operation) -> Command:
         draw = self._draw
         draw.layout, draw.here = self._backend.layout, draw.random.choice(self._backend.sites)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count
 from math import inf
@@ -79,6 +79,10 @@ class SiteVolumes(VolumeInvariants):
 
     def in_use(self) -> Iterator[tuple[Domain, HostDisk]]:
         return (each for each in super().in_use() if not self._whole.runs.takeover_of(each[0]))
+
+    def done(self, names: Iterable[str]) -> None:
+        self._check_writers()  # a takeover that was then refused may have hidden the new writer
+        super().done(names)
 
     def _check_beginning(self, domain: Domain, disk: HostDisk) -> None:
         own, self.troubled_s = self._owed, self._whole.troubled_s

@@ -39,6 +39,7 @@ from lucos.environments.waiting.queue import Occupied
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.ve.span import MEMBERS_MAX, PartState, SpanChange, SpanRef
 from lucos.resources.vm_orders import Wait
+from lucos.sites.spans.records import LEFT_SPANS, LeftSpan, LeftSpans
 
 STATE_S = 30.0
 PROBE_S = 5.0
@@ -251,13 +252,17 @@ async def without_absent(context: Context, span: Span) -> Span:
         return span
     parts = await read_parts(context, name, [here])
     whole = next_revision(span.ve, parts, {})
+    await note_absent(context, name, span.members)
     await ask(context, here, RecordPart(whole, revision=span.revision, vms=(*parts[here].vms,)))
-    await warn_of_absent(context, name, span.members)
     return replace(await span_of(context, name) or span, members=(here,))
 
 
-async def warn_of_absent(context: Context, name: str, sites: Iterable[str]) -> None:
+async def note_absent(context: Context, name: str, sites: Iterable[str], new_name: str = "") -> None:
+    """Before a VE leaves these sites. They may still declare this site lost, and create its VMs again."""
     if others := sorted({*sites} - {context.agent.sites.name}):
+        if span := await span_of(context, name):
+            left = LeftSpan(span.id, new_name or name, (*others,))
+            await LEFT_SPANS.update(context.whole_agent, "", lambda old: (old or LeftSpans()).adding(left))
         why = "which has none of its VMs, and cannot be asked now"
         await context.warn(
             name, f"{name} leaves {listed(others)}, {why}; luc ve add-site {name} {others[0]} adds it"

@@ -35,13 +35,13 @@ from lucos.sites.spans.coordinator import (
     finish,
     is_local,
     next_revision,
+    note_absent,
     owners_of,
     reaches,
     read_parts,
     revision_of,
     site_named,
     span_of,
-    warn_of_absent,
 )
 from lucos.sites.spans.images import Copies, check_members, copy_images
 from lucos.sites.spans.removal import roll_back
@@ -208,7 +208,7 @@ async def _draft(
             span is not None and _has_same_shape(span, ve) and not {*span.deleted} & {vm.id for vm in ve.vms}
         )
         if not local:
-            await warn_of_absent(context, ve.name, members)
+            await note_absent(context, ve.name, members)
         named, members = {}, (here,)
     elif local:
         members = (here,)

@@ -20,7 +20,7 @@ from lucos.model.events import EventKind
 from lucos.registry import client
 from lucos.sites.shared.horizon import check_admin, check_verdict
 from lucos.sites.spans.coordinator import ask
-from lucos.sites.spans.records import LOSSES, Loss, SignedLoss
+from lucos.sites.spans.records import LEFT_SPANS, LOSSES, LeftSpans, Loss, SignedLoss
 
 SERVICE, PURPOSE = "spans.lost", "lost part"
 
@@ -51,28 +51,28 @@ async def stop_part(
     """Returns whether nothing is left to do. A peer's certificate alone stops no VM."""
     loss, here = signed.loss, agent.sites.name
     span, last = await SPANS.get(agent, loss.ve), await LOSSES.get(agent, loss.name)
-    if loss.site != here or (span and span.id != loss.span_id) or (last and last.loss.time_s >= loss.time_s):
+    if loss.site != here or (last and last.loss.time_s >= loss.time_s):
         return True
+    name, judged_as, own = loss.ve, issuer, await LOSSES.get(agent, f"{issuer}/{loss.ve}")
+    is_another = span and span.id != loss.span_id
     if span and issuer in span.members:
-        if relayed and span.revision != signed.revision:  # the issuer may have added this site again
+        if is_another or (relayed and span.revision != signed.revision):  # this site may be a member again
             return True
-        judged_as = issuer
-    else:
-        own = await LOSSES.get(agent, f"{issuer}/{loss.ve}")
-        if not own or own.loss.span_id != loss.span_id:
-            return True
+    elif own and own.loss.span_id == loss.span_id and not is_another:
         # Each site has dropped the other. The first verdict wins, unless its credential is revoked here.
         if (own.loss.time_s, here) < (loss.time_s, issuer):
             return False
         judged_as = here
+    elif not (name := (await LEFT_SPANS.get(agent) or LeftSpans()).ve_for(loss.span_id, issuer)):
+        return True
     await check_verdict(agent, judged_as, signed.proof, PURPOSE, msgspec.json.encode(loss), loss.time_s)
-    if (part := await VES.get(agent, loss.ve)) and part.on:
+    if (part := await VES.get(agent, name)) and part.on:
         context = Context(agent, Caller(f"site:{issuer}", None, frozenset(Permission)), drop_event)
-        if not all(each.ok for each in await ask(context, here, Stop(loss.ve))):
+        if not all(each.ok for each in await ask(context, here, Stop(name))):
             return False
     if span and span.moving:  # a VM may still arrive
         return False
     await LOSSES.update(agent, loss.name, lambda _: replace(signed, revision=span.revision if span else ""))
     text = f"stopped here, because an admin has declared {here} lost in {issuer}; the disks stay"
-    agent.events.record(Event(unix_s(), agent.node, EventKind.WARNING, loss.ve, text))
+    agent.events.record(Event(unix_s(), agent.node, EventKind.WARNING, name, text))
     return True

@@ -26,12 +26,12 @@ from lucos.sites.spans.coordinator import (
     finish,
     is_alone,
     next_revision,
+    note_absent,
     owners_of,
     read_parts,
     revision_of,
     span_of,
     unconfined,
-    warn_of_absent,
 )
 from lucos.sites.spans.spread import Spread, across, member_span, outcomes_of
 
@@ -56,7 +56,7 @@ async def rename_whole(context: Context, request: Rename, span: Span) -> Renamed
         raise Refused(f"a rename shuts down {listed(plan.restarts, 3)}", hint=hint)
     if not done:
         async with changing(context, next_revision(span.ve, parts, owners), parts, SpanChange.RENAME):
-            await warn_of_absent(context, names.old_ve, {*span.members} - {*members})
+            await note_absent(context, names.old_ve, {*span.members} - {*members}, names.new_ve)
     results = await _rename_each(context, request, step, parts)
     if renamed := await span_of(unconfined(context), names.new_ve):
         await finish(context, replace(renamed.ve, sites=dict.fromkeys(members, ())))
