@@ -50,6 +50,7 @@ class Refusal(Enum):
         r"the disk \S+ is in \w+, and ",
     )
     LOSS = ("The command would lose data that you did not give up.", r"has a fresh disk")
+    MEMBER = ("Only a site of a spanning VE can rename it.", r"is not among the sites of")
     SITES = ("The VE would span sites with a setting that needs one site.", r"must stay in one site")
     STALE = (
         "Another command has changed the VE since the plan, or since the command to undo.",
@@ -77,7 +78,7 @@ KNOWN_FAULTS = {
     ),
     "Commands on a data disk do not wait for its snapshot, revert or deletion.": r"is busy with luc disk",
     "Simultaneous migrations of one VE between sites are refused instead of waiting.": (
-        r"is migrating between sites|another migration of|is not another site of"
+        r"is migrating between sites|another migration of|is not another site of|is not shared with"
     ),
 }
 """Failures of overlapping commands that are defects, with their messages. Histories count them."""

@@ -120,6 +120,10 @@ class SiteDraw(Draw):
         is_ambiguous = any(ve in names_in(request) for _, ve in self.layout.lost)
         if isinstance(request, BY_NAME) and not is_ambiguous and self.chance(0.5):
             site = self.pick(self.layout.sites)
+            if isinstance(request, requests.Rename) and site not in self.layout.places.get(
+                ve_of(request.target), ()
+            ):
+                command = command._replace(refusals=[*command.refusals, Refusal.MEMBER])
             return command._replace(site=home, typed_in=home if self._may_mean_vm(request, site) else site)
         return command._replace(site=home, typed_in=home)
 
