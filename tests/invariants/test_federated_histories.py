@@ -89,6 +89,19 @@ def test_a_lost_part_stops_although_it_has_left_its_other_sites_meanwhile(sites,
     assert not sites.fleet.running()
 
 
+def test_a_replacement_gets_the_copy_of_a_shop_that_was_lost_before_its_turn(monkeypatch):
+    monkeypatch.setattr("lucos.sites.replacement.controller.PROFILE_AGE_S", 1e6)
+    with ExitStack() as stack:
+        sites = FederatedBackend(0, stack, {"hq": 1, "lyon": 1, "nice": 1})
+        run = requests.Run(file=VeFile(TILL + '[reliability]\nstandby = "every 1 min to nice"'))
+        do(sites, "lyon", run)
+        sites.ask(requests.ProtectVe("a", site="lyon"))
+        sites.pass_time(60.0)
+        sites.set_outage("lyon", "off")
+        sites.pass_time(LOST_AFTER_S)
+        assert "nice" in str(sites.ask(requests.ReplaceSite("lyon")))
+
+
 def test_a_site_that_ignores_a_recovery_is_found(sites, monkeypatch):
     managed = origin.managed
 

@@ -186,7 +186,11 @@ def test_one_command_waits_for_the_join_and_a_second_loss_needs_no_new_copy(offi
         assert office.states("lyon") == {"shop.db": "running"}
 
 
-def test_a_copy_that_the_lost_site_has_not_announced_needs_its_holder_named(office):
+def test_a_copy_that_the_lost_site_has_not_announced_needs_its_holder_named(office, monkeypatch):
+    async def approved_elsewhere(*_):
+        pass
+
+    monkeypatch.setattr("lucos.sites.copies.approval.note_partners", approved_elsewhere)
     office.luc(f"--site lyon run {office.file(TO_NANTES)}")
     office.period("lyon", "nantes")
     assert "--from nantes" in lose_lyon(office)

@@ -47,10 +47,10 @@ from lucos.resources.claim_index import CLAIMED
 from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS
 from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
+from lucos.sites.copies.profile import PROFILES
 from lucos.sites.copies.records import FETCHER, OFFERS, PINNED, PROTECTED, PULLS, RECOVERIES, SENDER
 from lucos.sites.names.memory import PLACES
 from lucos.sites.replacement.fence import FENCED
-from lucos.sites.replacement.profile import PROFILES
 from lucos.sites.rollouts.records import EVIDENCE, ROLLOUT_FILES, ROLLOUT_LEASE, ROLLOUT_REPORTS, SIGHTINGS
 from lucos.sites.shared.horizon import HORIZONS
 from lucos.sites.shared.store import SHARED_COPY, SHARED_LEASE

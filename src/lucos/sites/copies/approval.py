@@ -31,6 +31,7 @@ from lucos.model.names import is_ve_name
 from lucos.model.vm.durability import standby_of
 from lucos.sites.copies import holder
 from lucos.sites.copies.messages import protect_command, with_standby
+from lucos.sites.copies.profile import note_partners
 from lucos.sites.copies.records import PROTECTED, Protected
 from lucos.sites.copies.renames import protected_ves
 from lucos.sites.copies.steps import BRIEF_S, step, step_operation
@@ -108,6 +109,7 @@ async def approve(
     )
     await step(context, site, hold, BRIEF_S)
     await step(context, origin, requests.ConfirmStandby(offer.ve.name, site, offer.standby_id), BRIEF_S)
+    await note_partners(context.whole_agent, origin, site)
 
 
 @operation(requests.ProtectVe, needs=Permission.OPERATE, owners=OwnerAccess.FILTERED, always_audited=True)

@@ -23,12 +23,12 @@ from lucos.control.federation.summary import State, last_known
 from lucos.control.table import operation
 from lucos.sites.copies.approval import approve_or_warn
 from lucos.sites.copies.holdings import best_copies, holdings_of, is_due, order_for, warn_of_unknown_signer
+from lucos.sites.copies.profile import PROFILES, Profile
 from lucos.sites.copies.site_loss import warn_of_uncopied
 from lucos.sites.copies.steps import step
 from lucos.sites.handover.command import SiteMigration
 from lucos.sites.liveness import check_silent, is_alive
 from lucos.sites.replacement.fence import signed_entry
-from lucos.sites.replacement.profile import PROFILES, Profile
 from lucos.sites.shared import entries, replication
 from lucos.sites.shared.changes import publish
 from lucos.sites.shared.quotas import divide_or_warn

@@ -17,9 +17,9 @@ from lucos.control.controller import Controller
 from lucos.control.federation.directory import record_name
 from lucos.control.federation.link import UNKNOWN_THERE
 from lucos.control.federation.summary import OUTAGES
-from lucos.sites.copies import transfer
-from lucos.sites.replacement import fence, profile, takeover
-from lucos.sites.replacement.profile import PROFILE_BYTES_MAX, PROFILES, Profile
+from lucos.sites.copies import profile, transfer
+from lucos.sites.copies.profile import PROFILE_BYTES_MAX, PROFILES, Profile
+from lucos.sites.replacement import fence, takeover
 from lucos.sites.shared.log import Position
 
 PROFILE_AGE_S = 30.0

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.control.components import AgentComponents
+from lucos.control.federation.directory import record_name
 from lucos.environments.backups.records import SCHEDULES, TARGETS
 from lucos.environments.records.standbys import STANDBYS
 from lucos.hosts.lans.records import LANS
@@ -68,6 +71,18 @@ async def own_profile(agent: AgentComponents, _peer: str, _request: None) -> Pro
         network.allowed,
         tuple(requests.AddSchedule(it.tag, it.schedule) for it in await SCHEDULES.values(agent)),
     )
+
+
+async def note_partners(agent: AgentComponents, origin: str, holder: str) -> None:
+    """After an approval. A cell may be lost minutes before its turn to announce the partner."""
+
+    def add(partner: str, old: Profile | None) -> Profile:
+        old = old or Profile()
+        return replace(old, partners=tuple(sorted({*old.partners, partner})))
+
+    for cell, partner in ((origin, holder), (holder, origin)):
+        if cell in agent.sites.others and partner in agent.sites.others:
+            await PROFILES.update(agent, record_name(agent.sites.number_of(cell)), partial(add, partner))
 
 
 def _split_vlan(device: str) -> tuple[str, int]:
