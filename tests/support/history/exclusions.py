@@ -17,6 +17,7 @@ EXCLUDED = _by_name(
             AdmitSite OfferStandby ConfirmStandby ListCopies RecoverCopy ReplaceSite ReturnCopy TakeOverCopy
             DismissLostChanges PromoteSite ResetSiteAdmin FollowSite RevokeInSite RemoveSite DivideQuotas
             ClonePart RenamePart TagSites
+            SelectSites SiteMetrics SiteScrapeTargets
             AddSite DropSite RecordPart ApplyPart DetachPart PlanPart SplitSite AbortSplit PlanSplit
             AddOffer RemoveOffer SiteSettings DescribePart CheckPart SendPart""",
         "concerns many sites; see the rollout simulations": """
