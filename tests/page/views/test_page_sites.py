@@ -79,7 +79,7 @@ def test_a_witness_is_labelled(visit, tmp_path_factory, monkeypatch):
         page = visit(SimpleNamespace(url=cluster.serve_https()), "#/hosts", token=cluster.token)
         expect(page.get_by_role("row", name="paris")).to_contain_text("witness")
         go(page, "#/overview")
-        expect(page.locator(".host-tile")).to_contain_text("witness")
+        expect(page.locator(".host-tile", has_text="h1")).to_contain_text("witness")
         page.close()
 
 
