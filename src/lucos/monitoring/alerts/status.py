@@ -48,7 +48,7 @@ async def _of_receiver(
 ) -> Finding | None:
     if own is None:
         text = f"{name} gets no alerts: no site that has its secret has answered yet"
-        return Finding(agent.node, "alerts", Status.ERROR, text, f"luc alert add {name} sets it anew")
+        return Finding(agent.node, "alerts", Status.ERROR, text, f"luc alert add {name} sets it again")
     if entry and entry.deputies == NO_DEPUTIES:
         return None
     if entry and await ask_holders(agent, await deputies_of(agent, entry), name, own.digest):

@@ -257,10 +257,12 @@ async def without_absent(context: Context, span: Span) -> Span:
     return replace(await span_of(context, name) or span, members=(here,))
 
 
-async def note_absent(context: Context, name: str, sites: Iterable[str], new_name: str = "") -> None:
+async def note_absent(
+    context: Context, name: str, sites: Iterable[str], new_name: str = "", *, dry_run: bool = False
+) -> None:
     """Before a VE leaves these sites. They may still declare this site lost, and create its VMs again."""
     if others := sorted({*sites} - {context.agent.sites.name}):
-        if span := await span_of(context, name):
+        if not dry_run and (span := await span_of(context, name)):
             left = LeftSpan(span.id, new_name or name, (*others,))
             await LEFT_SPANS.update(context.whole_agent, "", lambda old: (old or LeftSpans()).adding(left))
         why = "which has none of its VMs, and cannot be asked now"

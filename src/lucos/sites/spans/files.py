@@ -208,7 +208,7 @@ async def _draft(
             span is not None and _has_same_shape(span, ve) and not {*span.deleted} & {vm.id for vm in ve.vms}
         )
         if not local:
-            await note_absent(context, ve.name, members)
+            await note_absent(context, ve.name, members, dry_run=dry_run)
         named, members = {}, (here,)
     elif local:
         members = (here,)
