@@ -1,15 +1,14 @@
-"""The replicas that this host keeps of other hosts' disks, and its end of their sessions."""
+"""The replicas that this host keeps of other hosts' disks."""
 
 from __future__ import annotations
 
-import errno
 import re
 import shutil
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from threading import Condition, local
 from time import monotonic
 
 import msgspec
@@ -23,8 +22,8 @@ from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.guest.locks import DiskLocks
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.mirrors.base import Base
-from lucos.disks.mirrors.handover import Handover, unpack
-from lucos.disks.mirrors.local.chain import Chain, Seal, allocated_bytes, read_chain
+from lucos.disks.mirrors.handover import Handover
+from lucos.disks.mirrors.local.chain import Chain, allocated_bytes, read_chain
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.pools.layout import in_pool, is_shared
@@ -43,169 +42,51 @@ from lucos.disks.replicas.diskless import (
     make_diskless,
 )
 from lucos.disks.replicas.protocol import (
-    CHANGE,
-    DRIVE_REFUSES,
     OPENED,
     OVERTAKEN,
     RECOVERED_NOTE,
     RESUME_MAX_S,
     RESUME_MIN_S,
-    STALLED_S,
-    After,
     BlockRead,
-    Kind,
     Opened,
     Opening,
     Probe,
-    Rebase,
     Sealing,
     new_id,
 )
+from lucos.disks.replicas.session import (
+    BUFFER_BYTES,
+    COUNTED,
+    FENCED,
+    PARTIAL,
+    PRECOPY,
+    Session,
+    receive_batch,
+    refusal_of,
+    undo_seal,
+)
 from lucos.disks.replicas.state import forget_state
-from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.disks.state.record import DiskRecord
 from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
 from lucos.images.stores.base import NoObject, StoreFailed
 from lucos.images.stores.chunk_server import Handler, handler
-from lucos.images.stores.wire import Answer, Connection, Frame, Op
+from lucos.images.stores.wire import Frame, Op
 
-PARTIAL = "partial"
-"""Marker file: a resync has begun and not ended. It may name a seal of the replica's state before that."""
-FENCED = "sealed"
-"""Marker file: the replica was committed after its primary was lost, and refuses that primary's writes."""
-COUNTED = "counted"
-"""Marker file: the replica was recorded as in sync, so it may have the only copy of some writes."""
-PRECOPY = "precopy"
-"""Marker file with the name of the disk for whose migration the replica was made."""
 SILENT_S = 60.0
 """Idle timeout of a session."""
 PAUSED_S = 10.0
 """A pre-copy that is silent for this long yields its space."""
 PINNED_S = 60.0
 """How long a replica stays in its pool for a promotion that has been announced."""
-BUFFER_BYTES = 1 << 20
 _CATCHING_UP = "it was catching up, so it is not the disk as it was at any one time"
 _SETTINGS = MirrorSettings(learn=False)
 _ID = re.compile(r"[0-9a-f]{16}")
-_DATA, _HOLE, _REBASE, _SEALS = int(Kind.DATA), int(Kind.HOLE), int(Kind.REBASE), int(Kind.SEALS)
 
 
 def lie_apart(replicas: Path, disks: Path) -> bool:
     """Whether two folders are on two file systems. One that is not there yet counts as its parent."""
     return len({(each if each.exists() else each.parent).stat().st_dev for each in (replicas, disks)}) > 1
-
-
-class Session:
-    """Applies batches in the order of their numbers. Calls raise `StoreFailed` once it has ended."""
-
-    def __init__(self, name: str, mirror: Secondary) -> None:
-        self.name = name
-        self.mirror = mirror
-        self.used_s = monotonic()
-        self._write_back = WriteBack(mirror.fd)
-        self._changed = Condition()
-        self._applied = self._users = 0
-        self._ended = ""
-        self.arriving: set[int] = set()  # batch numbers
-        self._undo = [seal.id] if (seal := _undo_seal(mirror.local.folder)) else []
-        self._first_copy = bool(self._undo) or not (mirror.local.folder / COUNTED).exists()
-
-    def apply(self, number: int, after: int, changes: memoryview) -> None:
-        with self._changed:
-            while not self._ended and self._applied != number - 1:
-                # Each batch that is applied wakes it. The connection of one that arrives limits its silence.
-                if not self._changed.wait(2 * STALLED_S) and self._applied + 1 not in self.arriving:
-                    self.fail("a batch never came")
-            self._check()
-            try:
-                # Other copies may have taken the space that was free when this one began.
-                if self._first_copy and measure_drive(self.mirror.local.folder).available_bytes < len(
-                    changes
-                ):
-                    raise OSError(errno.ENOSPC, "the rest is reserved for guests")
-                self._apply(changes)
-            except (OSError, LucError, ValueError, msgspec.MsgspecError) as error:
-                self.fail(_cause(error))
-                self._check()
-            self._applied = number
-            self.arriving.discard(number)
-            self._changed.notify_all()
-        if after >= After.FLUSH:
-            with self.using():
-                self.mirror.flush()
-                if after == After.IN_SYNC:
-                    self._first_copy = False
-                    (self.mirror.local.folder / PARTIAL).unlink(missing_ok=True)
-                    sync_folder(self.mirror.local.folder)
-                    if self._undo:
-                        self.mirror.seals.drop(self._undo.pop())
-                elif after == After.COUNTED and not (mark := self.mirror.local.folder / COUNTED).exists():
-                    mark.touch()
-                    sync_folder(mark.parent)
-
-    @contextmanager
-    def using(self) -> Iterator[None]:
-        with self._changed:
-            self._check()
-            self._users += 1
-        try:
-            yield
-        except OSError as error:
-            self.fail(_cause(error))
-            self._check()
-        finally:
-            with self._changed:
-                self._users -= 1
-                if self._ended:
-                    self._changed.notify_all()
-
-    def fail(self, why: str) -> None:
-        with self._changed:
-            self._ended = self._ended or why
-            self._changed.notify_all()
-
-    def end(self) -> None:
-        """End the session, and wait for its running calls."""
-        self.fail("another session has begun")
-        with self._changed:
-            self._changed.wait_for(lambda: not self._users)
-
-    def _check(self) -> None:
-        if self._ended:
-            raise StoreFailed(self._ended)
-        self.used_s = monotonic()
-
-    def _apply(self, changes: memoryview) -> None:
-        mirror, at, end, head = self.mirror, 0, len(changes), CHANGE.size
-        write, unpack_change = mirror.write, CHANGE.unpack_from
-        disk_bytes, block_bytes = mirror.size_bytes, mirror.local.block_bytes
-        while end - at >= head:
-            kind, offset, size_bytes = unpack_change(changes, at)
-            at += head
-            until = offset + size_bytes
-            if kind == _REBASE:
-                rebase = msgspec.msgpack.decode(changes[at : at + size_bytes], type=Rebase)
-                mirror.follow(rebase.base, unpack(rebase.modified, mirror.local.chunks))
-            elif kind == _SEALS:
-                self.seal(msgspec.msgpack.decode(changes[at : at + size_bytes], type=Sealing))
-            elif offset % block_bytes or not (until == disk_bytes or not until % block_bytes):
-                raise ValueError("a change is not of whole blocks")
-            elif not offset < until <= disk_bytes or (kind == _DATA and at + size_bytes > end):
-                raise ValueError("a change is not in the disk, or not in its batch")
-            elif kind == _DATA:
-                write(offset, changes[at : at + size_bytes])
-                if size_bytes >= LONG_BYTES:
-                    self._write_back.note(offset, size_bytes)
-            else:
-                mirror.clear(offset, size_bytes, punch=kind == _HOLE)
-                continue
-            at += size_bytes
-
-    def seal(self, sealing: Sealing) -> None:
-        self.mirror.seals.keep_only({*sealing.kept, *self._undo})
-        if sealing.seal:
-            self.mirror.seals.add(sealing.seal, lambda: sealing.modified)
 
 
 class Secondaries:
@@ -230,14 +111,13 @@ class Secondaries:
         self._mirrors: dict[str, Secondary] = {}
         self._sessions: dict[str, Session] = {}
         self._unwanted_s: dict[str, float] = {}
-        self._thread = local()
         self.gone = True
         """Set whenever a replica is deleted or promoted, so that the caller refreshes its list."""
         self.leaves = False
         """This host is about to leave the cluster, so it accepts no new replicas."""
         self.handlers: dict[int, Handler] = {
             Op.REPLICA_OPEN: handler(self._open_session),
-            Op.REPLICA_WRITE: self._write,
+            Op.REPLICA_WRITE: partial(receive_batch, self._session),
             Op.REPLICA_DIGESTS: handler(self._digests),
             Op.REPLICA_READ: handler(self._read_blocks),
             Op.REPLICA_COMMIT: handler(self._commit),
@@ -256,7 +136,7 @@ class Secondaries:
             raise Refused(_CATCHING_UP)
         if not (over := probe.over):
             return
-        chain, undo = read_chain(folder), _undo_seal(folder)
+        chain, undo = read_chain(folder), undo_seal(folder)
         if probe.seal and probe.seal not in (it.id for it in takewhile(lambda it: it != undo, chain.seals)):
             raise Refused("it lacks a checkpoint")
         unsure = over.data_in or (probe.seal and (folder / PARTIAL).exists())
@@ -265,7 +145,7 @@ class Secondaries:
 
     def _flaw(self, folder: Path, over: Version) -> str:
         """Why a stale replica cannot be promoted on top of that version, or ""."""
-        undo = _undo_seal(folder)
+        undo = undo_seal(folder)
         if (folder / PARTIAL).exists() and not undo:
             return _CATCHING_UP
         if over.seal in read_chain(folder).lasting:
@@ -630,32 +510,6 @@ class Secondaries:
         self._known.pop(replica, None)
         self._pinned_s.pop(replica, None)
 
-    def _write(self, connection: Connection, frame: Frame) -> None:
-        """Apply a batch. The frame's `offset` is the batch number, and its `size_bytes` an `After` value."""
-        with suppress(StoreFailed):
-            self._session(frame.key).arriving.add(frame.offset)
-        try:
-            changes = self._read_batch(connection, frame.payload_bytes)
-        except OSError:
-            with suppress(StoreFailed):  # or later batches would wait for it
-                self._session(frame.key).fail("a batch never came")
-            raise
-        try:
-            self._session(frame.key).apply(frame.offset, frame.size_bytes, changes)
-        except StoreFailed:
-            if frame.size_bytes != After.NOTHING:  # else the next request hears of it
-                raise
-        if frame.size_bytes != After.NOTHING:
-            connection.send(Answer.OK)
-
-    def _read_batch(self, connection: Connection, size_bytes: int) -> memoryview:
-        if size_bytes > BUFFER_BYTES:
-            return memoryview(connection.read(size_bytes))
-        if not hasattr(self._thread, "buffer"):  # memory that is new costs more than the copy
-            self._thread.buffer = bytearray(BUFFER_BYTES)
-        connection.read_into(changes := memoryview(self._thread.buffer)[:size_bytes])
-        return changes
-
     def _digests(self, frame: Frame, payload: bytearray) -> bytes:
         session = self._session(frame.key)
         chunks = [int.from_bytes(payload[at : at + 8]) for at in range(0, len(payload), 8)]
@@ -741,16 +595,8 @@ class Secondaries:
         return self._folder(replica)
 
 
-def _undo_seal(folder: Path) -> Seal | None:
-    """The state before an unfinished update, unless a full drive has evicted it."""
-    with suppress(FileNotFoundError):
-        if name := (folder / PARTIAL).read_bytes():
-            return next((seal for seal in read_chain(folder).seals if seal.id.encode() == name), None)
-    return None
-
-
 def _undo_update(mirror: Secondary) -> None:
-    if undo := _undo_seal(mirror.local.folder):
+    if undo := undo_seal(mirror.local.folder):
         mirror.revert(undo.id)
         (mirror.local.folder / PARTIAL).unlink()
         sync_folder(mirror.local.folder)
@@ -770,10 +616,4 @@ def _failing() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise StoreFailed(_cause(error)) from error
-
-
-def _cause(error: Exception) -> str:
-    if isinstance(error, OSError):
-        return f"{DRIVE_REFUSES}: {error.strerror}"
-    return error.message if isinstance(error, LucError) else str(error)
+        raise StoreFailed(refusal_of(error)) from error

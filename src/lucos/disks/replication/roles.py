@@ -27,7 +27,8 @@ from lucos.disks.replicas.protocol import new_id
 from lucos.disks.replicas.read_repair import ReadRepair
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.recovery import Recovery
-from lucos.disks.replicas.secondaries import COUNTED, Secondaries
+from lucos.disks.replicas.secondaries import Secondaries
+from lucos.disks.replicas.session import COUNTED
 from lucos.disks.replicas.state import Known, State, forget_state, make_asynchronous, read_state, write_state
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue

@@ -19,7 +19,8 @@ from lucos.common.errors import LucError, Refused
 from lucos.disks.pools.read_errors import note_repair
 from lucos.disks.replicas.follower import FAILURES
 from lucos.disks.replicas.protocol import FLUSH_MAX_S, RemoteReplica, new_id
-from lucos.disks.replicas.secondaries import FENCED, PARTIAL, Secondaries
+from lucos.disks.replicas.secondaries import Secondaries
+from lucos.disks.replicas.session import FENCED, PARTIAL
 from lucos.disks.scrub.checksums import HEAD
 from lucos.disks.scrub.reader import DriveReader, Reading
 from lucos.images.stores.chunk_server import Handler, handler

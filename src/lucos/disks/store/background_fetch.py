@@ -20,7 +20,7 @@ from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.base_fetch import BaseFetch
 from lucos.disks.pools.layout import REPLICAS, is_mounted
-from lucos.disks.replicas.secondaries import COUNTED
+from lucos.disks.replicas.session import COUNTED
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.blobs.fetched import Fetched, plain

@@ -1,0 +1,197 @@
+"""The replica's end of a session: applies the batches of a `Link`."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Condition, local
+from time import monotonic
+
+import msgspec
+
+from lucos.common.atomic_files import sync_folder
+from lucos.common.errors import LucError
+from lucos.disks.mirrors.handover import unpack
+from lucos.disks.mirrors.local.chain import Seal, read_chain
+from lucos.disks.mirrors.secondary import Secondary
+from lucos.disks.replicas.protocol import (
+    CHANGE,
+    DRIVE_REFUSES,
+    STALLED_S,
+    After,
+    Kind,
+    Rebase,
+    Sealing,
+)
+from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
+from lucos.images.drive import measure_drive
+from lucos.images.stores.base import StoreFailed
+from lucos.images.stores.wire import Answer, Connection, Frame
+
+PARTIAL = "partial"
+"""Marker file: a resync has begun and not ended. It may name a seal of the replica's state before that."""
+FENCED = "sealed"
+"""Marker file: the replica was committed after its primary was lost, and refuses that primary's writes."""
+COUNTED = "counted"
+"""Marker file: the replica was recorded as in sync, so it may have the only copy of some writes."""
+PRECOPY = "precopy"
+"""Marker file with the name of the disk for whose migration the replica was made."""
+BUFFER_BYTES = 1 << 20
+_DATA, _HOLE, _REBASE, _SEALS = int(Kind.DATA), int(Kind.HOLE), int(Kind.REBASE), int(Kind.SEALS)
+_thread = local()
+
+
+class Session:
+    """Applies batches in the order of their numbers. Calls raise `StoreFailed` once it has ended."""
+
+    def __init__(self, name: str, mirror: Secondary) -> None:
+        self.name = name
+        self.mirror = mirror
+        self.used_s = monotonic()
+        self._write_back = WriteBack(mirror.fd)
+        self._changed = Condition()
+        self._applied = self._users = 0
+        self._ended = ""
+        self.arriving: set[int] = set()  # batch numbers
+        self._undo = [seal.id] if (seal := undo_seal(mirror.local.folder)) else []
+        self._first_copy = bool(self._undo) or not (mirror.local.folder / COUNTED).exists()
+
+    def apply(self, number: int, after: int, changes: memoryview) -> None:
+        with self._changed:
+            while not self._ended and self._applied != number - 1:
+                # Each batch that is applied wakes it. The connection of one that arrives limits its silence.
+                if not self._changed.wait(2 * STALLED_S) and self._applied + 1 not in self.arriving:
+                    self.fail("a batch never came")
+            self._check()
+            try:
+                # Other copies may have taken the space that was free when this one began.
+                if self._first_copy and measure_drive(self.mirror.local.folder).available_bytes < len(
+                    changes
+                ):
+                    raise OSError(errno.ENOSPC, "the rest is reserved for guests")
+                self._apply(changes)
+            except (OSError, LucError, ValueError, msgspec.MsgspecError) as error:
+                self.fail(refusal_of(error))
+                self._check()
+            self._applied = number
+            self.arriving.discard(number)
+            self._changed.notify_all()
+        if after >= After.FLUSH:
+            with self.using():
+                self.mirror.flush()
+                if after == After.IN_SYNC:
+                    self._first_copy = False
+                    (self.mirror.local.folder / PARTIAL).unlink(missing_ok=True)
+                    sync_folder(self.mirror.local.folder)
+                    if self._undo:
+                        self.mirror.seals.drop(self._undo.pop())
+                elif after == After.COUNTED and not (mark := self.mirror.local.folder / COUNTED).exists():
+                    mark.touch()
+                    sync_folder(mark.parent)
+
+    @contextmanager
+    def using(self) -> Iterator[None]:
+        with self._changed:
+            self._check()
+            self._users += 1
+        try:
+            yield
+        except OSError as error:
+            self.fail(refusal_of(error))
+            self._check()
+        finally:
+            with self._changed:
+                self._users -= 1
+                if self._ended:
+                    self._changed.notify_all()
+
+    def fail(self, why: str) -> None:
+        with self._changed:
+            self._ended = self._ended or why
+            self._changed.notify_all()
+
+    def end(self) -> None:
+        """End the session, and wait for its running calls."""
+        self.fail("another session has begun")
+        with self._changed:
+            self._changed.wait_for(lambda: not self._users)
+
+    def _check(self) -> None:
+        if self._ended:
+            raise StoreFailed(self._ended)
+        self.used_s = monotonic()
+
+    def _apply(self, changes: memoryview) -> None:
+        mirror, at, end, head = self.mirror, 0, len(changes), CHANGE.size
+        write, unpack_change = mirror.write, CHANGE.unpack_from
+        disk_bytes, block_bytes = mirror.size_bytes, mirror.local.block_bytes
+        while end - at >= head:
+            kind, offset, size_bytes = unpack_change(changes, at)
+            at += head
+            until = offset + size_bytes
+            if kind == _REBASE:
+                rebase = msgspec.msgpack.decode(changes[at : at + size_bytes], type=Rebase)
+                mirror.follow(rebase.base, unpack(rebase.modified, mirror.local.chunks))
+            elif kind == _SEALS:
+                self.seal(msgspec.msgpack.decode(changes[at : at + size_bytes], type=Sealing))
+            elif offset % block_bytes or not (until == disk_bytes or not until % block_bytes):
+                raise ValueError("a change is not of whole blocks")
+            elif not offset < until <= disk_bytes or (kind == _DATA and at + size_bytes > end):
+                raise ValueError("a change is not in the disk, or not in its batch")
+            elif kind == _DATA:
+                write(offset, changes[at : at + size_bytes])
+                if size_bytes >= LONG_BYTES:
+                    self._write_back.note(offset, size_bytes)
+            else:
+                mirror.clear(offset, size_bytes, punch=kind == _HOLE)
+                continue
+            at += size_bytes
+
+    def seal(self, sealing: Sealing) -> None:
+        self.mirror.seals.keep_only({*sealing.kept, *self._undo})
+        if sealing.seal:
+            self.mirror.seals.add(sealing.seal, lambda: sealing.modified)
+
+
+def receive_batch(session_of: Callable[[str], Session], connection: Connection, frame: Frame) -> None:
+    """Apply a batch. The frame's `offset` is the batch number, and its `size_bytes` an `After` value."""
+    with suppress(StoreFailed):
+        session_of(frame.key).arriving.add(frame.offset)
+    try:
+        changes = _read_batch(connection, frame.payload_bytes)
+    except OSError:
+        with suppress(StoreFailed):  # or later batches would wait for it
+            session_of(frame.key).fail("a batch never came")
+        raise
+    try:
+        session_of(frame.key).apply(frame.offset, frame.size_bytes, changes)
+    except StoreFailed:
+        if frame.size_bytes != After.NOTHING:  # else the next request hears of it
+            raise
+    if frame.size_bytes != After.NOTHING:
+        connection.send(Answer.OK)
+
+
+def _read_batch(connection: Connection, size_bytes: int) -> memoryview:
+    if size_bytes > BUFFER_BYTES:
+        return memoryview(connection.read(size_bytes))
+    if not hasattr(_thread, "buffer"):  # memory that is new costs more than the copy
+        _thread.buffer = bytearray(BUFFER_BYTES)
+    connection.read_into(changes := memoryview(_thread.buffer)[:size_bytes])
+    return changes
+
+
+def undo_seal(folder: Path) -> Seal | None:
+    """The state before an unfinished update, unless a full drive has evicted it."""
+    with suppress(FileNotFoundError):
+        if name := (folder / PARTIAL).read_bytes():
+            return next((seal for seal in read_chain(folder).seals if seal.id.encode() == name), None)
+    return None
+
+
+def refusal_of(error: Exception) -> str:
+    if isinstance(error, OSError):
+        return f"{DRIVE_REFUSES}: {error.strerror}"
+    return error.message if isinstance(error, LucError) else str(error)
