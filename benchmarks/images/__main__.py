@@ -34,6 +34,7 @@ PARTS: dict[str, Part] = {
     "fuse": mounted.show_fuse,
     "nbd": nbd.show_nbd,
     "drive": drive.show_drive,
+    "replicated": drive.show_replicated,
     "busy": drive.show_busy,
     "layers": layers.show_layers,
     "localseal": layers.show_seal,

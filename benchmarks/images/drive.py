@@ -1,6 +1,6 @@
 """A disk of a real disk service beside the same file opened by QEMU, with `qemu-img bench` and a cold cache.
 
-CPU is that of client and server together. LUC_BENCH_ROUNDS: how many runs.
+CPU is that of client and servers together. LUC_BENCH_ROUNDS: how many runs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from rich.table import Table
 from lucos.disks.mirrors.local.chain import DISK
 from lucos.disks.nbd.core.library import unavailable
 from lucos.images.plain_file import drop_cached
-from lucos.model.vm.durability import HOST
+from lucos.model.vm.durability import HOST, REPLICATED
 
 SIZE_BYTES = 1024 * MIB
 STEP_BYTES = 4096 * 1021
@@ -36,13 +36,18 @@ class Case(NamedTuple):
     options: str
     requests: int  # for each disk
     bar: float
+    cpu_max_us: float = 0.0
 
 
 ONE_DISK = {
     "4 KiB reads, depth 1": Case("-d 1", 8000, 0.5),
     "4 KiB reads, depth 32": Case("-d 32", 40_000, 0.4),
-    "4 KiB write and flush": Case("-d 1 -w --flush-interval 1", 2000, 0.5),
+    "4 KiB write and flush": Case("-d 1 -w --flush-interval 1", 2000, 0.6),
     "4 KiB writes, depth 32": Case("-d 32 -w", 40_000, 0.5),
+}
+REPLICATED_DISK = {
+    "4 KiB write and flush": Case("-d 1 -w --flush-interval 1", 2000, 0.3, 500),
+    "4 KiB writes, depth 32": Case("-d 32 -w", 40_000, 0.45, 50),
 }
 MANY_DISKS = {
     "4 KiB reads, depth 1": Case("-d 1", 2000, 0.9),
@@ -95,14 +100,18 @@ def measure(target: Target, case: Case, files: list[Path]) -> Run:
     return Run(requests / took_s, (used_s - start_cpu_s) / requests * 1e6)
 
 
-def compare(console: Console, cases: dict[str, Case], disks: int) -> None:
+def compare(console: Console, cases: dict[str, Case], disks: int, durability: str = HOST) -> None:
     if missing := unavailable():
         console.print(f"without the compiled core: {missing.reason}")
-    with three_hosts() as (host, *_), ExitStack() as servers:
+    with three_hosts() as (host, *others), ExitStack() as servers:
         size_bytes, numbers = SIZE_BYTES // disks, range(disks)
-        uris = [[host.attach(f"d{number}", f"ve.vm{number}", size_bytes, HOST)] for number in numbers]
+        uris = [[host.attach(f"d{number}", f"ve.vm{number}", size_bytes, durability)] for number in numbers]
         ours, files = Target(uris, host.pids), [host.folder / f"d{number}" / DISK for number in numbers]
         bench(ours, f"-w -d 1 -s {MIB} -S {MIB}", size_bytes // MIB)
+        if durability == REPLICATED:
+            other = host.protected("d0", others)
+            ours.pids.extend(other.pids)
+            files += other.replicas.glob(f"*/{DISK}")
         if disks == 1:
             name, peer = "the raw file", Target([["-i", "native", str(files[0])]], [])
         else:
@@ -125,10 +134,14 @@ def alternate(
             {each: measure(targets[each], case, files) for each in by_turns(targets, turn)}
             for turn in range(rounds(7 if len(targets[name].images) == 1 else 3))
         ]
-        runs = (Run(*map(median, zip(*(turn[each] for turn in turns), strict=True))) for each in targets)
+        runs = [Run(*map(median, zip(*(turn[each] for turn in turns), strict=True))) for each in targets]
         shown.add_row(title, *(f"{run.requests_s:9,.0f} {run.cpu_us:4.0f} µs" for run in runs))
         ratio = median(turn[ours].requests_s / turn[name].requests_s for turn in turns)
         verdict(console, f"{title}: {ratio:.2f} of {name} (at least {case.bar})", ratio >= case.bar)
+        if most_us := case.cpu_max_us:
+            verdict(
+                console, f"{title}: {runs[1].cpu_us:.0f} µs (at most {most_us})", runs[1].cpu_us <= most_us
+            )
     console.print(shown)
 
 
@@ -136,6 +149,12 @@ def show_drive(console: Console) -> None:
     """One disk beside a raw file."""
     if installed(console, "qemu-img"):
         compare(console, ONE_DISK, 1)
+
+
+def show_replicated(console: Console) -> None:
+    """A replicated disk beside a raw file. Both copies share a drive."""
+    if installed(console, "qemu-img"):
+        compare(console, REPLICATED_DISK, 1, REPLICATED)
 
 
 def show_busy(console: Console) -> None:

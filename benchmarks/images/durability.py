@@ -270,7 +270,7 @@ def targets(size_bytes: int) -> Iterator[dict[str, Target]]:
         with quorum(keys.with_name("peer"), keys, size_bytes) as peer:
             found = {
                 HOST: Target(local, host.pids),
-                REPLICATED: Target(uri, [*host.pids, other.pid]),
+                REPLICATED: Target(uri, [*host.pids, *other.pids]),
                 PEER: peer,
             }
             for target in found.values():
@@ -297,11 +297,10 @@ def show_durability(console: Console) -> None:
         cells = (map(median, zip(*(run[disk] for run in runs), strict=True)) for disk in disks)
         table.add_row(name, *(f"{writes_s:7,.0f} {cpu_us:6,.0f} us" for writes_s, cpu_us in cells))
     console.print(table)
-    for other, least in ((PEER, 0.9), (HOST, 0.4)):
-        for name, runs in found.items():
-            if other == PEER or CASES[name].pattern == "write":
-                ratio = median(run[REPLICATED].writes_s / run[other].writes_s for run in runs)
-                verdict(console, f"{name}: {ratio:.2f} of {other}, at least {least}", ratio >= least)
+    for name, runs in found.items():
+        ratio = median(run[REPLICATED].writes_s / run[PEER].writes_s for run in runs)
+        least = 1.5 if CASES[name].kib == 4 else 1.0
+        verdict(console, f"{name}: {ratio:.2f} of {PEER}, at least {least}", ratio >= least)
 
 
 class Guest:

@@ -2,11 +2,13 @@
  *
  * The input becomes a client's byte stream, and seeds a layered disk and the caller's reactions. Checked: each
  * request is answered or handed over once, a read has the right layer's data, and only allowed blocks change.
+ * A replica is sent the same input as frames.
  */
-#include "core.h"
+#include "channel.h"
 
 #include <assert.h>
 #include <endian.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <math.h>
 #include <pthread.h>
@@ -29,7 +31,8 @@ static int files[LAYERS], sockets[2];
 static uint8_t content[LAYERS][SIZE_BYTES], stream[STREAM_BYTES], inbox[INBOX_BYTES];
 static uint64_t masks[CHUNKS_MAX][LAYERS], numbers[LAYERS];
 static double touched[CHUNKS_MAX];
-static size_t stream_bytes, reads, writes, notes;
+static size_t stream_bytes, reads, writes, notes, flushes;
+static bool replicated, granted;
 static unsigned seed, shift, piece_bytes;
 
 static unsigned choose(unsigned count)
@@ -85,7 +88,7 @@ static void make_stream(const uint8_t *in, size_t left)
             stream_bytes += raw, in += raw, left -= raw;
             continue;
         }
-        uint32_t command = in[0] < 240 ? in[0] % 2 : in[1], unit = in[1] % 4 ? 4096 : 1;
+        uint32_t command = in[0] < 200 ? in[0] % 2 : in[0] < 240 ? 3 : in[1], unit = in[1] % 4 ? 4096 : 1;
         uint32_t length = (in[2] == 255 ? in[3] * 5 : in[3] % 18) * unit, data = command == 1 ? length : 0;
         uint64_t offset = (in[4] << 8 | in[5]) % (command ? 300 : 1290) * 4096 - (unit == 1 ? in[6] : 0);
         for (unsigned count = in[7] < 240 ? 1 : in[6] * 3; count; count--, offset += length) {
@@ -148,13 +151,29 @@ static void *check_replies(void *nothing)
 
 static size_t check_notes(struct map *map)
 {
-    struct note taken[NOTES_MAX];
-    unsigned count = map_take_notes(map, taken);
-    for (struct note *note = taken; note < taken + count; note++)
+    static struct writes taken;
+    size_t used = 0;
+    map_take_writes(map, &taken);
+    for (struct note *note = taken.notes; note < taken.notes + taken.note_count; note++) {
         for (uint64_t at = note->begin; at < note->end; at = block_end(at))
             assert(at < WRITABLE_BYTES && layer_at(at) == 0);
-    notes += count;
-    return count;
+        if (replicated) {
+            const struct change *change = (void *)(taken.changes + used);
+            uint64_t begin = be64toh(change->offset), size_bytes = be32toh(change->size_bytes);
+            assert(block_end(begin) == block_end(note->begin) && begin + size_bytes == block_end(note->end - 1));
+            used += sizeof *change + size_bytes;
+        }
+    }
+    assert(used == taken.changes_bytes || (taken.sync_error && !replicated));
+    notes += taken.note_count;
+    return taken.note_count;
+}
+
+static int sync_or_fail(int fd)
+{
+    assert(fd == files[0] && granted);
+    errno = EIO;
+    return choose(20) ? flushes++, 0 : -1;
 }
 
 static void reset(struct map *map)
@@ -176,7 +195,7 @@ static void allow(struct map *map, uint64_t offset, uint32_t length)
         for (unsigned at = 0; at < 4 && first + at < CHUNKS_MAX; at++)
             rows[layer][1 + at] = masks[first + at][layer];
     if (choose(2))
-        map_prefill(map, first, 4, (uint64_t *)rows, LAYERS);
+        map_prefill(map, first, 4, (uint64_t *)rows, LAYERS, (first + 4) << shift <= WRITABLE_BYTES);
 }
 
 /* Plays Python. Returns the number of requests that were handed over. */
@@ -192,8 +211,14 @@ static size_t serve(struct connection *connection, struct cursor *cursor)
         if (event == EVENT_MISS) {
             allow(cursor->map, be64toh(header->offset), be32toh(header->length));
             cursor->retry = true, revoked = false;
+            if (granted) {
+                check_notes(cursor->map);
+                map_grant_flushes(cursor->map, files[0], NULL, INFINITY, INFINITY);
+            }
         } else if (event == EVENT_REQUEST && request_bytes(header)) {
             cursor->begin += request_bytes(header), handed++;
+            if (be32toh(header->command) == 3)
+                map_flush(cursor->map);
             cursor->header_only = !choose(4);
         } else if (event == EVENT_REQUEST) {
             cursor->begin = cursor->end, stopping = cursor->draining = true;
@@ -213,6 +238,36 @@ static size_t serve(struct connection *connection, struct cursor *cursor)
     }
 }
 
+/* Each 8 bytes of input make a batch of one change, and may damage a byte of its head. */
+static void serve_replica(struct map *map, const uint8_t *in, size_t left)
+{
+    static uint8_t buffer[3 * 4096], frame[HEAD_MAX_BYTES + sizeof(struct change) + 3 * 4096];
+    int ends[2];
+    assert(!socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, ends));
+    struct channel primary = {.socket = ends[0], .key = "key", .key_bytes = 3}, sender = primary;
+    for (size_t head = head_bytes(&sender); left >= 8 && sender.number < 10; in += 8, left -= 8, sender.number++) {
+        uint32_t offset = in[0] * 2 * 4096, length = (1 + in[1] % 3) * 4096;
+        struct change change = {CHANGE_DATA, htobe64(offset), htobe32(length)};
+        allow(map, offset, length);
+        channel_next_head(&sender, sizeof change + length, frame);
+        memcpy(frame + head, &change, sizeof change);
+        frame[in[2]] ^= in[3];
+        assert(write(ends[1], frame, head + sizeof change + length) > 0);
+    }
+    shutdown(ends[1], SHUT_WR);
+    granted = true, flushes = 0;
+    map_grant_flushes(map, files[0], NULL, INFINITY, INFINITY);
+    struct batch last = {0};
+    replica_serve(map, &primary, &(bool){false}, buffer, sizeof buffer, &last);
+    ssize_t answered_bytes = read(ends[1], frame, sizeof frame);
+    /* A damaged head may announce an empty batch, which needs no sync. */
+    assert(MAX(answered_bytes, 0) / sizeof(struct frame) == primary.number && primary.number - flushes <= 1);
+    assert(!primary.unanswered || (last.read_bytes <= last.size_bytes && last.size_bytes <= sizeof buffer));
+    check_notes(map);
+    close(ends[0]);
+    close(ends[1]);
+}
+
 int LLVMFuzzerTestOneInput(const uint8_t *input, size_t size)
 {
     if (size < sizeof seed)
@@ -223,13 +278,15 @@ int LLVMFuzzerTestOneInput(const uint8_t *input, size_t size)
     make_disk();
     make_stream(input + sizeof seed, size - sizeof seed);
     piece_bytes = stream_bytes / (1 + choose(40)) + 1;
-    reads = writes = notes = 0;
+    reads = writes = notes = flushes = 0;
+    replicated = choose(2), granted = choose(2), drive_sync = sync_or_fail;
     assert(!socketpair(AF_UNIX, SOCK_STREAM, 0, sockets));
     struct cursor cursor = {.map = map_new(SIZE_BYTES, shift)};
     bool writable = choose(8);
     struct connection *connection = connection_new(sockets[0], &cursor, inbox, true, writable);
     assert(cursor.map && connection);
     reset(cursor.map);
+    map_set_replicated(cursor.map, replicated);
     pthread_t sender, checker;
     assert(!pthread_create(&sender, NULL, send_stream, NULL) && !pthread_create(&checker, NULL, check_replies, NULL));
     size_t handed = serve(connection, &cursor);
@@ -239,7 +296,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *input, size_t size)
     pthread_join(sender, NULL);
     pthread_join(checker, NULL);
     check_notes(cursor.map);
-    assert(reads + writes + handed == count_requests() && notes == writes && (writable || !writes));
+    assert(reads + writes + handed == count_requests() && (writable || !writes));
+    assert(granted ? notes + flushes <= writes : notes == writes);
+    serve_replica(cursor.map, input + sizeof seed, size - sizeof seed);
     connection_free(connection);
     map_free(cursor.map);
     close(sockets[0]);

@@ -26,6 +26,8 @@ def choose_loop(name: str, patch: pytest.MonkeyPatch) -> None:
 class MappedFile(PlainFile):
     """A plain file that the core may serve."""
 
+    is_replicated = False
+
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self.block_map = BlockMap(self, CHUNK_BYTES)
@@ -39,10 +41,13 @@ class MappedFile(PlainFile):
     def overwritable(self, chunk: int, begin: int, end: int) -> bool:
         return True
 
+    def group_overwritable(self, first: int, count: int) -> bool:
+        return True
+
     def access_times(self) -> memoryview:
         return memoryview(bytearray(8 * (self.size_bytes // CHUNK_BYTES + 1)))
 
-    def note_writes(self, ranges: Iterable[tuple[int, int]]) -> None:
+    def note_writes(self, *_) -> None:
         pass
 
     def shorten_notes(self) -> None:

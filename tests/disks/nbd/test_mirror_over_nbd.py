@@ -23,6 +23,7 @@ from lucos.disks.nbd.core import library
 from lucos.disks.nbd.server import Export, NbdServer
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.plain_file import drop_cached
+from support.images.core_calls import route_core_calls
 from support.images.medium import Medium
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import QUIET, run
@@ -220,6 +221,7 @@ def test_contested_requests_each_wait_for_a_turn(guest: Guest, monkeypatch: pyte
 @pytest.mark.parametrize("before", ["a read", "a long write", "many writes"])
 def test_a_slow_flush_holds_up_no_read(guest: Guest, monkeypatch: pytest.MonkeyPatch, before: str) -> None:
     begun, done = Event(), Event()
+    route_core_calls(monkeypatch)
     monkeypatch.setattr(os, "fdatasync", lambda _: None)
     for _ in range(3):
         assert guest.flush() == 0

@@ -16,7 +16,7 @@ import pytest
 from lucos.common.errors import Unreachable
 from lucos.disks.guest import inventory
 from lucos.disks.guest.attachment import Attach
-from lucos.disks.replicas import chunk_copy, follower, secondaries
+from lucos.disks.replicas import chunk_copy, follower, secondaries, session
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.drive import Drive
@@ -234,15 +234,15 @@ def test_resumed_copies_are_exact_amid_other_faults(
 
 
 def test_a_flush_waits_for_a_batch_that_is_still_arriving(story, monkeypatch) -> None:
-    read_batch, delays_s = secondaries.Secondaries._read_batch, [2.0]
+    read_batch, delays_s = session._read_batch, [2.0]
 
-    def slowly(self, connection, size_bytes):
+    def slowly(connection, size_bytes, read_bytes):
         if size_bytes and delays_s:
             time.sleep(delays_s.pop())  # the link's delay
-        return read_batch(self, connection, size_bytes)
+        return read_batch(connection, size_bytes, read_bytes)
 
-    monkeypatch.setattr(secondaries.Secondaries, "_read_batch", slowly)
-    monkeypatch.setattr(secondaries, "STALLED_S", 0.75)
+    monkeypatch.setattr(session, "_read_batch", slowly)
+    monkeypatch.setattr(session, "STALLED_S", 0.75)
     story.cable.limit_bytes = inf
     story.copy_until("in sync")
     assert story.cable.carried_bytes < SIZE + chunk_copy.BATCH_BYTES, "a batch was sent twice"

@@ -19,6 +19,9 @@ from lucos.disks.guest.image_tasks import ImageTasks
 from lucos.disks.guest.seals import Seals
 from lucos.disks.guest.uploads import Uploads
 from lucos.disks.migration.disk_transfer import disk_handlers
+from lucos.disks.mirrors.local import activity_log
+from lucos.disks.nbd import protocol as wire
+from lucos.disks.nbd.core import block_map
 from lucos.disks.nbd.server import NbdServer
 from lucos.disks.pools.layout import in_all_pools
 from lucos.disks.pools.mover import PoolMover
@@ -36,12 +39,14 @@ from lucos.storage.backups.sealed_disks import seal_reader
 from support.images.medium import Medium
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import read
+from support.images.nbd_client import Client
 
 CHUNK, CELL, CELLS = 4096, 512, 24
 ROOT, DATA = "shop.db", "data+disk"
 ACTIONS = {
     "write": 30,
     "flush": 15,
+    "commit_to_a_log": 15,
     "write_on_a_full_disk": 2,
     "flush_on_a_broken_disk": 2,
     "checkpoint": 3,
@@ -62,6 +67,8 @@ ACTIONS = {
 
 
 class Host:
+    certificates = None
+
     def __init__(self, folder: Path, blobs: Blobs, disks: str = "disks") -> None:
         self.name, self.folder, self.blobs, self.disks_dir = folder.name, folder, blobs, folder / disks
         folder.mkdir()
@@ -69,13 +76,13 @@ class Host:
 
     def start(self) -> None:
         def dial(address: str) -> Dialler:
-            return Dialler("127.0.0.1", int(address.rpartition(":")[2]), None, Timeouts())
+            return Dialler("127.0.0.1", int(address.rpartition(":")[2]), self.certificates, Timeouts())
 
         self._stack = stack = ExitStack()
         handlers: dict[int, Handler] = {}
         nbd = stack.enter_context(closing(NbdServer([], f"unix:{self.folder}/nbd")))
         self.peers = stack.enter_context(closing(Peers(self.name)))
-        server = ChunkServer("127.0.0.1", 0, handlers)
+        server = ChunkServer("127.0.0.1", 0, handlers, self.certificates)
         self.peer, self.address = Peer(self.name, "127.0.0.1", server.port), f"127.0.0.1:{server.port}"
         self.disks = GuestDisks(self.disks_dir, self.blobs, nbd, self.address, dial, self.peers)
         stack.callback(self.disks.close)
@@ -148,6 +155,7 @@ class VmHistory:
     def __init__(self, chance: Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.chance, self.patch, self.medium = chance, patch, Medium(patch, chance)
         hurry(patch)
+        patch.setattr(block_map, "SLOW_FLUSH_S", 600.0)
         patch.setattr(link, "BATCH_BYTES", chance.choice((CELL, 1 << 16)))
         self.blobs = Blobs([MemoryStore()])
         blob = self.blobs.create(chunk_bytes=CHUNK)
@@ -251,6 +259,25 @@ class VmHistory:
             if self.replicated:
                 model.loss = model.copy()
 
+    def commit_to_a_log(self) -> None:
+        """Overwrites and flushes over NBD, which the core serves. The next action finds it at work."""
+        vm, name = self.chance.choice([*self.names.items()])
+        model = self.models[vm]
+        at = self.chance.randrange(len(model.now))
+        with Client(f"{self.host.folder}/nbd") as guest, self.patch.context() as patch:
+            patch.setattr(activity_log, "REST_S", 0.2)  # else each flush pauses the writes
+            guest.choose(name)
+            for _ in range(self.chance.randrange(2, 8)):
+                assert guest.ask(wire.FLUSH).error == 0
+                model.crash = model.copy()
+                if self.replicated:
+                    model.loss = model.copy()
+                value = next(self._numbers) % 255
+                assert guest.ask(wire.WRITE, at * CELL, CELL, bytes([value]) * CELL).error == 0
+                model.now[at] = {value}
+                model.crash[at].add(value)
+                model.loss[at].add(value)
+
     def write_on_a_full_disk(self) -> None:
         self.medium.full = True
         with suppress(OSError):
@@ -264,6 +291,7 @@ class VmHistory:
         for mirror in self.host.disks.mirrors():
             with mirror._unflushed._syncing:
                 pass
+            mirror.block_map.revoke_flushes()  # the core does not sync a disk without changes
         self.medium.broken = True
         with pytest.raises(OSError):
             self.flush()

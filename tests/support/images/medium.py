@@ -19,6 +19,7 @@ import pytest
 from lucos.disks.mirrors.local import activity_log
 from lucos.disks.mirrors.local.chain import layer_file, read_chain
 from lucos.images import plain_file
+from support.images.core_calls import route_core_calls
 
 PAGE = 512
 FILES = ("disk", "flushed", "masks", "states", "activity")
@@ -44,6 +45,7 @@ class Medium:
         # So that regions of the activity log cool within a test.
         patch.setattr(activity_log, "REGION_BYTES", 4096)
         patch.setattr(activity_log, "REST_S", 0.0)
+        route_core_calls(patch)
         patch.setattr(os, "pwrite", self._write)
         patch.setattr(os, "fdatasync", self._sync)
         patch.setattr(os, "fsync", lambda _fd: None)

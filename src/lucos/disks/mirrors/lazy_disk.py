@@ -6,7 +6,7 @@ import errno
 import logging
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import groupby
@@ -23,7 +23,9 @@ from lucos.disks.mirrors.local.eviction import Eviction
 from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, WHOLE
 from lucos.disks.mirrors.local.unflushed import NOTES_MAX, Unflushed
 from lucos.disks.mirrors.write_gate import Gate
-from lucos.disks.nbd.core.block_map import BlockMap
+from lucos.disks.nbd.core import block_map
+from lucos.disks.nbd.core.block_map import BlockMap, Range
+from lucos.disks.nbd.core.channel import Channel
 from lucos.images.disk import Extent
 from lucos.images.drive import unreserved_bytes
 from lucos.images.plain_file import splice_all, write_all, zero_range
@@ -35,6 +37,8 @@ AHEAD_S = 1.0
 """Neighbouring chunks first read within this time of each other belong to one sequential read."""
 AWAY_S = 30.0
 """How long a read waits for an unreachable store before it fails."""
+GRANT_S = 2.0
+"""How long the core flushes by itself. Then a flush in Python does the periodic work."""
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +52,15 @@ class Tap(Protocol):
 
     def flush(self, local: Callable[[], None]) -> bool:
         """Run a guest's flush; `local` flushes this host. Returns whether all replicas are in sync."""
+
+
+class Replication(Tap, Protocol):
+    """A tap that hears of the core's writes later: before the next change, flush or pause in Python."""
+
+    def write_batch(self, ranges: Sequence[Range], changes: memoryview) -> None: ...
+
+    def lend(self, grant: Callable[[Channel | None], None]) -> None:
+        """Call `grant` if the core may flush, with the connection that must confirm each flush."""
 
 
 class _Change(NamedTuple):
@@ -95,7 +108,9 @@ class LazyDisk(ABC):
         self._activity = local.activity
         self._used, self._region_shift = local.activity.used, local.activity.shift
         self._tap: Tap | None = None
-        self._last_tap: Tap | None = None
+        self._last_tap: Replication | None = None
+        self._replication: Replication | None = None  # the tap, unless the disk is watched
+        self._has_written = False  # in Python, since the last flush
         self._watchers: list[Callable[[int, int], None]] = []
         self._shift = local.chunk_bytes.bit_length() - 1
         self._run_max = 2 * max(1, AHEAD_BYTES // local.chunk_bytes)
@@ -179,16 +194,37 @@ class LazyDisk(ABC):
         return [(it.fd, it.blocks.pages[page][at : at + count].tobytes()) for it in self._layers.stack[::-1]]
 
     def overwritable(self, chunk: int, begin: int, end: int) -> bool:
-        if self._gate.shut or self._tap or self._states[chunk] != DIRTY or chunk in self._local.failed:
+        if self._gate.shut or self._tap is not self._replication:
+            return False
+        if self._states[chunk] != DIRTY or chunk in self._local.failed:
             return False
         missing = self._local.touched(chunk, begin, end) & ~self._layers.top.blocks[chunk]
         return not missing and bool(self._used[chunk >> self._region_shift])
 
+    def group_overwritable(self, first: int, count: int) -> bool:
+        last = min(first + count, self._local.chunks) - 1
+        return not self._local.failed and self._is_hot_and_dirty(first, last)
+
+    @property
+    def is_replicated(self) -> bool:
+        return self._replication is not None
+
+    @property
+    def has_durable_masks(self) -> bool:
+        return self._layers.top.is_recorded
+
     def access_times(self) -> memoryview[float]:
         return self._touched
 
-    def note_writes(self, ranges: Iterable[tuple[int, int]]) -> None:
-        self._notes.extend(ranges)
+    def note_writes(self, ranges: Sequence[Range], changes: memoryview, sync_error: int) -> None:
+        self._unflushed.note_core_writes(ranges, changes, sync_error)
+        if self._replication:
+            self._replication.write_batch(ranges, changes)
+
+    def _begin_change(self) -> None:
+        """Inside the gate, before a change in Python."""
+        self._has_written = True
+        self.block_map.collect()
 
     def shorten_notes(self) -> None:
         self._unflushed.shorten()
@@ -229,6 +265,7 @@ class LazyDisk(ABC):
                 )
                 or self._is_overwrite(offset, end)
             ):
+                self._begin_change()
                 try:
                     write_all(self.fd, offset, data)
                 except OSError:
@@ -292,8 +329,11 @@ class LazyDisk(ABC):
             on_top = not self._local.touched(first, offset, end) & ~top[first]
         else:
             on_top = top.whole(first, last)
+        return on_top and self._is_hot_and_dirty(first, last)
+
+    def _is_hot_and_dirty(self, first: int, last: int) -> bool:
         hot = 0 not in self._used[first >> self._region_shift : (last >> self._region_shift) + 1]
-        return on_top and hot and self._masks.dirty(first, last)
+        return hot and self._masks.dirty(first, last)
 
     def splice(self, offset: int, size_bytes: int, pipe: int) -> bool:
         end = offset + size_bytes
@@ -302,6 +342,7 @@ class LazyDisk(ABC):
         try:
             if self._gate.shut or self._tap or not self._is_overwrite(offset, end):
                 return False
+            self._begin_change()
             splice_all(self.fd, offset, size_bytes, pipe)
             self._note((offset, end))
             self._touched[first] = self._touched[last] = monotonic()
@@ -329,7 +370,11 @@ class LazyDisk(ABC):
         self._modify(offset, offset + size_bytes, change)
 
     def flush(self) -> None:
-        rested = self._rested() if monotonic() >= self._activity.due_s else []
+        if self.has_durable_masks and self.block_map.flush():
+            return
+        began_s, had_written, self._has_written = monotonic(), self._has_written, False
+        self.block_map.collect()
+        rested = self._rested() if began_s >= self._activity.due_s else []
         if (tap := self._tap) is None:
             self._flush_here()
         elif not tap.flush(self._flush_here):
@@ -337,12 +382,21 @@ class LazyDisk(ABC):
         if rested and self._masks.sync():
             with suppress(OSError):  # then they stay hot
                 self._activity.cool(rested)
+        if self.block_map.is_writing and not had_written and monotonic() - began_s < block_map.SLOW_FLUSH_S:
+            self._unflushed.if_flushed(self._grant_flushes)
+
+    def _grant_flushes(self) -> None:
+        grant = partial(self.block_map.grant_flushes, monotonic() + GRANT_S)
+        if self._replication:
+            self._replication.lend(grant)
+        else:
+            grant()
 
     def _flush_here(self) -> None:
         self._unflushed.flush()
         self._eviction.flushed()
 
-    def tap(self, tap: Tap | None) -> None:
+    def tap(self, tap: Replication | None) -> None:
         """Tell `tap` of all changes from now on."""
         self._last_tap = tap
         self._chain_taps()
@@ -360,10 +414,11 @@ class LazyDisk(ABC):
 
     def _chain_taps(self) -> None:
         with self._gate.closed():
-            tap = self._last_tap
+            last = self._last_tap
+            tap: Tap | None = last
             for note in [*self._watchers]:
                 tap = _Watcher(note, tap)
-            self._tap = tap
+            self._tap, self._replication = tap, last if tap is last else None
 
     def kept_open(self) -> AbstractContextManager[None]:
         """For writes on behalf of another host. Raises `OSError` if the disk is closed. Not reentrant."""
@@ -453,6 +508,7 @@ class LazyDisk(ABC):
             return True
 
     def _change_chunk(self, chunk: int, offset: int, end: int, change: _Change) -> None:
+        self._begin_change()
         if not self._used[chunk >> self._region_shift]:
             self._activity.heat(chunk, chunk)
             self._masks.visit(chunk)

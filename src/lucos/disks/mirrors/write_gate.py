@@ -30,6 +30,10 @@ class Gate:
     def ended(self) -> bool:
         return self._ended
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self.shut or self._inside)
+
     def leave(self) -> None:
         self._inside.pop()
         if self.shut:

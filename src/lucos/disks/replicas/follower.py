@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import dropwhile
 from threading import Lock, Thread
 from time import monotonic
@@ -14,10 +14,13 @@ from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.handover import pack
 from lucos.disks.mirrors.local.chain import Seal
+from lucos.disks.nbd.core.block_map import Range
+from lucos.disks.nbd.core.channel import Channel
 from lucos.disks.pools.shared import proven
 from lucos.disks.replicas.bitmap import Bitmap
 from lucos.disks.replicas.link import Link
 from lucos.disks.replicas.protocol import (
+    CHANGE,
     DRIVE_REFUSES,
     FLUSH_MAX_S,
     RESUME_MAX_S,
@@ -100,22 +103,35 @@ class Follower:
         return monotonic() - self.heard_s < kept_s
 
     def change(self, kind: int, offset: int, size_bytes: int, data: Data = b"") -> None:
+        self.change_many(((offset, offset + size_bytes),), data, CHANGE.pack(kind, offset, size_bytes))
+
+    def change_many(self, ranges: Sequence[Range], changes: Data, head: bytes = b"") -> None:
+        """`head` and `changes` together are the batch that changes these ranges."""
         if self.diskless:
             return
-        first, last = offset >> self._shift, (offset + size_bytes - 1) >> self._shift
+        shift = self._shift
         with self.lock:
             link = self.link
             if link is None or link.replay_bytes or link.detached:
-                self.behind.mark(first, last + 1)
+                for begin, end in ranges:
+                    self.behind.mark(begin >> shift, ((end - 1) >> shift) + 1)
                 return
-            link.changes = link.pending[first] = count = link.changes + 1
-            if last != first:
-                link.pending.update(dict.fromkeys(range(first, last + 1), count))
+            link.changes = count = link.changes + 1
+            pending = link.pending
+            for begin, end in ranges:
+                pending[first := begin >> shift] = count
+                if (last := (end - 1) >> shift) != first:
+                    pending.update(dict.fromkeys(range(first, last + 1), count))
             try:
-                link.add(kind, offset, size_bytes, data)
+                link.add(head, changes)
             except OSError as error:
                 link.cut()
                 self._drop(link, error)
+
+    def lend(self, grant: Callable[[Channel], None]) -> None:
+        with self.lock:
+            if self.link:
+                self.link.lend(grant, self.mirror.block_map.revoke_flushes)
 
     def connect(self, new_bytes: int | None = None) -> Link:
         """Start a session. The replica is in sync only after a `Resync`. Raises one of `FAILURES`."""

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import socket
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
 
 import msgspec
 
-from lucos.disks.replicas.protocol import CHANGE, After, BlockRead, Opening, RemoteReplica
+from lucos.disks.nbd.core.channel import Channel, channel_of
+from lucos.disks.nbd.core.library import CHANGES_MAX_BYTES
+from lucos.disks.replicas.protocol import After, BlockRead, Opening, RemoteReplica
 from lucos.images.stores.base import Data
 from lucos.images.stores.wire import Connection, Op
 
@@ -28,8 +31,9 @@ IDLE_S = 60.0
 class Link:
     """A session with a replica. Unusable once a call has raised `OSError` or `LucError`.
 
-    `add`, `take` and `prune` need the follower's lock. `pending` maps chunks that may not be durable on the
-    replica to the value of `changes` at their last change. Changes up to `confirmed` are durable.
+    `add`, `take`, `number`, `lend` and `prune` need the follower's lock. `pending` maps chunks that may not
+    be durable on the replica to the value of `changes` at their last change.
+    Changes up to `confirmed` are durable.
     """
 
     def __init__(self, remote: RemoteReplica, opening: Opening) -> None:
@@ -49,16 +53,17 @@ class Link:
         """What is left to send while the replica gets older seals, and therefore no changes of the guest."""
         self.detached = False
         """The update of an asynchronous replica is complete, so it gets no more changes."""
-        self._batch = memoryview(bytearray(BATCH_BYTES + CHANGE.size + PIECE_BYTES))
+        self._batch = memoryview(bytearray(BATCH_BYTES + CHANGES_MAX_BYTES))
+        self._loan: tuple[Connection, Channel, Callable[[], None]] | None = None
         self._used = self._number = 0
         self.pending: dict[int, int] = {}
         self.changes = self.confirmed = self.pruned = 0
         self.flushed_s = monotonic()
 
-    def add(self, kind: int, offset: int, size_bytes: int, data: Data) -> None:
-        """Put a change of the guest into the next batch."""
-        begin = self._used + CHANGE.size
-        CHANGE.pack_into(self._batch, self._used, kind, offset, size_bytes)
+    def add(self, head: bytes, data: Data) -> None:
+        """Put changes of the guest into the next batch."""
+        begin = self._used + len(head)
+        self._batch[self._used : begin] = head
         self._used = end = begin + len(data)
         self._batch[begin:end] = data
         if end >= BATCH_BYTES:
@@ -75,8 +80,32 @@ class Link:
 
     def number(self) -> int:
         """Allocate the next batch number. The caller must send that batch."""
+        self._recall()
         self._number += 1
         return self._number
+
+    def lend(self, grant: Callable[[Channel], None], revoke: Callable[[], None]) -> None:
+        """If all changes are confirmed, let the core send the next batches, until a caller needs a number."""
+        if self._loan or not self.in_sync or self.confirmed != self.changes:
+            return
+        if not (connection := self._take_spare()):
+            return
+        if channel := channel_of(connection, self._key, self._number):
+            self._loan = connection, channel, revoke
+            grant(channel)
+        else:
+            self.give_back(connection)
+
+    def _recall(self) -> None:
+        """The next batch repeats the changes of an unanswered one, and hears of a failed session."""
+        if not self._loan:
+            return
+        (connection, channel, revoke), self._loan = self._loan, None
+        revoke()
+        self._number = channel.number
+        if channel.broken:  # the caller's send then fails, and ends the session
+            self.cut()
+        (self.discard if channel.unanswered else self.give_back)(connection)
 
     def send(self, connection: Connection, number: int, after: After, changes: Data) -> None:
         connection.send(Op.REPLICA_WRITE, self._key, number, after, changes)
@@ -114,9 +143,7 @@ class Link:
 
     def borrow(self) -> Connection:
         """A connection for the caller alone, until it is given back or discarded."""
-        with suppress(IndexError):
-            while monotonic() - (connection := self._spare.pop()).used_s > IDLE_S:
-                self.discard(connection)
+        if connection := self._take_spare():
             return connection
         connection = self._remote.connect()
         self._connections.add(connection)
@@ -124,6 +151,13 @@ class Link:
             self.discard(connection)
             raise ConnectionError("the session has ended")
         return connection
+
+    def _take_spare(self) -> Connection | None:
+        with suppress(IndexError):
+            while monotonic() - (connection := self._spare.pop()).used_s > IDLE_S:
+                self.discard(connection)
+            return connection
+        return None
 
     def give_back(self, connection: Connection) -> None:
         connection.used_s = monotonic()
@@ -144,6 +178,7 @@ class Link:
 
     def close(self) -> None:
         """Close the connections. Call after `cut`, holding the follower's lock."""
+        self._recall()
         self.discard(self._stream)
         self._discard_spare()
 

@@ -24,6 +24,8 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import COOLED, HOT, UNSURE
 from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
+from lucos.disks.nbd.core.block_map import Range
+from lucos.disks.nbd.core.channel import Channel
 from lucos.disks.pools.layout import shared_pool_of
 from lucos.disks.replicas.bitmap import DIFFERS, SUSPECT
 from lucos.disks.replicas.choice import Policy, Rank, candidates, rank
@@ -148,6 +150,17 @@ class Primary:
         if size_bytes >= LONG_BYTES:
             self._write_back.note(offset, size_bytes)
 
+    def write_batch(self, ranges: Sequence[Range], changes: memoryview) -> None:
+        with self._reading:
+            for follower in self._followers:
+                follower.change_many(ranges, changes)
+
+    def lend(self, grant: Callable[[Channel | None], None]) -> None:
+        """No follower but the lent one hears of the writes that the core flushes."""
+        followers = self._followers
+        if len(followers) == 1 and followers[0].record and not (self._strays or self._shared):
+            followers[0].lend(grant)
+
     def zero(self, offset: int, size_bytes: int, punch: bool) -> None:
         end = offset + size_bytes
         first = min(offset + -offset % self._block_bytes, end)
@@ -160,6 +173,7 @@ class Primary:
     def _read_back(self, begin: int, end: int) -> None:
         """Send the whole blocks that a range touches, as the file has them."""
         if begin < end and self._followers:
+            self.mirror.block_map.collect()  # the core may have read the same blocks before this change
             end = min(end + -end % self._block_bytes, self.mirror.size_bytes)
             for at in range(begin - begin % self._block_bytes, end, PIECE_BYTES):
                 with self._reading:
@@ -436,7 +450,7 @@ class Primary:
             self.cancel()
         if self._paused and not self._paused.is_resumable:
             self._discard_paused()
-            if self.is_idle:  # a tap keeps the guest's writes off the fast path
+            if self.is_idle:  # a tap keeps the guest's flushes off the fast path
                 self.mirror.tap(None)
 
     def hand_over(self, replica: str) -> HandoverResult:
@@ -481,6 +495,7 @@ class Primary:
             if self._closing.is_set() or monotonic() < self._superseded_s:
                 return
             self._expire_precopy()
+            self.mirror.block_map.collect()
             for follower in self._followers:
                 if link := follower.link:
                     self._tend(follower, link)
@@ -673,6 +688,7 @@ class Primary:
         follower.precopy_of = "" if replica else self.mirror.local.folder.name
         follower.asynchronous = replica and self.is_asynchronous
         self._followers += (follower,)  # first, so that it gets each change that the states lack
+        self.mirror.block_map.collect()
         flags = self.mirror.local.masks.flags(DIRTY, FROZEN, TAKEN, ELSEWHERE, LOST)
         with follower.lock:
             follower.behind.load(flags)
@@ -783,6 +799,7 @@ class Primary:
 
     def _end(self) -> list[Follower]:
         """End all sessions. Returns the followers that confirmed all changes."""
+        self.mirror.block_map.collect()
         receipts = [(follower, follower.begin_flush()) for follower in self._followers]
         answered = [follower for follower, receipt in receipts if receipt()]
         self._closing.set()

@@ -6,12 +6,12 @@ import secrets
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from enum import IntEnum
-from struct import Struct
 
 import msgspec
 
 from lucos.disks.guest.folders import Label
 from lucos.disks.mirrors.local.chain import Seal
+from lucos.disks.nbd.core.block_map import CHANGE as CHANGE
 from lucos.disks.pools.shared import Location
 from lucos.images.blobs import Version
 from lucos.images.stores.base import StoreFailed
@@ -19,8 +19,6 @@ from lucos.images.stores.wire import Connection, Dialler, Op
 from lucos.model.ready import ready
 from lucos.model.vm.pools import DEFAULT_POOL
 
-CHANGE = Struct(">BQI")
-"""Begins each change in a batch: its `Kind`, an offset and a size. Both are whole blocks."""
 STALLED_S, FLUSH_MAX_S = 20.0, 600.0
 """How long a guest waits for the other host's drive, and how long any other flush may take."""
 DEAD_S = 8.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -16,6 +17,7 @@ from lucos.common.errors import LucError
 from lucos.disks.mirrors.handover import unpack
 from lucos.disks.mirrors.local.chain import Seal, read_chain
 from lucos.disks.mirrors.secondary import Secondary
+from lucos.disks.nbd.core import channel, library
 from lucos.disks.replicas.protocol import (
     CHANGE,
     DRIVE_REFUSES,
@@ -54,15 +56,18 @@ class Session:
         self._changed = Condition()
         self._applied = self._users = 0
         self._ended = ""
+        self._has_core = not library.unavailable() and bool(mirror.block_map.open())
+        self._served, self._stop_core = channel.Channel(), ctypes.c_bool()  # of the last `serve_flushes`
         self.arriving: set[int] = set()  # batch numbers
         self._undo = [seal.id] if (seal := undo_seal(mirror.local.folder)) else []
         self._first_copy = bool(self._undo) or not (mirror.local.folder / COUNTED).exists()
 
     def apply(self, number: int, after: int, changes: memoryview) -> None:
         with self._changed:
-            while not self._ended and self._applied != number - 1:
+            while not self._ended and self._last_applied != number - 1:
+                self._stop_core.value = True  # so that it wakes this thread
                 # Each batch that is applied wakes it. The connection of one that arrives limits its silence.
-                if not self._changed.wait(2 * STALLED_S) and self._applied + 1 not in self.arriving:
+                if not self._changed.wait(2 * STALLED_S) and self._last_applied + 1 not in self.arriving:
                     self.fail("a batch never came")
             self._check()
             try:
@@ -91,6 +96,33 @@ class Session:
                     mark.touch()
                     sync_folder(mark.parent)
 
+    def serve_flushes(self, connection: Connection, last: Frame) -> tuple[Frame, library.Batch] | None:
+        """Let the core serve the batches that follow on this connection, while each asks for a flush.
+
+        Returns a batch that it has begun to read into the thread's buffer, and how far it came.
+        """
+        block_map, stop = self.mirror.block_map, ctypes.c_bool()
+        if not (block_map.is_granted and (primary := channel.channel_of(connection, last.key, last.offset))):
+            return None
+        with self._changed:
+            if self._ended or self._first_copy or self.arriving or self._last_applied != last.offset:
+                return None
+            self._served, self._stop_core = primary, stop
+            self._users += 1
+        rest = block_map.serve(primary, stop, _buffer())
+        with self._changed:
+            self._users -= 1
+            self._changed.notify_all()
+        if primary.broken and not rest:
+            raise ConnectionError("the other end left")
+        if rest is None:
+            return None
+        return last._replace(offset=primary.number + 1, payload_bytes=rest.size_bytes), rest
+
+    @property
+    def _last_applied(self) -> int:
+        return max(self._applied, int(self._served.number))
+
     @contextmanager
     def using(self) -> Iterator[None]:
         with self._changed:
@@ -110,6 +142,7 @@ class Session:
     def fail(self, why: str) -> None:
         with self._changed:
             self._ended = self._ended or why
+            self._stop_core.value = True
             self._changed.notify_all()
 
     def end(self) -> None:
@@ -117,6 +150,8 @@ class Session:
         self.fail("another session has begun")
         with self._changed:
             self._changed.wait_for(lambda: not self._users)
+        with self.mirror.writes_paused():  # a promotion changes the chunks' states without the gate
+            self.mirror.block_map.clear()
 
     def _check(self) -> None:
         if self._ended:
@@ -124,30 +159,39 @@ class Session:
         self.used_s = monotonic()
 
     def _apply(self, changes: memoryview) -> None:
-        mirror, at, end, head = self.mirror, 0, len(changes), CHANGE.size
-        write, unpack_change = mirror.write, CHANGE.unpack_from
-        disk_bytes, block_bytes = mirror.size_bytes, mirror.local.block_bytes
-        while end - at >= head:
-            kind, offset, size_bytes = unpack_change(changes, at)
-            at += head
-            until = offset + size_bytes
-            if kind == _REBASE:
-                rebase = msgspec.msgpack.decode(changes[at : at + size_bytes], type=Rebase)
+        while len(changes) >= CHANGE.size:
+            changes = changes[self.mirror.block_map.apply(changes) or self._apply_first(changes) :]
+
+    def _apply_first(self, changes: memoryview) -> int:
+        """Apply at least the first change, which the core has missed. Returns the bytes applied."""
+        mirror, (kind, offset, size_bytes) = self.mirror, CHANGE.unpack_from(changes)
+        data, end = changes[CHANGE.size : CHANGE.size + size_bytes], offset + size_bytes
+        block_bytes = mirror.local.block_bytes
+        if kind == _REBASE:
+            rebase = msgspec.msgpack.decode(data, type=Rebase)
+            with mirror.writes_paused():
                 mirror.follow(rebase.base, unpack(rebase.modified, mirror.local.chunks))
-            elif kind == _SEALS:
-                self.seal(msgspec.msgpack.decode(changes[at : at + size_bytes], type=Sealing))
-            elif offset % block_bytes or not (until == disk_bytes or not until % block_bytes):
-                raise ValueError("a change is not of whole blocks")
-            elif not offset < until <= disk_bytes or (kind == _DATA and at + size_bytes > end):
-                raise ValueError("a change is not in the disk, or not in its batch")
-            elif kind == _DATA:
-                write(offset, changes[at : at + size_bytes])
-                if size_bytes >= LONG_BYTES:
-                    self._write_back.note(offset, size_bytes)
-            else:
-                mirror.clear(offset, size_bytes, punch=kind == _HOLE)
-                continue
-            at += size_bytes
+        elif kind == _SEALS:
+            self.seal(msgspec.msgpack.decode(data, type=Sealing))
+        elif offset % block_bytes or (end % block_bytes and end != mirror.size_bytes):
+            raise ValueError("a change is not of whole blocks")
+        elif not offset < end <= mirror.size_bytes or (kind == _DATA and len(data) < size_bytes):
+            raise ValueError("a change is not in the disk, or not in its batch")
+        elif kind != _DATA:
+            mirror.clear(offset, size_bytes, punch=kind == _HOLE)
+            return CHANGE.size
+        elif size_bytes >= LONG_BYTES:
+            mirror.write(offset, data)
+            self._write_back.note(offset, size_bytes)
+        elif (
+            self._has_core
+            and mirror.block_map.allow_write(offset, end)
+            and (done := mirror.block_map.apply(changes))
+        ):
+            return done
+        else:
+            mirror.write(offset, data)
+        return CHANGE.size + len(data)
 
     def seal(self, sealing: Sealing) -> None:
         self.mirror.seals.keep_only({*sealing.kept, *self._undo})
@@ -157,30 +201,38 @@ class Session:
 
 def receive_batch(session_of: Callable[[str], Session], connection: Connection, frame: Frame) -> None:
     """Apply a batch. The frame's `offset` is the batch number, and its `size_bytes` an `After` value."""
-    with suppress(StoreFailed):
-        session_of(frame.key).arriving.add(frame.offset)
-    try:
-        changes = _read_batch(connection, frame.payload_bytes)
-    except OSError:
-        with suppress(StoreFailed):  # or later batches would wait for it
-            session_of(frame.key).fail("a batch never came")
-        raise
-    try:
-        session_of(frame.key).apply(frame.offset, frame.size_bytes, changes)
-    except StoreFailed:
-        if frame.size_bytes != After.NOTHING:  # else the next request hears of it
+    begun: tuple[Frame, library.Batch] | None = frame, library.Batch()
+    while begun:
+        frame, done = begun
+        with suppress(StoreFailed):
+            session_of(frame.key).arriving.add(frame.offset)
+        try:
+            changes = _read_batch(connection, frame.payload_bytes, done.read_bytes)[done.applied_bytes :]
+        except OSError:
+            with suppress(StoreFailed):  # or later batches would wait for it
+                session_of(frame.key).fail("a batch never came")
             raise
-    if frame.size_bytes != After.NOTHING:
+        if frame.size_bytes == After.NOTHING:
+            with suppress(StoreFailed):  # the next request hears of it
+                session_of(frame.key).apply(frame.offset, frame.size_bytes, changes)
+            return
+        (session := session_of(frame.key)).apply(frame.offset, frame.size_bytes, changes)
         connection.send(Answer.OK)
+        begun = session.serve_flushes(connection, frame) if frame.size_bytes == After.FLUSH else None
 
 
-def _read_batch(connection: Connection, size_bytes: int) -> memoryview:
+def _read_batch(connection: Connection, size_bytes: int, read_bytes: int) -> memoryview:
     if size_bytes > BUFFER_BYTES:
         return memoryview(connection.read(size_bytes))
+    changes = _buffer()[:size_bytes]
+    channel.read_into(connection, changes[read_bytes:])
+    return changes
+
+
+def _buffer() -> memoryview:
     if not hasattr(_thread, "buffer"):  # memory that is new costs more than the copy
         _thread.buffer = bytearray(BUFFER_BYTES)
-    connection.read_into(changes := memoryview(_thread.buffer)[:size_bytes])
-    return changes
+    return memoryview(_thread.buffer)
 
 
 def undo_seal(folder: Path) -> Seal | None:

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
+from threading import Lock
 
 from lucos.common.cephfs import sync_size
 from lucos.disks.mirrors.local.blocks import PAGE_BYTES, PAGE_CHUNKS, Blocks
@@ -35,6 +36,7 @@ class Layer:
         self.saved = top
         """Whether the file of masks agrees with `blocks`, as that of the top layer must."""
         self._changed: set[int] = set()
+        self._changing = Lock()  # a block may be overwritten and flushed as soon as its mask has it
         self._failed = False
         disk, masks, flushed = (layer_file(folder, kind, number) for kind in (DISK, MASKS, FLUSHED))
         self.new = not any(path.exists() and path.stat().st_size for path in (masks, flushed))
@@ -62,8 +64,9 @@ class Layer:
         """These blocks of a chunk are in the file now."""
         blocks |= self.blocks[chunk]
         write_all(self._masks, 8 * chunk, memoryview(blocks.to_bytes(8, sys.byteorder)))
-        self.blocks[chunk] = blocks
-        self._changed.add(chunk // PAGE_CHUNKS)
+        with self._changing:
+            self.blocks[chunk] = blocks
+            self._changed.add(chunk // PAGE_CHUNKS)
 
     def remove(self, chunk: int) -> None:
         """Mark all blocks of a chunk as missing."""
@@ -88,10 +91,16 @@ class Layer:
         for page in pages:
             write_all(self._masks, page * PAGE_BYTES, memoryview(self.blocks.page_bytes(page)))
 
+    @property
+    def is_recorded(self) -> bool:
+        with self._changing:
+            return not (self._changed or self._failed)
+
     def unrecorded(self) -> Words:
         """The changed mask pages, to pass to `record` once their data is durable."""
         # Each step is atomic. A page that changes again between them is copied below.
-        pages = list(self._changed)
+        with self._changing:
+            pages = list(self._changed)
         self._changed.difference_update(pages)
         return [(page * PAGE_BYTES, self.blocks.page_bytes(page)) for page in pages]
 

@@ -12,7 +12,7 @@ import errno
 import logging
 import os
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import repeat
 from threading import Lock
@@ -24,7 +24,7 @@ from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.layer import Words
 from lucos.disks.mirrors.local.masks import WHOLE
 from lucos.disks.mirrors.write_gate import Gate
-from lucos.disks.nbd.core.block_map import BlockMap
+from lucos.disks.nbd.core.block_map import CHANGE, BlockMap, Range
 from lucos.images import plain_file
 
 BYTES_MAX = 1 << 20
@@ -71,6 +71,17 @@ class Kept:
         plain_file.check_written(local.fd)
         self.forget()
         self._buffer, self._places, self.notes = buffer, places, count
+
+    def adopt(self, changes: bytes) -> None:
+        """Take the core's copies of the oldest writes."""
+        self.forget()
+        self._buffer, at = bytearray(changes.ljust(BYTES_MAX, b"\0")), 0
+        while at < len(changes):
+            _, begin, size_bytes = CHANGE.unpack_from(changes, at)
+            self._places.pop((begin, begin + size_bytes), None)  # copies may overlap, so their order counts
+            self._places[begin, begin + size_bytes] = at + CHANGE.size
+            at += CHANGE.size + size_bytes
+            self.notes += 1
 
     def write_again(self) -> dict[int, int]:
         """Write the copies to the file. Returns their block masks by chunk; empty on failure."""
@@ -125,6 +136,7 @@ class Unflushed:
         self._unknown = False
         self._syncing = Lock()
         self._begun = self._done = 0
+        self._core_failure: tuple[OSError, bytes] | None = None
         self.failures = 0
         """The number of write-back failures. Changes only while all chunks are locked."""
 
@@ -135,6 +147,36 @@ class Unflushed:
         if self._local.masks.void:
             self._local.masks.lose_all()
 
+    def note_core_writes(self, ranges: Iterable[Range], changes: memoryview, sync_error: int) -> None:
+        if sync_error:
+            self._core_failure = OSError(sync_error, os.strerror(sync_error)), bytes(changes)
+        self.notes.extend(ranges)
+
+    def if_flushed(self, grant: Callable[[], None]) -> None:
+        """Call `grant` if only the core has unflushed writes. Python neither writes nor syncs meanwhile."""
+        local = self._local
+        if self._syncing.acquire(blocking=False):
+            try:
+                with self._block_map.uncollected():
+                    # The gate first: a writer notes its write before it leaves.
+                    if (
+                        self._gate.is_idle
+                        and self._done == self._begun
+                        and not (self.notes or self._older or self._unknown or local.lost or local.rewritten)
+                    ):
+                        grant()
+            finally:
+                self._syncing.release()
+
+    def _end_grant(self) -> None:
+        """The core's sync may have had the kernel's only report of a failure. The caller holds `_syncing`."""
+        if self._block_map.is_granted:
+            self._block_map.collect()
+        if failure := self._core_failure:
+            self._core_failure, (error, changes) = None, failure
+            self._kept.adopt(changes)
+            self._fail(error)
+
     def flush(self) -> None:
         """Make all earlier writes durable. Raises `OSError`, also while any block is lost."""
         wanted = self._begun + 1
@@ -142,6 +184,7 @@ class Unflushed:
             if self._done >= wanted:  # one that began after this call has done it
                 return
             self._begun = number = self._begun + 1
+            self._end_grant()
             words = self._bring()
             if self._local.lost:
                 # After a crash of the machine, what was flushed before is a better answer than the base.
@@ -159,6 +202,7 @@ class Unflushed:
         if self.notes or self._older:  # what came during a long flush would hold up the guest below
             self.flush()
         with self._syncing:
+            self._end_grant()
             with self._gate.closed(), local.still():
                 if local.lost or local.rewritten:
                     raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -188,7 +232,7 @@ class Unflushed:
         return words
 
     def _bring_once(self) -> None:
-        self._block_map.collect_notes()
+        self._block_map.collect()
         notes, fetched = len(self.notes), len(self._local.fetched)
         if not self._older and not self._unknown:
             self._kept.copy(self.notes, notes)
@@ -204,6 +248,7 @@ class Unflushed:
     def check(self, failures: int) -> None:
         """Raise `OSError` if a write-back has failed since the failure count was `failures`."""
         with self._syncing:
+            self._end_grant()
             try:
                 plain_file.check_written(self._local.fd)
             except OSError as error:
@@ -226,7 +271,7 @@ class Unflushed:
 
     def shorten(self) -> None:
         """Fold the per-write notes into per-chunk masks once they exceed `NOTES_MAX`."""
-        if len(self.notes) > NOTES_MAX and self._syncing.acquire(blocking=False):
+        if len(self.notes) > NOTES_MAX and not self._core_failure and self._syncing.acquire(blocking=False):
             try:
                 self._kept.forget()
                 self._fold()

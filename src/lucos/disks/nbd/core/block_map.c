@@ -9,6 +9,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/param.h>
+#include <time.h>
 #include <unistd.h>
 
 enum { FILES = 256 };
@@ -39,12 +40,21 @@ struct map {
     uint8_t (*details)[BLOCKS]; /* the file of each block, for chunks whose blocks differ */
     uint32_t detail_count, details_max;
     double *touched;
-    unsigned file_count, top, note_count;
+    unsigned file_count, top;
     struct file files[FILES];
-    struct note notes[NOTES_MAX];
+    struct write_log log;
 };
 
 static _Atomic uint64_t views_bytes;
+
+ssize_t (*drive_write)(int, const void *, size_t, off_t) = pwrite;
+
+double now_s(void)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec + now.tv_nsec * 1e-9;
+}
 
 void *pages_new(size_t size_bytes)
 {
@@ -87,6 +97,7 @@ struct map *map_new(uint64_t size_bytes, unsigned chunk_shift)
         return NULL;
     pthread_mutex_init(&map->lock, NULL);
     pthread_mutex_init(&map->queue, NULL);
+    pthread_mutex_init(&map->log.flushing, NULL);
     map->size_bytes = size_bytes;
     map->chunk_shift = chunk_shift;
     map->chunks = ((size_bytes - 1) >> chunk_shift) + 1;
@@ -226,13 +237,17 @@ void map_set(struct map *map, uint64_t chunk, const uint64_t *places, unsigned c
     map_unlock(map);
 }
 
-void map_prefill(struct map *map, uint64_t first, unsigned chunks, const uint64_t *rows, unsigned count)
+void map_prefill(struct map *map, uint64_t first, unsigned chunks, const uint64_t *rows, unsigned count, bool writable)
 {
     map_lock(map);
+    writable = writable && count && rows[0] == map->top;
     /* Guesses leave half of the details to the chunks in use. */
-    for (unsigned at = 0; at < chunks && first + at < map->chunks && map->detail_count < DETAILS_MAX / 2; at++)
-        if (!map->entries[first + at].where)
+    for (unsigned at = 0; at < chunks && first + at < map->chunks && map->detail_count < DETAILS_MAX / 2; at++) {
+        if (writable || !map->entries[first + at].where)
             set_entry(map, first + at, rows, count, 1 + (size_t)chunks, 1 + at);
+        if (writable)
+            map->entries[first + at].write_epoch = map->write_epoch;
+    }
     map_unlock(map);
 }
 
@@ -253,14 +268,14 @@ void map_clear(struct map *map)
     map_unlock(map);
 }
 
-unsigned map_take_notes(struct map *map, struct note *into)
+struct write_log *map_log(struct map *map)
 {
-    map_lock(map);
-    unsigned count = map->note_count;
-    memcpy(into, map->notes, count * sizeof *into);
-    map->note_count = 0;
-    map_unlock(map);
-    return count;
+    return &map->log;
+}
+
+uint32_t map_block_bytes(const struct map *map)
+{
+    return (UINT32_C(1) << map->chunk_shift) / BLOCKS;
 }
 
 uint64_t map_generation(const struct map *map)
@@ -274,7 +289,7 @@ bool map_contains(const struct map *map, uint64_t offset, uint32_t size_bytes)
 }
 
 unsigned map_locate(struct map *map, uint64_t offset, uint32_t size_bytes, struct segment *into, unsigned most,
-                    double now_s)
+                    double time_s)
 {
     unsigned count = 0;
     for (uint64_t end = offset + size_bytes, next; offset < end; offset = next) {
@@ -294,7 +309,7 @@ unsigned map_locate(struct map *map, uint64_t offset, uint32_t size_bytes, struc
         next = MIN(((offset >> shift) + 1) << shift, end);
         into[count - 1].size_bytes += next - offset;
         if (map->touched)
-            map->touched[chunk] = now_s;
+            map->touched[chunk] = time_s;
     }
     return count;
 }
@@ -313,22 +328,22 @@ int map_reader(const struct map *map, struct segment segment, uint64_t offset, c
     return aligned && !found && file->direct >= 0 ? file->direct : file->buffered;
 }
 
-bool map_notes_full(const struct map *map)
-{
-    return map->note_count == NOTES_MAX;
-}
-
-bool map_write(struct map *map, uint64_t offset, const void *data, uint32_t size_bytes, double now_s)
+bool map_write(struct map *map, uint64_t offset, const void *data, uint32_t size_bytes, double time_s)
 {
     uint64_t end = offset + size_bytes;
     for (uint64_t chunk = offset >> map->chunk_shift; chunk <= (end - 1) >> map->chunk_shift; chunk++)
         if (map->entries[chunk].write_epoch != map->write_epoch)
             return false;
     struct segment only;
-    if (!map_locate(map, offset, size_bytes, &only, 1, now_s) || only.file != map->top)
+    if (!map_locate(map, offset, size_bytes, &only, 1, time_s) || only.file != map->top)
         return false;
-    if (pwrite(map->files[only.file].buffered, data, size_bytes, offset) != (ssize_t)size_bytes)
+    int fd = map->files[only.file].buffered;
+    uint64_t block_bytes = map_block_bytes(map);
+    struct note blocks = {offset - offset % block_bytes, MIN(roundup(end, block_bytes), map->size_bytes)};
+    if (map->log.replicated && !log_has_room(&map->log, blocks))
         return false;
-    map->notes[map->note_count++] = (struct note){offset, end};
-    return true;
+    /* A replica also gets what a short write has changed. */
+    ssize_t written = drive_write(fd, data, size_bytes, offset);
+    return written > 0 && log_add(&map->log, fd, (struct note){offset, offset + written}, blocks, data)
+           && written == (ssize_t)size_bytes;
 }

@@ -11,20 +11,20 @@
 #include <string.h>
 #include <sys/resource.h>
 #include <sys/socket.h>
-#include <time.h>
 #include <unistd.h>
 
 enum { REQUEST_MAGIC = 0x25609513, SIMPLE_MAGIC = 0x67446698, CHUNK_MAGIC = 0x668e33ef, DONE_DATA = 0x10001 };
-enum { READ, WRITE };
+enum { READ, WRITE, FLUSH = 3 };
 enum {
     SLOTS = 32,                              /* reads in flight; QEMU sends 16 */
     SEGMENTS_MAX = RING_COMPLETIONS / 2 - 1, /* of a read */
     BATCH = 8,                               /* the client works on one batch while the next is served */
     BATCH_BYTES = 256 << 10,
+    COMMIT_WRITES_MAX = 8,
     IDLE_MS = 1000, /* then the buffers are released */
 };
 /* Beside `enum event`: what became of the request at the front of the inbox. */
-enum { SERVED = 100, INCOMPLETE, NO_SLOT };
+enum { SERVED = 100, INCOMPLETE, NO_SLOT, FLUSH_DUE };
 
 #define BUFFERS_BYTES ((size_t)SLOTS * READ_MAX_BYTES)
 #define SOCKET_READY UINT64_MAX /* the tag of a completion that is no read */
@@ -77,13 +77,6 @@ struct connection {
     struct reply replies[SLOTS + BATCH];
     struct iovec parts[2 * SLOTS + BATCH];
 };
-
-static double now_s(void)
-{
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return now.tv_sec + now.tv_nsec * 1e-9;
-}
 
 static uint8_t *buffer_of(struct connection *c, unsigned slot)
 {
@@ -233,7 +226,7 @@ static struct request parse(const uint8_t *bytes)
 
 static int overwrite(struct connection *c, struct request request, const uint8_t *data)
 {
-    if (map_notes_full(c->cursor->map))
+    if (log_is_full(map_log(c->cursor->map)))
         return EVENT_NOTES_FULL;
     if (!map_write(c->cursor->map, request.offset, data, request.length, c->received_s))
         return EVENT_MISS;
@@ -259,6 +252,8 @@ static int serve_one(struct connection *c, size_t *served_bytes)
         return EVENT_TURN;
     bool retry = cursor->retry;
     cursor->retry = false;
+    if (request.command == FLUSH)
+        return FLUSH_DUE;
     if (!(reads || (writes && c->writable)) || !cursor->map
         || !map_contains(cursor->map, request.offset, request.length))
         return EVENT_REQUEST;
@@ -284,6 +279,20 @@ static int serve_batch(struct connection *c)
     int error = outcome < 0 ? outcome : ring_submit(&c->ring);
     map_unlock(map);
     return error ? error : outcome;
+}
+
+/* A flush blocks this thread, so the caller gets each one beside which other requests may come. */
+static int flush(struct connection *c)
+{
+    struct cursor *cursor = c->cursor;
+    bool alone = !cursor->mixed && cursor->begin + REQUEST_BYTES == cursor->end;
+    cursor->awaited = alone && cursor->writes && cursor->writes <= COMMIT_WRITES_MAX;
+    cursor->writes = cursor->mixed = 0;
+    if (!cursor->awaited || !map_flush(cursor->map))
+        return EVENT_REQUEST;
+    queue_reply(c, parse(c->inbox + cursor->begin), NULL);
+    cursor->begin += REQUEST_BYTES;
+    return SERVED;
 }
 
 /* --- Waiting --- */
@@ -396,6 +405,8 @@ int connection_run(struct connection *c)
             return error;
         bool freed = c->answered || c->failed;
         if ((error = send_replies(c)))
+            return error;
+        if (outcome == FLUSH_DUE && (outcome = flush(c)) == SERVED && (error = send_replies(c)))
             return error;
         if (outcome < SERVED)
             return outcome;

@@ -13,7 +13,7 @@ import msgspec
 
 from lucos.disks.nbd.core import build
 
-NOTES_MAX = 512
+NOTES_MAX, CHANGES_MAX_BYTES = 512, 384 << 10
 MISS, REQUEST, READ_FAILED, NOTES_FULL, TURN, DRAINED, END = range(7)
 
 _FUNCTIONS: dict[str, tuple[Any, ...]] = {  # the result, then the arguments
@@ -22,10 +22,17 @@ _FUNCTIONS: dict[str, tuple[Any, ...]] = {  # the result, then the arguments
     "map_add_file": (c_int, c_void_p, c_int),
     "map_track": (None, c_void_p, c_void_p),
     "map_set": (None, c_void_p, c_uint64, c_char_p, c_uint, c_bool),
-    "map_prefill": (None, c_void_p, c_uint64, c_uint, c_char_p, c_uint),
+    "map_prefill": (None, c_void_p, c_uint64, c_uint, c_char_p, c_uint, c_bool),
     "map_revoke_writes": (None, c_void_p),
     "map_clear": (None, c_void_p),
-    "map_take_notes": (c_uint, c_void_p, c_void_p),
+    "map_set_replicated": (None, c_void_p, c_bool),
+    "map_take_writes": (None, c_void_p, c_void_p),
+    "map_grant_flushes": (None, c_void_p, c_int, c_void_p, c_double, c_double),
+    "map_revoke_flushes": (None, c_void_p),
+    "map_flush": (c_bool, c_void_p),
+    "channel_read": (c_size_t, c_void_p, c_void_p, c_size_t, c_int),
+    "replica_apply": (c_size_t, c_void_p, c_void_p, c_size_t, c_void_p),
+    "replica_serve": (None, c_void_p, c_void_p, c_void_p, c_void_p, c_size_t, c_void_p),
     "connection_new": (c_void_p, c_int, c_void_p, c_void_p, c_bool, c_bool),
     "connection_free": (None, c_void_p),
     "connection_run": (c_int, c_void_p),
@@ -45,11 +52,31 @@ class Cursor(ctypes.Structure):
         ("end", c_uint32),
         ("writes", c_uint32),
         ("mixed", c_bool),
+        ("awaited", c_bool),
         ("retry", c_bool),
         ("draining", c_bool),
         ("offloaded", c_bool),
         ("header_only", c_bool),
     )
+
+
+class Writes(ctypes.Structure):
+    _fields_ = (
+        ("changes", ctypes.c_uint8 * CHANGES_MAX_BYTES),
+        ("notes", c_uint64 * (2 * NOTES_MAX)),
+        ("changes_bytes", c_uint32),
+        ("note_count", c_uint32),
+        ("sync_error", c_int),
+    )
+
+
+class Batch(ctypes.Structure):
+    _fields_ = (("size_bytes", c_uint64), ("read_bytes", c_uint64), ("applied_bytes", c_uint64))
+
+
+def address_of(buffer: memoryview) -> int:
+    """The buffer is writable, and not empty."""
+    return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
 
 
 class Unavailable(msgspec.Struct, frozen=True):

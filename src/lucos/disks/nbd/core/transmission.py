@@ -11,14 +11,12 @@ from time import monotonic
 
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.nbd.core import library as core
-from lucos.disks.nbd.core.block_map import BlockMap
+from lucos.disks.nbd.core.block_map import SLOW_FLUSH_S, BlockMap
 from lucos.disks.nbd.io_shares import Shares
 from lucos.disks.nbd.protocol import READ, REQUEST_MAGIC, SIMPLE_MAGIC, WRITE
 from lucos.disks.nbd.transmission import GATHERED, SMALL_BYTES, Malformed, Transmission
 from lucos.images.disk import Disk
 
-LOG_WRITES_MAX, LOG_FLUSH_S = 8, 0.02
-"""Limits on the writes before a flush, and on the duration of the last flush: see `_flush`."""
 _REQUEST_BYTES = wire.REQUEST.size
 
 log = logging.getLogger(__name__)
@@ -39,7 +37,7 @@ class CoreTransmission(Transmission):
         self._connection = self._core.connection_new(
             self._sock.fileno(),
             ctypes.byref(self._cursor),
-            ctypes.byref(ctypes.c_char.from_buffer(self._inbox)),
+            core.address_of(self._inbox),
             self._structured,
             not self.export.read_only,
         )
@@ -75,7 +73,7 @@ class CoreTransmission(Transmission):
                     self._leaving = cursor.draining = True
                     cursor.begin = cursor.end
             elif event == core.NOTES_FULL and self._map:
-                self._map.collect_notes()
+                self._map.collect()
                 self._map.disk.shorten_notes()
             elif event == core.READ_FAILED:
                 self._do_in_worker(partial(self._read, whole=True), READ, *cursor.failed)
@@ -123,9 +121,7 @@ class CoreTransmission(Transmission):
     def _flush(self, cookie: int) -> None:
         """A guest that only commits to a log waits for each flush, so waking a thread would only delay it."""
         cursor = self._cursor
-        alone = not cursor.mixed and cursor.begin == cursor.end and not self._slow.is_busy
-        cursor.offloaded = not (alone and 0 < cursor.writes <= LOG_WRITES_MAX and self._flush_s < LOG_FLUSH_S)
-        cursor.writes, cursor.mixed = 0, False
+        cursor.offloaded = not cursor.awaited or self._slow.is_busy or self._flush_s > SLOW_FLUSH_S
         if cursor.offloaded:
             self._do_in_worker(self._do, wire.FLUSH, cookie, 0, 0)
         else:
