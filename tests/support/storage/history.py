@@ -342,6 +342,8 @@ class StorageHistory:
                 drive.clear()
             failed = guest.host.write(guest.disk, offset, data)
         assert not failed, f"a write to {volume} failed: {os.strerror(failed)}"
+        for skipped in () if full else (3, 2, 1, 0):  # the core serves the last commits
+            assert not guest.host.write(guest.disk, offset, data[skipped:BLOCK])
         self.data[volume] = old[:offset] + data + old[offset + len(data) :]
 
     def commit(self) -> None:
