@@ -181,7 +181,7 @@ static void reset(struct map *map)
     map_clear(map);
     map_track(map, touched + CHUNKS_MAX - (SIZE_BYTES >> shift) - 1);
     for (unsigned count = 0, first = choose(LAYERS); count < LAYERS; count++)
-        numbers[(first + count) % LAYERS] = map_add_file(map, files[(first + count) % LAYERS]);
+        numbers[(first + count) % LAYERS] = map_add_file(map, files[(first + count) % LAYERS], count % 2 == 0);
 }
 
 static void allow(struct map *map, uint64_t offset, uint32_t length)

@@ -23,6 +23,7 @@ def test_only_runs_of_writes_go_to_the_drive_early(
     monkeypatch.setattr(
         writeback, "begin_writing", lambda _, at, size: begun.append((at // MIB, size // MIB))
     )
+    monkeypatch.setattr("lucos.images.mounts.file_system", lambda _: "ext4")
     file = WriteBack(-1)
     for offset_mib in offsets_mib:
         file.note(offset_mib * MIB, MIB)

@@ -280,6 +280,8 @@ def _entry(name: str, about: dict[str, int] | None) -> FileEntry:
 class _StreamDisk:
     """A read-only `Disk` without a local file."""
 
+    can_punch = False
+
     def __init__(self, chunks: Chunks) -> None:
         self._source = chunks
         self.size_bytes = chunks.size_bytes

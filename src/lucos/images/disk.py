@@ -22,6 +22,10 @@ class Disk(Protocol):
 
     size_bytes: int
 
+    @property
+    def can_punch(self) -> bool:
+        """Whether `zero` can free space. Otherwise it has to write zeros."""
+
     def has(self, offset: int, size_bytes: int) -> bool:
         """Whether `ready` would return at once. Asked before each read: it has to be cheap."""
 

@@ -6,11 +6,14 @@ import ctypes
 import errno
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
+from struct import Struct
 
 from lucos.common.cephfs import sync_size
 from lucos.images.disk import Extent
+from lucos.images.file_systems import FileSystem
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 """Modes of fallocate(2), which Python's `os` leaves out."""
@@ -18,6 +21,9 @@ _ZEROS = memoryview(bytes(1 << 20))
 _PAGE = bytes(4096)
 _SMALL_BYTES = 64 << 10
 """Up to here writing zeros is quicker than fallocate."""
+WORTH_SYNC_BYTES = 1 << 20
+_AT_FDCWD, _STATX_BLOCKS, _STATX = -100, 0x400, Struct("=48xQ200x")
+"""For statx(2), of whose result only `stx_blocks` is read."""
 _WAIT_BEFORE, _WRITE = 1, 2
 """Flags of sync_file_range(2)."""
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -89,10 +95,43 @@ def zero_range(fd: int, offset: int, size_bytes: int, *, punch: bool) -> None:
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
-        for at in range(offset, offset + size_bytes, len(_ZEROS)):
-            zeros = _ZEROS[: offset + size_bytes - at]
-            if not (punch and os.pread(fd, len(zeros), at) == bytes(zeros)):  # a hole stays one
-                write_all(fd, at, zeros)
+        write_zeros(fd, offset, size_bytes, sparse=punch)
+
+
+def write_zeros(fd: int, offset: int, size_bytes: int, *, sparse: bool) -> None:
+    """`sparse` skips what reads as zeros, so that a hole stays one."""
+    for at in range(offset, offset + size_bytes, len(_ZEROS)):
+        zeros = _ZEROS[: offset + size_bytes - at]
+        with suppress(OSError):  # a write repairs a bad sector
+            if sparse and os.pread(fd, len(zeros), at).startswith(zeros):
+                continue
+        write_all(fd, at, zeros)
+
+
+def make_hole(fd: int, offset: int, size_bytes: int, file_system: FileSystem) -> None:
+    """Zero a range. Its space is freed, unless it is too short to be worth a sync on a file server."""
+    if file_system.local or size_bytes >= WORTH_SYNC_BYTES:
+        zero_range(fd, offset, size_bytes, punch=True)
+    else:
+        write_zeros(fd, offset, size_bytes, sparse=True)
+
+
+def can_punch(fd: int, file_system: FileSystem) -> bool:
+    """Whether the file can get holes. On NFS that depends on the server, so it is tried past the end."""
+    try:
+        if not file_system.local:
+            fallocate(fd, KEEP_SIZE | PUNCH_HOLE, os.lseek(fd, 0, os.SEEK_END), len(_PAGE))
+    except OSError as error:
+        return error.errno != errno.EOPNOTSUPP
+    return True
+
+
+def stored_bytes(path: Path) -> int:
+    """The space that a file takes. `stat` also asks for its times, for which NFS writes it back."""
+    found = ctypes.create_string_buffer(_STATX.size)
+    if _libc.statx(_AT_FDCWD, bytes(path), 0, _STATX_BLOCKS, found):
+        return path.stat().st_blocks * 512
+    return int(_STATX.unpack(found)[0]) * 512
 
 
 def write_sparse(fd: int, offset: int, data: bytes) -> int:
@@ -141,6 +180,8 @@ def file_extents(fd: int, offset: int, size_bytes: int) -> Iterator[Extent]:
 
 class PlainFile:
     """A raw image in a file, or a block device. Close it when nobody serves it any more."""
+
+    can_punch = True
 
     def __init__(self, path: Path, *, read_only: bool = False) -> None:
         self.fd = os.open(path, (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC)

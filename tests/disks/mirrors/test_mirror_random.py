@@ -93,7 +93,10 @@ RATES = {
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.sample(2)
-def test_a_mirror_is_what_was_written_to_it(tmp_path: Path, seed: int) -> None:
+def test_a_mirror_is_what_was_written_to_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr("lucos.images.mounts.file_system", lambda _: ("ext4", "nfs4", "zfs")[seed % 3])
     chance = random.Random(seed)
     blobs = Blobs([MemoryStore()])
     trial = Trial(tmp_path / "mirror", blobs, chance)

@@ -10,6 +10,7 @@ import pytest
 from lucos.disks.mirrors.local.blocks import WHOLE
 from lucos.disks.nbd.core import library
 from lucos.disks.nbd.core.block_map import BlockMap
+from lucos.images import file_systems
 from lucos.images.plain_file import PlainFile
 
 CHUNK_BYTES = 256 << 10
@@ -30,6 +31,7 @@ class MappedFile(PlainFile):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
+        self.file_system = file_systems.at(path)
         self.block_map = BlockMap(self, CHUNK_BYTES)
 
     def places(self, chunk: int) -> Iterable[tuple[int, int]]:

@@ -130,7 +130,7 @@ def test_a_folder_that_other_machines_see_gets_no_packs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounts, exports = tmp_path / "mounts", tmp_path / "etab"
-    monkeypatch.setattr(packs, "_MOUNTS", mounts)
+    monkeypatch.setattr("lucos.images.mounts.MOUNTED", mounts)
     monkeypatch.setattr(packs, "_EXPORTS", exports)
     mounts.write_text(f"/dev/a / ext4 rw 0 0\nnas:/x {tmp_path}/on\\040nfs nfs4 rw 0 0\n")
     exports.write_text(f"{tmp_path}/exported\t*(rw)\n")

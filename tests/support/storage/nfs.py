@@ -19,7 +19,7 @@ from lucos.common.atomic_files import write_durably
 from lucos.lab.processes import PATIENCE_S, wait_until
 
 TOOLS = Path("/var/cache/luc-lab/nfs")
-PACKAGES = ("user-mode-linux", "nfs-kernel-server", "xfsprogs", "kmod")
+PACKAGES = ("user-mode-linux", "nfs-kernel-server", "xfsprogs", "btrfs-progs", "kmod")
 CEPH_TOOLS, CEPH_PACKAGES = TOOLS.with_name("ceph"), ("ceph-mon", "ceph-osd", "ceph-mds", "ceph-mgr")
 MINI = TOOLS / "mini.raw"
 SHARES = (os.environ.get("SHARES") or "xfs-4.2 ext4-3").split()

@@ -59,6 +59,10 @@ class IncomingDisk:
     def block_map(self) -> BlockMap | None:
         return self.mirror.block_map if self.mirror else None
 
+    @property
+    def can_punch(self) -> bool:
+        return self._mine().can_punch
+
     def has(self, offset: int, size_bytes: int) -> bool:
         return self.mirror is not None and self.mirror.has(offset, size_bytes)
 

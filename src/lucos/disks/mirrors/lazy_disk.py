@@ -21,14 +21,15 @@ from lucos.disks.mirrors.local.blocks import PAGE_CHUNKS, PAGE_SHIFT
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.eviction import Eviction
 from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, WHOLE
+from lucos.disks.mirrors.local.ranges import Range, batches, joined
 from lucos.disks.mirrors.local.unflushed import NOTES_MAX, Unflushed
 from lucos.disks.mirrors.write_gate import Gate
 from lucos.disks.nbd.core import block_map
-from lucos.disks.nbd.core.block_map import BlockMap, Range
+from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.disks.nbd.core.channel import Channel
 from lucos.images.disk import Extent
 from lucos.images.drive import unreserved_bytes
-from lucos.images.plain_file import splice_all, write_all, zero_range
+from lucos.images.plain_file import make_hole, splice_all, write_all, zero_range
 from lucos.images.stores import StoreAway
 
 AHEAD_BYTES = 8 << 20
@@ -39,6 +40,8 @@ AWAY_S = 30.0
 """How long a read waits for an unreachable store before it fails."""
 GRANT_S = 2.0
 """How long the core flushes by itself. Then a flush in Python does the periodic work."""
+CLEAR_BYTES, CLEAR_REMOTE_BYTES = 32 << 20, 2 << 30
+"""How much is zeroed at once, while first writes wait. On a file server, that is QEMU's longest discard."""
 
 log = logging.getLogger(__name__)
 
@@ -99,6 +102,7 @@ class LazyDisk(ABC):
     def __init__(self, local: LocalCopy) -> None:
         self.size_bytes = local.size_bytes
         self.fd = local.fd
+        self.file_system = local.file_system
         self._local = local
         self._layers = local.layers
         self._masks = local.masks
@@ -125,7 +129,7 @@ class LazyDisk(ABC):
         self._fetcher = Fetcher(self._fetch, local.chunk_bytes, self._has_space)
         self._instant: Instant | None = None
         self._closing = Event()
-        self._eviction = Eviction(self.fd)
+        self._eviction = Eviction(self.fd, self.file_system)
         self._expected: Container[int] = ()
         """The chunks of the boot profile. Read-ahead from one of them stays within the profile."""
 
@@ -351,23 +355,88 @@ class LazyDisk(ABC):
         finally:
             self._gate.leave()
 
+    @property
+    def can_punch(self) -> bool:
+        return self._local.can_punch
+
     def zero(self, offset: int, size_bytes: int, *, punch: bool = True) -> None:
         if size_bytes < self._local.chunk_bytes:  # not worth a look at what is there
             self.clear(offset, size_bytes, punch=punch)
             return
         # What reads as zeros stays untouched, or discarding a whole empty disk would modify all of it.
-        for extent in self.extents(offset, size_bytes):
-            if not extent.hole:
-                self.clear(offset, extent.size_bytes, punch=punch)
-            offset += extent.size_bytes
+        data = []
+        for piece in self._pieces(offset, offset + size_bytes, seek_top=self.file_system.cheap_seeks):
+            if not piece.hole:
+                data.append((offset, offset + piece.size_bytes))
+            offset += piece.size_bytes
+        self.clear_all(data, punch=punch, zeros_between=True)
 
     def clear(self, offset: int, size_bytes: int, *, punch: bool) -> None:
         """Like `zero`, whatever the base has there."""
-        change = _Change(
-            lambda at, to: zero_range(self.fd, at, to - at, punch=punch),
-            lambda tap, at, to: tap.zero(at, to - at, punch),
-        )
-        self._modify(offset, offset + size_bytes, change)
+        self.clear_all([(offset, offset + size_bytes)], punch=punch)
+
+    def clear_all(self, ranges: Iterable[Range], *, punch: bool, zeros_between: bool = False) -> None:
+        """`clear` ranges with few system calls, as a file server syncs for each."""
+        change = _Change(partial(self._zero_top, punch), lambda tap, at, to: tap.zero(at, to - at, punch))
+        ranges, block_bytes, aligned = joined(ranges), self._local.block_bytes, []
+        if len(ranges) == 1 and len(self._chunks(*ranges[0])) == 1:  # it needs only one lock
+            self._modify(*ranges[0], change)
+            return
+        for begin, end in ranges:
+            first = min(begin + -begin % block_bytes, end)
+            last = max(end - end % block_bytes, first)
+            self._modify(begin, first, change)
+            self._modify(last, end, change)
+            aligned.append((first, last))
+        syncs = punch and not self.file_system.local and self.can_punch
+        for batch in batches(aligned, CLEAR_REMOTE_BYTES if syncs else CLEAR_BYTES):
+            self._clear_blocks(batch, change, across_gaps=syncs and zeros_between)
+            self._unflushed.shorten()
+
+    def _clear_blocks(self, ranges: list[Range], change: _Change, *, across_gaps: bool) -> None:
+        """`_change_chunk` for many chunks at once. The ranges are whole blocks, which need no fetch."""
+        local, now = self._local, monotonic()
+        masks: dict[int, int] = {}
+        for begin, end in ranges:
+            for chunk in self._chunks(begin, end):
+                masks[chunk] = masks.get(chunk, 0) | local.covered(chunk, begin, end)
+        with self._gate.writing():
+            self._activity.heat(min(masks), max(masks))
+        for chunk in masks:
+            self._masks.visit(chunk)
+            self._touched[chunk] = now
+            if self._states[chunk] == FROZEN:  # other writers should not wait for its copy
+                with self._gate.writing(), local.lock(chunk):
+                    self._prepare_chunk(chunk)
+        with self._gate.writing(), local.still():
+            for chunk in masks:
+                self._prepare_chunk(chunk)
+            try:
+                for begin, end in joined(ranges, self._top_lacks) if across_gaps else ranges:
+                    change.apply(begin, end)
+                self._notes.extend(ranges)
+                for chunk, mask in masks.items():
+                    self._add_to_top(chunk, mask)
+            except OSError:
+                for begin, end in ranges:
+                    self._tap_partial_write(begin, end)
+                raise
+            if tap := self._tap:
+                for begin, end in ranges:
+                    change.report(tap, begin, end)
+
+    def _zero_top(self, punch: bool, begin: int, end: int) -> None:
+        if punch and self._top_lacks(begin, end):  # nothing to free, as in a new replica
+            make_hole(self.fd, begin, end - begin, self.file_system)
+        else:
+            zero_range(self.fd, begin, end - begin, punch=punch)
+
+    def _top_lacks(self, begin: int, end: int) -> bool:
+        top = self._layers.top.blocks
+        return not any(top[it] & self._local.touched(it, begin, end) for it in self._chunks(begin, end))
+
+    def _chunks(self, begin: int, end: int) -> range:
+        return range(begin >> self._shift, ((end - 1) >> self._shift) + 1)
 
     def flush(self) -> None:
         if self.has_durable_masks and self.block_map.flush():
@@ -507,7 +576,8 @@ class LazyDisk(ABC):
             self._change_chunk(chunk, offset, end, change)
             return True
 
-    def _change_chunk(self, chunk: int, offset: int, end: int, change: _Change) -> None:
+    def _prepare_chunk(self, chunk: int) -> None:
+        """Precedes each change but an overwrite, inside the gate and with the chunk's lock. Idempotent."""
         self._begin_change()
         if not self._used[chunk >> self._region_shift]:
             self._activity.heat(chunk, chunk)
@@ -519,6 +589,9 @@ class LazyDisk(ABC):
         # Before the data: whenever this process ends, no modified chunk passes for a clean one.
         if self._states[chunk] not in (DIRTY, ELSEWHERE, LOST):
             self._masks.mark(chunk, DIRTY)
+
+    def _change_chunk(self, chunk: int, offset: int, end: int, change: _Change) -> None:
+        self._prepare_chunk(chunk)
         start = chunk << self._shift
         begin, until = max(offset, start), min(end, start + self._local.chunk_bytes)
         try:
@@ -536,11 +609,14 @@ class LazyDisk(ABC):
             local.copy_up(chunk, partly)
         change.apply(begin, end)
         self._note((begin, end))
-        if (covered | partly) & ~on_top & self._blocks[chunk]:
+        self._add_to_top(chunk, covered | partly)
+
+    def _add_to_top(self, chunk: int, blocks: int) -> None:
+        if blocks & ~self._layers.top.blocks[chunk] & self._blocks[chunk]:
             with self.block_map.moving(chunk):
-                local.add(chunk, covered | partly)
+                self._local.add(chunk, blocks)
         elif self._blocks[chunk] != WHOLE:
-            local.add(chunk, covered | partly)
+            self._local.add(chunk, blocks)
 
     def _tap_partial_write(self, begin: int, end: int) -> None:
         """After a failed, possibly partial write, send the range's actual content to the tap."""
@@ -591,15 +667,18 @@ class LazyDisk(ABC):
                 if monotonic() > until_s or self._closing.wait(RETRY_S):
                     raise
 
-    def _pieces(self, offset: int, end: int) -> Iterator[Extent]:
+    def _pieces(self, offset: int, end: int, *, seek_top: bool = True) -> Iterator[Extent]:
+        """Without `seek_top`, the base answers for the top layer's clean chunks, and its others are data."""
+
         def presence(chunk: int) -> int:
             # The state first: a chunk that arrives from another host gets its blocks, then its state.
             coming = self._states[chunk] in (ELSEWHERE, LOST)
             here = self._blocks[chunk]
+            if not seek_top and self._layers.top.blocks[chunk]:
+                return 0 if self._states[chunk] == CLEAN else 1
             return here if here in (0, WHOLE) and not coming else 1
 
-        chunks = range(offset >> self._shift, ((end - 1) >> self._shift) + 1)
-        for here, run in groupby(chunks, presence):
+        for here, run in groupby(self._chunks(offset, end), presence):
             run_chunks = list(run)
             begin = max(offset, run_chunks[0] << self._shift)
             until = min(end, (run_chunks[-1] + 1) << self._shift)

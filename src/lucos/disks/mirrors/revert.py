@@ -14,6 +14,7 @@ from lucos.disks.mirrors.lazy_disk import LazyDisk
 from lucos.disks.mirrors.local.blocks import WHOLE
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.masks import CLEAN
+from lucos.disks.mirrors.local.ranges import Range
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.transfer import FLUSH_BYTES
 from lucos.images.blobs import Snapshot
@@ -28,6 +29,7 @@ class Revert:
 
     def __init__(self, disk: LazyDisk, local: LocalCopy, base: Snapshot, sealed: SealedDisk) -> None:
         self._disk, self._local, self._sealed = disk, local, sealed
+        self._holes: list[Range] = []
         self._blocks = blocks = sealed.written_since()
         committed = bytearray(max(local.chunks, base.version.chunks))
         for first, count in base.tree.differences(sealed.snapshot.tree):
@@ -73,10 +75,15 @@ class Revert:
             with self._disk.kept_open():
                 self._write(chunk, mask & ~self._equal(chunk, mask, data), data)
                 if done_bytes - flushed_bytes >= FLUSH_BYTES:
-                    self._disk.flush()
+                    self._flush()
                     flushed_bytes = done_bytes
         with self._disk.kept_open():
-            self._disk.flush()
+            self._flush()
+
+    def _flush(self) -> None:
+        self._disk.clear_all(self._holes, punch=True)
+        self._holes.clear()
+        self._disk.flush()
 
     def _equal(self, chunk: int, mask: int, data: bytearray) -> int:
         """The blocks that need no write, as after an earlier revert."""
@@ -91,7 +98,6 @@ class Revert:
     def _write(self, chunk: int, mask: int, data: bytearray) -> None:
         local, start = self._local, chunk * self._local.chunk_bytes
         holes = local.zero_blocks(chunk, mask, data)
-        for begin, end in local.runs(chunk, holes):
-            self._disk.clear(start + begin, end - begin, punch=True)
+        self._holes += local.ranges(chunk, holes)
         for begin, end in local.runs(chunk, mask & ~holes):
             self._disk.write(start + begin, memoryview(data)[begin:end])

@@ -18,6 +18,8 @@ from lucos.images.plain_file import PlainFile
 class _StandIn:
     """Answers the last flush of a migration's source QEMU, whose disk is closed already."""
 
+    can_punch = True  # so a discard is refused, not ignored
+
     def __init__(self, size_bytes: int) -> None:
         self.size_bytes = size_bytes
         self.flushed = Event()

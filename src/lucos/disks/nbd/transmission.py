@@ -370,7 +370,10 @@ class Transmission:
                 status = b"".join(pack(">II", size, wire.HOLE_ZERO if hole else 0) for size, hole in extents)
             elif kind == wire.CACHE and length:
                 disk.ready(offset, length)
-            elif kind in (wire.TRIM, wire.WRITE_ZEROES) and length:
+            elif command & wire.FAST_ZERO and not disk.can_punch:
+                self._answer(command, cookie, errno.ENOTSUP)
+                return
+            elif length and (kind == wire.WRITE_ZEROES or (kind == wire.TRIM and disk.can_punch)):
                 disk.zero(offset, length, punch=not command & wire.NO_HOLE)
             if kind == wire.FLUSH or command & wire.FUA:
                 disk.flush()

@@ -14,8 +14,9 @@ from lucos.common.atomic_files import sync_folder
 from lucos.common.cephfs import sync_size
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.chain import DISK, layer_file
+from lucos.images import file_systems
 from lucos.images.drive import unreserved_bytes
-from lucos.images.plain_file import drop_cached, file_extents, write_all, write_sparse, zero_range
+from lucos.images.plain_file import drop_cached, file_extents, make_hole, write_all, write_sparse
 
 PIECE_BYTES, SYNC_BYTES = 1 << 20, 64 << 20
 LAST_BYTES = 32 << 20
@@ -29,6 +30,7 @@ class FolderCopy:
 
     def __init__(self, source: Path, target: Path, step: Callable[[int], None]) -> None:
         self._source, self._target, self._step = source, target, step
+        self._file_system = file_systems.at(target)
         self._inodes: dict[str, int] = {}  # of the data files that were copied whole
         self._dirty: set[int] = set()
         self._chunk_bytes = self._copied_bytes = self._synced_bytes = 0
@@ -112,7 +114,7 @@ class FolderCopy:
         for extent in file_extents(source, at, size_bytes) if size_bytes > 0 else ():
             end = at + extent.size_bytes
             if extent.hole and punch:
-                zero_range(target, at, extent.size_bytes, punch=True)
+                make_hole(target, at, extent.size_bytes, self._file_system)
             while at < end and not extent.hole:
                 if not (data := self._read(name, source, at, min(PIECE_BYTES, end - at))):
                     raise OSError(errno.EIO, "a file has shrunk")

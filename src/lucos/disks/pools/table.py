@@ -34,6 +34,7 @@ from lucos.disks.pools.layout import (
 )
 from lucos.disks.pools.shared import PROOF, check_share
 from lucos.disks.pools.watchdog import SILENT, bounded, is_silent
+from lucos.images import file_systems
 from lucos.images.mounts import file_system, mount_options, unmounted
 from lucos.model.ready import ready
 from lucos.model.vm.pools import DEFAULT_POOL, PoolName, PoolRow
@@ -44,8 +45,6 @@ SLOW_S, HUNG_S = 30.0, 120.0
 PROBE_WAIT_S = 2.0
 NOT_MOUNTED = "is not mounted"
 _NOT_THE_DRIVE = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_SHARED = ("nfs", "nfs4", "ceph")
-_NETWORK = ("cifs", "smb", "9p", "fuse.")
 _HIDDEN = ("/home", "/root", "/run/user")
 """By `ProtectHome` in luc-disks.service."""
 
@@ -231,7 +230,7 @@ class PoolTable:
         if len(self._pools) >= POOLS_MAX:
             raise Refused(f"a host has at most {POOLS_MAX} pools", hint="luc pool rm removes one")
         bounded(path, lambda: self._check_path(path))
-        shared = file_system(path) in _SHARED
+        shared = file_systems.named(file_system(path)).shared
         clones = shared and bounded(path, lambda: check_share(path, mount_options(path)))
         if change.dry_run:
             return
@@ -258,7 +257,7 @@ class PoolTable:
             raise Refused(f"{point} is not mounted", hint=f"mount {point}")
         if not path.is_dir():
             raise Refused(f"there is no folder {path}", hint=mount)
-        if (kind := file_system(path)).startswith(_NETWORK):
+        if not file_systems.named(kind := file_system(path)).holds_pools:
             raise Refused(f"{path} is on {kind}, and a pool needs a drive, NFS or the kernel's CephFS")
         if kind == "ceph" and not is_on_cephfs(path):
             raise Refused("this kernel's CephFS client is too old", hint="install Linux 6.1 or later")

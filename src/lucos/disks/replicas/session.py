@@ -166,20 +166,18 @@ class Session:
         """Apply at least the first change, which the core has missed. Returns the bytes applied."""
         mirror, (kind, offset, size_bytes) = self.mirror, CHANGE.unpack_from(changes)
         data, end = changes[CHANGE.size : CHANGE.size + size_bytes], offset + size_bytes
-        block_bytes = mirror.local.block_bytes
         if kind == _REBASE:
             rebase = msgspec.msgpack.decode(data, type=Rebase)
             with mirror.writes_paused():
                 mirror.follow(rebase.base, unpack(rebase.modified, mirror.local.chunks))
         elif kind == _SEALS:
             self.seal(msgspec.msgpack.decode(data, type=Sealing))
-        elif offset % block_bytes or (end % block_bytes and end != mirror.size_bytes):
-            raise ValueError("a change is not of whole blocks")
-        elif not offset < end <= mirror.size_bytes or (kind == _DATA and len(data) < size_bytes):
-            raise ValueError("a change is not in the disk, or not in its batch")
+        elif not self._is_whole_blocks(offset, end):
+            raise ValueError("a change is not of whole blocks of the disk")
         elif kind != _DATA:
-            mirror.clear(offset, size_bytes, punch=kind == _HOLE)
-            return CHANGE.size
+            return self._clear(kind, changes)
+        elif len(data) < size_bytes:
+            raise ValueError("a change is not in its batch")
         elif size_bytes >= LONG_BYTES:
             mirror.write(offset, data)
             self._write_back.note(offset, size_bytes)
@@ -192,6 +190,22 @@ class Session:
         else:
             mirror.write(offset, data)
         return CHANGE.size + len(data)
+
+    def _is_whole_blocks(self, offset: int, end: int) -> bool:
+        disk_bytes, block_bytes = self.mirror.size_bytes, self.mirror.local.block_bytes
+        is_aligned = not offset % block_bytes and (end == disk_bytes or not end % block_bytes)
+        return is_aligned and offset < end <= disk_bytes
+
+    def _clear(self, kind: int, changes: memoryview) -> int:
+        """Apply the leading changes of this kind together, as a resync sends a hole for each chunk."""
+        ranges = []
+        for at in range(0, len(changes) - CHANGE.size + 1, CHANGE.size):
+            next_kind, offset, size_bytes = CHANGE.unpack_from(changes, at)
+            if next_kind != kind or not self._is_whole_blocks(offset, offset + size_bytes):
+                break
+            ranges.append((offset, offset + size_bytes))
+        self.mirror.clear_all(ranges, punch=kind == _HOLE)
+        return len(ranges) * CHANGE.size
 
     def seal(self, sealing: Sealing) -> None:
         self.mirror.seals.keep_only({*sealing.kept, *self._undo})

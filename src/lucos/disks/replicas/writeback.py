@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+from lucos.images import file_systems
 from lucos.images.plain_file import begin_writing
 
 LONG_BYTES = 64 << 10
@@ -16,6 +19,7 @@ class WriteBack:
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
+        self._is_local = file_systems.at(Path(f"/proc/self/fd/{fd}")).local  # a file server would sync
         self._run = 0, 0, 0
 
     def note(self, offset: int, size_bytes: int) -> None:
@@ -26,5 +30,5 @@ class WriteBack:
             begin, end, run_bytes = offset, offset + size_bytes, 0
         run_bytes += size_bytes
         self._run = begin, end, run_bytes if run_bytes < DUE_BYTES else 0
-        if run_bytes >= DUE_BYTES:
+        if run_bytes >= DUE_BYTES and self._is_local:
             begin_writing(self._fd, begin, end - begin)

@@ -20,7 +20,7 @@ from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import TypeVar
 
-from lucos.images import plain_file
+from lucos.images import file_systems, plain_file
 from lucos.images.stores.base import Data, Entry
 from lucos.images.stores.packfile import (
     HEADER_BYTES,
@@ -40,9 +40,6 @@ PACK_BYTES = 1 << 30
 ROWS = 500
 """Rows per query. Queries must be short, as the write-ahead log grows while one runs."""
 
-_LOCAL = ("ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "tmpfs", "overlay")
-"""File systems that are local, as SQLite requires, and can punch holes."""
-_MOUNTS = Path("/proc/self/mounts")
 _EXPORTS = Path("/var/lib/nfs/etab")
 
 _KEY = re.compile(r"(trash/)?chunks/([0-9a-f]{2})/(\2[0-9a-f]{62})(\.[a-z0-9]{1,8})?")
@@ -383,12 +380,8 @@ def _packs_in(folder: str) -> list[int]:
 
 
 def is_local(folder: Path) -> bool:
-    real, depth, kind = folder.resolve(), 0, b""
-    for _, word, each, *_ in _table(_MOUNTS):
-        # Of several at one place the last one counts.
-        if real.is_relative_to(point := _unescaped(word)) and len(point.parts) >= depth:
-            depth, kind = len(point.parts), each
-    return kind.decode() in _LOCAL
+    """SQLite needs a local file system, and deletions need holes."""
+    return file_systems.at(folder).local
 
 
 def _is_exported(folder: Path) -> bool:

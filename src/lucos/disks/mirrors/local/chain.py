@@ -16,6 +16,7 @@ from lucos.common.atomic_files import rename_durably, write_durably
 from lucos.common.cephfs import sync_size
 from lucos.common.errors import OperationFailed
 from lucos.images.blobs import Version
+from lucos.images.plain_file import stored_bytes
 from lucos.model.ready import ready
 
 CHAIN = "layers.json"
@@ -155,11 +156,11 @@ def write_chain(folder: Path, chain: Chain) -> None:
 
 def allocated_bytes(folder: Path) -> int:
     """The space that the data of all layers takes; 0 without a mirror."""
-    blocks = 0
+    size_bytes = 0
     for path in (*numbered_files(folder, DISK).values(), folder / DISK):
         with suppress(OSError):
-            blocks += path.stat().st_blocks
-    return blocks * 512
+            size_bytes += stored_bytes(path)
+    return size_bytes
 
 
 def flushed_masks(folder: Path, first: int, count: int) -> array[int]:

@@ -32,7 +32,9 @@ from lucos.disks.mirrors.local.masks import (
     WHOLE,
     Masks,
 )
-from lucos.images.plain_file import write_all, zero_range
+from lucos.disks.mirrors.local.ranges import Range
+from lucos.images import file_systems
+from lucos.images.plain_file import can_punch, make_hole, write_all
 
 T = TypeVar("T")
 
@@ -53,6 +55,8 @@ class LocalCopy:
         self.chunk_bytes = chunk_bytes
         self.block_bytes = chunk_bytes // BLOCKS
         self.chunks = -(-size_bytes // chunk_bytes)
+        self.file_system = file_systems.at(folder)
+        self._can_punch: bool | None = None
         with ExitStack() as files:
             self.layers = files.enter_context(closing(Layers(folder, size_bytes, chunk_bytes)))
             self.masks = files.enter_context(closing(Masks(folder, self.layers, self.chunks)))
@@ -77,6 +81,12 @@ class LocalCopy:
     @property
     def folder(self) -> Path:
         return self.layers.folder
+
+    @property
+    def can_punch(self) -> bool:
+        if self._can_punch is None:
+            self._can_punch = can_punch(self.fd, self.file_system)
+        return self._can_punch
 
     def lock(self, chunk: int) -> Lock:
         return self._locks[chunk % LOCKS]
@@ -131,6 +141,11 @@ class LocalCopy:
         for first, end in block_runs(mask):
             if first * self.block_bytes < size:
                 yield first * self.block_bytes, min(end * self.block_bytes, size)
+
+    def ranges(self, chunk: int, mask: int) -> list[Range]:
+        """Like `runs`, but within the disk."""
+        start = chunk * self.chunk_bytes
+        return [(start + begin, start + end) for begin, end in self.runs(chunk, mask)]
 
     def block_ranges(self, chunk: int, mask: int) -> Iterator[tuple[int, int, int]]:
         """Each block of `mask`: its number in the chunk, its offset in the disk, and its size."""
@@ -210,7 +225,7 @@ class LocalCopy:
         for begin, end in self.runs(chunk, missing):
             if data is None:
                 # A write that failed halfway may have left something there.
-                zero_range(self.fd, start + begin, end - begin, punch=True)
+                make_hole(self.fd, start + begin, end - begin, self.file_system)
             else:
                 write_all(self.fd, start + begin, data[begin:end])
         self.add(chunk, missing)

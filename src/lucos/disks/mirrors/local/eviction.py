@@ -8,6 +8,7 @@ from threading import Lock, Thread
 from time import monotonic
 
 from lucos.disks.nbd.core import library as core
+from lucos.images.file_systems import FileSystem
 from lucos.images.plain_file import drop_cached
 
 INTERVAL_S = 10.0
@@ -16,9 +17,10 @@ INTERVAL_S = 10.0
 class Eviction:
     """Runs in a thread, as evicting many gigabytes would stall a flush for seconds."""
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, file_system: FileSystem) -> None:
         self._fd = fd
-        self._last_s = monotonic()
+        # Buffered reads need the cache. And a file server would sync what was written since the flush.
+        self._last_s = monotonic() if file_system.direct_reads else inf
         self._thread = Thread()
         self._lock = Lock()
 

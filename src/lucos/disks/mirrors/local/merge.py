@@ -7,19 +7,20 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from math import inf
 
-from lucos.disks.mirrors.local.blocks import PAGE_SHIFT, Blocks
+from lucos.disks.mirrors.local.blocks import PAGE_SHIFT, WHOLE, Blocks
 from lucos.disks.mirrors.local.chain import Chain
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.mirrors.local.merge_pace import MergePace, is_nearly_full
+from lucos.disks.mirrors.local.ranges import Range, joined
 from lucos.disks.mirrors.local.unflushed import Unflushed
 from lucos.images.drive import unreserved_bytes
-from lucos.images.plain_file import drop_cached, write_all, zero_range
+from lucos.images.plain_file import drop_cached, make_hole, write_all, zero_range
 
 PAUSED_BYTES = 2 << 20
 """A top layer up to this size is merged while the guest's writes wait."""
@@ -100,13 +101,23 @@ class Merge:
             hidden.update(layer.blocks)
 
     def _trim(self, layer: Layer, hidden: Blocks) -> None:
+        local = self._local
+        # A file server syncs for each hole, so scattered blocks wait until their space is needed.
+        scattered_too = local.file_system.local or is_nearly_full(local.folder)
         for number, page in hidden.filled():
             if page != layer.trimmed.pages[number]:
                 self._pace.rest_if_due()
-                for chunk, mask in enumerate(page, number << PAGE_SHIFT):
-                    if mask:
-                        self._punch(layer, chunk, mask & layer.blocks[chunk] & ~layer.trimmed[chunk])
-        layer.trimmed = hidden.copy()
+                masks = enumerate(page, number << PAGE_SHIFT)
+                due = [(chunk, mask) for chunk, mask in masks if mask == WHOLE or (mask and scattered_too)]
+                new = ((chunk, mask & layer.blocks[chunk] & ~layer.trimmed[chunk]) for chunk, mask in due)
+                ranges = (it for chunk, mask in new for it in local.ranges(chunk, mask))
+                for begin, end in joined(ranges, partial(self._is_hidden, hidden)):
+                    self._free(layer, begin, end)
+                for chunk, mask in due:
+                    layer.trimmed[chunk] = mask
+
+    def _is_hidden(self, hidden: Blocks, begin: int, end: int) -> bool:
+        return hidden.whole(begin // self._local.chunk_bytes, (end - 1) // self._local.chunk_bytes)
 
     def _next_pair(self) -> tuple[Layer, Layer] | None:
         with self._layers.lock:
@@ -130,8 +141,9 @@ class Merge:
                 upper.remove(chunk)
             upper.record(upper.unrecorded())
             self._layers.moved()
-            for chunk, mask in () if is_shared else step:
-                self._punch(upper, chunk, mask)
+            if not is_shared:  # it has no other chunks between those of the step
+                chunk_bytes = self._local.chunk_bytes
+                self._free(upper, step[0][0] * chunk_bytes, (step[-1][0] + 1) * chunk_bytes)
         with self._layers.lock:
             self._layers.pop(upper)
 
@@ -146,7 +158,7 @@ class Merge:
         with self._layers.lock, self._unflushed.quiesced():
             if self._size_bytes(top) > 2 * PAUSED_BYTES:
                 return False
-            self._copy(lower, top, top.blocks.present())
+            self._copy(lower, top, [*top.blocks.present()])
             self._layers.pop(top)
         return True
 
@@ -169,16 +181,20 @@ class Merge:
         if step:
             yield step
 
-    def _copy(self, lower: Layer, upper: Layer, masks: Iterable[tuple[int, int]]) -> None:
+    def _copy(self, lower: Layer, upper: Layer, masks: list[tuple[int, int]]) -> None:
         """Durably copy blocks. Zeros become holes, so that a discard frees space in the end."""
         local, buffer = self._local, memoryview(self._buffer)
+        holes: list[Range] = []
         for chunk, mask in masks:
             start = chunk * local.chunk_bytes
             self._read(upper, chunk, repair=upper is not self._layers.top)
-            holes = local.zero_blocks(chunk, mask, self._buffer)
-            self._punch(lower, chunk, holes)
-            for begin, end in local.runs(chunk, mask & ~holes):
+            zeros = local.zero_blocks(chunk, mask, self._buffer)
+            holes += local.ranges(chunk, zeros)
+            for begin, end in local.runs(chunk, mask & ~zeros):
                 write_all(lower.fd, start + begin, buffer[begin:end])
+        for begin, end in joined(holes):
+            make_hole(lower.fd, begin, end - begin, local.file_system)
+        for chunk, mask in masks:
             local.note_filled(chunk)
             lower.add(chunk, mask)  # even if it has them: a killed merge may not have synced its masks
         os.fdatasync(lower.fd)
@@ -189,6 +205,7 @@ class Merge:
         read = partial(self._layers.gather, stack, memoryview(self._buffer), chunk * local.chunk_bytes)
         return local.repairing(chunk, read, stack) if repair else read()
 
-    def _punch(self, layer: Layer, chunk: int, mask: int) -> None:
-        for begin, end in self._local.runs(chunk, mask):
-            zero_range(layer.fd, chunk * self._local.chunk_bytes + begin, end - begin, punch=True)
+    def _free(self, layer: Layer, begin: int, end: int) -> None:
+        """Free a range that nobody reads any more."""
+        if self._local.can_punch:
+            zero_range(layer.fd, begin, min(end, self._local.size_bytes) - begin, punch=True)

@@ -26,7 +26,7 @@ struct entry {
 
 struct file {
     int buffered;
-    int direct;    /* -1 if the file system has no O_DIRECT */
+    int direct;    /* -1 if all reads use the page cache */
     uint8_t *view; /* an inaccessible mapping for mincore, or NULL */
 };
 
@@ -143,34 +143,29 @@ static uint8_t *view_of(int fd, uint64_t size_bytes)
     return NULL;
 }
 
-/* An eviction by Ceph drops unflushed writes, and invalidates only the files that are open for writing.
-   Any other descriptor would then read outdated data. */
 static int open_direct(int buffered)
 {
     char path[32];
     snprintf(path, sizeof path, "/proc/self/fd/%d", buffered);
-    int direct = open(path, (fcntl(buffered, F_GETFL) & O_ACCMODE) | O_DIRECT | O_CLOEXEC);
-    if (direct < 0 || pread(buffered, path, 0, 0) == 0)
-        return direct;
-    close(direct);
-    return -1;
+    return open(path, O_RDONLY | O_DIRECT | O_CLOEXEC);
 }
 
-static int add_file(struct map *map, int fd)
+static int add_file(struct map *map, int fd, bool direct)
 {
     if (map->file_count == FILES - 1)
         return -EMFILE;
     int buffered = fcntl(fd, F_DUPFD_CLOEXEC, 0);
     if (buffered < 0)
         return -errno;
-    map->files[++map->file_count] = (struct file){buffered, open_direct(buffered), view_of(buffered, map->size_bytes)};
+    map->files[++map->file_count] =
+        (struct file){buffered, direct ? open_direct(buffered) : -1, view_of(buffered, map->size_bytes)};
     return map->file_count;
 }
 
-int map_add_file(struct map *map, int fd)
+int map_add_file(struct map *map, int fd, bool direct)
 {
     map_lock(map);
-    int number = add_file(map, fd);
+    int number = add_file(map, fd, direct);
     map_unlock(map);
     return number;
 }

@@ -17,6 +17,7 @@ from typing import Protocol
 
 from lucos.disks.nbd.core.channel import Channel
 from lucos.disks.nbd.core.library import Batch, Writes, address_of, library
+from lucos.images.file_systems import FileSystem
 
 GROUP_CHUNKS = 64
 """A miss maps this many chunks. Else nearly each random request of a large disk would miss."""
@@ -36,6 +37,7 @@ class MappedDisk(Protocol):
 
     size_bytes: int
     fd: int
+    file_system: FileSystem
 
     @property
     def is_replicated(self) -> bool: ...
@@ -229,5 +231,6 @@ class BlockMap:
     def _number(self, fd: int) -> int:
         """0 for a file that the core cannot use. Its blocks then always miss."""
         if not self._files.get(fd):
-            self._files[fd] = max(self._core.map_add_file(self._address, fd), 0)
+            direct = self.disk.file_system.direct_reads
+            self._files[fd] = max(self._core.map_add_file(self._address, fd, direct), 0)
         return self._files[fd]

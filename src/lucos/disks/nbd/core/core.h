@@ -33,7 +33,7 @@ struct note {
 EXPORTED struct map *map_new(uint64_t size_bytes, unsigned chunk_shift);
 EXPORTED void map_free(struct map *);
 /* Returns the file's number, from 1. The map uses descriptors of its own, until map_clear. */
-EXPORTED int map_add_file(struct map *, int fd);
+EXPORTED int map_add_file(struct map *, int fd, bool direct);
 /* `touched[chunk]` gets the time of each access, until map_clear. */
 EXPORTED void map_track(struct map *, double *touched);
 /* `places` has `count` pairs of a file's number and a mask of blocks; the first pair that has a block counts.

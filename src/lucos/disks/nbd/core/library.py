@@ -19,7 +19,7 @@ MISS, REQUEST, READ_FAILED, NOTES_FULL, TURN, DRAINED, END = range(7)
 _FUNCTIONS: dict[str, tuple[Any, ...]] = {  # the result, then the arguments
     "map_new": (c_void_p, c_uint64, c_uint),
     "map_free": (None, c_void_p),
-    "map_add_file": (c_int, c_void_p, c_int),
+    "map_add_file": (c_int, c_void_p, c_int, c_bool),
     "map_track": (None, c_void_p, c_void_p),
     "map_set": (None, c_void_p, c_uint64, c_char_p, c_uint, c_bool),
     "map_prefill": (None, c_void_p, c_uint64, c_uint, c_char_p, c_uint, c_bool),
