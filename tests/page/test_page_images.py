@@ -15,7 +15,7 @@ from playwright.sync_api import Page, expect
 from visitor import Visitor, act, button, check, go
 
 from lucos.api import requests
-from lucos.lab.processes import run
+from lucos.lab.processes import run, wait_until
 
 MIB = 2**20
 # The hash of the disk in the chosen file, as the page reads it.
@@ -102,7 +102,9 @@ def test_uploads_read_back_equal_and_a_cd_ends_at_the_screen(lab: PageLab, visit
         page.get_by_label("Memory in GiB").fill("0.125")
         button(page, "Create VM").click()
         expect(page.get_by_label("The guest's screen")).to_be_focused()
-        spec = lab.call(requests.Info(f"{name}.{name}")).spec
+        info = requests.Info(f"{name}.{name}")
+        wait_until(lambda: "@" in lab.call(info).spec.cdroms[0], 120.0, "the host's report of the VM")
+        spec = lab.call(info).spec
         assert (spec.image, spec.cdroms[0], spec.disk_gib) == ("", f"{image}@1", 20)
 
 

@@ -63,8 +63,8 @@ def test_a_deleted_vm_returns_from_a_backup(lab: PageLab, visit: Visitor, tmp_pa
         expect(disk).to_be_visible()
         check(page, "storage-trash")
         done(disk, "Restore")
-        lab.call(requests.DeleteDisk(f"{name}-a-restored"))
-        done(disk.filter(has_text="restored"), "Delete", confirm=f"{name}-a-restored")
+        lab.call(requests.DeleteDisk(restored := f"{name}-a"[:11] + "-restored"))
+        done(disk.filter(has_text="restored"), "Delete", confirm=restored)
 
         go(page, "#/backups")
         row = page.get_by_role("row", name=f"{name} deleted")

@@ -81,7 +81,7 @@ const recovery = ({ id, name }) => ({
     {
       name: "disk",
       label: "As the data disk",
-      value: `${name.replace(".", "-")}-restored`,
+      value: `${name.replace(".", "-").slice(0, 11)}-restored`, // a disk's name has up to 20 letters
       hint: `If you name none, it becomes ${shortNames(name)} again, and a present disk of that name goes to the trash. Stop its VM first.`,
     },
   ],
