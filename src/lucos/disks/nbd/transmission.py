@@ -220,11 +220,11 @@ class Transmission:
         """
         if length > MAX_REQUEST_BYTES:
             raise Malformed(f"{length} bytes to write at once")
-        failure = self._refusal(command, offset, length)
+        failure, splices = self._refusal(command, offset, length), True
         while length:
-            if begin == end and length >= SMALL_BYTES and not failure:
+            if splices and begin == end and length >= SMALL_BYTES and not failure:
                 written, end, failure = self._splice(offset, length)
-                begin, offset, length = 0, offset + written, length - written
+                begin, offset, length, splices = 0, offset + written, length - written, bool(written)
                 continue
             piece = min(length, PIECE_BYTES - offset % PIECE_BYTES)
             begin, end = self._receive_rest(begin, end, piece)
@@ -265,7 +265,7 @@ class Transmission:
             inbox[: end - begin] = inbox[begin:end]
             begin, end = 0, end - begin
         while end < begin + size_bytes:
-            received = self._receive(inbox[end : begin + size_bytes])
+            received = self._sock.recv_into(inbox[end : begin + size_bytes], 0, socket.MSG_WAITALL)
             if not received:
                 raise Malformed("disconnected in the middle of a write")
             end += received

@@ -14,7 +14,7 @@ from time import monotonic
 
 import msgspec
 
-from lucos.disks.nbd.core.channel import Channel, channel_of
+from lucos.disks.nbd.core.channel import Channel, channel_of, send_some
 from lucos.disks.nbd.core.library import CHANGES_MAX_BYTES
 from lucos.disks.replicas.protocol import After, BlockRead, Opening, RemoteReplica
 from lucos.images.stores.base import Data
@@ -108,7 +108,7 @@ class Link:
         (self.discard if channel.unanswered else self.give_back)(connection)
 
     def send(self, connection: Connection, number: int, after: After, changes: Data) -> None:
-        connection.send(Op.REPLICA_WRITE, self._key, number, after, changes)
+        connection.send(Op.REPLICA_WRITE, self._key, number, after, changes, send_some)
 
     def digests(self, connection: Connection, chunks: list[int]) -> bytearray:
         """The replica's `LocalCopy.digest` of each of these chunks."""

@@ -180,15 +180,26 @@ class Connection:
         self.sock.settimeout(timeout_s)
 
     def send(
-        self, code: int, key: str = "", offset: int = 0, size_bytes: int = 0, payload: Data = b""
+        self,
+        code: int,
+        key: str = "",
+        offset: int = 0,
+        size_bytes: int = 0,
+        payload: Data = b"",
+        shortcut: Callable[[Connection, memoryview], int] = lambda *_: 0,
     ) -> None:
+        """`shortcut` may send the beginning of a long payload, and returns how much that was."""
         name = key.encode()
         head = _HEADER.pack(code, len(name), offset, size_bytes, len(payload)) + name
         if len(payload) <= JOINED_BYTES:
             self._send(head + payload)
-        else:
-            self._send(head)
-            self._send(payload)
+            return
+        # Else each TLS record is a packet, and wakes the other end.
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, True)
+        self._send(head)
+        whole = memoryview(payload)
+        self._send(whole[shortcut(self, whole) :])
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, False)
 
     def send_file(self, file: int, offset: int, size_bytes: int) -> None:
         """An `OK` whose payload is a part of a file, which must be that long."""

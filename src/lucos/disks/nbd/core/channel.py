@@ -60,6 +60,15 @@ def read_into(connection: Connection, buffer: memoryview) -> None:
     connection.read_into(buffer)
 
 
+def send_some(connection: Connection, data: memoryview) -> int:
+    """A shortcut for `Connection.send`."""
+    if data.readonly or not (channel := channel_of(connection)):
+        return 0
+    return int(
+        core.library().channel_write(ctypes.byref(channel), core.address_of(data), len(data), SILENCE_MS)
+    )
+
+
 @cache
 def _openssl() -> tuple[int | None, ...]:
     """Empty if the layout of `PySSLSocket` is unknown, or if Python hides a static OpenSSL."""

@@ -31,6 +31,7 @@ _FUNCTIONS: dict[str, tuple[Any, ...]] = {  # the result, then the arguments
     "map_revoke_flushes": (None, c_void_p),
     "map_flush": (c_bool, c_void_p),
     "channel_read": (c_size_t, c_void_p, c_void_p, c_size_t, c_int),
+    "channel_write": (c_size_t, c_void_p, c_void_p, c_size_t, c_int),
     "replica_apply": (c_size_t, c_void_p, c_void_p, c_size_t, c_void_p),
     "replica_serve": (None, c_void_p, c_void_p, c_void_p, c_void_p, c_size_t, c_void_p),
     "connection_new": (c_void_p, c_int, c_void_p, c_void_p, c_bool, c_bool),
